@@ -44,7 +44,7 @@ pub const DECODERS: &[super::Target] = decoders! {
     internal {
         RaftRequest, RaftReply, SnapshotChunk, ProposeRequest, ProposeReply,
         ReadIndexRequest, ReadIndexReply, JoinRequest, JoinReply,
-        IdentifyRequest, IdentifyReply, HoldRequest, HoldReply,
+        IdentifyRequest, IdentifyReply, HoldRequest, HoldReply, PulseMessage, PulseReply,
         FollowerMessage, LeaderMessage, Heartbeat, HeartbeatAnswer,
         CopyRequest, CopyResponse,
     }
