@@ -261,9 +261,9 @@ impl Client {
         }
         let first = self.next_rotation() % nodes.len();
         nodes.rotate_left(first);
-        // Nodes that did not answer lately come last: the others answer sooner.
+        // Nodes that are fenced or did not answer lately come last: the others answer sooner.
         let (fallback, now) = (self.inner.fallback.lock(), Instant::now());
-        nodes.sort_by_key(|node| fallback.is_doubtful(node, now));
+        nodes.sort_by_key(|node| known.fenced.contains(node) || fallback.is_doubtful(node, now));
         nodes
     }
 

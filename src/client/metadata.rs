@@ -29,6 +29,8 @@ pub struct TopicInfo {
 pub struct Metadata {
     /// The nodes' advertised addresses.
     pub brokers: BTreeMap<NodeId, Endpoint>,
+    /// Those of the brokers that are fenced.
+    pub(crate) fenced: Vec<Endpoint>,
     /// The topics that this client uses.
     pub topics: BTreeMap<String, TopicInfo>,
     /// Why no records can be written, and what to do.
@@ -61,7 +63,12 @@ impl Metadata {
             let partitions = topic.partitions.iter().map(partition).collect();
             Some((topic.name, TopicInfo { id, partitions }))
         };
+        let brokers = response.brokers.iter();
+        let fenced = brokers.filter(|broker| broker.state() == v1::BrokerState::Fenced);
         Self {
+            fenced: fenced
+                .filter_map(|broker| Some(endpoint(broker)?.1))
+                .collect(),
             brokers: response.brokers.iter().filter_map(endpoint).collect(),
             topics: response.topics.into_iter().filter_map(topic).collect(),
             outage: response.outage,

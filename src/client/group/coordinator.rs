@@ -21,6 +21,8 @@ use crate::refresh::PATIENCE;
 
 /// How long to wait for one node's answer to a request about offsets.
 pub(super) const OFFSETS_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to wait for a coordinator that was fenced, before asking whether it still is.
+const FENCED_PATIENCE: Duration = Duration::from_millis(50);
 /// The shortest and the longest pause between retries.
 const RETRY: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
 
@@ -124,9 +126,19 @@ impl Coordinator {
         };
         let groups = GroupsClient::new(self.client.channel(route.address())?)
             .max_decoding_message_size(MESSAGE_BYTES);
-        let epochs = self.client.metadata().epochs;
+        let known = self.client.metadata();
+        let epochs = known.epochs;
         self.epochs.store(epochs, Relaxed);
         let is_replaced = async {
+            // A node that lags may name a coordinator that this client knows to be fenced. It may also be back.
+            if target.is_some_and(|coordinator| known.fenced.contains(coordinator)) {
+                sleep(FENCED_PATIENCE).await;
+                let now = self.client.refresh().await;
+                if now.is_ok_and(|newest| target.is_some_and(|named| newest.fenced.contains(named)))
+                {
+                    return;
+                }
+            }
             sleep(wait + PATIENCE).await;
             self.client.newer_epochs(epochs).await;
         };

@@ -111,6 +111,7 @@ impl Cluster for FakeCluster {
     ) -> Result<Response<v1::DescribeClusterResponse>, Status> {
         let broker = v1::BrokerDescription {
             node_id: LEADER,
+            state: v1::BrokerState::Active.into(),
             endpoint: Some(v1::Endpoint {
                 host: "127.0.0.1".into(),
                 port: u32::from(self.leader_port),
