@@ -2,6 +2,7 @@
 
 use cluster_tests::sim::{
     first_failure, seeds_with_compaction, seeds_with_compaction_and_losses, seeds_with_groups,
+    seeds_with_pulses,
 };
 use quorate_types::Fault;
 
@@ -68,6 +69,15 @@ mutants! {
         an_isr_that_fencing_empties: DropLastMember,
         durability_that_stays_established_without_syncs: KeepEstablished,
         a_controller_that_counts_the_heartbeats_of_a_blocked_broker: IgnoreStalls,
+    }
+    seeds_with_pulses() => {
+        a_controller_that_is_its_own_witness: OneWitness,
+        an_observer_that_accuses_after_its_own_stall: AccuseAfterStall,
+        a_lease_that_counts_from_the_arrival_of_an_echo: LeaseFromArrival,
+        a_lease_that_is_renewed_without_the_controller: LeaseWithoutController,
+        an_answer_to_a_broker_whose_fencing_is_undecided: AnswerWhileFencing,
+        a_new_controller_that_forgets_what_it_has_heard: ForgetSilence,
+        silence_that_fences_half_of_the_brokers: FenceWithoutBound,
     }
     seeds_with_compaction() => {
         tombstones_that_go_before_the_horizon: DropTombstones,

@@ -1,4 +1,4 @@
-//! Events that wait: for replicas that another thread has, or whose logs it opens or deletes, and for idle replicas.
+//! Events that wait: for replicas that another thread has, or whose logs it opens or deletes.
 
 use std::panic::resume_unwind;
 use std::time::Duration;
@@ -14,42 +14,8 @@ use crate::slot::Absence;
 
 /// How often the plane shows that it is alive while it waits for other threads at its end.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
-/// Idle replicas that learn their events in one turn of the plane.
-const IDLE_PER_TURN: usize = 64;
-/// A replica is idle if it got no records for this long.
-const IDLE_AFTER: Duration = Duration::from_secs(10);
 
 impl Plane {
-    /// Passes events to many replicas: at once to those that were written to lately.
-    pub(crate) fn step_each(&mut self, events: impl IntoIterator<Item = (TopicPartition, Event)>) {
-        let now = self.clock.now();
-        let mut busy = Vec::new();
-        for (partition, event) in events {
-            let slot = self.slots.get(&partition);
-            let written_at = slot.and_then(|known| known.written_at);
-            if written_at.is_some_and(|at| now.saturating_sub(at) < IDLE_AFTER) {
-                busy.push((partition, event));
-            } else {
-                self.late.add(partition, event);
-            }
-        }
-        for (partition, event) in busy {
-            self.step(partition, event);
-        }
-    }
-
-    /// Lets some of the idle replicas catch up.
-    pub(crate) fn pass_late_events(&mut self) {
-        for _ in 0..IDLE_PER_TURN {
-            let Some((partition, events)) = self.late.pop() else {
-                return;
-            };
-            for event in events {
-                self.step(partition, event);
-            }
-        }
-    }
-
     /// Lets another thread handle an event. Until it returns the replica, all events of this replica wait.
     pub(crate) fn step_on_disk(&mut self, partition: TopicPartition, event: Event) {
         let Some(slot) = self.slots.remove(&partition) else {
@@ -70,11 +36,6 @@ impl Plane {
     /// Whether another thread has the replica, or opens or deletes its log.
     pub(crate) fn is_absent(&self, partition: &TopicPartition) -> bool {
         self.absent.contains_key(partition) || self.hosting.is_changing(partition)
-    }
-
-    pub(crate) fn all_partitions(&self) -> Vec<TopicPartition> {
-        let all = self.slots.keys().chain(self.absent.keys());
-        all.copied().collect()
     }
 
     /// Keeps an event of an absent replica. Of the views, only the newest counts. If this node does not host the

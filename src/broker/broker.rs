@@ -4,11 +4,13 @@ mod copy;
 mod deletions;
 mod describe;
 mod fetch_set;
+mod lease;
 mod life;
 mod produce;
 mod start;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -87,6 +89,8 @@ struct BrokerInner {
     quorum: QuorumHandle,
     clock: Clock,
     contact: ControllerContact,
+    /// When the first and the last write found no lease, unless one has found it since.
+    without_lease: Mutex<Option<Range<Duration>>>,
     progress: Progress,
     produce_memory: Arc<Semaphore>,
     /// Bytes of produces that wait for memory and that no connection accounts for.

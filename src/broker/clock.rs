@@ -6,17 +6,15 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use quorate_types::Timestamp;
 
-/// Monotonic time since this clock was made; the pure replication code takes time in this form.
+/// Monotonic time since the start of the node, as pulses count it; the pure replication code takes time in this form.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Clock {
     start: Instant,
 }
 
 impl Clock {
-    pub(crate) fn new() -> Self {
-        Self {
-            start: Instant::now(),
-        }
+    pub(crate) fn since(start: Instant) -> Self {
+        Self { start }
     }
 
     pub(crate) fn now(&self) -> Duration {

@@ -9,7 +9,7 @@ use quorate_log::{
     DataDirectory, FoundPartition, LogError, PartitionLog, RecoveryReport, clear_damage_mark,
 };
 use quorate_metadata::DamagedReplica;
-use quorate_replication::{Event, Hosting, HostingAction, OpenFailure, Replica};
+use quorate_replication::{Hosting, HostingAction, OpenFailure, Replica};
 use quorate_types::{TopicName, TopicPartition};
 use tracing::{error, info, warn};
 
@@ -137,7 +137,8 @@ impl Plane {
         let hosted = self.hosted.insert(id, log.reader());
         let next_subscription_id = Arc::clone(&self.next_subscription_id);
         let replica = Replica::new(self.me, id, log, self.timing, next_subscription_id);
-        self.slots.insert(id, Slot::new(replica, hosted));
+        self.slots
+            .insert(id, Slot::new(replica, hosted, self.late.change_count()));
         self.touched.insert(id);
     }
 
@@ -153,15 +154,15 @@ impl Plane {
             match action {
                 HostingAction::Open(logs) => self.open_logs(logs),
                 HostingAction::Delete(ids, why) => self.remove_replicas(ids, why),
-                HostingAction::View(id, view) => views.push((id, Event::View(view))),
+                HostingAction::View(id) => views.push(id),
                 HostingAction::Propose {
                     partition,
                     id,
                     command,
-                } => self.proposals.propose(partition, id, command),
+                } => self.proposals.propose(partition, id, *command),
             }
         }
-        self.step_each(views);
+        self.on_new_views(views);
     }
 
     /// Opens new logs on other threads: thousands take seconds.
@@ -221,7 +222,7 @@ impl Plane {
     /// Gives up these replicas, then marks their logs as deleted on another thread.
     pub(crate) fn remove_replicas(&mut self, mut ids: BTreeSet<TopicPartition>, why: &'static str) {
         ids.retain(|id| {
-            self.late.take(id);
+            self.late.written_at.remove(id);
             let Some(mut slot) = self.slots.remove(id) else {
                 // A step on another thread must end first.
                 let known = self.absent.get_mut(id);

@@ -10,6 +10,7 @@ mod absences;
 mod accumulator;
 mod broker;
 mod calls;
+mod catch_up;
 mod changes;
 mod clock;
 mod closing;

@@ -281,6 +281,7 @@ impl Lifecycle {
         let mut images = self.quorum.images();
         let mut images_to_confirm = self.quorum.images();
         let mut wants_shutdown = self.wants_shutdown.clone();
+        let mut new_echoes = self.quorum.new_echoes();
         let mut tick = interval(self.config.heartbeat_interval);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut unanswered: VecDeque<(u64, Duration)> = VecDeque::new();
@@ -293,6 +294,8 @@ impl Lifecycle {
             let shutting_down = *wants_shutdown.borrow();
             tokio::select! {
                 _ = tick.tick() => {}
+                // The lease waits for the answer (M29).
+                Ok(()) = new_echoes.changed() => {}
                 // The controller waits for these changes, so they do not wait for the next heartbeat.
                 changed = wants_shutdown.changed() => if changed.is_err() { return None },
                 changed = images.changed(), if !has_reported_epoch || shutting_down => {

@@ -1,4 +1,4 @@
-//! Leaders whose connection has just broken. Until the controller has decided about them, the image still says that
+//! Leaders whose connection has just broken, or that have just become silent. Until the controller has decided about them, the image still says that
 //! they lead.
 
 use std::collections::BTreeMap;
@@ -38,6 +38,13 @@ impl LostLeaders {
     /// Waits until the image shows that the controller has decided about all of these brokers, or until the time for
     /// it is over.
     pub(crate) async fn wait_for_decision(&self, quorum: &QuorumHandle) {
+        let silent: Vec<_> = quorum.with_pulses(|pulses, now| pulses.silent(now).collect());
+        for (node, lasts) in silent
+            .into_iter()
+            .filter(|(_, lasts)| *lasts < DECISION_TIME)
+        {
+            self.0.lock().insert(node, Instant::now() - lasts);
+        }
         let mut images = quorum.images();
         let image = images.borrow_and_update().clone();
         // More connections that break meanwhile do not make it wait longer.

@@ -29,7 +29,7 @@ use crate::disk_work::DiskWork;
 use crate::error::BrokerError;
 use crate::follower_queue::FollowerQueue;
 use crate::hosted::HostedReplicas;
-use crate::late_events::{LateEvents, brings_records, is_view};
+use crate::late_events::{LateEvents, StreamChange, brings_records, is_view};
 use crate::leader_links::LeaderLinks;
 use crate::log_options::log_options;
 use crate::mailbox::{Inbox, Mail, Mailbox};
@@ -69,6 +69,7 @@ pub(crate) struct UnansweredProduce {
 pub(crate) struct PlaneStreams {
     pub(crate) followers: BTreeMap<StreamId, FollowerQueue>,
     pub(crate) beats: Beats,
+    quorum: QuorumHandle,
 }
 
 impl Streams for PlaneStreams {
@@ -79,6 +80,14 @@ impl Streams for PlaneStreams {
 
     fn confirmed_at(&self, peer: Peer) -> Option<Duration> {
         self.beats.confirmed_at(peer)
+    }
+
+    fn is_link_cut(&self, node: NodeId) -> bool {
+        let leader = self.quorum.leadership().borrow().leader;
+        leader.is_some_and(|controller| {
+            self.quorum
+                .with_pulses(|pulses, now| pulses.is_link_cut(node, controller, now))
+        })
     }
 }
 
@@ -160,7 +169,7 @@ impl Plane {
         let repairer = Repairer {
             me: parts.me,
             transport: parts.links.transport(),
-            quorum: parts.quorum,
+            quorum: parts.quorum.clone(),
             runtime: parts.runtime,
         };
         let mut plane = Self {
@@ -181,6 +190,7 @@ impl Plane {
             streams: PlaneStreams {
                 followers: BTreeMap::new(),
                 beats: Beats::new(parts.timing.heartbeat_interval),
+                quorum: parts.quorum,
             },
             beat_answers: Vec::new(),
             deadlines: BinaryHeap::new(),
@@ -295,8 +305,7 @@ impl Plane {
                 self.streams.beats.on_opened(Peer::Follower(stream));
             }
             Mail::FollowerStreamClosed { stream } => {
-                let all = self.all_partitions().into_iter();
-                self.step_each(all.map(|id| (id, Event::FollowerStreamClosed { stream })));
+                self.on_stream_change(StreamChange::FollowerClosed(stream));
                 self.streams.followers.remove(&stream);
                 self.streams.beats.on_closed(Peer::Follower(stream));
             }
@@ -318,8 +327,7 @@ impl Plane {
             } => {
                 if self.links.on_opened(leader, link, outgoing) {
                     self.streams.beats.on_opened(Peer::Leader(leader));
-                    let followers = self.followers_of(leader).into_iter();
-                    self.step_each(followers.map(|id| (id, Event::LeaderStreamOpened { leader })));
+                    self.on_stream_change(StreamChange::LeaderOpened(leader));
                 }
             }
             Mail::LeaderStreamClosed { leader, link } => {
@@ -412,13 +420,9 @@ impl Plane {
 
     /// Passes an event to a replica, lets it settle, or both, and carries out the resulting actions.
     fn act(&mut self, partition: TopicPartition, event: Option<Event>, settles: bool) {
-        let late = self.late.take(&partition);
+        let has_newest_view = self.catch_up(partition);
         // An older registration may have waited while another thread had the replica.
-        let is_outdated = event.as_ref().is_some_and(is_view) && late.iter().any(is_view);
-        let arrived = event.filter(|_| !is_outdated);
-        for earlier in late {
-            self.act(partition, Some(earlier), true);
-        }
+        let arrived = event.filter(|given| !(has_newest_view && is_view(given)));
         let Some(slot) = self.slots.get_mut(&partition) else {
             if let Some(unseen) = arrived {
                 self.keep_event(partition, unseen);
@@ -437,7 +441,7 @@ impl Plane {
         };
         self.progress.record_at(now);
         if ready.as_ref().is_some_and(brings_records) {
-            slot.written_at = Some(now);
+            self.late.on_records(partition, now);
         }
         let cx = Context {
             now,
@@ -471,6 +475,8 @@ impl Plane {
     pub(crate) fn host_again(&mut self, partition: TopicPartition, mut slot: Slot) {
         // Its deadline may have passed meanwhile.
         slot.wakes_at = None;
+        // The changes of streams are among the events that have waited for it.
+        slot.known_changes = self.late.change_count();
         self.slots.insert(partition, slot);
         self.touched.insert(partition);
         self.unsettled.insert(partition);
@@ -515,16 +521,12 @@ impl Plane {
 
     /// How long the plane may sleep if no mail comes.
     fn time_to_sleep(&self, last_tick: Duration) -> Duration {
-        if !self.late.is_empty() {
-            return Duration::ZERO;
-        }
         let deadline = self.deadlines.peek().map(|Reverse((at, _))| *at);
         let beat = self.streams.beats.next_at();
         let next = deadline.map_or(beat, |at| at.min(beat));
-        let pause = next
-            .max(last_tick + MIN_TICK)
-            .saturating_sub(self.clock.now());
-        pause.min(MAX_SLEEP)
+        let tick = next.max(last_tick + MIN_TICK);
+        let wakes_at = self.late.next_at().map_or(tick, |at| at.min(tick));
+        wakes_at.saturating_sub(self.clock.now()).min(MAX_SLEEP)
     }
 
     /// Ticks the replicas that need it, and sends the beats that are due.

@@ -3,9 +3,10 @@
 use quorate_replication::{
     Event, FollowerMessage, LeaderMessage, Peer, StreamId, SubscriptionError, ToFollower, ToLeader,
 };
-use quorate_types::{ErrorCode, NodeId, TopicPartition};
+use quorate_types::{ErrorCode, NodeId};
 use tracing::warn;
 
+use crate::late_events::StreamChange;
 use crate::leader_links::SendResult;
 use crate::plane::Plane;
 
@@ -69,18 +70,8 @@ impl Plane {
     }
 
     pub(crate) fn on_leader_stream_closed(&mut self, leader: NodeId) {
-        let followers = self.followers_of(leader).into_iter();
-        self.step_each(followers.map(|id| (id, Event::LeaderStreamClosed { leader })));
+        self.on_stream_change(StreamChange::LeaderClosed(leader));
         self.streams.beats.on_closed(Peer::Leader(leader));
-    }
-
-    /// This node's replicas that follow a leader, and those that another thread has: they may.
-    pub(crate) fn followers_of(&self, leader: NodeId) -> Vec<TopicPartition> {
-        let slots = self.slots.iter();
-        let followers = slots
-            .filter(|(_, slot)| slot.replica.leader() == Some(leader))
-            .map(|(id, _)| id);
-        followers.chain(self.absent.keys()).copied().collect()
     }
 
     pub(crate) fn answer_beats(&mut self) {

@@ -15,17 +15,21 @@ pub(crate) struct Slot {
     pub(crate) hosted: Arc<HostedReplica>,
     /// Its entry among the plane's deadlines that counts.
     pub(crate) wakes_at: Option<Duration>,
-    /// When the replica last got records.
-    pub(crate) written_at: Option<Duration>,
+    /// How many of the plane's changes of streams the replica knows.
+    pub(crate) known_changes: u64,
 }
 
 impl Slot {
-    pub(crate) fn new(replica: Replica<Disk>, hosted: Arc<HostedReplica>) -> Self {
+    pub(crate) fn new(
+        replica: Replica<Disk>,
+        hosted: Arc<HostedReplica>,
+        known_changes: u64,
+    ) -> Self {
         Self {
             replica,
             hosted,
             wakes_at: None,
-            written_at: None,
+            known_changes,
         }
     }
 }

@@ -30,26 +30,11 @@ const fn at_least(least: u64, derived: Derived) -> Derived {
     Derived { least, ..derived }
 }
 
-/// A timer of the quorum: shorter sessions do not make it nervous, because its timers are not what finds a dead broker.
-/// Longer ones make it slower only up to three times, so that there is soon a controller again.
-const fn raft(name: &'static str, part_of_session: (u64, u64), least: u64) -> Derived {
-    Derived {
-        least,
-        most: 3 * least,
-        ..part(name, SESSION, part_of_session)
-    }
-}
-
-const SESSION: &str = "broker-session-timeout";
 const MEMORY: &str = "memory";
 const CONNECTIONS: &str = "max-connections";
 
 /// The settings that follow from others. A test shows their values.
-static DERIVED: [Derived; 11] = [
-    part("heartbeat-interval", SESSION, (1, 6)),
-    raft("raft-heartbeat", (1, 30), 100),
-    raft("raft-election-min", (1, 6), 500),
-    raft("raft-election-max", (1, 3), 1_000),
+static DERIVED: [Derived; 7] = [
     // Requests are received on three ports, and produced records count twice (`NodeSettings::memory_bound`). So the
     // parts make up the whole: 2 × 1 + 3 × 2 + 2 + 1 = 11.
     part("produce-bytes", MEMORY, (1, 11)),
@@ -64,9 +49,6 @@ static DERIVED: [Derived; 11] = [
         ..part("group-heartbeat-interval", "group-session-timeout", (1, 9))
     },
 ];
-
-/// The timers of the quorum.
-const RAFT: &str = "raft-";
 
 impl Derived {
     fn value(&self, kind: &SettingKind, from: &str) -> Option<String> {
@@ -90,18 +72,10 @@ pub(crate) fn origin(name: &str) -> Option<&'static str> {
 
 /// Adds those that are not given.
 pub(crate) fn derive(settings: &mut BTreeMap<&'static str, Setting>) {
-    // A file that sets one of Raft's timers is older than this rule, and fits these values of the others.
-    let has_raft = settings.keys().any(|name| name.starts_with(RAFT));
     for derived in &DERIVED {
         let default = Key::find(derived.name)
             .zip(settings.get(derived.from))
-            .and_then(|(key, from)| {
-                if has_raft && derived.name.starts_with(RAFT) {
-                    Some(key.kind.show(derived.least))
-                } else {
-                    derived.value(&key.kind, &from.value)
-                }
-            });
+            .and_then(|(key, from)| derived.value(&key.kind, &from.value));
         if let Some(value) = default {
             settings.entry(derived.name).or_insert_with(|| Setting {
                 value,
@@ -127,26 +101,15 @@ mod tests {
         };
         assert_eq!(
             derived_from(&[]),
-            "500ms 100ms 500ms 1s 128MiB 256MiB 256MiB 128MiB 16384 4096 5s"
+            "128MiB 256MiB 256MiB 128MiB 16384 4096 5s"
         );
         let all = [
-            (SESSION, "6s"),
             (MEMORY, "11GiB"),
             (CONNECTIONS, "30000"),
             ("group-session-timeout", "18s"),
         ];
-        assert_eq!(
-            derived_from(&all),
-            "1s 200ms 1s 2s 1GiB 2GiB 2GiB 1GiB 40000 10000 2s"
-        );
-        let short = derived_from(&[(SESSION, "600ms"), ("produce-bytes", "7MiB")]);
-        assert!(
-            short.starts_with("100ms 100ms 500ms 1s 7MiB 256MiB"),
-            "{short}"
-        );
-        let old = derived_from(&[(SESSION, "10s"), ("raft-election-max", "1500ms")]);
-        assert!(old.starts_with("1666ms 100ms 500ms 1500ms "), "{old}");
-        let long = derived_from(&[(SESSION, "5m")]);
-        assert!(long.starts_with("50s 300ms 1500ms 3s "), "{long}");
+        assert_eq!(derived_from(&all), "1GiB 2GiB 2GiB 1GiB 40000 10000 2s");
+        let given = derived_from(&[("produce-bytes", "7MiB")]);
+        assert!(given.starts_with("7MiB 256MiB"), "{given}");
     }
 }

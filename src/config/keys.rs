@@ -45,6 +45,14 @@ const HOUR: u64 = 60 * MINUTE;
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 
+/// Settings of earlier versions that now follow from `broker-session-timeout`. A node warns of them and starts.
+pub const REMOVED: [&str; 4] = [
+    "heartbeat-interval",
+    "raft-heartbeat",
+    "raft-election-min",
+    "raft-election-max",
+];
+
 settings! {
     /// The settings of one node.
     NodeSettings {
@@ -52,6 +60,8 @@ settings! {
         given: BTreeMap<String, Setting>,
         /// Defaults for topics that are created through this node.
         topic_defaults: BTreeMap<String, String>,
+        /// A warning for each given setting that no longer exists.
+        warnings: Vec<String>,
     }
     /// Every setting of a node, in the order in which the help and `--print-config` show them.
     KEYS: Key;
@@ -87,7 +97,8 @@ settings! {
     rack: Option<String> = key("rack", Kind::Text, None);
     /// Time for a controlled shutdown after SIGTERM
     shutdown_timeout: Duration = key("shutdown-timeout", Kind::Duration(0..=HOUR), Some("10s"));
-    /// Fence a broker after this long without a heartbeat: other brokers take over its partitions
+    /// Fence a broker after this long without progress, and after a sixth of it if most nodes do not hear it at all: other
+    /// brokers take over its partitions
     broker_session_timeout: Duration = key("broker-session-timeout", Kind::Duration(500..=5 * MINUTE), Some("3s"));
     /// Disk space that records must leave free for metadata and deletions; by default 5 % of the disk, at least 256 MiB
     /// and at most 2 GiB, but never more than a quarter of the disk
@@ -119,14 +130,6 @@ settings! {
     /// Format of the log
     log_format: String = key("log-format", Kind::Word(&["text", "json"]), Some("text"));
     // Those below are hidden.
-    /// Time between a broker's heartbeats
-    heartbeat_interval: Duration = hidden("heartbeat-interval", Kind::Duration(10..=MINUTE), None);
-    /// Time between the heartbeats of the metadata quorum's leader
-    raft_heartbeat: Duration = hidden("raft-heartbeat", Kind::Duration(10..=10 * SECOND), None);
-    /// Shortest silence of the quorum's leader before another voter stands for election
-    raft_election_min: Duration = hidden("raft-election-min", Kind::Duration(50..=MINUTE), None);
-    /// Longest silence of the quorum's leader before another voter stands for election
-    raft_election_max: Duration = hidden("raft-election-max", Kind::Duration(50..=MINUTE), None);
     /// Remove a follower from the ISR if it has not caught up for this long
     replica_lag_time_max: Duration = hidden("replica-lag-time-max", Kind::Duration(100..=HOUR), Some("10s"));
     /// Read at most this many bytes a second for these checks

@@ -10,7 +10,7 @@ use figment::{Figment, Metadata, Profile, Provider, Source};
 use toml::Spanned;
 
 use crate::key::{Key, Setting};
-use crate::keys::KEYS;
+use crate::keys::{KEYS, REMOVED};
 use crate::topic::TopicSettings;
 use crate::{derived, kafka_names};
 
@@ -92,6 +92,7 @@ impl ConfigError {
 pub struct Layers {
     figment: Figment,
     topic: BTreeMap<String, Setting>,
+    warnings: Vec<String>,
 }
 
 /// The merged settings.
@@ -101,6 +102,8 @@ pub struct Resolved {
     pub node: BTreeMap<&'static str, Setting>,
     /// Defaults for new topics from the file, by Kafka's names.
     pub topic: BTreeMap<String, Setting>,
+    /// A warning for each given setting that no longer exists.
+    pub warnings: Vec<String>,
 }
 
 /// A layer with a single setting, so that figment keeps the source of each value.
@@ -137,12 +140,19 @@ impl Default for Layers {
         Self {
             figment,
             topic: BTreeMap::new(),
+            warnings: Vec::new(),
         }
     }
 }
 
 impl Layers {
     fn set(mut self, name: &str, value: &str, place: String) -> Result<Self, ConfigError> {
+        if REMOVED.contains(&name) {
+            self.warnings.push(format!(
+                "{place}: {name} is ignored, because it now follows from broker-session-timeout: remove it"
+            ));
+            return Ok(self);
+        }
         let Some(key) = Key::find(name) else {
             return Err(ConfigError::unknown(place, name));
         };
@@ -268,6 +278,7 @@ impl Layers {
         Resolved {
             node,
             topic: self.topic.clone(),
+            warnings: self.warnings.clone(),
         }
     }
 }
@@ -363,9 +374,28 @@ mod tests {
             ("6s", "environment, QUORATE_PRODUCE_TIMEOUT")
         );
         assert_eq!(setting("max-requests"), ("11", "flag --max-requests"));
-        assert_eq!(setting("heartbeat-interval"), ("500ms", "default"));
+        assert_eq!(setting("produce-bytes"), ("128MiB", "default"));
         assert!(!resolved.node.contains_key("node-id"));
         assert_eq!(resolved.topic["segment.bytes"].source, "q.toml:6");
+    }
+
+    #[test]
+    fn a_removed_setting_is_a_warning_in_every_layer() {
+        let layers = Layers::default()
+            .toml("q.toml", "raft-election-min = \"2s\"")
+            .and_then(|file| file.environment(variables(&[("QUORATE_RAFT_HEARTBEAT", "1s")])))
+            .and_then(|both| both.flags([("heartbeat-interval", "often".to_owned())]));
+        let warnings = layers.unwrap().resolve().warnings;
+        let places = [
+            "q.toml:1: raft-election-min",
+            "environment, QUORATE_RAFT",
+            "flag --heartbeat",
+        ];
+        assert_eq!(warnings.len(), places.len());
+        for (warning, place) in warnings.iter().zip(places) {
+            assert!(warning.starts_with(place), "{warning}");
+            assert!(warning.contains("broker-session-timeout"), "{warning}");
+        }
     }
 
     #[test]

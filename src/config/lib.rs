@@ -19,7 +19,7 @@ mod units;
 pub use fields::{CleanupPolicy, ConsoleMode, Millionths};
 pub use kafka_listener::KafkaListener;
 pub use key::{Key, Setting, SettingKind};
-pub use keys::{KEYS, NodeSettings};
+pub use keys::{KEYS, NodeSettings, REMOVED};
 pub use layers::{ConfigError, Layers, Resolved};
 pub use node::{COMMIT_BYTES, INTERNAL_CONNECTIONS, OTHER_REQUEST_BYTES};
 pub use topic::{

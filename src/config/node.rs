@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use quorate_types::{Endpoint, NodeId};
 
@@ -33,13 +34,10 @@ const STREAM: u64 = 320 << 10;
 const WAITING_FETCHES: u64 = 96 << 20;
 
 /// Pairs of durations of which the first must be shorter.
-const ORDER: [(&str, &str); 6] = [
-    ("heartbeat-interval", "broker-session-timeout"),
+const ORDER: [(&str, &str); 3] = [
     ("group-heartbeat-interval", "group-session-timeout"),
     ("group-session-timeout-min", "group-session-timeout"),
     ("group-session-timeout", "group-session-timeout-max"),
-    ("raft-heartbeat", "raft-election-min"),
-    ("raft-election-min", "raft-election-max"),
 ];
 
 fn missing(name: &str) -> ConfigError {
@@ -108,6 +106,17 @@ impl NodeSettings {
         }
     }
 
+    /// The time between a broker's heartbeats: a sixth of `broker-session-timeout`.
+    pub fn heartbeat_interval(&self) -> Duration {
+        self.broker_session_timeout / 6
+    }
+
+    /// The longest silence of the metadata leader before another voter stands for election: a third of
+    /// `broker-session-timeout`, but 1 to 3 s. Raft's timers are only the fallback if probes and pulses find nothing (M18).
+    pub fn election_timeout(&self) -> Duration {
+        (self.broker_session_timeout / 3).clamp(Duration::from_secs(1), Duration::from_secs(3))
+    }
+
     /// The most memory, in bytes, that these settings allow for clients and cached batches. Indexes
     /// and producer states of the partitions are not included. The limits of a port apply to each
     /// of the three ports.
@@ -149,6 +158,7 @@ impl NodeSettings {
         Ok(Self {
             given: given.chain(resolved.topic.clone()).collect(),
             topic_defaults: defaults.collect(),
+            warnings: resolved.warnings.clone(),
             ..parsed
         })
     }
@@ -188,12 +198,12 @@ mod tests {
 
     #[test]
     fn hidden_settings_that_were_given_are_shown() {
-        let old = [&NEEDED[..], &[("heartbeat-interval", "400ms")]].concat();
+        let old = [&NEEDED[..], &[("delete-grace", "400ms")]].concat();
         let given = settings(&old).unwrap().given;
         let names: Vec<_> = given.keys().map(String::as_str).collect();
         assert_eq!(
             names,
-            ["controllers", "data-dir", "heartbeat-interval", "node-id"]
+            ["controllers", "data-dir", "delete-grace", "node-id"]
         );
     }
 
@@ -202,19 +212,26 @@ mod tests {
         let missing = settings(&NEEDED[..2]).unwrap_err();
         assert_eq!(missing.to_string(), "controllers: must be set");
         assert!(missing.hint.unwrap().contains("QUORATE_CONTROLLERS"));
-        let slow = [&NEEDED[..], &[("heartbeat-interval", "4s")]].concat();
+        let slow = [&NEEDED[..], &[("group-heartbeat-interval", "50s")]].concat();
         assert_eq!(
             settings(&slow).unwrap_err().to_string(),
-            "heartbeat-interval (flag --heartbeat-interval), broker-session-timeout (default): \
-             heartbeat-interval = 4s must be less than broker-session-timeout = 3s"
+            "group-heartbeat-interval (flag --group-heartbeat-interval), group-session-timeout (default): \
+             group-heartbeat-interval = 50s must be less than group-session-timeout = 45s"
         );
-        // Raft draws its election timeouts from between the two.
-        let equal = [("raft-election-min", "2s"), ("raft-election-max", "2s")];
-        let drawn = settings(&[&NEEDED[..], &equal].concat()).unwrap_err();
-        assert!(
-            drawn
-                .what
-                .ends_with("must be less than raft-election-max = 2s")
-        );
+    }
+
+    #[test]
+    fn heartbeats_and_elections_follow_from_the_session() {
+        for (session, heartbeat, election) in [
+            ("3s", 500, 1_000),
+            ("600ms", 100, 1_000),
+            ("6s", 1_000, 2_000),
+            ("5m", 50_000, 3_000),
+        ] {
+            let node =
+                settings(&[&NEEDED[..], &[("broker-session-timeout", session)]].concat()).unwrap();
+            let times = [node.heartbeat_interval(), node.election_timeout()];
+            assert_eq!(times.map(|time| time.as_millis()), [heartbeat, election]);
+        }
     }
 }

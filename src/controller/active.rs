@@ -56,10 +56,10 @@ pub fn start(
     let (handle, inbox) = ControllerHandle::new(quorum.clone());
     let (results, finished) = mpsc::unbounded_channel();
     let active = Active {
+        start: quorum.started(),
         quorum,
         prober,
         timing,
-        start: Instant::now(),
         results,
         is_failing: Arc::default(),
     };
@@ -148,7 +148,10 @@ impl Active {
                     let image = images.borrow_and_update().clone();
                     liveness.take_image(image, self.start.elapsed());
                 }
-                _ = tick.tick() => liveness.tick(self.start.elapsed(), &mut actions),
+                _ = tick.tick() => {
+                    self.quorum.with_pulses(|pulses, now| liveness.check_pulses(pulses, now, &mut actions));
+                    liveness.tick(self.start.elapsed(), &mut actions);
+                }
                 received = inbox.recv() => match received {
                     Some(mail) => self.on_mail(mail, &mut liveness, &mut agreement, &mut actions),
                     None => return,

@@ -78,7 +78,7 @@ impl ControllerHandle {
     /// Passes a heartbeat to the controller. `hash` is the rolling hash of the broker's image as of
     /// `beat.applied`. A reply proves that this node was the active controller after the heartbeat was sent.
     /// `None` if the quorum does not confirm that: a controller that was frozen must not tell its broker that
-    /// all is well (R6).
+    /// all is well (R6). `None` also while the broker's fencing is undecided (M16).
     ///
     /// # Errors
     /// [`NotActive`] if this node does not lead the quorum.
@@ -101,8 +101,14 @@ impl ControllerHandle {
         if sent.is_ok()
             && let Ok(reply) = answered.await
         {
+            if reply.answer.is_withheld {
+                return Ok(None);
+            }
             let confirmed = self.quorum.confirm_leadership(CONFIRM_TIMEOUT).await;
-            return Ok(confirmed.then_some(reply));
+            return Ok(confirmed.map(|committed| HeartbeatReply {
+                applied: reply.applied.max(committed),
+                ..reply
+            }));
         }
         let leadership = self.quorum.leadership();
         let known = leadership.borrow();

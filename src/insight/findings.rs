@@ -2,6 +2,7 @@
 //! `quorate cluster status` show the same ones.
 
 mod disks;
+mod pulses;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -494,6 +495,7 @@ impl Insight {
             evidence.check_min_isr();
         }
         evidence.check_nodes();
+        evidence.check_pulses();
         evidence.check_disks();
         evidence.check_groups();
         evidence.check_losses(&self.incidents().lock());

@@ -91,6 +91,7 @@ fn headline(event: &ClusterEvent) -> Option<String> {
     };
     Some(match &event.kind {
         EventKind::BrokerFenced => format!("Node {name} went down"),
+        EventKind::FalseAlarm => format!("Node {name} is back after a false alarm"),
         EventKind::BrokerShuttingDown => format!("Node {name} was stopped"),
         EventKind::BrokerRegistered(_) if event.broker_change.is_none() => {
             format!("Node {name} joined the cluster")
@@ -135,7 +136,7 @@ fn classify(event: &ClusterEvent) -> (IncidentKind, Subject) {
         (EventKind::BrokerFenced | EventKind::BrokerShuttingDown, _) => {
             (IncidentKind::Left, subject)
         }
-        (EventKind::BrokerRegistered(_) | EventKind::BrokerUnfenced, _) => {
+        (EventKind::BrokerRegistered(_) | EventKind::BrokerUnfenced | EventKind::FalseAlarm, _) => {
             (IncidentKind::Returned, subject)
         }
         (EventKind::DiskStateChanged(_) | EventKind::DiskRepaired, _) => {

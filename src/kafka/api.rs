@@ -70,7 +70,7 @@ pub(crate) async fn answer(
         ApiKey::DescribeGroups => groups::describe(session, version, request).await,
         ApiKey::DeleteGroups => groups::delete(session, version, request).await,
         ApiKey::OffsetDelete => offset_delete::delete_offsets(session, version, request).await,
-        ApiKey::ApiVersions => api_versions::handle(version, request),
+        ApiKey::ApiVersions => api_versions::handle(session, version, request),
         ApiKey::CreateTopics => create_topics::handle(session, version, request).await,
         ApiKey::DeleteTopics => delete_topics::handle(session, version, request).await,
         ApiKey::DeleteRecords => delete_records::handle(session, version, request).await,

@@ -13,6 +13,7 @@ mod frames;
 mod listener;
 mod metrics;
 mod reader;
+mod refresh;
 mod response;
 mod session;
 mod versions;

@@ -207,6 +207,7 @@ impl Connections {
             peer,
             client_id: String::new(),
             is_established: false,
+            refresh: None,
             open: accepted.open,
         };
         let limit = self.config.receive_timeout;

@@ -11,6 +11,7 @@ use quorate_types::{Endpoint, ErrorCode, NodeId, PartitionId, RequestError};
 
 use crate::all_topics::AllTopics;
 use crate::conversion::Conversions;
+use crate::refresh::RefreshPrompt;
 
 /// A setting of this node by Kafka's name, for `DescribeConfigs`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,6 +47,8 @@ pub(crate) struct Session {
     /// Whether the connection has carried a request, besides those for the API versions. On a new one, the client may
     /// have no other connection.
     pub(crate) is_established: bool,
+    /// Present if the client is built on librdkafka.
+    pub(crate) refresh: Option<RefreshPrompt>,
     /// The partitions that the client reads.
     pub(crate) fetching: FetchSet,
     /// The connection's place among all open ones.

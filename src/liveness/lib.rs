@@ -1,16 +1,23 @@
-//! Decides which brokers are alive: sessions, probes, fencing, controlled shutdown, preferred leaders. This
-//! is pure code, run by the active controller: it takes time and events, and returns proposals and probes.
+//! Decides which brokers are alive: sessions, probes, pulses, fencing, controlled shutdown, preferred leaders. This
+//! is pure code: it takes time and events, and returns proposals and probes. Every node runs [`Pulses`], and the active
+//! controller runs [`Liveness`].
 //!
 //! Invariants:
-//! - A broker that is only silent is fenced after a whole session, not earlier.
+//! - A silent broker is fenced before its session ends only if most of its observers do not hear it either (I30), and
+//!   then its lease has ended before (I31).
 //! - A process counts as gone earlier only if its address refuses two connections while its stream is down.
 //!   For the previous leader of the quorum, the same finding by the quorum counts as well.
-//! - A new controller gives every broker one full session.
+//! - A new controller gives every broker that has not vanished one full session.
 
 mod liveness;
 mod messages;
+#[cfg(test)]
+mod pulse_tests;
 mod pulses;
 mod rebalance;
+mod report;
+mod roster;
+mod sender;
 mod session;
 #[cfg(test)]
 mod tests;
@@ -20,4 +27,6 @@ pub use messages::{
     Action, ConnectionId, Heartbeat, HeartbeatAnswer, LivenessTiming, Probe, ProbeResult,
     StaysFenced,
 };
-pub use pulses::{Pulse, PulseTiming, Pulses, observers};
+pub use pulses::{Pulses, UnknownSender};
+pub use report::{PeerReport, PulseReport, SessionOnly};
+pub use sender::{Echo, Pulse, PulseTiming};

@@ -4,13 +4,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_metadata::{Broker, BrokerState, ClusterUptime, Command, MetadataImage, PROCESS_GONE};
+use quorate_metadata::{
+    Broker, BrokerState, ClusterUptime, Command, MetadataImage, PROCESS_GONE, VANISHED,
+};
 use quorate_types::{BrokerEpoch, Fault, Faults, NoFaults, NodeId, Timestamp};
 
 use crate::messages::{
     Action, ConnectionId, Heartbeat, HeartbeatAnswer, LivenessTiming, Probe, ProbeResult,
     StaysFenced,
 };
+use crate::pulses::Pulses;
 use crate::rebalance::Rebalance;
 use crate::session::{Session, Suspicion};
 
@@ -29,6 +32,7 @@ pub struct Liveness {
     timing: LivenessTiming,
     image: Arc<MetadataImage>,
     sessions: BTreeMap<NodeId, Session>,
+    active_since: Duration,
     last_tick: Duration,
     rebalance: Rebalance,
     /// When the current step of the cluster's uptime began.
@@ -53,6 +57,7 @@ impl Liveness {
             timing,
             image: Arc::clone(&image),
             sessions: BTreeMap::new(),
+            active_since: now,
             last_tick: now,
             rebalance: Rebalance::new(now),
             uptime_step_began: now,
@@ -80,7 +85,7 @@ impl Liveness {
                 };
             }
             // Only an applied fencing counts: without a quorum it is proposed many times.
-            if broker.state == BrokerState::Fenced && std::mem::take(&mut session.fencing) {
+            if broker.state == BrokerState::Fenced && session.fencing.take().is_some() {
                 if now > session.fenced_until + PENALTY_EXPIRES {
                     session.fence_count = 0;
                 }
@@ -108,10 +113,10 @@ impl Liveness {
         out: &mut Vec<Action>,
     ) -> HeartbeatAnswer {
         let image = Arc::clone(&self.image);
-        let Some(broker) = image.broker(beat.node) else {
-            return HeartbeatAnswer::default();
-        };
-        let Some(session) = self.sessions.get_mut(&beat.node) else {
+        let Some((broker, session)) = image
+            .broker(beat.node)
+            .zip(self.sessions.get_mut(&beat.node))
+        else {
             return HeartbeatAnswer::default();
         };
         // From another process of the node, or from a registration that this image does not show yet.
@@ -124,15 +129,16 @@ impl Liveness {
             beat.stalled_for
                 .max(session.behind_for(beat.applied, image.applied().index, now))
         };
-        let progress = now.saturating_sub(stalled_for);
-        session.last_progress = session.last_progress.max(progress);
-        session.last_heartbeat = now;
+        session.last_progress = session.last_progress.max(now.saturating_sub(stalled_for));
+        session.last_heartbeat = Some(now);
         session.connection = Some(connection);
         session.applied = beat.applied;
         session.suspicion = Suspicion::None;
         session.clock_ahead = beat.wall.map(|wall| wall.millis() - millis(now));
         let reached = beat.applied.get() >= broker.epoch.get();
         let mut stays_fenced = None;
+        let is_withheld =
+            session.fencing.is_some() && self.fault != Some(Fault::AnswerWhileFencing);
         match broker.state {
             // A stalled broker stays fenced. It reports the reason itself.
             BrokerState::Fenced
@@ -164,6 +170,7 @@ impl Liveness {
         }
         HeartbeatAnswer {
             may_stop: beat.wants_shutdown && self.may_stop(broker),
+            is_withheld,
             stays_fenced,
             cluster_time: self.cluster_time(now),
         }
@@ -318,6 +325,59 @@ impl Liveness {
         }
     }
 
+    /// Fences the brokers that have vanished (M28). Call it with each [`Self::tick`]. `pulses` must have an image that is
+    /// at least as new as this one's, and the same clock.
+    pub fn check_pulses(&mut self, pulses: &Pulses, now: Duration, out: &mut Vec<Action>) {
+        let image = Arc::clone(&self.image);
+        for (node, session) in &mut self.sessions {
+            let sender = pulses.senders.get(node);
+            session.timeout = sender.map_or(Duration::ZERO, |known| known.last.session);
+        }
+        let pause = self.timing.rebalance_pause;
+        self.rebalance.is_paused = pulses.roster.members.values().any(|member| {
+            !member.is_active && member.vanished_at.is_some_and(|at| now < at + pause)
+        });
+        for (node, _) in pulses.silent(now) {
+            let (Some(broker), Some(session)) = (image.broker(node), self.sessions.get(&node))
+            else {
+                continue;
+            };
+            let last_heartbeat = match self.fault {
+                Some(Fault::ForgetSilence) => session.last_heartbeat.unwrap_or(self.active_since),
+                _ => session.last_heartbeat.unwrap_or_default(),
+            };
+            if broker.state == BrokerState::Active
+                && pulses.roster.is_active(node)
+                && session.fencing.is_none()
+                && let Some(silence) = pulses.vanished_for(node, last_heartbeat, now)
+                && self.stays_a_minority(pulses, node, now)
+            {
+                let cause = format!("{VANISHED}: no pulse for {} ms", silence.as_millis());
+                self.fence(broker, cause, now, out);
+            }
+        }
+    }
+
+    /// M30: whether silence will have fenced a minority of the brokers in this session, if it fences one more.
+    fn stays_a_minority(&self, pulses: &Pulses, next: NodeId, now: Duration) -> bool {
+        let members = &pulses.roster.members;
+        let fenced = members.iter().filter(|(node, member)| {
+            let pending = self
+                .sessions
+                .get(node)
+                .and_then(|known| known.fencing.as_ref());
+            **node == next
+                || pending.is_some_and(|cause| cause.starts_with(VANISHED))
+                || member
+                    .vanished_at
+                    .is_some_and(|at| pulses.is_recent(at, now))
+        });
+        let all = members
+            .values()
+            .filter(|member| pulses.may_be_active(member, now));
+        fenced.count() * 2 < all.count() || self.fault == Some(Fault::FenceWithoutBound)
+    }
+
     fn fence(&mut self, broker: &Broker, cause: String, now: Duration, out: &mut Vec<Action>) {
         let Some(session) = self.sessions.get_mut(&broker.node) else {
             return;
@@ -331,7 +391,7 @@ impl Liveness {
         }
         session.suspicion = Suspicion::None;
         session.proposing = true;
-        session.fencing = true;
+        session.fencing = Some(cause.clone());
         session.fence_retry_at = now + FENCE_RETRY;
         let (node, epoch) = (broker.node, broker.epoch);
         let command = Command::FenceBroker { node, epoch, cause };
@@ -367,17 +427,23 @@ impl Liveness {
             let Some(session) = self.sessions.get_mut(&broker.node) else {
                 continue;
             };
-            let silent = now.saturating_sub(session.last_progress);
-            if silent > self.timing.session_timeout {
-                if now < session.fence_retry_at {
-                    continue;
+            if let Some(cause) = session.fencing.clone() {
+                if now >= session.fence_retry_at {
+                    self.fence(broker, cause, now, out);
                 }
-                let since_heartbeat = now.saturating_sub(session.last_heartbeat);
+                continue;
+            }
+            let silent = now.saturating_sub(session.last_progress);
+            let timeout = self.timing.session_timeout.max(session.timeout);
+            if silent > timeout {
+                let since_heartbeat = session
+                    .last_heartbeat
+                    .map_or(silent, |at| now.saturating_sub(at));
                 let is_behind = session
                     .behind
                     .is_some_and(|(_, since)| since <= session.last_progress);
                 // Even a healthy broker's last heartbeat tells of some milliseconds without progress.
-                let is_silent = since_heartbeat > self.timing.session_timeout / 2;
+                let is_silent = since_heartbeat > timeout / 2;
                 let (what, lasts) = match (is_silent, is_behind) {
                     (true, _) => ("no heartbeat", since_heartbeat),
                     (_, true) => (

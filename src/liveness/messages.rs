@@ -24,6 +24,8 @@ pub struct LivenessTiming {
     pub rebalance_interval: Duration,
     /// The most leaderships given back at a time.
     pub rebalance_batch: usize,
+    /// For how long none is given back after a broker has vanished, unless it returns (M20).
+    pub rebalance_pause: Duration,
 }
 
 impl LivenessTiming {
@@ -35,6 +37,7 @@ impl LivenessTiming {
             first_contact: Duration::from_millis(100),
             rebalance_interval: Duration::from_secs(5),
             rebalance_batch: 16,
+            rebalance_pause: Duration::from_secs(30),
         }
     }
 }
@@ -65,6 +68,8 @@ pub struct Heartbeat {
 pub struct HeartbeatAnswer {
     /// The broker leads nothing any more, and the other brokers know: it may stop.
     pub may_stop: bool,
+    /// The controller is fencing the broker. The answer must not be sent, because it would renew the broker's lease (M16).
+    pub is_withheld: bool,
     /// Why the broker stays fenced although it is ready.
     pub stays_fenced: Option<StaysFenced>,
     /// The middle one of the brokers' wall clocks, so that one wrong clock deletes no records (R15). `None` until most

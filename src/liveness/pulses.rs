@@ -1,337 +1,345 @@
-//! Pulses, by which nodes find out that a machine has vanished long before its session ends (M27).
+//! Pulses, by which nodes find out that a machine has vanished long before its session ends (M27 to M29).
 //!
-//! A node sends one to each node that it observes or that observes it. Each pulse also names the nodes that its sender does
-//! not hear. So every node knows whom most others do not hear either.
+//! A node sends one to each node that it observes or that observes it. Each pulse names the nodes that its sender does not
+//! hear, and echoes the newest pulse of its receiver. From the first the controller learns that a broker has vanished. From
+//! the second a broker learns that it cannot have been fenced for that.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_types::{Incarnation, NodeId};
+use quorate_metadata::{MetadataImage, PULSES_LEVEL};
+use quorate_types::{Fault, Faults, Incarnation, NoFaults, NodeId};
 
-/// The most nodes that observe a broker.
-const MAX_OBSERVERS: usize = 8;
-/// Fewer observers prove nothing.
+use crate::roster::{Member, Roster};
+use crate::sender::{Echo, Pulse, PulseTiming, Sender};
+
+/// Fewer witnesses prove nothing.
 const MIN_WITNESSES: usize = 2;
-/// How much longer than the longest recent gap a silence must be.
-const GAP_FACTOR: u32 = 3;
-/// For how many minutes a gap counts as recent.
-const GAP_MINUTES: usize = 5;
-const MINUTE: Duration = Duration::from_secs(60);
 
-/// The times of pulses, which follow from the session timeout.
+/// The pulse is not from the registered process of a broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PulseTiming {
-    /// The pause between two pulses.
-    pub interval: Duration,
-    /// A node without a pulse for this long is silent, unless longer gaps are usual.
-    pub silence: Duration,
-    /// A node without a pulse for this long is silent in any case.
-    pub session: Duration,
-}
+pub struct UnknownSender;
 
-impl PulseTiming {
-    /// A sixtieth and a sixth of the session, but at least 50 and 500 ms.
-    pub fn new(session: Duration) -> Self {
-        Self {
-            interval: (session / 60).max(Duration::from_millis(50)),
-            silence: (session / 6).max(Duration::from_millis(500)),
-            session,
-        }
-    }
-}
-
-/// What a node tells another one.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Pulse {
-    /// The nodes that the sender does not hear.
-    pub silent: Vec<NodeId>,
-}
-
-/// The longest gap between two pulses in each of the last minutes.
-#[derive(Debug, Clone, Copy, Default)]
-struct Gaps {
-    minute: u128,
-    longest: [Duration; GAP_MINUTES],
-}
-
-impl Gaps {
-    fn add(&mut self, gap: Duration, now: Duration) {
-        let minute = now.as_nanos() / MINUTE.as_nanos();
-        for passed in (self.minute + 1..=minute).take(GAP_MINUTES) {
-            self.longest[(passed % GAP_MINUTES as u128) as usize] = Duration::ZERO;
-        }
-        self.minute = minute;
-        let current = &mut self.longest[(minute % GAP_MINUTES as u128) as usize];
-        *current = gap.max(*current);
-    }
-
-    fn longest(&self) -> Duration {
-        self.longest.into_iter().max().unwrap_or_default()
-    }
-}
-
-/// A process from which pulses have come.
-#[derive(Debug, Clone)]
-struct Sender {
-    incarnation: Incarnation,
-    last: Pulse,
-    heard_at: Duration,
-    gaps: Gaps,
-}
-
-/// What this node hears of the others. Bounded by the nodes that send to it.
+/// What this node hears of the others. Bounded by the registered brokers.
 #[derive(Debug)]
 pub struct Pulses {
-    me: NodeId,
-    timing: PulseTiming,
-    senders: BTreeMap<NodeId, Sender>,
+    fault: Option<Fault>,
+    pub(crate) me: NodeId,
+    incarnation: Incarnation,
+    pub(crate) timing: PulseTiming,
+    image: Arc<MetadataImage>,
+    pub(crate) roster: Roster,
+    pub(crate) senders: BTreeMap<NodeId, Sender>,
     last_tick: Duration,
     /// This process stood still before, and could not hear anybody.
     awake_since: Duration,
 }
 
 impl Pulses {
-    /// For a node that has heard nobody yet.
-    pub fn new(me: NodeId, timing: PulseTiming, now: Duration) -> Self {
+    /// For a process that knows no broker yet.
+    pub fn new(me: NodeId, incarnation: Incarnation, timing: PulseTiming, now: Duration) -> Self {
+        Self::new_with::<NoFaults>(me, incarnation, timing, now)
+    }
+
+    /// [`Self::new`] with a planted fault, for the simulator.
+    pub fn new_with<F: Faults>(
+        me: NodeId,
+        incarnation: Incarnation,
+        timing: PulseTiming,
+        now: Duration,
+    ) -> Self {
         Self {
+            fault: F::planted(),
             me,
+            incarnation,
             timing,
+            image: Arc::new(MetadataImage::new()),
+            roster: Roster::default(),
             senders: BTreeMap::new(),
             last_tick: now,
             awake_since: now,
         }
     }
 
-    /// Call this once in each [`PulseTiming::interval`], and forget the nodes that are no longer registered.
-    pub fn tick(&mut self, now: Duration, is_registered: impl Fn(NodeId) -> bool) {
-        if now.saturating_sub(self.last_tick) > self.timing.interval * 3 {
+    /// Takes this node's newest metadata image. Call it before any question about a broker.
+    pub fn take_image(&mut self, image: &Arc<MetadataImage>, now: Duration) {
+        if image.applied().index <= self.image.applied().index {
+            return;
+        }
+        let before = std::mem::replace(&mut self.image, Arc::clone(image));
+        if before.feature_level() < PULSES_LEVEL {
+            // Brokers may still have an image without pulses, and so no lease.
+            self.roster.reshuffled_at = now;
+        }
+        if !before.brokers().ptr_eq(image.brokers()) {
+            self.update_roster(now);
+        }
+    }
+
+    /// Takes the voters of the metadata quorum, sorted by id.
+    pub fn set_voters(&mut self, voters: &[NodeId], now: Duration) {
+        if self.roster.voters != voters {
+            self.roster.voters = voters.to_vec();
+            self.update_roster(now);
+        }
+    }
+
+    fn update_roster(&mut self, now: Duration) {
+        for node in self.roster.update(&self.image, now) {
+            if let Some(sender) = self.senders.get_mut(&node) {
+                sender.on_false_alarm(now);
+            }
+        }
+        let roster = &self.roster;
+        self.senders.retain(|node, sender| {
+            let registered = roster.members.get(node).map(|member| member.incarnation);
+            let is_near = roster.observes(self.me, *node) || roster.observes(*node, self.me);
+            is_near && registered == Some(sender.incarnation)
+        });
+    }
+
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.image.feature_level() >= PULSES_LEVEL
+    }
+
+    /// The nodes that this one observes or is observed by. None before this process is registered.
+    pub fn receivers(&self) -> impl Iterator<Item = NodeId> {
+        let (me, roster) = (self.me, &self.roster);
+        let registered = roster.members.get(&me).map(|member| member.incarnation);
+        let sends = self.is_enabled() && registered == Some(self.incarnation);
+        let brokers = roster.members.keys().copied().filter(move |_| sends);
+        brokers.filter(move |node| roster.observes(me, *node) || roster.observes(*node, me))
+    }
+
+    /// Call this at least once in each [`PulseTiming::interval`], and send the pulses that it returns.
+    pub fn tick(&mut self, now: Duration) -> Vec<(NodeId, Pulse)> {
+        if self.has_stood_still(now) {
             self.awake_since = now;
         }
         self.last_tick = now;
-        self.senders.retain(|node, _| is_registered(*node));
+        let missed = self.silent(now).map(|(node, _)| node);
+        let silent: Vec<NodeId> = missed.chain(self.never_heard(now)).collect();
+        let pulse = |to: NodeId| Pulse {
+            sent: now,
+            echo: self.senders.get(&to).map(|sender| Echo {
+                incarnation: sender.incarnation,
+                sent: sender.last.sent,
+                age: now.saturating_sub(sender.heard_at),
+                limit: sender.limit,
+            }),
+            silent: silent.clone(),
+            term: self.image.applied().term,
+            session: self.timing.session,
+        };
+        self.receivers().map(|to| (to, pulse(to))).collect()
     }
 
-    /// Handles a pulse. Its gap does not count if the node was silent, or is another process now.
+    fn has_stood_still(&self, now: Duration) -> bool {
+        now.saturating_sub(self.last_tick) > self.timing.stale_after()
+            && self.fault != Some(Fault::AccuseAfterStall)
+    }
+
+    /// Handles a pulse. Returns whether the sender has begun to echo this node's pulses, or begun again: that counts for
+    /// the [lease](Self::leased_until) only after the next heartbeat, which should not wait.
+    ///
+    /// # Errors
+    /// [`UnknownSender`]. The pulse keeps nobody alive.
     pub fn on_pulse(
         &mut self,
         from: NodeId,
         incarnation: Incarnation,
-        pulse: Pulse,
+        mut pulse: Pulse,
         now: Duration,
-    ) {
-        let known = self.senders.remove(&from);
-        let mut gaps = Gaps::default();
-        if let Some(before) = known.filter(|sender| sender.incarnation == incarnation) {
-            gaps = before.gaps;
-            // Otherwise a node that froze once could freeze for longer the next time.
-            if !self.is_silent(&before, now) {
-                gaps.add(
-                    now.saturating_sub(before.heard_at.max(self.awake_since)),
-                    now,
-                );
-            }
+    ) -> Result<bool, UnknownSender> {
+        let registered = self.roster.members.get(&from);
+        if from == self.me || registered.is_none_or(|member| member.incarnation != incarnation) {
+            return Err(UnknownSender);
         }
-        let sender = Sender {
-            incarnation,
-            last: pulse,
-            heard_at: now,
-            gaps,
+        let is_ours = |echo: &Echo| echo.incarnation == self.incarnation && echo.sent <= now;
+        pulse.echo = pulse.echo.filter(is_ours);
+        // The gap that ends now may be this node's own pause.
+        let awake_since = if self.has_stood_still(now) {
+            now
+        } else {
+            self.awake_since
         };
-        self.senders.insert(from, sender);
-    }
-
-    /// The pulse to send now.
-    pub fn pulse(&self, now: Duration) -> Pulse {
-        let silent = self
-            .senders
-            .iter()
-            .filter(|(_, sender)| self.is_silent(sender, now));
-        Pulse {
-            silent: silent.map(|(node, _)| *node).collect(),
+        let first = || Sender::new(incarnation, pulse.clone(), now);
+        let sender = self.senders.entry(from).or_insert_with(first);
+        // An older connection may still deliver.
+        if pulse.sent < sender.last.sent && now <= sender.heard_at + self.timing.session {
+            return Ok(false);
         }
-    }
-
-    /// A node that was never heard may run an older version.
-    fn is_silent(&self, sender: &Sender, now: Duration) -> bool {
-        let usual = sender.gaps.longest() * GAP_FACTOR;
-        let limit = self.timing.silence.max(usual).min(self.timing.session);
-        now.saturating_sub(sender.heard_at.max(self.awake_since)) > limit
-    }
-
-    /// Whether a node has vanished: this node does not hear it, and neither do most of its `observers`, two at least.
-    pub fn has_vanished(&self, node: NodeId, observers: &[NodeId], now: Duration) -> bool {
-        let hears_nothing = |observer: NodeId| {
-            let missed = if observer == self.me { node } else { observer };
-            let Some(sender) = self.senders.get(&missed) else {
-                return false;
-            };
-            if observer == self.me {
-                return self.is_silent(sender, now);
-            }
-            let is_fresh = now.saturating_sub(sender.heard_at) <= self.timing.interval * 3;
-            is_fresh && sender.last.silent.contains(&node)
-        };
-        let witnesses = observers
-            .iter()
-            .filter(|observer| hears_nothing(**observer))
-            .count();
-        hears_nothing(self.me) && witnesses >= MIN_WITNESSES && witnesses * 2 > observers.len()
-    }
-
-    /// The longest gap between two pulses of each node in the last five minutes in which it was not silent.
-    pub fn longest_gaps(&self) -> Vec<(NodeId, Duration)> {
-        let senders = self.senders.iter();
-        senders
-            .map(|(node, sender)| (*node, sender.gaps.longest()))
-            .collect()
-    }
-}
-
-/// The nodes that observe `node`: the other voters, then the next brokers by id, eight at most. `brokers` is sorted.
-pub fn observers(node: NodeId, brokers: &[NodeId], voters: &[NodeId]) -> Vec<NodeId> {
-    let is_voter = |other: &&NodeId| voters.contains(other);
-    let (first, others): (Vec<&NodeId>, Vec<&NodeId>) = brokers
-        .iter()
-        .filter(|other| **other != node)
-        .partition(is_voter);
-    let (after, before): (Vec<&NodeId>, Vec<&NodeId>) =
-        others.into_iter().partition(|other| **other > node);
-    let all = first.into_iter().chain(after).chain(before);
-    all.take(MAX_OBSERVERS).copied().collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const STEP: Duration = Duration::from_millis(50);
-
-    fn node(id: u32) -> NodeId {
-        NodeId::new(id)
-    }
-
-    fn at(milliseconds: u64) -> Duration {
-        Duration::from_millis(milliseconds)
-    }
-
-    /// Some nodes that send each other pulses.
-    struct Cluster {
-        nodes: Vec<Pulses>,
-        now: Duration,
-    }
-
-    impl Cluster {
-        fn new(count: u32) -> Self {
-            let timing = PulseTiming::new(Duration::from_secs(3));
-            let nodes = (1..=count).map(|id| Pulses::new(node(id), timing, Duration::ZERO));
-            Self {
-                nodes: nodes.collect(),
-                now: Duration::ZERO,
-            }
-        }
-
-        /// All nodes but the `frozen` one take their steps for some time. Pulses arrive where `reaches` says so.
-        fn run(&mut self, time: Duration, frozen: Option<u32>, reaches: impl Fn(u32, u32) -> bool) {
-            let end = self.now + time;
-            while self.now < end {
-                self.now += STEP;
-                let runs = |id: u32| Some(id) != frozen;
-                let ids: Vec<u32> = self.nodes.iter().map(|pulses| pulses.me.get()).collect();
-                for from in ids.iter().copied().filter(|id| runs(*id)) {
-                    let sender = &mut self.nodes[from as usize - 1];
-                    sender.tick(self.now, |_| true);
-                    let pulse = sender.pulse(self.now);
-                    let receivers = ids
-                        .iter()
-                        .filter(|to| **to != from && runs(**to) && reaches(from, **to));
-                    for to in receivers {
-                        let incarnation = Incarnation {
-                            start: 1,
-                            random: 1,
-                        };
-                        self.nodes[*to as usize - 1].on_pulse(
-                            node(from),
-                            incarnation,
-                            pulse.clone(),
-                            self.now,
-                        );
-                    }
-                }
-            }
-        }
-
-        /// The nodes that a node takes for vanished.
-        fn vanished(&self, seen_by: u32) -> Vec<u32> {
-            let ids: Vec<NodeId> = self.nodes.iter().map(|pulses| pulses.me).collect();
-            let pulses = &self.nodes[seen_by as usize - 1];
-            let gone = ids
-                .iter()
-                .filter(|id| pulses.has_vanished(**id, &observers(**id, &ids, &ids), self.now));
-            gone.map(|id| id.get()).collect()
-        }
-    }
-
-    #[test]
-    fn a_frozen_node_has_vanished_after_half_a_second() {
-        let mut cluster = Cluster::new(3);
-        cluster.run(at(2_000), None, |_, _| true);
-        cluster.run(at(450), Some(2), |_, _| true);
-        assert!(cluster.vanished(1).is_empty());
-        cluster.run(at(200), Some(2), |_, _| true);
-        assert_eq!(cluster.vanished(1), [2]);
-        assert_eq!(cluster.vanished(3), [2]);
-        // It was frozen itself, so it accuses nobody.
-        cluster.run(at(100), None, |_, _| true);
-        for id in 1..=3 {
-            assert!(cluster.vanished(id).is_empty(), "{id}");
-        }
-    }
-
-    #[test]
-    fn a_node_that_somebody_hears_has_not_vanished() {
-        let mut cluster = Cluster::new(3);
-        cluster.run(at(1_000), None, |_, _| true);
-        cluster.run(at(2_000), None, |from, to| {
-            (from, to) != (2, 1) && (from, to) != (1, 2)
+        let promised = pulse.echo.map(|echo| match self.fault {
+            Some(Fault::LeaseFromArrival) => now + echo.limit,
+            // An eighth less, because clocks differ.
+            _ => echo.sent + echo.limit - echo.limit / 8,
         });
-        for id in 1..=3 {
-            assert!(cluster.vanished(id).is_empty(), "{id}");
-        }
-        // Nodes 1 and 3 hear neither node 2 nor, one of two, proves anything in a cluster of two.
-        let mut pair = Cluster::new(2);
-        pair.run(at(1_000), None, |_, _| true);
-        pair.run(at(5_000), Some(2), |_, _| true);
-        assert!(pair.vanished(1).is_empty());
+        sender.hear(pulse, self.timing, awake_since, now);
+        Ok(promised.is_some_and(|until| sender.extend_support(until, now)))
     }
 
-    #[test]
-    fn after_a_long_gap_a_longer_silence_is_needed() {
-        let mut cluster = Cluster::new(3);
-        cluster.run(at(1_000), None, |_, _| true);
-        cluster.run(at(350), Some(2), |_, _| true);
-        cluster.run(at(1_000), None, |_, _| true);
-        let gap = cluster.nodes[0].longest_gaps()[0];
-        assert_eq!(gap, (node(2), at(400)));
-        cluster.run(at(1_100), Some(2), |_, _| true);
-        assert!(cluster.vanished(1).is_empty());
-        cluster.run(at(200), Some(2), |_, _| true);
-        assert_eq!(cluster.vanished(1), [2]);
-        // Five minutes later the gap is forgotten.
-        let mut later = Cluster::new(3);
-        later.run(at(350), Some(2), |_, _| true);
-        later.run(MINUTE * 7, None, |_, _| true);
-        later.run(at(600), Some(2), |_, _| true);
-        assert_eq!(later.vanished(1), [2]);
+    /// For how long a node has been silent to this one. A node that was never heard is not silent.
+    pub fn silent_for(&self, node: NodeId, now: Duration) -> Option<Duration> {
+        let since = self.senders.get(&node)?.silent_at(self.awake_since);
+        (now > since && !self.has_stood_still(now)).then(|| now - since)
     }
 
-    #[test]
-    fn voters_observe_first() {
-        let brokers: Vec<NodeId> = (1..=20).map(node).collect();
-        let ids = |observed: u32| -> Vec<u32> {
-            let found = observers(node(observed), &brokers, &[1, 2, 3].map(node));
-            found.iter().map(|id| id.get()).collect()
+    /// The nodes that are silent to this one, and for how long they have been.
+    pub fn silent(&self, now: Duration) -> impl Iterator<Item = (NodeId, Duration)> {
+        let nodes = self.senders.keys();
+        nodes.filter_map(move |node| Some((*node, self.silent_for(*node, now)?)))
+    }
+
+    /// The active brokers whose pulses have never arrived, although they and this node have long known of each other.
+    pub(crate) fn never_heard(&self, now: Duration) -> impl Iterator<Item = NodeId> {
+        let has_listened = move |node: &NodeId| {
+            let known = self
+                .roster
+                .members
+                .get(node)
+                .filter(|member| member.is_active);
+            let since = known.map(|member| member.changed_at.max(self.roster.reshuffled_at));
+            since.is_some_and(|at| !self.is_recent(at.max(self.awake_since), now))
         };
-        assert_eq!(ids(2), [1, 3, 4, 5, 6, 7, 8, 9]);
-        assert_eq!(ids(18), [1, 2, 3, 19, 20, 4, 5, 6]);
+        let unheard = self
+            .receivers()
+            .filter(|node| !self.senders.contains_key(node));
+        unheard.filter(move |node| has_listened(node) && has_listened(&self.me))
     }
+
+    /// The last pulse of a node, unless it is out of date.
+    pub(crate) fn fresh_pulse(&self, from: NodeId, now: Duration) -> Option<&Pulse> {
+        let sender = self.senders.get(&from)?;
+        let stale_after = self.timing.with(sender.last.session).stale_after();
+        (now.saturating_sub(sender.heard_at) <= stale_after).then_some(&sender.last)
+    }
+
+    /// Whether an observer says that it does not hear a node, and has said so after `since` and in this node's term. What
+    /// it said earlier may be older than an answer to the node's heartbeat, by this controller or a former one (M29).
+    fn accuses(&self, observer: NodeId, node: NodeId, since: Duration, now: Duration) -> bool {
+        if observer == self.me {
+            return self.silent_for(node, now).is_some();
+        }
+        self.fresh_pulse(observer, now).is_some_and(|pulse| {
+            pulse.silent.contains(&node)
+                && pulse.term >= self.image.applied().term
+                && pulse.echo.is_some_and(|echo| echo.sent >= since)
+        })
+    }
+
+    /// Whether a broker may still serve by an image from before a change that this node saw at `changed_at`.
+    pub(crate) fn is_recent(&self, changed_at: Duration, now: Duration) -> bool {
+        let sessions = self.senders.values().map(|sender| sender.last.session);
+        let longest = sessions.fold(self.timing.session, Duration::max);
+        // A sixth more, because clocks differ.
+        now.saturating_sub(changed_at) <= longest + longest / 6
+    }
+
+    /// Whether a broker is active in an image by which some broker may still serve.
+    pub(crate) fn may_be_active(&self, member: &Member, now: Duration) -> bool {
+        member.is_active || self.is_recent(member.changed_at, now)
+    }
+
+    /// M28: if a broker has vanished, for how long this node has had no pulse from it. `last_heartbeat` is when this node,
+    /// as the active controller, last had a heartbeat from it.
+    pub(crate) fn vanished_for(
+        &self,
+        node: NodeId,
+        last_heartbeat: Duration,
+        now: Duration,
+    ) -> Option<Duration> {
+        self.silent_for(node, now)?;
+        let sender = self.senders.get(&node)?;
+        let silence = self.timing.with(sender.last.session).silence;
+        if now.saturating_sub(last_heartbeat) <= silence
+            || self.is_recent(self.roster.reshuffled_at, now)
+        {
+            return None;
+        }
+        // The witnesses must be most of the observers in every image by which the broker may count its lease.
+        let all = self.roster.observers_of(node);
+        let observers = all.filter(|(_, member)| self.may_be_active(member, now));
+        let all_along = self
+            .roster
+            .observers_of(node)
+            .filter(|(_, member)| member.is_active && !self.is_recent(member.changed_at, now));
+        let witnesses = all_along.filter(|(id, _)| self.accuses(*id, node, last_heartbeat, now));
+        let is_proven = witnesses.count() > most_accusers(observers.count())
+            || self.fault == Some(Fault::OneWitness);
+        is_proven.then(|| now.saturating_sub(sender.heard_at))
+    }
+
+    /// Whether this node and a majority of all voters do not hear the leader of the quorum (M18).
+    pub fn has_leader_vanished(&self, leader: NodeId, now: Duration) -> bool {
+        let voters = &self.roster.voters;
+        let accuses = |voter: &&NodeId| self.accuses(**voter, leader, Duration::ZERO, now);
+        self.silent_for(leader, now).is_some()
+            && voters.iter().filter(accuses).count() > most_accusers(voters.len())
+    }
+
+    /// M29: until when this broker cannot be fenced for silence without its image showing it. `contact` is when it sent the
+    /// last heartbeat that counts as answered (M16); the lease ends a session after that at the latest.
+    pub fn leased_until(&self, contact: Duration) -> Duration {
+        let session_ends = contact + self.timing.session;
+        if !self.is_enabled() {
+            return session_ends;
+        }
+        // The controller may decide by an older image than this node's, but not by one from before this node was unfenced.
+        let unfenced = self
+            .roster
+            .members
+            .get(&self.me)
+            .and_then(|own| own.record.changed);
+        let is_stable = |member: &Member| {
+            member.record.changed <= unfenced || !self.is_recent(member.changed_at, contact)
+        };
+        let observers = self.roster.observers_of(self.me);
+        let mut promises: Vec<(Duration, bool)> = observers
+            .filter(|(_, member)| member.is_active || !is_stable(member))
+            .map(|(id, member)| {
+                let support = self.senders.get(&id).and_then(|sender| sender.support);
+                // Before its support began, the observer may have accused this broker. Only the controller knows what came of it.
+                let counts = support.filter(|known| {
+                    known.since <= contact || self.fault == Some(Fault::LeaseWithoutController)
+                });
+                (
+                    counts.map_or(Duration::ZERO, |known| known.until),
+                    is_stable(member),
+                )
+            })
+            .collect();
+        promises.sort_unstable();
+        let mut supporters = promises.iter().filter(|(_, stable)| *stable).count();
+        for (accusers, (until, stable)) in (1..).zip(promises) {
+            supporters -= usize::from(stable);
+            if accusers > most_accusers(accusers + supporters) {
+                return session_ends.min(until);
+            }
+        }
+        session_ends
+    }
+
+    /// Whether this node does not hear another one, although `controller` does (R6).
+    pub fn is_link_cut(&self, node: NodeId, controller: NodeId, now: Duration) -> bool {
+        let told = self.fresh_pulse(controller, now);
+        self.silent_for(node, now).is_some()
+            && told.is_some_and(|pulse| !pulse.silent.contains(&node))
+    }
+
+    /// The longest round trip to another node; zero if none is known.
+    pub fn longest_round_trip(&self) -> Duration {
+        let known = self.senders.values().filter_map(|sender| sender.round_trip);
+        known.max().unwrap_or_default()
+    }
+
+    /// For how long a node may be without a pulse before it is silent to this one; `None` if it was never heard.
+    pub fn limit(&self, node: NodeId) -> Option<Duration> {
+        self.senders.get(&node).map(|sender| sender.limit)
+    }
+}
+
+/// How many of a broker's observers can accuse it without proving anything.
+fn most_accusers(observers: usize) -> usize {
+    (observers / 2).max(MIN_WITNESSES - 1)
 }

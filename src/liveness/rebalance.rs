@@ -61,6 +61,8 @@ pub(crate) struct Rebalance {
     last: Duration,
     /// A proposal is in flight.
     proposing: bool,
+    /// Only partitions without a leader get one.
+    pub(crate) is_paused: bool,
     /// The last transfer of each leadership, at most one per partition.
     transfers: BTreeMap<TopicPartition, Transfer>,
 }
@@ -70,6 +72,7 @@ impl Rebalance {
         Self {
             last: now,
             proposing: false,
+            is_paused: false,
             transfers: BTreeMap::new(),
         }
     }
@@ -98,6 +101,7 @@ impl Rebalance {
                 broker.state == BrokerState::Active && broker.disk != DiskState::Full
             })
         };
+        let is_paused = self.is_paused;
         let due = |reg: &Registration| {
             let to = if reg.leader.is_none() {
                 // Also with a full disk: only a leader deletes expired records.
@@ -106,7 +110,9 @@ impl Rebalance {
             } else {
                 let preferred = reg.replicas.first().map(|replica| replica.node);
                 preferred
-                    .filter(|node| reg.leader != Some(*node) && reg.isr.contains(node))
+                    .filter(|node| {
+                        !is_paused && reg.leader != Some(*node) && reg.isr.contains(node)
+                    })
                     .and_then(|node| active(&node))
             };
             to.map(|broker| broker.epoch)

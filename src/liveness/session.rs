@@ -42,7 +42,10 @@ pub(crate) struct Session {
     pub(crate) epoch: BrokerEpoch,
     /// When the broker last made progress, as its heartbeats say. The session runs from then.
     pub(crate) last_progress: Duration,
-    pub(crate) last_heartbeat: Duration,
+    /// `None` until this controller has had one.
+    pub(crate) last_heartbeat: Option<Duration>,
+    /// The broker's own `broker-session-timeout`, as its pulses say; zero if it sends none.
+    pub(crate) timeout: Duration,
     pub(crate) connection: Option<ConnectionId>,
     pub(crate) applied: RaftIndex,
     /// An entry of the metadata log that the broker had not applied at a heartbeat, and when that was.
@@ -54,8 +57,9 @@ pub(crate) struct Session {
     pub(crate) calling_back: bool,
     /// Why the last such probe failed.
     pub(crate) stays_fenced: Option<StaysFenced>,
-    /// A fencing was proposed and is not in the image yet.
-    pub(crate) fencing: bool,
+    /// The cause of a fencing that is not in the image yet. An attempt that timed out may still be applied, so the
+    /// controller repeats it until the image shows it (M16).
+    pub(crate) fencing: Option<String>,
     /// The fencing is not proposed again before this time.
     pub(crate) fence_retry_at: Duration,
     /// Fencings in a row.
@@ -72,7 +76,8 @@ impl Session {
         Self {
             epoch,
             last_progress: now,
-            last_heartbeat: now,
+            last_heartbeat: None,
+            timeout: Duration::ZERO,
             connection: None,
             applied: RaftIndex::ZERO,
             behind: None,
@@ -80,7 +85,7 @@ impl Session {
             proposing: false,
             calling_back: false,
             stays_fenced: None,
-            fencing: false,
+            fencing: None,
             fence_retry_at: Duration::ZERO,
             fence_count: 0,
             fenced_until: Duration::ZERO,

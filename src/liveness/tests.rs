@@ -17,7 +17,7 @@ use crate::{
     StaysFenced,
 };
 
-const LIFE: Incarnation = Incarnation {
+pub(crate) const LIFE: Incarnation = Incarnation {
     start: 1,
     random: 1,
 };
@@ -25,7 +25,7 @@ const NODE: NodeId = NodeId::new(1);
 const WALL: Timestamp = Timestamp::from_millis(1_000_000);
 const LINK: ConnectionId = ConnectionId(5);
 
-fn apply(image: &mut MetadataImage, command: Command) {
+pub(crate) fn apply(image: &mut MetadataImage, command: Command) {
     let index = image.applied().index.next();
     let envelope = Envelope {
         origin: Origin {

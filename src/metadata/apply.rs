@@ -32,6 +32,8 @@ pub(crate) struct Transaction<'a> {
     pub(crate) at: LogId,
     pub(crate) time: Timestamp,
     events: Vec<ClusterEvent>,
+    /// The cause of the last event, whose text is used again: one fencing may cause 10,000 elections.
+    last_cause: Option<Cause>,
     pub(crate) fault: Option<Fault>,
 }
 
@@ -50,7 +52,12 @@ impl Transaction<'_> {
             cause: reason.into(),
         };
         let about = subject.into();
-        self.events.push(entry.about(about.clone()));
+        let text = match self.events.last() {
+            Some(last) if self.last_cause.as_ref() == Some(&entry.cause) => last.cause.clone(),
+            _ => entry.cause.to_string(),
+        };
+        self.last_cause = Some(entry.cause.clone());
+        self.events.push(entry.about(about.clone(), text));
         self.image.history.record(about, entry);
     }
 
@@ -147,6 +154,7 @@ impl MetadataImage {
             at: self.applied,
             time: Timestamp::default(),
             events: Vec::new(),
+            last_cause: None,
             fault: None,
         };
         transaction.run(command)
@@ -265,6 +273,7 @@ impl MetadataImage {
             at,
             time: envelope.time,
             events: Vec::new(),
+            last_cause: None,
             fault,
         };
         let mut outcomes = Vec::with_capacity(envelope.commands.len());

@@ -1,5 +1,7 @@
 //! Registers, unfences, fences and stops brokers (R8, R9).
 
+use std::sync::Arc;
+
 use quorate_types::{BrokerEpoch, ErrorCode, Fault, NodeId, RaftIndex, TopicPartition};
 
 use crate::apply::Transaction;
@@ -8,7 +10,11 @@ use crate::cause::{self, Cause, Reason, truncated};
 use crate::command::{Outcome, RegisterBroker};
 use crate::election::{Unclean, remove_from_isr, remove_from_isr_and_elr};
 use crate::event::EventKind;
+use crate::features::PULSES_LEVEL;
 use crate::partition::Registration;
+
+/// A broker that is unfenced at most this long after a fencing for silence was only slow (M30).
+const FALSE_ALARM_MS: u64 = 10_000;
 
 /// An older copy of a data directory may not keep the directory's id, because it lacks records that
 /// the directory has acknowledged since.
@@ -112,10 +118,7 @@ impl Transaction<'_> {
         let other_directory = known.directory != register.directory;
         let clean = register.clean_epoch == Some(known.epoch);
         let cache_lost = !clean && known.boot != register.boot;
-        for id in self.partitions_of(node) {
-            let Some(old) = self.image.partition(&id).cloned() else {
-                continue;
-            };
+        for (id, old) in self.partitions_of(node) {
             let mut new = Registration::clone(&old);
             let damaged = register
                 .damaged
@@ -182,11 +185,15 @@ impl Transaction<'_> {
         }
         self.set_state(node, BrokerState::Active);
         self.raise_seen(node, RaftIndex::new(epoch.get()));
+        let vanished_at = self.image.history.vanished_at(node);
+        let away_ms = vanished_at.map(|at| self.time.millis().abs_diff(at.millis()));
+        if self.image.feature_level >= PULSES_LEVEL
+            && away_ms.is_some_and(|away| away <= FALSE_ALARM_MS)
+        {
+            self.emit(node, EventKind::FalseAlarm, Reason::Ready);
+        }
         self.emit(node, EventKind::BrokerUnfenced, Reason::Ready);
-        for id in self.partitions_of(node) {
-            let Some(old) = self.image.partition(&id).cloned() else {
-                continue;
-            };
+        for (id, old) in self.partitions_of(node) {
             let mut new = Registration::clone(&old);
             self.elect_if_offline(id, &mut new, None, Unclean::AsSet);
             if new != *old {
@@ -239,10 +246,7 @@ impl Transaction<'_> {
     /// leaderships. The leader epoch of a partition that it led rises even if no other replica can
     /// lead.
     fn remove_roles(&mut self, node: NodeId, cause: &Cause, unclean: Unclean) {
-        for id in self.partitions_of(node) {
-            let Some(old) = self.image.partition(&id).cloned() else {
-                continue;
-            };
+        for (id, old) in self.partitions_of(node) {
             let mut new = Registration::clone(&old);
             remove_from_isr(&mut new, node, self.min_isr(id, &old));
             if self.fault == Some(Fault::DropLastMember) {
@@ -259,11 +263,11 @@ impl Transaction<'_> {
         }
     }
 
-    pub(crate) fn partitions_of(&self, node: NodeId) -> Vec<TopicPartition> {
+    pub(crate) fn partitions_of(&self, node: NodeId) -> Vec<(TopicPartition, Arc<Registration>)> {
         let partitions = self.image.partitions.iter();
         partitions
             .filter(|(_, reg)| reg.has_replica(node))
-            .map(|(id, _)| *id)
+            .map(|(id, reg)| (*id, Arc::clone(reg)))
             .collect()
     }
 

@@ -44,11 +44,10 @@ impl Transaction<'_> {
     /// `acks=all`.
     fn move_from_full_disk(&mut self, node: NodeId) {
         let cause = Cause::from(Reason::FullDisk { node });
-        for id in self.partitions_of(node) {
-            let registration = self.image.partition(&id).cloned();
-            let Some(old) = registration.filter(|old| old.leader == Some(node)) else {
+        for (id, old) in self.partitions_of(node) {
+            if old.leader != Some(node) {
                 continue;
-            };
+            }
             let takes_records = |member: &&NodeId| {
                 self.image.is_active(**member) && !self.image.has_full_disk(**member)
             };

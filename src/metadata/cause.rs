@@ -12,6 +12,9 @@ const TEXT_MAX: usize = 240;
 
 /// How the cause of a fencing begins if the broker's process has ended. Otherwise the process may be frozen or stuck.
 pub const PROCESS_GONE: &str = "its process is gone";
+/// How the cause of a fencing begins if most of the broker's observers did not hear it (M28). Applying a command looks for
+/// this text, so it must never change.
+pub const VANISHED: &str = "most nodes do not hear it";
 
 /// The cause of an event. Cheap to clone: one fencing may cause 10,000 elections.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -92,6 +95,11 @@ pub enum BrokerChange {
 }
 
 impl Cause {
+    /// Whether this is the cause of a fencing for silence.
+    pub(crate) fn is_vanished(&self) -> bool {
+        matches!(&*self.0, Reason::Words(text) if text.starts_with(VANISHED))
+    }
+
     /// What a broker did, if that is the cause.
     pub(crate) fn broker_change(&self) -> Option<BrokerChange> {
         let change = match &*self.0 {

@@ -99,6 +99,8 @@ event_kinds! { subject;
     /// A broker has lost its roles, because its session timed out or its process is gone.
     #[serde(rename = "fenced")]
     BrokerFenced = "broker-fenced", "{subject} fenced";
+    /// A broker that was fenced for silence is back as the same process within seconds (M30).
+    FalseAlarm = "false-alarm", "{subject} was fenced by a false alarm: for ten minutes it may be silent twice as long";
     /// A broker was asked to stop, and its roles move to others.
     #[serde(rename = "stopping")]
     BrokerShuttingDown = "broker-shutting-down", "{subject} is shutting down";

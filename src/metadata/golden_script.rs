@@ -156,6 +156,7 @@ pub(crate) fn script<'a>(apply: impl FnMut(Step, LogId) -> MetadataImage + 'a) {
     level_three(&mut life);
     level_four(&mut life);
     level_five(&mut life);
+    level_six(&mut life);
 }
 
 fn brokers_and_topics(life: &mut Life) {
@@ -520,6 +521,23 @@ fn level_five(life: &mut Life) {
             commits: vec![commit],
         });
     }
+}
+
+/// What came with feature level 6: a broker that is back soon after a fencing for silence was a false alarm.
+fn level_six(life: &mut Life) {
+    for (id, directory) in [(1, 1), (2, 12), (3, 3)] {
+        life.start(RegisterBroker {
+            max_level: 6,
+            ..register(id, 13, directory, 1)
+        });
+    }
+    life.run(Command::SetFeature { level: 6 });
+    life.run(Command::FenceBroker {
+        node: node(2),
+        epoch: life.epoch(2),
+        cause: "most nodes do not hear it: no pulse for 512 ms".to_owned(),
+    });
+    life.unfence(2);
 }
 
 fn producers(life: &mut Life) {

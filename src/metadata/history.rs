@@ -28,15 +28,41 @@ pub(crate) struct HistoryEntry {
 }
 
 impl HistoryEntry {
-    pub(crate) fn about(&self, subject: EventSubject) -> ClusterEvent {
+    /// `cause` is the text of its cause.
+    pub(crate) fn about(&self, subject: EventSubject, cause: String) -> ClusterEvent {
         ClusterEvent {
             index: self.index,
             time: self.time,
             subject,
             kind: self.kind.clone(),
-            cause: self.cause.to_string(),
+            cause,
             broker_change: self.cause.broker_change(),
         }
+    }
+}
+
+/// The entries of the metadata log at which a broker's state changed, as far as its history goes back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct BrokerRecord {
+    /// The last change of any kind.
+    pub changed: Option<RaftIndex>,
+    /// The last fencing for silence (M28).
+    pub vanished: Option<RaftIndex>,
+    /// The last false alarm (M30).
+    pub false_alarm: Option<RaftIndex>,
+}
+
+impl HistoryEntry {
+    fn changes_broker_state(&self) -> bool {
+        use EventKind::{BrokerFenced, BrokerRegistered, BrokerShuttingDown, BrokerUnfenced};
+        matches!(
+            self.kind,
+            BrokerRegistered(_) | BrokerUnfenced | BrokerFenced | BrokerShuttingDown
+        )
+    }
+
+    fn is_fencing_for_silence(&self) -> bool {
+        self.kind == EventKind::BrokerFenced && self.cause.is_vanished()
     }
 }
 
@@ -56,7 +82,9 @@ fn push<K: Ord + Clone>(histories: &mut OrdMap<K, Entries>, key: K, entry: Histo
 
 fn events(history: Option<&Entries>, subject: &EventSubject) -> Vec<ClusterEvent> {
     let entries = history.into_iter().flat_map(|entries| entries.iter());
-    entries.map(|entry| entry.about(subject.clone())).collect()
+    entries
+        .map(|entry| entry.about(subject.clone(), entry.cause.to_string()))
+        .collect()
 }
 
 /// The histories of all partitions, topics and brokers.
@@ -95,6 +123,26 @@ impl History {
     /// The events of a broker, oldest first.
     pub(crate) fn of_broker(&self, node: NodeId) -> Vec<ClusterEvent> {
         events(self.brokers.get(&node), &EventSubject::Broker(node))
+    }
+
+    fn last_of_broker(&self, node: NodeId, is: fn(&HistoryEntry) -> bool) -> Option<&HistoryEntry> {
+        let found = self.brokers.get(&node)?.iter().rfind(|entry| is(entry));
+        found.map(|entry| &**entry)
+    }
+
+    pub(crate) fn broker_record(&self, node: NodeId) -> BrokerRecord {
+        let last = |is| self.last_of_broker(node, is).map(|entry| entry.index);
+        BrokerRecord {
+            changed: last(HistoryEntry::changes_broker_state),
+            vanished: last(HistoryEntry::is_fencing_for_silence),
+            false_alarm: last(|entry| entry.kind == EventKind::FalseAlarm),
+        }
+    }
+
+    /// When the broker was fenced for silence; `None` if its state has changed since.
+    pub(crate) fn vanished_at(&self, node: NodeId) -> Option<Timestamp> {
+        let last = self.last_of_broker(node, HistoryEntry::changes_broker_state)?;
+        last.is_fencing_for_silence().then_some(last.time)
     }
 
     /// When the broker was asked to stop; `None` if it has served since.

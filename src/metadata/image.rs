@@ -15,6 +15,7 @@ use crate::command::LogId;
 use crate::event::ClusterEvent;
 use crate::features::first_level;
 use crate::group::{ConsumerMembers, Group, Offsets, Shard, group_shard};
+use crate::history::BrokerRecord;
 use crate::history::History;
 use crate::origins::Origins;
 use crate::partition::Registration;
@@ -154,6 +155,11 @@ impl MetadataImage {
     /// The last 32 events of the broker, oldest first.
     pub fn broker_history(&self, node: NodeId) -> Vec<ClusterEvent> {
         self.history.of_broker(node)
+    }
+
+    /// When a broker's state last changed, and when it was last fenced for silence.
+    pub fn broker_record(&self, node: NodeId) -> BrokerRecord {
+        self.history.broker_record(node)
     }
 
     /// When a broker that does not serve was asked to stop. `None` if it lost its roles in another way. For what clients

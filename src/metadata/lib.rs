@@ -64,7 +64,7 @@ mod topic_tests;
 
 pub use apply::Applied;
 pub use broker::{Broker, BrokerState, DiskState};
-pub use cause::{BrokerChange, PROCESS_GONE};
+pub use cause::{BrokerChange, PROCESS_GONE, VANISHED};
 pub use classic_members::{
     Assignment, ClassicChange, ClassicMember, ClassicMembers, StoredClassicMembers,
 };
@@ -77,7 +77,7 @@ pub use command::{
 pub use committed_position::CommittedPosition;
 pub use delta::Delta;
 pub use event::{ClusterEvent, EventKind, EventSubject};
-pub use features::{MAX_LEVEL, MIN_LEVEL, UnknownLevel, check_level};
+pub use features::{MAX_LEVEL, MIN_LEVEL, PULSES_LEVEL, UnknownLevel, check_level};
 pub use group::{
     CommittedOffset, ConsumerMembers, GROUP_SHARDS, Group, GroupMembers, GroupVersion, Member,
     MemberProfile, Offsets, Owned, Shard, group_shard,
@@ -85,6 +85,7 @@ pub use group::{
 pub use group_command::{
     AlterGroup, Committer, MemberChange, OffsetCommit, OffsetToCommit, RefusedItem,
 };
+pub use history::BrokerRecord;
 pub use image::MetadataImage;
 pub use partition::{DataLoss, Registration, ReplicaAssignment};
 pub use shared_address::SharedAddress;

@@ -56,9 +56,9 @@ pub(crate) fn quorum_config(settings: &NodeSettings, directory: &DataDirectory) 
         path: settings.data_dir.join("metadata"),
         controllers: settings.controllers.clone(),
         advertise: settings.internal_advertise.clone(),
-        heartbeat: settings.raft_heartbeat,
-        election_min: settings.raft_election_min,
-        election_max: settings.raft_election_max,
+        heartbeat: settings.election_timeout() / 10,
+        election_min: settings.election_timeout() / 2,
+        election_max: settings.election_timeout(),
         session_timeout: settings.broker_session_timeout,
         snapshot_every: settings.snapshot_every_entries,
         snapshot_every_bytes: settings.snapshot_every_bytes,
@@ -72,12 +72,12 @@ pub(crate) fn broker_config(settings: &NodeSettings) -> BrokerConfig {
         timing: Timing {
             replica_lag_time_max: settings.replica_lag_time_max,
             session_timeout: settings.broker_session_timeout,
-            heartbeat_interval: settings.heartbeat_interval,
+            heartbeat_interval: settings.heartbeat_interval(),
             producer_id_expiration: settings.producer_id_expiration,
             ..Timing::default()
         },
         lifecycle: LifecycleConfig {
-            heartbeat_interval: settings.heartbeat_interval,
+            heartbeat_interval: settings.heartbeat_interval(),
             session_timeout: settings.broker_session_timeout,
             controllers: settings.controllers.clone(),
         },

@@ -265,19 +265,7 @@ impl Gauges {
             "Last entry in this node's newest metadata snapshot",
             index(quorum.snapshot),
         );
-        let name = "quorate_pulse_gap_max_seconds";
-        text.gauge(
-            name,
-            "Longest time without a pulse from another node in the last five minutes",
-        );
-        for (node, gap) in self.quorum.pulse_gaps() {
-            text.value(name, &format!("node=\"{node}\""), gap.as_secs_f64());
-        }
-        let counted = "quorate_vanished_brokers_total";
-        let help =
-            "How often most nodes heard nothing from a broker, counted by the active controller";
-        text.head(counted, "counter", help);
-        text.value(counted, "", self.quorum.vanished());
+        self.pulses(text);
         text.single("quorate_topics", "Topics", image.topics().len());
         text.gauge("quorate_brokers", "Brokers of the cluster, by state");
         for (state, name) in [
@@ -288,6 +276,45 @@ impl Gauges {
             let brokers = image.brokers().values();
             let count = brokers.filter(|broker| broker.state == state).count();
             text.value("quorate_brokers", &format!("state=\"{name}\""), count);
+        }
+    }
+
+    fn pulses(&self, text: &mut Text) {
+        let name = "quorate_pulse_gap_max_seconds";
+        text.gauge(
+            name,
+            "Longest time without a pulse from another node in the last five minutes",
+        );
+        let peers = self
+            .quorum
+            .with_pulses(|pulses, now| pulses.report(now).peers);
+        let label = |node| format!("node=\"{node}\"");
+        for peer in &peers {
+            text.value(name, &label(peer.node), peer.longest_gap.as_secs_f64());
+        }
+        let limits = "quorate_silence_limit_seconds";
+        text.gauge(
+            limits,
+            "Time without a pulse after which another node is silent",
+        );
+        for peer in &peers {
+            text.value(limits, &label(peer.node), peer.limit.as_secs_f64());
+        }
+        let (vanished, false_alarms) = self.quorum.silence_counts();
+        for (counter, help, count) in [
+            (
+                "quorate_vanished_brokers_total",
+                "Fencings of brokers that most nodes did not hear",
+                vanished,
+            ),
+            (
+                "quorate_false_alarms_total",
+                "Such fencings after which the same process was back within 10 s",
+                false_alarms,
+            ),
+        ] {
+            text.head(counter, "counter", help);
+            text.value(counter, "", count);
         }
     }
 

@@ -1,13 +1,13 @@
-//! What Kafka clients see of a broker that is stopped in order.
+//! What Kafka clients see of a broker that is stopped in order, or has vanished.
 
 use std::time::Duration;
 
 use kafka_protocol::messages::{ApiVersionsRequest, MetadataRequest};
-use quorate_metadata::BrokerState;
-use quorate_types::{Endpoint, NodeId};
+use quorate_metadata::{BrokerState, Command, MAX_LEVEL, RegisterBroker, VANISHED};
+use quorate_types::{DirectoryId, Endpoint, ErrorCode, Incarnation, NodeId};
 
-use crate::kafka_tests::{KafkaClient, listener};
-use crate::tests::{create_of, eventually, plan, reserve_port, start_with, stop};
+use crate::kafka_tests::{KafkaClient, batch, listener, produce, start_kafka, text};
+use crate::tests::{DEADLINE, create_of, eventually, plan, reserve_port, start_with, stop};
 
 /// The listed brokers with their racks.
 async fn racks(client: &mut KafkaClient) -> Vec<(i32, String)> {
@@ -35,7 +35,6 @@ async fn a_broker_that_restarts_keeps_its_rack() {
         settings.kafka_listeners = vec![listener(&ports[id as usize - 1])];
         settings.rack = Some(format!("r{id}"));
         settings.broker_session_timeout = Duration::from_secs(1);
-        settings.heartbeat_interval = Duration::from_millis(100);
     })
     .await;
     let all = [(1, "r1"), (2, "r2"), (3, "r3")].map(|(id, rack)| (id, rack.to_owned()));
@@ -68,5 +67,48 @@ async fn a_broker_that_restarts_keeps_its_rack() {
     new.call(0, &ApiVersionsRequest::default()).await;
     assert_eq!(racks(&mut new).await, all[..2]);
     assert_eq!(racks(&mut new).await, all);
+    stop(running).await;
+}
+
+/// M31. Java's producer must not be refused.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_librdkafka_is_refused_after_a_broker_has_vanished() {
+    let root = tempfile::tempdir().unwrap();
+    let (running, at, topic) = start_kafka(root.path()).await;
+    let mut clients = Vec::new();
+    for software in ["confluent-kafka-python", "apache-kafka-java"] {
+        let mut client = KafkaClient::connect(&at).await;
+        let named = ApiVersionsRequest::default().with_client_software_name(text(software));
+        client.call(3, &named).await;
+        clients.push(client);
+    }
+    let (quorum, node) = (&running[0].quorum, NodeId::new(9));
+    let life = Incarnation {
+        start: 1,
+        random: 1,
+    };
+    let (_silent, address) = reserve_port("127.0.0.22");
+    let register = Command::RegisterBroker(RegisterBroker {
+        max_level: MAX_LEVEL,
+        ..RegisterBroker::new(node, DirectoryId::from_bytes([9; 16]), life, address)
+    });
+    quorum.propose(vec![register], DEADLINE).await.unwrap();
+    let epoch = quorum.image().broker(node).unwrap().epoch;
+    let fence = Command::FenceBroker {
+        node,
+        epoch,
+        cause: VANISHED.to_owned(),
+    };
+    quorum.propose(vec![fence], DEADLINE).await.unwrap();
+    let request = produce(9, topic, batch(&[b"a"]));
+    let refused = ErrorCode::NotLeaderOrFollower.number();
+    for (client, first) in clients.iter_mut().zip([refused, 0]) {
+        let mut code =
+            async || client.call(9, &request).await.responses[0].partition_responses[0].error_code;
+        assert_eq!(code().await, first);
+        // librdkafka's own pause before it sends a batch again.
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        assert_eq!(code().await, 0);
+    }
     stop(running).await;
 }

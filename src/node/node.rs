@@ -171,6 +171,9 @@ impl Node {
         if tools.metrics.is_some() {
             describe_metrics();
         }
+        for warning in &requested.warnings {
+            tracing::warn!("{warning}");
+        }
         // The listeners come first: if a port is taken, the start fails without touching the directory.
         let listener = listen("--listen", &requested.listen).await?;
         let nodes = listen("--internal-listen", &requested.internal_listen).await?;

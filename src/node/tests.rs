@@ -360,7 +360,7 @@ async fn the_feature_level_is_shown_and_cannot_exceed_what_the_brokers_support()
     };
     let (mut client, level, highest) = eventually("an active broker", connect).await;
     // A new cluster starts with the highest level.
-    assert_eq!((level, highest), (5, quorate_metadata::MAX_LEVEL));
+    assert_eq!((level, highest), (6, quorate_metadata::MAX_LEVEL));
     let same = client.set_feature(v1::SetFeatureRequest { level }).await;
     assert_eq!(same.unwrap().into_inner().level, level);
     let level = highest + 1;
@@ -379,7 +379,6 @@ async fn creating_logs_for_longer_than_a_session_fences_no_node() {
     let slow = |settings: &mut NodeSettings| {
         settings.test_fsync_delay_ms = 700;
         settings.broker_session_timeout = SESSION;
-        settings.heartbeat_interval = Duration::from_millis(100);
     };
     let running = start_with(&plan, root.path(), slow).await;
     eventually("an active node", async || running[0].broker.ready()).await;

@@ -101,6 +101,7 @@ fn print_json(cluster: &v1::DescribeClusterResponse, counts: &StatusCounts) -> O
         "lists_differ": quorum.and_then(|known| known.lists_differ.as_ref()),
         "warnings": cluster.warnings,
         "feature_level": cluster.feature_level,
+        "failure_detection": cluster.failure_detection,
         "brokers": cluster.brokers.len(),
         "active_brokers": counts.active_brokers,
         "findings": cluster.findings.iter().map(finding_as_json).collect::<Vec<_>>(),
@@ -145,6 +146,9 @@ fn print_text(cluster: &v1::DescribeClusterResponse, counts: &StatusCounts) -> O
     row("features", &format!("level {}", feature_level(cluster)))?;
     let (active, all) = (counts.active_brokers, cluster.brokers.len());
     row("brokers", &format!("{active} of {all} active"))?;
+    for (number, limit) in cluster.failure_detection.iter().enumerate() {
+        row(if number == 0 { "failover" } else { "" }, limit)?;
+    }
     for (number, (node, storage)) in disks(cluster).enumerate() {
         let name = if number == 0 { "disks" } else { "" };
         let [logs, free, size] = [storage.logs, storage.free, storage.size].map(ByteSize);

@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
-use quorate_config::{KEYS, Key};
+use quorate_config::{KEYS, Key, REMOVED};
 
 const CONFIG: &str = "config";
 const PRINT: &str = "print-config";
@@ -61,6 +61,7 @@ impl Args for ServerArgs {
             command = command.arg(setting(key).help_heading(heading));
         }
         command
+            .args(REMOVED.map(|name| Arg::new(name).long(name).hide(true)))
             .arg(
                 Arg::new(CONFIG)
                     .long(CONFIG)
@@ -92,15 +93,13 @@ impl Args for ServerArgs {
 
 impl FromArgMatches for ServerArgs {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let given = |key: &'static Key| {
-            let value = matches.get_one::<String>(key.name)?;
-            Some((key.name, value.clone()))
-        };
+        let given = |name: &'static str| Some((name, matches.get_one::<String>(name)?.clone()));
+        let names = KEYS.iter().map(|key| key.name).chain(REMOVED);
         Ok(Self {
             config: matches.get_one::<PathBuf>(CONFIG).cloned(),
             print_config: matches.get_flag(PRINT),
             exit_with_parent: matches.get_flag(WITH_PARENT),
-            settings: KEYS.iter().filter_map(given).collect(),
+            settings: names.filter_map(given).collect(),
         })
     }
 

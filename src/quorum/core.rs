@@ -2,7 +2,6 @@
 //! and confirm that this node leads.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
@@ -109,9 +108,9 @@ pub(crate) struct Core {
     pub(crate) last_read_index: LastReadIndex,
     /// The start of this process's monotonic time, in which pulses are counted.
     pub(crate) started: Instant,
-    pub(crate) pulses: Mutex<Pulses>,
-    /// How often pulses have shown to this node as the leader that a broker has vanished.
-    pub(crate) vanished: AtomicU64,
+    pulses: Mutex<Pulses>,
+    /// Changes when an observer begins to echo this node's pulses, or begins again.
+    pub(crate) new_echoes: watch::Sender<()>,
 }
 
 #[derive(Debug)]
@@ -147,8 +146,13 @@ impl Core {
         let (node, timing) = (config.node, PulseTiming::new(config.session_timeout));
         Self {
             started: Instant::now(),
-            pulses: Mutex::new(Pulses::new(node, timing, Duration::ZERO)),
-            vanished: AtomicU64::default(),
+            pulses: Mutex::new(Pulses::new(
+                node,
+                config.incarnation,
+                timing,
+                Duration::ZERO,
+            )),
+            new_echoes: watch::Sender::new(()),
             config,
             raft,
             write_stall,
@@ -171,6 +175,14 @@ impl Core {
 
     pub(crate) fn me(&self) -> RaftId {
         self.peers.me()
+    }
+
+    /// Calls a function with the pulses, which have the newest image, and the time on their clock.
+    pub(crate) fn with_pulses<T>(&self, call: impl FnOnce(&mut Pulses, Duration) -> T) -> T {
+        let image = self.view.image();
+        let (mut pulses, now) = (self.pulses.lock(), self.started.elapsed());
+        pulses.take_image(&image, now);
+        call(&mut pulses, now)
     }
 
     pub(crate) fn metrics(&self) -> Metrics {
@@ -272,6 +284,11 @@ impl Core {
         }
         let membership = &metrics.membership_config;
         self.peers.update_membership(membership.membership());
+        // While a voter's disk is replaced, two voters have its node id.
+        let mut voters: Vec<NodeId> = membership.voter_ids().map(|id| id.node).collect();
+        voters.sort_unstable();
+        voters.dedup();
+        self.with_pulses(|pulses, now| pulses.set_voters(&voters, now));
         let leader = metrics.current_leader.and_then(|id| {
             let node = membership.get_node(&id)?;
             Some(Leader {

@@ -29,6 +29,7 @@ use crate::ids::{Peer, RaftId, RaftLogId, TypeConfig, Vote};
 use crate::network::Network;
 use crate::peers::{process_is_gone, to_proto};
 
+/// The shortest round. Between nodes that are far apart it takes two round trips.
 const ROUND_INTERVAL: Duration = Duration::from_millis(50);
 /// After this many rounds without a new leader, the old one is probed again.
 const MAX_ROUNDS: usize = 40;
@@ -121,14 +122,16 @@ async fn replace(core: &Core, leader: &Leader) {
         .leader_vote()
         .filter(|(id, _)| *id == leader.id)
         .map(|(_, vote)| vote);
-    let mut stalled = StalledElection::new(core.metrics().vote);
+    let round_trip = core.with_pulses(|pulses, _| pulses.longest_round_trip());
+    let interval = ROUND_INTERVAL.max(round_trip * 2);
+    let mut stalled = StalledElection::new(core.metrics().vote, interval);
     for round in 0..MAX_ROUNDS {
         let vote = core.metrics().vote;
         if vote.is_committed() && Some(vote) != dead {
             return;
         }
-        let ranking = rank_candidates(core, leader.id, vote).await;
-        let next_round = Instant::now() + ROUND_INTERVAL;
+        let ranking = rank_candidates(core, leader.id, vote, interval).await;
+        let next_round = Instant::now() + interval;
         let done = if vote.is_committed() {
             // Drops the lease, and starts an election at the target. The dead leader as the target means
             // that nobody stands.
@@ -139,7 +142,7 @@ async fn replace(core: &Core, leader: &Leader) {
                 async move {
                     let mut connection = Network(core.peers.clone()).new_client(id, &node).await;
                     // A voter that does not answer finds out by itself.
-                    let limit = RPCOption::new(ROUND_INTERVAL);
+                    let limit = RPCOption::new(interval);
                     let _silent = connection.transfer_leader(message, limit).await;
                 }
             });
@@ -173,14 +176,17 @@ fn other_voters(core: &Core, gone: RaftId) -> impl Iterator<Item = (RaftId, Peer
 struct StalledElection {
     vote: Vote,
     since: Instant,
+    /// The time of one round.
+    interval: Duration,
     /// How often this node has stood again.
     attempts: u32,
 }
 
 impl StalledElection {
-    fn new(vote: Vote) -> Self {
+    fn new(vote: Vote, interval: Duration) -> Self {
         Self {
             vote,
+            interval,
             since: Instant::now(),
             attempts: 0,
         }
@@ -195,7 +201,7 @@ impl StalledElection {
         }
         let Some(place) = rank else { return false };
         let rounds = u32::try_from(place + 1).unwrap_or(u32::MAX);
-        let wait = ROUND_INTERVAL.saturating_mul(rounds << self.attempts.min(4));
+        let wait = self.interval.saturating_mul(rounds << self.attempts.min(4));
         let is_due = now.saturating_duration_since(self.since) >= wait;
         if is_due {
             self.attempts += 1;
@@ -240,26 +246,37 @@ impl CandidateRanking {
     }
 }
 
-async fn rank_candidates(core: &Core, gone: RaftId, vote: Vote) -> CandidateRanking {
+async fn rank_candidates(
+    core: &Core,
+    gone: RaftId,
+    vote: Vote,
+    limit: Duration,
+) -> CandidateRanking {
     let membership = core.metrics().membership_config;
     let request = VoteRequest::new(Vote::new(vote.leader_id.term + 1, core.me()), None);
     let all = membership.voter_ids().count();
     let logs = membership.voter_ids().filter(|id| *id != gone).map(|id| {
         let node = membership.get_node(&id).cloned().unwrap_or_default();
         let copy = request.clone();
-        async move { (log_end(core, id, node, copy).await, id) }
+        async move { (log_end(core, id, node, copy, limit).await, id) }
     });
     CandidateRanking::new(all / 2 + 1, join_all(logs).await)
 }
 
 /// Asks a voter where its log ends. The answer to a pre-vote says so, and a pre-vote changes
 /// nothing.
-async fn log_end(core: &Core, id: RaftId, node: Peer, request: VoteRequest<TypeConfig>) -> LogEnd {
+async fn log_end(
+    core: &Core,
+    id: RaftId,
+    node: Peer,
+    request: VoteRequest<TypeConfig>,
+    limit: Duration,
+) -> LogEnd {
     let response = if id == core.me() {
         core.raft.pre_vote(request).await.ok()?
     } else {
         let mut connection = Network(core.peers.clone()).new_client(id, &node).await;
-        let response = connection.pre_vote(request, RPCOption::new(ROUND_INTERVAL));
+        let response = connection.pre_vote(request, RPCOption::new(limit));
         response.await.ok()?
     };
     Some(response.last_log_id)
@@ -310,7 +327,7 @@ mod tests {
     fn after_a_split_vote_the_first_in_rank_stands_again_before_the_second() {
         let begun = Instant::now();
         let stands_at = |rank: Option<usize>| {
-            let mut stalled = StalledElection::new(Vote::new(6, voter(3)));
+            let mut stalled = StalledElection::new(Vote::new(6, voter(3)), ROUND_INTERVAL);
             let rounds = (0..100).map(|round| begun + ROUND_INTERVAL * round);
             let vote = Vote::new(7, voter(1));
             let stands = rounds.filter(|now| stalled.should_stand(vote, *now, rank));

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use quorate_liveness::Pulses;
 use quorate_metadata::{ClusterEvent, Command, MetadataImage, Outcome};
 use quorate_types::{DirectoryId, NodeId, RaftIndex, Term};
 use tokio::sync::{broadcast, watch};
@@ -161,14 +162,27 @@ impl QuorumHandle {
         self.core.write_stall.duration()
     }
 
-    /// The longest gap between two pulses of each other node in the last five minutes, unless it was silent (M27).
-    pub fn pulse_gaps(&self) -> Vec<(NodeId, Duration)> {
-        self.core.pulses.lock().longest_gaps()
+    /// Calls a function with what this node hears of the others (M27), and with the time since [`Self::started`]. Pulses
+    /// wait meanwhile, so it must be quick.
+    pub fn with_pulses<T>(&self, call: impl FnOnce(&Pulses, Duration) -> T) -> T {
+        self.core.with_pulses(|pulses, now| call(pulses, now))
     }
 
-    /// How often pulses have shown that a broker has vanished, while this node was the active controller (M27).
-    pub fn vanished(&self) -> u64 {
-        self.core.vanished.load(Relaxed)
+    /// How many fencings for silence this process has applied, and how many of them were false alarms (M30).
+    pub fn silence_counts(&self) -> (u64, u64) {
+        let view = &self.core.view;
+        (view.vanished.load(Relaxed), view.false_alarms.load(Relaxed))
+    }
+
+    /// The moment from which the times of pulses count.
+    pub fn started(&self) -> std::time::Instant {
+        self.core.started.into_std()
+    }
+
+    /// Changes when an observer begins to echo this node's pulses, or begins again. Its echoes count for this broker's lease
+    /// once the controller has answered a later heartbeat (M29).
+    pub fn new_echoes(&self) -> watch::Receiver<()> {
+        self.core.new_echoes.subscribe()
     }
 
     /// This node's id.
@@ -209,10 +223,10 @@ impl QuorumHandle {
         self.core.read_index(limit).await
     }
 
-    /// Whether a quorum confirms within `limit` that this node leads.
-    pub async fn confirm_leadership(&self, limit: Duration) -> bool {
+    /// If a quorum confirms within `limit` that this node leads, the index up to which the log was committed before.
+    pub async fn confirm_leadership(&self, limit: Duration) -> Option<RaftIndex> {
         let confirmed = tokio::time::timeout(limit, self.core.confirm()).await;
-        matches!(confirmed, Ok(Ok(_)))
+        confirmed.ok()?.ok()
     }
 
     /// If this node leads, hands the leadership over, asking the voter with the longest log first.

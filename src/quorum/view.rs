@@ -4,9 +4,10 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
 use parking_lot::Mutex;
-use quorate_metadata::{ClusterEvent, MetadataImage};
+use quorate_metadata::{ClusterEvent, EventKind, MetadataImage, VANISHED};
 use quorate_types::RaftIndex;
 use tokio::sync::{broadcast, watch};
 use tokio_util::sync::CancellationToken;
@@ -37,6 +38,10 @@ pub(crate) struct View {
     hashes: Mutex<VecDeque<HashAt>>,
     /// Bytes of the entries that were applied since the last snapshot.
     pub(crate) bytes_since_snapshot: AtomicU64,
+    /// Fencings for silence among the events of this process.
+    pub(crate) vanished: AtomicU64,
+    /// False alarms among them.
+    pub(crate) false_alarms: AtomicU64,
     /// Cancelled when the state machine has ended, so that the image never changes again.
     pub(crate) ended: CancellationToken,
 }
@@ -50,6 +55,8 @@ impl View {
             live_events: broadcast::Sender::new(MAX_EVENT_LAG),
             hashes: Mutex::new(VecDeque::from([hash_of(image)])),
             bytes_since_snapshot: AtomicU64::new(0),
+            vanished: AtomicU64::new(0),
+            false_alarms: AtomicU64::new(0),
             ended: CancellationToken::new(),
         }
     }
@@ -74,15 +81,21 @@ impl View {
         let mut kept = self.events.lock();
         let mut listener = self.listener.lock();
         for event in events {
+            if event.kind == EventKind::FalseAlarm {
+                self.false_alarms.fetch_add(1, Relaxed);
+            } else if event.kind == EventKind::BrokerFenced && event.cause.starts_with(VANISHED) {
+                self.vanished.fetch_add(1, Relaxed);
+            }
             if let Some(notify) = &mut *listener {
                 notify(&event);
             }
             if kept.len() == MAX_EVENTS {
                 kept.pop_front();
             }
-            kept.push_back(event.clone());
-            // Fails if there is no subscriber.
-            let _ = self.live_events.send(event);
+            if self.live_events.receiver_count() > 0 {
+                let _unsubscribed = self.live_events.send(event.clone());
+            }
+            kept.push_back(event);
         }
     }
 

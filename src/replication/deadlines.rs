@@ -81,8 +81,13 @@ impl<F: Faults> ReplicaLeader<F> {
         });
         let lags = (!is_quiet).then(|| lags_from.max(ticked_at + RETRY));
         let silent_at = self.silent_at(cx, node, log, timing);
-        let is_silent = silent_at
-            .map(|at| (at + Duration::from_millis(1)).max(ticked_at + timing.heartbeat_interval));
+        let is_silent = silent_at.map(|at| {
+            if ticked_at <= at {
+                at + Duration::from_millis(1)
+            } else {
+                ticked_at + timing.heartbeat_interval
+            }
+        });
         lags.into_iter().chain(is_slow).chain(is_silent).min()
     }
 }

@@ -168,6 +168,33 @@ fn a_follower_that_does_not_answer_leaves_the_isr_while_records_wait() {
 }
 
 #[test]
+fn a_silent_follower_whose_stream_stays_open_is_not_proposed_again() {
+    let mut cluster = Cluster::new();
+    let changes = |known: &Cluster| known.image.partition(&ID).unwrap().partition_epoch;
+    cluster.produce(1, 0, Acks::All, None);
+    let before = changes(&cluster);
+    cluster.node_mut(3).paused = true;
+    let request = cluster.produce(1, 1, Acks::All, None);
+    cluster.pass(Duration::from_millis(1_200));
+    assert_eq!(cluster.offset(request), 1);
+    assert_eq!(changes(&cluster), before.next());
+}
+
+#[test]
+fn a_leader_resigns_after_a_second_if_only_the_controller_hears_its_followers() {
+    for (cut_links, leader) in [(vec![node(2), node(3)], 2), (vec![node(2)], 1)] {
+        let mut cluster = Cluster::new();
+        cluster.streams.cut_links = cut_links;
+        cluster.kill(2);
+        cluster.kill(3);
+        cluster.produce(1, 0, Acks::All, None);
+        cluster.pass(Duration::from_millis(1_200));
+        let registration = cluster.image.partition(&ID).unwrap();
+        assert_eq!(registration.leader, Some(node(leader)));
+    }
+}
+
+#[test]
 fn a_leader_with_a_slow_disk_resigns_if_enough_others_remain() {
     let mut cluster = Cluster::new();
     cluster.node_mut(1).flushes = false;

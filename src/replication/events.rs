@@ -99,6 +99,11 @@ pub trait Streams {
 
     /// See [`Beats::confirmed_at`](crate::Beats::confirmed_at).
     fn confirmed_at(&self, peer: Peer) -> Option<Duration>;
+
+    /// Whether pulses show that this node does not hear another one, although the controller does (R6).
+    fn is_link_cut(&self, _node: NodeId) -> bool {
+        false
+    }
 }
 
 /// The state of the node during a step.
@@ -375,6 +380,11 @@ pub enum ProduceError {
     /// This leader has lost contact with the controller and may have been replaced (R6).
     #[error("the leader has lost contact with the controller and accepts only acks=all")]
     ControllerSilent,
+    /// This leader cannot tell whether it is about to be fenced for silence (M29). Nothing was appended.
+    #[error(
+        "too few other nodes hear the leader, so it accepts only acks=all: check the network between the nodes"
+    )]
+    NoLease,
     /// This leader has lost contact with the controller and with an in-sync replica, so it may have been
     /// replaced, and no write can succeed (R18). Nothing was appended.
     #[error(
@@ -421,7 +431,7 @@ impl ProduceError {
             Self::DuplicateSequence { .. } => ErrorCode::DuplicateSequenceNumber,
             Self::UnknownProducer { .. } => ErrorCode::UnknownProducerId,
             Self::StaleProducerEpoch { .. } => ErrorCode::InvalidProducerEpoch,
-            Self::ControllerSilent => ErrorCode::BrokerNotAvailable,
+            Self::ControllerSilent | Self::NoLease => ErrorCode::BrokerNotAvailable,
             Self::DiskFull { .. } | Self::Storage(_) => ErrorCode::KafkaStorageError,
         }
     }

@@ -8,9 +8,10 @@ use quorate_record::{Batch, BatchBuilder, Compression};
 use quorate_types::{Acks, Durability, LeaderEpoch, Offset, SubscriptionId, Timestamp};
 use tempfile::TempDir;
 
+use crate::NoStreams;
 use crate::follower::{MessageOutcome, ReplicaFollower};
 use crate::messages::{Accepted, Batches, Diverged, FollowerMessage, LeaderMessage, OutOfRange};
-use crate::test_cluster::{Cluster, ID, UnlimitedStreams, node};
+use crate::test_cluster::{Cluster, ID, node};
 use crate::{Action, Context, PartitionView, Timing};
 
 const SUBSCRIPTION: SubscriptionId = SubscriptionId::new(1);
@@ -120,7 +121,7 @@ fn context() -> Context<'static> {
         wall: Timestamp::from_millis(1),
         controller_contact: Duration::ZERO,
         cluster_time: None,
-        streams: &UnlimitedStreams,
+        streams: &NoStreams,
     }
 }
 

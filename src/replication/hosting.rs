@@ -19,8 +19,8 @@ pub enum HostingAction {
     /// Remove these replicas, if they are hosted, for this reason. Mark their logs as deleted, and report it with
     /// [`Hosting::on_deleted`].
     Delete(BTreeSet<TopicPartition>, &'static str),
-    /// Pass this to the replica with [`Event::View`](crate::Event::View).
-    View(TopicPartition, PartitionView),
+    /// Pass [`Hosting::view_of`] to the replica with [`Event::View`](crate::Event::View), before its next event.
+    View(TopicPartition),
     /// Propose a command about a replica that is not hosted, and report its outcome with
     /// [`Hosting::on_proposal_ended`].
     Propose {
@@ -29,7 +29,7 @@ pub enum HostingAction {
         /// The id of the proposal. No replica uses the same one.
         id: ProposalId,
         /// The command.
-        command: Command,
+        command: Box<Command>,
     },
 }
 
@@ -220,7 +220,8 @@ impl Hosting {
         }
     }
 
-    fn view_of(&self, id: &TopicPartition) -> Option<PartitionView> {
+    /// What the newest image says about a partition; `None` if it has no such partition.
+    pub fn view_of(&self, id: &TopicPartition) -> Option<PartitionView> {
         PartitionView::of(&self.image, id, self.me, self.my_epoch)
     }
 
@@ -228,11 +229,7 @@ impl Hosting {
     fn update(&mut self, ids: &[TopicPartition], now: Duration, out: &mut Vec<HostingAction>) {
         for id in ids {
             match self.replicas.get(id) {
-                Some(LogPhase::Open) => {
-                    if let Some(view) = self.view_of(id) {
-                        out.push(HostingAction::View(*id, view));
-                    }
-                }
+                Some(LogPhase::Open) => out.push(HostingAction::View(*id)),
                 Some(LogPhase::Opening | LogPhase::Deleting) => {}
                 None if is_assigned(&self.image, id, self.me) => self.add_missing(*id, now, out),
                 None => {}
@@ -281,13 +278,13 @@ impl Hosting {
         }
         out.push(HostingAction::Propose {
             partition: id,
-            command: Command::ReportReplicaDamaged {
+            command: Box::new(Command::ReportReplicaDamaged {
                 partition: id,
                 node: self.me,
                 broker_epoch: view.my_epoch,
                 found: self.offline.reason(&id).to_owned(),
                 had: None,
-            },
+            }),
             id: self.offline.begin_report(&id),
         });
     }

@@ -55,6 +55,18 @@ impl<F: Faults> ReplicaLeader<F> {
         reached < minimum && living.len() >= minimum && eligible.any(|node| living.contains(&node))
     }
 
+    /// R6: whether records wait for members that only this leader does not reach, and the ISR can spare the leader but
+    /// not them.
+    pub(crate) fn has_too_few_links<D: Dir>(
+        &self,
+        cx: &Context<'_>,
+        log: &PartitionLog<D>,
+        timing: &Timing,
+    ) -> bool {
+        let is_cut = |node| self.is_silent(cx, node, log, timing) && cx.streams.is_link_cut(node);
+        self.can_spare(|node| node == self.view.me) && !self.can_spare(is_cut)
+    }
+
     /// An in-sync replica that does not follow this leader, or has sent no ack for longer than
     /// `silence`. While there is one, no write with `acks=all` can succeed.
     pub(crate) fn silent_member(&self, cx: &Context<'_>, silence: Duration) -> Option<NodeId> {
@@ -88,10 +100,12 @@ impl<F: Faults> ReplicaLeader<F> {
         self.followers
             .keys()
             .filter(|node| !self.is_in_maximal_isr(**node) && may_join(node).is_some())
-            // A follower with a full or slow disk would leave the ISR again, and hold back all
+            // A follower that is silent, or has a full or slow disk, would leave the ISR again, and hold back all
             // acknowledgements until then.
             .filter(|node| {
-                !self.needs_disk_space(**node, log) && !self.was_slow(cx, **node, timing)
+                !self.needs_disk_space(**node, log)
+                    && !self.was_slow(cx, **node, timing)
+                    && !self.is_silent(cx, **node, log, timing)
             })
             // Otherwise it could lead and show deleted records again (R15).
             .filter(|node| self.has_deleted(**node, log) && self.is_clean(**node))

@@ -60,7 +60,8 @@ impl<D: Dir> Replica<D> {
         let silence = self.timing.replica_lag_time_max
             * (1 << self.isolated_resignations.min(MAX_ISOLATION_DOUBLINGS));
         if let Role::Leader(leader) = &self.role
-            && leader.is_cut_off(cx, silence)
+            && (leader.is_cut_off(cx, silence)
+                || leader.has_too_few_links(cx, &self.log, &self.timing))
             && !D::Faults::has(Fault::StayCutOff)
             && self.resign(cx.now, "too few replicas reach this leader")
         {

@@ -35,9 +35,17 @@ pub(crate) const ID: TopicPartition = TopicPartition::new(TOPIC, PartitionId::ne
 /// The wall clock of every node at first.
 pub(crate) const WALL: Timestamp = Timestamp::from_millis(7);
 
-pub(crate) struct UnlimitedStreams;
+#[derive(Default)]
+pub(crate) struct UnlimitedStreams {
+    /// The nodes that only the controller hears.
+    pub(crate) cut_links: Vec<NodeId>,
+}
 
 impl Streams for UnlimitedStreams {
+    fn is_link_cut(&self, node: NodeId) -> bool {
+        self.cut_links.contains(&node)
+    }
+
     fn free_bytes(&self, _: StreamId) -> usize {
         usize::MAX
     }
@@ -66,6 +74,7 @@ pub(crate) struct Cluster {
     contact: Duration,
     /// Whether the controller answers no heartbeats.
     pub(crate) controller_silent: bool,
+    pub(crate) streams: UnlimitedStreams,
     /// The wall clock of every node.
     pub(crate) wall: Timestamp,
     /// What the controller says of the time.
@@ -136,6 +145,7 @@ impl Cluster {
             now: Duration::from_secs(100),
             contact: Duration::from_secs(100),
             controller_silent: false,
+            streams: UnlimitedStreams::default(),
             wall: WALL,
             cluster_time: Some(WALL),
             events: VecDeque::new(),
@@ -344,7 +354,7 @@ impl Cluster {
             wall: self.wall,
             controller_contact: self.contact,
             cluster_time: self.cluster_time,
-            streams: &UnlimitedStreams,
+            streams: &self.streams,
         };
         let Some(state) = self.nodes.get_mut(&id) else {
             return;

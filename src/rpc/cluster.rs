@@ -72,6 +72,8 @@ impl Cluster for Edge {
         let quorum = self.insight().quorum();
         let counts = self.insight().counts(&image);
         let missing = self.insight().missing_nodes();
+        let shared = image.shared_addresses();
+        let failure_detection = reports.as_ref().map(|_| self.insight().failure_detection());
         let response = v1::DescribeClusterResponse {
             cluster_id: image
                 .cluster_id()
@@ -93,11 +95,7 @@ impl Cluster for Edge {
             node_id: self.me().get(),
             feature_level: image.feature_level(),
             not_ready: self.insight().ready().err(),
-            warnings: image
-                .shared_addresses()
-                .iter()
-                .map(ToString::to_string)
-                .collect(),
+            warnings: shared.iter().map(ToString::to_string).collect(),
             findings: match reports {
                 Some(_) => {
                     let findings = self.insight().findings(&image).await.into_iter();
@@ -105,6 +103,7 @@ impl Cluster for Edge {
                 }
                 None => Vec::new(),
             },
+            failure_detection: failure_detection.unwrap_or_default(),
             outage: missing.map(|nodes| nodes.headline()),
             leaders: Some(v1::LeadersVersion {
                 applied_index: image.applied().index.to_signed(),

@@ -103,6 +103,20 @@ pub enum Fault {
     AnswerRemovedMember,
     /// A broker stays alive as long as it sends heartbeats, even if its partitions are stuck.
     IgnoreStalls,
+    /// The controller fences a broker that it does not hear, without other witnesses (against M28).
+    OneWitness,
+    /// A node that stood still takes the others for silent (against M27).
+    AccuseAfterStall,
+    /// A lease counts from the arrival of an echo, not from the sending of its pulse (against M29).
+    LeaseFromArrival,
+    /// The echoes of an observer count as soon as they come again, before the controller has answered (against M29).
+    LeaseWithoutController,
+    /// The controller answers the heartbeats of a broker whose fencing is not decided yet (against M16).
+    AnswerWhileFencing,
+    /// A new controller counts the silence of brokers anew (against M28).
+    ForgetSilence,
+    /// Silence fences any number of brokers in one session (against M30).
+    FenceWithoutBound,
     /// A member that does not release its partitions in time is removed at once, not when its
     /// session ends.
     ExpireOverdueAtOnce,

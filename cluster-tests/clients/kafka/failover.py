@@ -145,7 +145,7 @@ def main():
             is_kill = fault < KILLS
             since = time.monotonic()
             cluster.control("kill" if is_kill else "pause", node)
-            # A frozen node's session must end first, after 3 s.
+            # Some clients notice a frozen node only by their own timeouts.
             time.sleep(4 if is_kill else 8)
             gaps = {writer.name: round(writer.gap(since), 2) for writer in writers}
             print(f"node {node} {'killed' if is_kill else 'frozen'}: longest gaps in seconds {gaps}", flush=True)

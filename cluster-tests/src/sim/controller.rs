@@ -20,8 +20,8 @@ use super::trace::note;
 use super::world::World;
 
 /// Nodes 1 to 3 can be elected leader of the quorum.
-const CONTROLLERS: u32 = 3;
-const TICK: Duration = ms(12);
+pub(super) const CONTROLLERS: u32 = 3;
+pub(super) const TICK: Duration = ms(12);
 /// Timeout of a probe.
 const PROBE: Duration = ms(15);
 
@@ -137,10 +137,26 @@ impl World {
     /// Returns whether `Liveness` decided on an action.
     pub(super) fn controller_tick(&mut self, node: NodeId, life: u64, term: Term) -> bool {
         let clock = self.clock_of(node);
-        let Some(active) = self.active(node, term) else {
+        self.update_pulses(node);
+        let image = self.process(node).map_or(0, |process| process.image);
+        // A real controller is active only when it has applied the first entry of its term.
+        let is_current = self.quorum.images[image].applied().term == term;
+        let Some(process) = self.process_mut(node) else {
+            return false;
+        };
+        let Some(active) = process
+            .controller
+            .as_mut()
+            .filter(|known| known.term == term)
+        else {
             return false;
         };
         let mut actions = Vec::new();
+        if is_current {
+            active
+                .liveness
+                .check_pulses(&process.pulses, clock, &mut actions);
+        }
         active.liveness.tick(clock, &mut actions);
         let acted = !actions.is_empty();
         self.perform_liveness_actions(node, term, actions);
@@ -156,6 +172,10 @@ impl World {
         sender_life: u64,
         beat: &Heartbeat,
     ) {
+        // An earlier fault may have held it back.
+        if self.is_cut_off(beat.node) && beat.node != controller {
+            return;
+        }
         let clock = self.clock_of(controller);
         let process = self.process_mut(controller);
         let Some(active) = process.and_then(|running| running.controller.as_mut()) else {
@@ -166,8 +186,10 @@ impl World {
             .liveness
             .heartbeat(connection, beat, clock, &mut actions);
         let term = active.term;
-        let applied = self.process(controller).map_or(0, |process| process.image);
         self.perform_liveness_actions(controller, term, actions);
+        if answer.is_withheld {
+            return;
+        }
         // The answer is sent only if the quorum confirms that this controller still leads.
         let wait = self.quorum_wait() + self.delay();
         let confirmed = SimEvent::LeadershipConfirmed {
@@ -177,7 +199,6 @@ impl World {
             life: sender_life,
             sent,
             may_stop: answer.may_stop,
-            applied,
         };
         self.after(wait, confirmed);
     }
@@ -188,7 +209,6 @@ impl World {
         (to, life): (NodeId, u64),
         sent: Duration,
         may_stop: bool,
-        applied: usize,
     ) {
         let leads = self.quorum.election.leader == Some(controller)
             && self.quorum.election.term == term
@@ -205,7 +225,7 @@ impl World {
                 life,
                 sent,
                 may_stop,
-                applied,
+                applied: self.quorum.index(),
             };
             self.after(wait, answered);
         }
@@ -242,6 +262,7 @@ impl World {
                     node: about,
                     command,
                 } => {
+                    self.check_witnesses(node, &command);
                     self.propose(
                         node,
                         ProposalPurpose::Controller(term, about),

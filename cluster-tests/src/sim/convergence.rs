@@ -133,7 +133,7 @@ impl World {
         }
     }
 
-    fn cut_off(&mut self, node: NodeId, traffic: Option<Traffic>) {
+    pub(super) fn cut_off(&mut self, node: NodeId, traffic: Option<Traffic>) {
         for (from, to) in [(Some(node), None), (None, Some(node))] {
             self.network.add(Rule {
                 from,

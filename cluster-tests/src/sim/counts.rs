@@ -33,6 +33,8 @@ pub struct Counts {
     pub taken: u64,
     /// Answers that clients take as final, given after the quorum confirmed them (R18).
     pub final_answers: u64,
+    /// Brokers fenced for silence (M28).
+    pub vanished: u64,
 }
 
 impl Counts {
@@ -54,5 +56,6 @@ impl Counts {
         self.commits += other.commits;
         self.taken += other.taken;
         self.final_answers += other.final_answers;
+        self.vanished += other.vanished;
     }
 }

@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::collections::{BTreeSet, BinaryHeap};
 use std::time::Duration;
 
-use quorate_liveness::{ConnectionId, Heartbeat, Probe, ProbeResult};
+use quorate_liveness::{ConnectionId, Heartbeat, Probe, ProbeResult, Pulse};
 use quorate_log::{CompactionTicket, FileWork, RepairTicket};
 use quorate_metadata::{Envelope, Outcome};
 use quorate_replication::{ReadTicket, RequestId, StreamId, ToFollower, ToLeader};
@@ -37,6 +37,7 @@ pub(super) enum SimEvent {
     Resume {
         node: NodeId,
         life: u64,
+        pause: Duration,
     },
     UnblockPlane {
         node: NodeId,
@@ -178,14 +179,23 @@ pub(super) enum SimEvent {
         life: u64,
         sent: Duration,
         may_stop: bool,
-        /// Index of the metadata log that the controller had applied.
-        applied: usize,
+    },
+    SendPulses {
+        node: NodeId,
+        life: u64,
+    },
+    PulseArrives {
+        node: NodeId,
+        life: u64,
+        from: (NodeId, Incarnation),
+        pulse: Box<Pulse>,
     },
     HeartbeatAnswered {
         node: NodeId,
         life: u64,
         sent: Duration,
         may_stop: bool,
+        /// Index up to which the metadata log was committed when the quorum confirmed the controller.
         applied: usize,
     },
     ConnectionEnds {

@@ -139,6 +139,7 @@ impl World {
                 note!(self, None, "node {node}: its wall clock jumps by {by} ms");
                 self.node_mut(node).clock.wall_off += by;
             }
+            Fault::Silence => self.silence(node),
             Fault::DeleteBefore => self.delete_before(node),
         }
     }
@@ -217,7 +218,7 @@ impl World {
     }
 
     /// Blocks traffic between a node and one other or all others, in one direction or both.
-    fn disconnect(&mut self, node: NodeId, until: Duration) {
+    pub(super) fn disconnect(&mut self, node: NodeId, until: Duration) {
         let mut others = self.node_ids();
         others.retain(|other| *other != node);
         let Some(chosen) = others.choose(&mut self.rng).copied() else {

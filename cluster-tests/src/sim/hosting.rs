@@ -17,6 +17,7 @@ use super::disk::SimDisk;
 use super::events::SimEvent;
 use super::hosted_replica::HostedReplica;
 use super::node::{Process, ProposalPurpose};
+use super::pulses::new_pulses;
 use super::trace::note;
 use super::world::World;
 
@@ -82,6 +83,8 @@ impl World {
             isr_changes: Vec::new(),
             proposals: BTreeMap::new(),
             controller_contact: clock,
+            early_answers: VecDeque::new(),
+            pulses: new_pulses(node, incarnation, clock),
             wants_shutdown: false,
             paused: false,
             stash: VecDeque::new(),
@@ -225,6 +228,7 @@ impl World {
             self.kill(node);
             return self.start_later(node);
         }
+        self.count_contact(node);
         self.image_for_controller(node, &new);
         self.change_hosting(node, |hosting, now, out| hosting.on_image(new, now, out));
         self.report_progress(node);
@@ -271,14 +275,19 @@ impl World {
                     let wait = self.delay();
                     self.after(wait, SimEvent::DeleteLogs { node, life, ids });
                 }
-                HostingAction::View(id, view) => self.step_replica(node, id, Event::View(view)),
+                HostingAction::View(id) => {
+                    let hosting = self.process(node).map(|process| &process.hosting);
+                    if let Some(view) = hosting.and_then(|known| known.view_of(&id)) {
+                        self.step_replica(node, id, Event::View(view));
+                    }
+                }
                 HostingAction::Propose {
                     partition,
                     id,
                     command,
                 } => {
                     let purpose = ProposalPurpose::OfflineReplica(partition, id);
-                    self.propose(node, purpose, None, command);
+                    self.propose(node, purpose, None, *command);
                 }
             }
         }

@@ -1,7 +1,7 @@
 //! The seeded simulator: a whole cluster in one thread. One seed always gives the same run, and each
 //! invariant's checker looks at the cluster after every step.
 //!
-//! The log, the replication core, `Liveness`, the metadata image, the group coordinator and the group
+//! The log, the replication core, `Liveness`, `Pulses`, the metadata image, the group coordinator and the group
 //! members are the shipped code. Network, disks, clocks, the quorum's log, the broker's shell and the clients are
 //! simulated, together with their faults: messages are late, lost, repeated and reordered; processes
 //! crash and pause; a power loss takes what was not synced; syncs fail and stall; disks fill up, flip
@@ -43,6 +43,7 @@ mod planted;
 mod process;
 mod produce;
 mod proposals;
+mod pulses;
 mod quorum;
 mod replica;
 mod run;
@@ -57,5 +58,5 @@ pub use counts::Counts;
 pub use disk::SimDisk;
 pub use seeds::{
     Failure, Run, Totals, first_failure, run, seeds_from_environment, seeds_with_compaction,
-    seeds_with_compaction_and_losses, seeds_with_groups,
+    seeds_with_compaction_and_losses, seeds_with_groups, seeds_with_pulses,
 };

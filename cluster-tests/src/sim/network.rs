@@ -113,6 +113,8 @@ pub(super) struct Streams {
 pub(super) struct NodeStreams<'a> {
     pub(super) all: &'a Streams,
     pub(super) beats: &'a Beats,
+    /// Whether pulses show that the link to a node is cut.
+    pub(super) is_link_cut: &'a dyn Fn(NodeId) -> bool,
 }
 
 impl quorate_replication::Streams for NodeStreams<'_> {
@@ -126,5 +128,9 @@ impl quorate_replication::Streams for NodeStreams<'_> {
 
     fn confirmed_at(&self, peer: Peer) -> Option<Duration> {
         self.beats.confirmed_at(peer)
+    }
+
+    fn is_link_cut(&self, node: NodeId) -> bool {
+        (self.is_link_cut)(node)
     }
 }

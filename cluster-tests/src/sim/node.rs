@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use quorate_liveness::{ConnectionId, Liveness};
+use quorate_liveness::{ConnectionId, Liveness, Pulses};
 use quorate_log::DirectoryState;
 use quorate_metadata::{AlterPartition, DamagedReplica};
 use quorate_replication::{Beats, Event, Hosting, ProposalId};
@@ -122,6 +122,9 @@ pub(super) struct Process {
     pub(super) isr_changes: Vec<(TopicPartition, ProposalId, AlterPartition)>,
     /// When the last heartbeat that the controller answered was sent, by the node's clock.
     pub(super) controller_contact: Duration,
+    /// When answered heartbeats were sent, and the index that the image must reach for them to count (M16).
+    pub(super) early_answers: VecDeque<(Duration, usize)>,
+    pub(super) pulses: Pulses,
     pub(super) wants_shutdown: bool,
     /// Stopped by a signal: events wait in `stash`.
     pub(super) paused: bool,

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use quorate_liveness::LivenessTiming;
+use quorate_liveness::{LivenessTiming, PulseTiming};
 use quorate_replication::Timing;
 use quorate_types::{NodeId, TopicId, TopicName};
 use rand::Rng;
@@ -13,6 +13,12 @@ use super::clock::{ms, us};
 
 /// The controller fences a broker after this time without a heartbeat.
 pub(super) const SESSION: Duration = ms(150);
+/// Fewer pulses for a session than in a real cluster, which would be most events of a run.
+pub(super) const PULSES: PulseTiming = PulseTiming {
+    interval: ms(8),
+    silence: ms(40),
+    session: SESSION,
+};
 
 /// The settings of a topic to create.
 #[derive(Debug, Clone)]
@@ -110,6 +116,8 @@ pub(super) enum Fault {
     RestoreBackup,
     WallClock,
     DeleteBefore,
+    /// Only in runs with pulses.
+    Silence,
 }
 
 const FAULTS: [Fault; 24] = [
@@ -185,6 +193,8 @@ pub(super) struct Plan {
     pub(super) timing: Timing,
     pub(super) liveness: LivenessTiming,
     pub(super) heartbeat: Duration,
+    /// Nodes send pulses. Otherwise the cluster keeps the feature level before them.
+    pub(super) has_pulses: bool,
     /// The node whose image often lags.
     pub(super) lagging_node: Option<NodeId>,
     /// The largest drift of a node's clock, in parts per thousand.
@@ -199,10 +209,7 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    pub(super) fn draw(rng: &mut StdRng) -> Self {
-        let nodes = if rng.random_bool(0.7) { 3 } else { 4 };
-        let small = rng.random_bool(0.65);
-        let topics = TopicPlan::draw_all(rng, nodes, small);
+    fn draw_faults(rng: &mut StdRng, topics: &[TopicPlan], has_pulses: bool) -> Vec<Fault> {
         // Few kinds of faults reach states that many kinds would keep each other from.
         let often = [0.08, 0.2, 0.4][rng.random_range(0..3)];
         let mut enabled: Vec<Fault> = FAULTS
@@ -215,6 +222,18 @@ impl Plan {
         if enabled.is_empty() {
             enabled.push(Fault::Kill);
         }
+        if has_pulses && rng.random_bool(0.5) {
+            enabled = vec![enabled[0], Fault::Silence, Fault::Silence];
+        }
+        enabled
+    }
+
+    pub(super) fn draw(rng: &mut StdRng) -> Self {
+        let nodes = if rng.random_bool(0.7) { 3 } else { 4 };
+        let small = rng.random_bool(0.65);
+        let topics = TopicPlan::draw_all(rng, nodes, small);
+        let has_pulses = rng.random_bool(0.5);
+        let enabled = Self::draw_faults(rng, &topics, has_pulses);
         let heartbeat = ms(rng.random_range(20..50));
         let timing = Timing {
             replica_lag_time_max: ms(rng.random_range(70..250)),
@@ -236,6 +255,7 @@ impl Plan {
             first_contact: ms(20),
             rebalance_interval: ms(rng.random_range(80..600)),
             rebalance_batch: 16,
+            rebalance_pause: SESSION * 2,
         };
         let any = |rng: &mut StdRng| NodeId::new(rng.random_range(1..=nodes));
         let lagging_node = rng.random_bool(0.3).then(|| any(rng));
@@ -259,6 +279,7 @@ impl Plan {
             timing,
             liveness,
             heartbeat,
+            has_pulses,
             lagging_node,
             drift: [0, 0, 30, 60][rng.random_range(0..4)],
             simulated_registration: rng.random_bool(0.1),

@@ -44,6 +44,7 @@ impl World {
         let delay = self.delay();
         self.after(delay, SimEvent::Register { node, life });
         self.schedule_heartbeat(node);
+        self.schedule_pulses(node);
         self.groups_start(node);
         self.tick_within(node, Duration::ZERO);
         if self.is_blocked_for_good(node) {
@@ -113,7 +114,14 @@ impl World {
             process.paused = true;
             let life = process.life;
             note!(self, None, "node {node} is paused");
-            self.after(time, SimEvent::Resume { node, life });
+            self.after(
+                time,
+                SimEvent::Resume {
+                    node,
+                    life,
+                    pause: time,
+                },
+            );
             if self.quorum.election.leader == Some(node) {
                 self.schedule_election();
             }

@@ -227,6 +227,9 @@ impl World {
             let wait = self.delay();
             return self.after(wait, SimEvent::ProduceAnswered { id, ok: false });
         }
+        if request.acks != Acks::All && !self.admits_without_followers(node, to, id) {
+            return;
+        }
         let produce = Produce {
             id,
             batch,

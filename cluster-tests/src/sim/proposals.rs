@@ -248,6 +248,14 @@ impl World {
                 }
             }
         }
+        let found = self.silences.on_entry(&entry, self.now);
+        self.counts.vanished = self.silences.fencings();
+        if let Err(why) = found {
+            self.report_violation(None, why);
+        }
+        if let Command::FenceBroker { node: fenced, .. } = envelope.commands[0] {
+            self.check_lease(fenced);
+        }
         self.publish(image);
         outcome
     }

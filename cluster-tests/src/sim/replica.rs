@@ -106,8 +106,12 @@ impl World {
         let Some(replica) = process.replicas.get_mut(&id) else {
             return;
         };
+        let (pulses, controller) = (&process.pulses, process.known_election.leader);
         let streams = NodeStreams {
             all: &self.streams,
+            is_link_cut: &|other| {
+                controller.is_some_and(|id| pulses.is_link_cut(other, id, clock.now(now)))
+            },
             beats: &process.beats,
         };
         let cx = Context {

@@ -36,6 +36,7 @@ impl World {
             self.resume_consumers();
             self.check_latest_values();
         }
+        self.check_failover_time();
     }
 
     /// Runs the next event; false if none is due by `end`.
@@ -79,6 +80,8 @@ impl World {
             | SimEvent::ImageArrives { node, life, .. }
             | SimEvent::ElectionLearned { node, life, .. }
             | SimEvent::SendHeartbeat { node, life }
+            | SimEvent::SendPulses { node, life }
+            | SimEvent::PulseArrives { node, life, .. }
             | SimEvent::HeartbeatAnswered { node, life, .. }
             | SimEvent::ControllerTick { node, life, .. }
             | SimEvent::GiveFinalAnswer { node, life, .. } => Some((*node, Some(*life))),
@@ -134,7 +137,10 @@ impl World {
                 self.run_replica(node, id, None);
                 self.made_progress = self.actions_taken != actions_taken;
             }
-            SimEvent::Resume { node, life } if self.life(node) == life => self.resume(node),
+            SimEvent::Resume { node, life, pause } if self.life(node) == life => {
+                self.silences.on_resumed(node, pause, self.now);
+                self.resume(node);
+            }
             SimEvent::Resume { .. } => {}
             SimEvent::UnblockPlane { node, .. } => self.unblock_plane(node),
             SimEvent::RunFlush {
@@ -234,17 +240,24 @@ impl World {
                 life,
                 sent,
                 may_stop,
-                applied,
-            } => self.leadership_confirmed((controller, term), (to, life), sent, may_stop, applied),
+            } => self.leadership_confirmed((controller, term), (to, life), sent, may_stop),
             SimEvent::HeartbeatAnswered {
                 node,
                 sent,
                 may_stop,
                 applied,
                 ..
+            } => self.heartbeat_answered(node, sent, may_stop, applied),
+            SimEvent::SendPulses { node, .. } => {
+                self.made_progress = false;
+                self.send_pulses(node);
+                self.schedule_pulses(node);
+            }
+            SimEvent::PulseArrives {
+                node, from, pulse, ..
             } => {
-                self.groups_hear_controller(node, sent, applied);
-                self.heartbeat_answered(node, sent, may_stop);
+                self.made_progress = false;
+                self.pulse_arrives(node, from, *pulse);
             }
             SimEvent::ConnectionEnds {
                 controller,

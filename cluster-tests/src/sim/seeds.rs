@@ -110,6 +110,11 @@ fn seeds_with(has: fn(&Plan) -> bool) -> impl Iterator<Item = u64> {
     (0..).filter(move |seed| has(&Plan::draw(&mut StdRng::seed_from_u64(*seed))))
 }
 
+/// The seeds whose runs have pulses.
+pub fn seeds_with_pulses() -> impl Iterator<Item = u64> {
+    seeds_with(|plan| plan.has_pulses)
+}
+
 /// The seeds whose runs have compacted topics.
 pub fn seeds_with_compaction() -> impl Iterator<Item = u64> {
     seeds_with(|plan| plan.topics.iter().any(|topic| topic.compacts))
@@ -190,13 +195,14 @@ impl std::fmt::Display for Totals {
             taken,
             groups_deleted,
             final_answers,
+            vanished,
         } = self.counts;
         write!(
             f,
             "{} seeds, each: {:.0} steps with faults, {:.0} in all, {:.0} events; {:.1} faults, \
              {:.1} acknowledged, {:.2} elections, {:.3} unclean, {:.2} truncations, {:.2} starts, \
              {:.3} damaged, {:.3} repaired, {:.3} topics and {:.3} groups deleted, {:.1} commits, {:.1} partitions \
-             taken by members, {:.3} final answers",
+             taken by members, {:.3} final answers, {:.3} fencings for silence",
             self.seeds,
             each(faulty),
             each(steps),
@@ -213,7 +219,8 @@ impl std::fmt::Display for Totals {
             each(groups_deleted),
             each(commits),
             each(taken),
-            each(final_answers)
+            each(final_answers),
+            each(vanished)
         )
     }
 }

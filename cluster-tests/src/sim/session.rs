@@ -150,13 +150,21 @@ impl World {
         self.after(wait, arrives);
     }
 
-    pub(super) fn heartbeat_answered(&mut self, node: NodeId, sent: Duration, may_stop: bool) {
+    pub(super) fn heartbeat_answered(
+        &mut self,
+        node: NodeId,
+        sent: Duration,
+        may_stop: bool,
+        applied: usize,
+    ) {
         let Some(process) = self.process_mut(node) else {
             return;
         };
-        process.controller_contact = process.controller_contact.max(sent);
-        if may_stop && process.wants_shutdown {
-            if process.blocked.is_some() {
+        process.early_answers.push_back((sent, applied));
+        let stops = may_stop && process.wants_shutdown;
+        self.count_contact(node);
+        if stops {
+            if self.is_blocked(node) {
                 // A blocked plane cannot close its logs.
                 self.kill(node);
                 self.start_later(node);
@@ -164,6 +172,24 @@ impl World {
                 self.stop_cleanly(node);
             }
         }
+    }
+
+    /// As in the shipped shell, an answer counts as contact only once the node's image has reached the one
+    /// that the controller had.
+    pub(super) fn count_contact(&mut self, node: NodeId) {
+        let Some(process) = self.process_mut(node) else {
+            return;
+        };
+        while let Some((sent, needed)) = process.early_answers.front().copied()
+            && needed <= process.image
+        {
+            process.controller_contact = process.controller_contact.max(sent);
+            process.early_answers.pop_front();
+            if let Some(host) = &mut process.groups {
+                host.record_contact(sent);
+            }
+        }
+        self.check_lease(node);
     }
 
     /// Sends a heartbeat at once when the image reaches the registration, and after each image while a

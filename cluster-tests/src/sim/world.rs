@@ -15,7 +15,7 @@ use super::counts::Counts;
 use super::disk::SimDisk;
 use super::events::{EventQueue, SimEvent};
 use super::groups::Groups;
-use super::invariants::{self, EntryChecker, Violation};
+use super::invariants::{self, EntryChecker, Silences, Violation};
 use super::monitor::PartitionMonitor;
 use super::network::{SimNetwork, Streams};
 use super::node::{Node, Process};
@@ -50,6 +50,7 @@ pub(super) struct World {
     /// Events of the current step that the checkers have not seen yet.
     pub(super) step_events: Vec<StepEvent>,
     pub(super) entry_checkers: Vec<Box<dyn EntryChecker>>,
+    pub(super) silences: Silences,
     pub(super) violation: Option<Violation>,
     pub(super) trace: Trace,
     pub(super) counts: Counts,
@@ -94,6 +95,7 @@ impl World {
             actions_taken: 0,
             step_events: Vec::new(),
             entry_checkers: invariants::entries(),
+            silences: Silences::default(),
             violation: None,
             trace: Trace::new(traced),
             counts: Counts::default(),

@@ -180,11 +180,11 @@ fn settings_that_are_missing_unknown_wrong_or_contradict_each_other_are_named() 
         ("advertise", "host:99999", "advertise = \"host:99999\""),
         ("log-level", "loud", "log-level"),
         (
-            "heartbeat-interval",
-            "3s",
-            "must be less than broker-session-timeout",
+            "group-heartbeat-interval",
+            "50s",
+            "must be less than group-session-timeout",
         ),
-        ("raft-election-min", "1h", "raft-election-min"),
+        ("broker-session-timeout", "1h", "broker-session-timeout"),
     ];
     for (name, value, says) in values {
         expect(name, node.command(&[(name, Some(value))]), 2, &[says]);

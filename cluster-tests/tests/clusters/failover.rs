@@ -88,7 +88,7 @@ async fn acknowledged_records_survive_the_kill_of_any_node_and_of_all() {
     let line = told.lines().find(|line| line.contains(&fenced));
     let election = line.unwrap_or_else(|| panic!("no election says why: {told}"));
     assert!(election.contains("leads at epoch"), "{election}");
-    let reasons = ["its process is gone", "no heartbeat for"];
+    let reasons = ["its process is gone", "no heartbeat for", "no pulse for"];
     let names = |why: &&str| election.contains(&format!("{fenced}{why}"));
     assert!(reasons.iter().any(names), "{election}");
     assert!(

@@ -6,10 +6,10 @@ pub const LONG: &[(&str, usize, &str)] = &[
     ("cluster-tests/src/fuzzed/seeds.rs of_messages", 100, "a sample of each message"),
     ("cluster-tests/src/fuzzed/seeds.rs of_metadata", 103, "a sample of each command"),
     ("cluster-tests/src/sim/replica.rs perform_replica_action", 81, "an arm for each action"),
-    ("cluster-tests/src/sim/run.rs handle", 187, "an arm for each event"),
-    ("src/broker/broker/start.rs start", 141, "puts the broker together, in order"),
-    ("src/broker/lifecycle.rs send_heartbeats", 102, "one select loop"),
-    ("src/broker/plane.rs on_mail", 106, "an arm for each mail"),
+    ("cluster-tests/src/sim/run.rs handle", 193, "an arm for each event"),
+    ("src/broker/broker/start.rs start", 142, "puts the broker together, in order"),
+    ("src/broker/lifecycle.rs send_heartbeats", 105, "one select loop"),
+    ("src/broker/plane.rs on_mail", 99, "an arm for each mail"),
     ("src/log/truncate.rs cut", 79, "takes back each position, in an order that survives a crash"),
     ("src/metadata/cause.rs fmt", 73, "an arm for each reason"),
     ("src/node/gauges.rs partitions", 104, "a list of metrics"),
@@ -20,7 +20,7 @@ pub const LONG: &[(&str, usize, &str)] = &[
 
 /// Test functions over 70 lines, by crate.
 pub const LONG_TESTS: &[(&str, usize)] = &[
-    ("cluster-tests", 27),
+    ("cluster-tests", 26),
     ("src/metadata", 1),
     ("src/node", 7),
     ("src/quorum", 1),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_record::{Batch, BatchError, RecordSummary};
 use quorate_replication::{ProduceError, Produced};
-use quorate_types::TopicPartition;
+use quorate_types::{Acks, TopicPartition};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, timeout};
 
@@ -30,6 +30,8 @@ pub struct PendingProduce {
     /// The leader has answered by then, unless it is blocked.
     until: Instant,
     broker: Broker,
+    /// The lease under which a write with `acks=1` was queued: its partition, its end, and the write's deadline.
+    lease: Option<(TopicPartition, Duration, Duration)>,
 }
 
 impl PendingProduce {
@@ -39,7 +41,17 @@ impl PendingProduce {
     /// [`ProduceError`]; [`ProduceError::LeadershipLost`] if the broker stops meanwhile.
     pub async fn wait(self) -> Result<Produced, ProduceError> {
         let answer = self.broker.unless_blocked(self.until, self.answer).await?;
-        answer.unwrap_or(Err(ProduceError::LeadershipLost))
+        let produced = answer.unwrap_or(Err(ProduceError::LeadershipLost))?;
+        // The process may have stood still with the batch in its queue (M29).
+        if let Some((partition, ends, deadline)) = self.lease
+            && self.broker.inner.clock.now() > ends
+        {
+            let renewed = self.broker.wait_for_lease(&partition, deadline).await;
+            if !renewed.is_ok_and(|lease| lease.epoch == produced.leader_epoch) {
+                return Err(ProduceError::LeadershipLost);
+            }
+        }
+        Ok(produced)
     }
 }
 
@@ -101,7 +113,18 @@ impl Broker {
         let (answer, pending) = oneshot::channel();
         let deadline = inner.clock.now() + call.timeout;
         let until = Instant::now() + call.timeout + ANSWER_GRACE;
-        let prepared = self.prepare(&call.partition, call.batch, memory, deadline);
+        let mut lease = None;
+        let prepared = async {
+            let ready = self
+                .prepare(&call.partition, call.batch, memory, deadline)
+                .await?;
+            if call.acks != Acks::All {
+                let held = self.wait_for_lease(&call.partition, deadline).await?;
+                lease =
+                    (call.acks == Acks::Leader).then_some((call.partition, held.until, deadline));
+            }
+            Ok(ready)
+        };
         match prepared.await {
             Ok((batch, permit)) => {
                 call.batch = batch;
@@ -125,6 +148,7 @@ impl Broker {
             answer: pending,
             until,
             broker: self.clone(),
+            lease,
         }
     }
 

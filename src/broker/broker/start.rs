@@ -53,7 +53,7 @@ impl Broker {
         link: Arc<dyn ControllerLink>,
     ) -> Result<Self, BrokerError> {
         let (mailbox, inbox) = mailbox();
-        let clock = Clock::new();
+        let clock = Clock::since(quorum.started());
         let contact = ControllerContact::default();
         let progress = Progress::new(clock, quorum.clone(), config.timing.replica_lag_time_max);
         let hosted = HostedReplicas::default();
@@ -161,6 +161,7 @@ impl Broker {
                 quorum,
                 clock,
                 contact,
+                without_lease: Mutex::default(),
                 progress,
                 produce_memory: Arc::new(Semaphore::new(config.produce_bytes)),
                 produce_waiting: Semaphore::new(config.produce_bytes),

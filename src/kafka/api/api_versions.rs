@@ -5,7 +5,9 @@ use quorate_types::ErrorCode;
 
 use crate::errors::NONE;
 use crate::reader::{Decoded, Reader};
+use crate::refresh::RefreshPrompt;
 use crate::response::Body;
+use crate::session::Session;
 use crate::versions::APIS;
 use crate::writer::Writer;
 
@@ -14,9 +16,14 @@ const METADATA_VERSION: i16 = 30;
 /// The oldest one that Kafka 4 supports, 3.3-IV3.
 const OLDEST_METADATA_VERSION: i16 = 7;
 
-pub(crate) fn handle(version: i16, mut request: Reader<'_>) -> Decoded<Body> {
+pub(crate) fn handle(
+    session: &mut Session,
+    version: i16,
+    mut request: Reader<'_>,
+) -> Decoded<Body> {
     if version >= 3 {
-        let _client = (request.string()?, request.string()?);
+        let (software, _version) = (request.string()?, request.string()?);
+        session.refresh = RefreshPrompt::for_client(software, &session.caller.metadata());
     }
     request.tags()?;
     Ok(encode(NONE, version))

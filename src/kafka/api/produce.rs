@@ -87,7 +87,7 @@ pub(crate) async fn read<R: AsyncRead + Unpin>(
 
 /// Hands the batches to the leaders on this node, in their order. The future waits for the acknowledgements.
 pub(crate) async fn begin(
-    session: &Session,
+    session: &mut Session,
     version: i16,
     request: ProduceRequest,
     pending_bytes: &Arc<Semaphore>,
@@ -97,11 +97,23 @@ pub(crate) async fn begin(
         .iter()
         .flat_map(|topic| topic.partitions.iter().map(move |asked| (topic, asked)))
         .collect();
-    let prepared = for_each(&partitions, |(topic, (number, records))| {
+    let mut prepared = for_each(&partitions, |(topic, (number, records))| {
         prepare(session, version, &request, topic, *number, records.clone())
     })
     .await;
     let wants_none = request.acks == 0;
+    // With `acks=0` a refused batch would be lost.
+    if let Some(prompt) = session.refresh.as_mut().filter(|_| !wants_none) {
+        let image = session.caller.metadata();
+        for batch in &mut prepared {
+            if let Ok((found, call)) = batch
+                && let Err(refusal) =
+                    prompt.check(&image, found.id, call.batch.header().base_timestamp)
+            {
+                *batch = Err(refusal);
+            }
+        }
+    }
     // The batches alone own their records, so that the leader can change them in place.
     let topics = request.topics.into_iter().map(TopicResult::of).collect();
     let size: usize = prepared

@@ -41,7 +41,6 @@ impl World {
             coordinator,
             started_at,
             controller_contact: Duration::ZERO,
-            controller_answers: VecDeque::new(),
             requests: BTreeMap::new(),
             changes: VecDeque::new(),
             commits: VecDeque::new(),
@@ -110,41 +109,10 @@ impl World {
         Some(Arc::clone(&self.quorum.images[process.image]))
     }
 
-    /// The controller has answered the heartbeat sent at `sent`; it had applied the metadata log up to
-    /// `applied`.
-    pub(in crate::sim) fn groups_hear_controller(
-        &mut self,
-        node: NodeId,
-        sent: Duration,
-        applied: usize,
-    ) {
-        if let Some(host) = self.host(node) {
-            let since = host.since(sent);
-            host.controller_answers.push_back((since, applied));
-        }
-        self.count_contact(node);
-    }
-
-    /// As in the shipped shell, an answer counts as contact only once the node's image has reached the one
-    /// that the controller had.
-    fn count_contact(&mut self, node: NodeId) {
-        let reached = self.process(node).map_or(0, |process| process.image);
-        let Some(host) = self.host(node) else {
-            return;
-        };
-        while let Some((sent, needed)) = host.controller_answers.front().copied()
-            && needed <= reached
-        {
-            host.controller_contact = host.controller_contact.max(sent);
-            host.controller_answers.pop_front();
-        }
-    }
-
     pub(in crate::sim) fn groups_take_image(&mut self, node: NodeId) {
         if self.groups.is_none() {
             return;
         }
-        self.count_contact(node);
         self.with_coordinator(node, |coordinator, cx, out| coordinator.take_image(cx, out));
         self.serve_reads(node);
     }

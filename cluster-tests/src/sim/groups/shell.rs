@@ -23,8 +23,6 @@ pub(in crate::sim) struct GroupHost {
     pub(super) started_at: Duration,
     /// When the last heartbeat that counts as answered was sent; zero before the first.
     pub(super) controller_contact: Duration,
-    /// When answered heartbeats were sent, and the index that the image must reach for them to count.
-    pub(super) controller_answers: VecDeque<(Duration, usize)>,
     pub(super) requests: BTreeMap<RequestId, CallId>,
     pub(super) changes: VecDeque<(ProposalId, AlterGroup)>,
     pub(super) commits: VecDeque<(CallId, OffsetCommit)>,
@@ -34,6 +32,11 @@ pub(in crate::sim) struct GroupHost {
 }
 
 impl GroupHost {
+    /// The answer to the heartbeat that was sent at this time counts.
+    pub(in crate::sim) fn record_contact(&mut self, sent: Duration) {
+        self.controller_contact = self.controller_contact.max(self.since(sent));
+    }
+
     pub(super) fn since(&self, clock: Duration) -> Duration {
         clock.saturating_sub(self.started_at)
     }

@@ -24,6 +24,7 @@ mod i10_one_batch_a_place;
 mod i11_flushed_is_on_disk;
 mod i12_committed_offsets;
 mod i21_deleted_stays_deleted;
+mod i30_silences;
 mod k903_members;
 mod q01_named_term;
 mod r01_by_epoch;
@@ -37,6 +38,7 @@ pub(super) mod r18_final_answers;
 pub(super) use g04_deletions::Deletions;
 pub(super) use g05_classic_generations::Generations;
 pub(super) use i12_committed_offsets::{CommittedOffsets, committed_offset};
+pub(super) use i30_silences::Silences;
 
 /// Checks a partition after each step that touches it. May keep state between steps.
 pub trait Checker {

@@ -1,0 +1,141 @@
+//! What the pulses between the nodes show: cut links, settings that differ, and when a vanished machine is noticed (M27).
+
+use std::time::Duration;
+
+use quorate_config::format_duration;
+use quorate_liveness::{PulseReport, PulseTiming, Pulses, SessionOnly};
+use quorate_metadata::PULSES_LEVEL;
+
+use super::{Evidence, Severity};
+use crate::incidents::Subject;
+use crate::insight::Insight;
+
+impl Evidence<'_> {
+    pub(super) fn check_pulses(&mut self) {
+        let state = &self.insight.state;
+        let (me, report) = (state.me, state.quorum.with_pulses(Pulses::report));
+        let links = &report.cut_links;
+        for (deaf, missed) in links.iter().copied() {
+            let what = match (links.contains(&(missed, deaf)), deaf < missed) {
+                (true, true) => format!("Nodes {deaf} and {missed} do not hear each other"),
+                (true, false) => continue,
+                (false, _) => format!("Node {deaf} does not hear node {missed}"),
+            };
+            let why = "Both nodes are running, but they cannot keep each other's replicas in sync.";
+            let advice = "Check the network and the firewalls between their internal addresses.";
+            let subject = Subject::Node(deaf);
+            self.add(
+                Severity::Warning,
+                subject,
+                (what, None),
+                why.to_owned(),
+                advice,
+            );
+        }
+        let differing = report
+            .peers
+            .iter()
+            .filter(|peer| peer.session != report.session);
+        let others: Vec<String> = differing
+            .map(|peer| format!("{} on node {}", format_duration(peer.session), peer.node))
+            .collect();
+        if !others.is_empty() {
+            let what = "The nodes have different values of broker-session-timeout".to_owned();
+            let why = format!(
+                "It is {} on node {me}, {}. Between two nodes the longer one counts.",
+                format_duration(report.session),
+                others.join(", ")
+            );
+            let advice = "Give all nodes the same value.";
+            self.add(
+                Severity::Warning,
+                Subject::Cluster,
+                (what, None),
+                why,
+                advice,
+            );
+        }
+    }
+}
+
+impl Insight {
+    /// When the cluster notices that a machine has vanished: one line, and one more for each node that has a longer limit.
+    pub fn failure_detection(&self) -> Vec<String> {
+        describe_limits(&self.state.quorum.with_pulses(Pulses::report))
+    }
+}
+
+fn describe_limits(report: &PulseReport) -> Vec<String> {
+    let after = |time: Duration| format!("after {} ms of silence", time.as_millis());
+    let silence = match report.silence {
+        Ok(silence) => silence,
+        Err(reason) => {
+            let why = match reason {
+                SessionOnly::FeatureLevel => format!("the feature level is below {PULSES_LEVEL}"),
+                SessionOnly::FewBrokers => "fewer than three brokers are active".to_owned(),
+                SessionOnly::NewBrokers => "a broker has just joined".to_owned(),
+            };
+            return vec![format!(
+                "{}, the whole session: {why}",
+                after(report.session)
+            )];
+        }
+    };
+    let grown = report.peers.iter().filter(|peer| peer.limit > silence);
+    let lines = grown.map(|peer| {
+        let why = if peer.had_false_alarm {
+            "it was fenced by a false alarm"
+        } else if peer.limit == PulseTiming::new(peer.session).silence {
+            "its broker-session-timeout is longer"
+        } else {
+            "its pulses were late"
+        };
+        format!("node {} {}: {why}", peer.node, after(peer.limit))
+    });
+    std::iter::once(after(silence)).chain(lines).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_liveness::PeerReport;
+    use quorate_types::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn the_status_names_the_limits_that_have_grown() {
+        let millis = Duration::from_millis;
+        let peer = |node, session, limit, had_false_alarm| PeerReport {
+            node: NodeId::new(node),
+            session: millis(session),
+            limit,
+            had_false_alarm,
+            longest_gap: Duration::ZERO,
+        };
+        let silence = millis(500) / 6;
+        let mut report = PulseReport {
+            session: millis(500),
+            silence: Ok(silence),
+            peers: vec![
+                peer(2, 500, silence, false),
+                peer(3, 500, millis(120), false),
+                peer(4, 500, silence * 2, true),
+                peer(5, 3_000, millis(500), false),
+            ],
+            cut_links: Vec::new(),
+        };
+        assert_eq!(
+            describe_limits(&report),
+            [
+                "after 83 ms of silence",
+                "node 3 after 120 ms of silence: its pulses were late",
+                "node 4 after 166 ms of silence: it was fenced by a false alarm",
+                "node 5 after 500 ms of silence: its broker-session-timeout is longer",
+            ]
+        );
+        report.silence = Err(SessionOnly::FewBrokers);
+        let line =
+            "after 500 ms of silence, the whole session: fewer than three brokers are active";
+        assert_eq!(describe_limits(&report), [line]);
+    }
+}

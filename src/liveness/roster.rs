@@ -1,0 +1,108 @@
+//! Which brokers observe which, and which of them may testify (M27, M28).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quorate_metadata::{BrokerRecord, BrokerState, MetadataImage};
+use quorate_types::{Incarnation, NodeId};
+
+/// The most nodes that observe a broker.
+const MAX_OBSERVERS: usize = 8;
+
+/// A registered broker.
+#[derive(Debug, Clone)]
+pub(crate) struct Member {
+    pub(crate) incarnation: Incarnation,
+    pub(crate) is_active: bool,
+    pub(crate) record: BrokerRecord,
+    /// When this node last saw its state change.
+    pub(crate) changed_at: Duration,
+    /// When this node last saw it fenced because it had vanished.
+    pub(crate) vanished_at: Option<Duration>,
+    /// Its observers, active or not.
+    pub(crate) observers: Vec<NodeId>,
+}
+
+/// All registered brokers, as of this node's image.
+#[derive(Debug, Default)]
+pub(crate) struct Roster {
+    pub(crate) members: BTreeMap<NodeId, Member>,
+    pub(crate) voters: Vec<NodeId>,
+    /// When a broker last lost an observer to another node, which happens only with more than nine brokers.
+    pub(crate) reshuffled_at: Duration,
+}
+
+impl Roster {
+    /// Takes the brokers of a newer image. Returns those with a new false alarm.
+    pub(crate) fn update(&mut self, image: &MetadataImage, now: Duration) -> Vec<NodeId> {
+        let ids: Vec<NodeId> = image.brokers().keys().copied().collect();
+        let mut before = std::mem::take(&mut self.members);
+        let mut false_alarms = Vec::new();
+        for broker in image.brokers().values() {
+            let (node, record) = (broker.node, image.broker_record(broker.node));
+            let mut member = Member {
+                incarnation: broker.incarnation,
+                is_active: broker.state == BrokerState::Active,
+                record,
+                changed_at: now,
+                vanished_at: None,
+                observers: observers(node, &ids, &self.voters),
+            };
+            if let Some(old) = before.remove(&node) {
+                if old.record.changed == record.changed {
+                    member.changed_at = old.changed_at;
+                }
+                let has_vanished = record.vanished > old.record.vanished;
+                member.vanished_at = has_vanished.then_some(now).or(old.vanished_at);
+                if record.false_alarm > old.record.false_alarm {
+                    false_alarms.push(node);
+                }
+                if !old.observers.iter().all(|id| member.observers.contains(id)) {
+                    self.reshuffled_at = now;
+                }
+            }
+            self.members.insert(node, member);
+        }
+        false_alarms
+    }
+
+    /// The observers of a broker, active or not.
+    pub(crate) fn observers_of(&self, node: NodeId) -> impl Iterator<Item = (NodeId, &Member)> {
+        let ids = self.members.get(&node).map(|member| &member.observers);
+        let each = ids.into_iter().flatten();
+        each.filter_map(|id| Some((*id, self.members.get(id)?)))
+    }
+
+    pub(crate) fn observes(&self, observer: NodeId, node: NodeId) -> bool {
+        self.observers_of(node).any(|(id, _)| id == observer)
+    }
+
+    pub(crate) fn is_active(&self, node: NodeId) -> bool {
+        self.members.get(&node).is_some_and(|known| known.is_active)
+    }
+}
+
+/// The nodes that observe `node`: the other voters, then the next brokers by id, eight at most. `brokers` is sorted.
+fn observers(node: NodeId, brokers: &[NodeId], voters: &[NodeId]) -> Vec<NodeId> {
+    let after = brokers.iter().filter(|other| **other > node);
+    let ring = after.chain(brokers.iter().filter(|other| **other < node));
+    let (first, others): (Vec<NodeId>, Vec<NodeId>) = ring.partition(|id| voters.contains(id));
+    let all = first.into_iter().chain(others);
+    all.take(MAX_OBSERVERS).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn voters_observe_first() {
+        let brokers: Vec<NodeId> = (1..=20).map(NodeId::new).collect();
+        let ids = |observed: u32| -> Vec<u32> {
+            let found = observers(NodeId::new(observed), &brokers, &brokers[..3]);
+            found.iter().map(|id| id.get()).collect()
+        };
+        assert_eq!(ids(2), [3, 1, 4, 5, 6, 7, 8, 9]);
+        assert_eq!(ids(18), [1, 2, 3, 19, 20, 4, 5, 6]);
+    }
+}
