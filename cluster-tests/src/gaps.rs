@@ -22,16 +22,23 @@ impl GapStats {
         self.0.push(gap);
     }
 
+    /// The shortest gap that `percent` of all gaps do not exceed; zero if there are none.
+    pub fn percentile(&mut self, percent: usize) -> Duration {
+        self.0.sort_unstable();
+        let rank = (self.0.len() * percent).div_ceil(100);
+        let gap = self.0.get(rank.saturating_sub(1));
+        gap.copied().unwrap_or_default()
+    }
+
     /// Prints count and percentiles, unless there are no gaps.
     pub fn print(&mut self, what: &str) {
-        self.0.sort_unstable();
-        let Some(last) = self.0.len().checked_sub(1) else {
+        let count = self.0.len();
+        if count == 0 {
             return;
-        };
-        let at = |percent: usize| self.0[last * percent / 100].as_millis();
+        }
+        let mut at = |percent| self.percentile(percent).as_millis();
         println!(
-            "{what}: {} gaps, p50 {} ms, p90 {} ms, p99 {} ms, max {} ms",
-            self.0.len(),
+            "{what}: {count} gaps, p50 {} ms, p90 {} ms, p99 {} ms, max {} ms",
             at(50),
             at(90),
             at(99),

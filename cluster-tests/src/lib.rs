@@ -8,6 +8,7 @@ mod gaps;
 mod harness;
 pub mod hostile;
 mod member;
+mod namespaces;
 mod network;
 pub mod power;
 mod proxy;
@@ -24,6 +25,7 @@ pub use harness::{
     resident,
 };
 pub use member::{MemberAction, MemberProcess, MemberReport, monotonic};
+pub use namespaces::Namespaces;
 pub use network::Network;
 pub use proxy::LossyProxy;
 pub use stopped_thread::StoppedThread;

@@ -22,7 +22,7 @@ use tokio::time::{Instant, interval, timeout};
 
 use crate::BINARY;
 
-const TOPIC: &str = "committed";
+pub const TOPIC: &str = "committed";
 const PARTITIONS: u32 = 6;
 const GROUPS: usize = 9;
 /// A member commits at this interval, but waits for the answer to its last commit.
@@ -49,14 +49,15 @@ impl Acks {
     }
 }
 
-struct Committers {
+/// Members of groups on every coordinator, which commit offsets of [`TOPIC`].
+pub struct Committers {
     groups: BTreeMap<String, Arc<Mutex<Acks>>>,
     stop: Arc<AtomicBool>,
     tasks: Vec<JoinHandle<()>>,
 }
 
 impl Committers {
-    fn start(client: &Client) -> Self {
+    pub fn start(client: &Client, every: Duration) -> Self {
         let names = (0..GROUPS).map(|number| (format!("group-{number}"), Arc::default()));
         let groups: BTreeMap<String, Arc<Mutex<Acks>>> = names.collect();
         let stop = Arc::<AtomicBool>::default();
@@ -65,6 +66,7 @@ impl Committers {
             let commits = commit(
                 client.clone(),
                 group.clone(),
+                every,
                 Arc::clone(acks),
                 Arc::clone(&stop),
             );
@@ -79,7 +81,7 @@ impl Committers {
         }
     }
 
-    async fn acknowledged_after(&self, at: Instant) {
+    pub async fn acknowledged_after(&self, at: Instant) {
         eventually("every group to commit", || async {
             let mut groups = self.groups.iter();
             let late = groups.find(|(_, acks)| acks.lock().times.last() <= Some(&at));
@@ -89,7 +91,7 @@ impl Committers {
     }
 
     /// The longest gap of each group from `since` until now.
-    fn gaps(&self, since: Instant) -> BTreeMap<String, Duration> {
+    pub fn gaps(&self, since: Instant) -> BTreeMap<String, Duration> {
         let now = Instant::now();
         let groups = self.groups.iter();
         groups
@@ -100,7 +102,7 @@ impl Committers {
             .collect()
     }
 
-    async fn finish(self) -> BTreeMap<String, u64> {
+    pub async fn finish(self) -> BTreeMap<String, u64> {
         self.stop.store(true, Ordering::Relaxed);
         for task in self.tasks {
             task.await.unwrap();
@@ -111,7 +113,13 @@ impl Committers {
     }
 }
 
-async fn commit(client: Client, group: String, acks: Arc<Mutex<Acks>>, stop: Arc<AtomicBool>) {
+async fn commit(
+    client: Client,
+    group: String,
+    every: Duration,
+    acks: Arc<Mutex<Acks>>,
+    stop: Arc<AtomicBool>,
+) {
     let mut member = client
         .group(GroupOptions {
             start: StartPosition::Earliest,
@@ -136,7 +144,7 @@ async fn commit(client: Client, group: String, acks: Arc<Mutex<Acks>>, stop: Arc
         member.commit_offsets(&each).await.unwrap();
         acks.lock().add(number);
         // There are no records, and the member keeps its partitions through every failover.
-        if let Ok(event) = timeout(EVERY, member.poll()).await {
+        if let Ok(event) = timeout(every, member.poll()).await {
             assert!(matches!(event.unwrap(), GroupEvent::Records(_)));
         }
     }
@@ -181,7 +189,7 @@ async fn read(client: Client, groups: BTreeMap<String, Arc<Mutex<Acks>>>, stop: 
 }
 
 /// The groups that each node coordinates.
-async fn coordinated(cluster: &Cluster, groups: &Committers) -> BTreeMap<NodeId, Vec<String>> {
+pub async fn coordinated(cluster: &Cluster, groups: &Committers) -> BTreeMap<NodeId, Vec<String>> {
     let mut coordinated = BTreeMap::<NodeId, Vec<String>>::new();
     for group in groups.groups.keys() {
         let described = cluster.client.describe_group(group).await.unwrap();
@@ -206,7 +214,7 @@ async fn commits_go_on_soon_after_the_kill_of_a_coordinator() {
         .await;
     created.unwrap();
     cluster.all_in_sync(TOPIC).await;
-    let committers = Committers::start(&cluster.client);
+    let committers = Committers::start(&cluster.client, EVERY);
     let mut figures: [GapStats; 4] = Default::default();
     let mut returns = GapStats::default();
     let mut slowest: [(Duration, Vec<String>); 2] = Default::default();

@@ -1,54 +1,141 @@
-//! Produces as fast as the machine can for `SECONDS` (default 8): no running node is fenced, however busy
-//! it is, and no record fails. Every few seconds the load moves to a new topic, so that the disk does not
-//! fill up. Prints the figures.
+//! Runs `bench produce` and `bench consume` as fast as the machine can for `SECONDS` (default 8): no running node is
+//! fenced, however busy it is, the quorum elects nobody, and no record fails. Every few seconds the load moves to a new
+//! topic, so that the disk does not fill up. Prints the figures.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
-use std::path::Path;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cluster_tests::{Cluster, eventually};
-use quorate_client::{Client, ClientOptions, ProducerOptions};
-use quorate_workload::{Monitor, Plan, ProduceOptions, produce};
+use quorate_client::Client;
+use quorate_proto::v1::list_offsets_request::{Latest, Position};
+use quorate_types::PartitionId;
+use serde_json::Value;
+use tokio::process::Command;
+use tokio::time::Instant;
 
-use crate::BINARY;
+use crate::steady::{self, FLAGS, Watched, binary, variable};
 
 /// The longest time that a topic is under load before it is deleted and the next one is created.
-const A_TOPIC: u64 = 10;
-const PRODUCERS: usize = 3;
+pub const A_TOPIC: Duration = Duration::from_secs(10);
 
-async fn load(clients: &[Client], topic: &str, duration: Duration) {
-    let options = ProduceOptions {
-        topic: topic.to_owned(),
-        plan: Plan {
-            warm_up: Duration::ZERO,
-            duration,
-            records: None,
-            rate: None,
-        },
-        record_bytes: 100,
-        max_in_flight: 100_000,
-        producer: ProducerOptions::default(),
-        one_per_request: false,
-    };
-    let monitor = Arc::new(Monitor::default());
-    let report = produce(clients, &options, &monitor).await.unwrap();
-    println!(
-        "{topic}: {} records, {:.0} a second, p99 {:?} ms",
-        report.records, report.records_per_second, report.latency.p99_ms
-    );
-    assert_eq!((report.failed, report.first_error), (0, None));
-    assert!(report.records > 0);
+/// Starts a cluster that removes the files of deleted topics at once.
+pub async fn start(flags: &[&str]) -> Cluster {
+    let all = [&FLAGS, &["--delete-grace", "0s"], flags].concat();
+    Cluster::start_with(&binary(), &all).await
 }
 
-/// Whether every node has removed the deleted topics' files.
-fn all_removed(cluster: &Path) -> io::Result<()> {
+/// The load of the benchmarks. They are processes of their own, so that they do not delay the test's clients.
+pub struct Load {
+    client: Client,
+    bootstrap: String,
+    directory: PathBuf,
+    topics: u32,
+}
+
+impl Load {
+    pub fn new(cluster: &Cluster) -> Self {
+        Self {
+            client: cluster.client.clone(),
+            bootstrap: steady::joined(&cluster.processes.addresses()),
+            directory: cluster.processes.directory().to_owned(),
+            topics: 0,
+        }
+    }
+
+    /// Writes and reads for `time`, at full speed or at `rate` records a second. Returns the rate of the last topic.
+    pub async fn run(&mut self, time: Duration, rate: Option<f64>) -> f64 {
+        let (mut left, mut reached) = (time, 0.0);
+        while !left.is_zero() {
+            let part = left.min(A_TOPIC);
+            left -= part;
+            self.topics += 1;
+            let topic = format!("load-{}", self.topics);
+            // A call may fail while a node is frozen, and take effect all the same.
+            eventually("a new topic", || async {
+                let created = self
+                    .client
+                    .create_topic(&topic, 6, 3, BTreeMap::new())
+                    .await;
+                created.or(self.client.describe_topic(&topic).await)
+            })
+            .await;
+            reached = self.write_and_read(&topic, part, rate).await;
+            eventually("the topic to be deleted", || async {
+                let deleted = self.client.delete_topic(&topic).await;
+                is_removed(&self.directory, &topic).map_err(|why| format!("{why}: {deleted:?}"))
+            })
+            .await;
+        }
+        reached
+    }
+
+    async fn write_and_read(&self, topic: &str, time: Duration, rate: Option<f64>) -> f64 {
+        let limit = rate.map_or(String::new(), |records| format!("--rate {records:.0}"));
+        let millis = time.as_millis();
+        let produce = format!("produce --producers 3 --warm-up 0s --duration {millis}ms {limit}");
+        let until = Instant::now() + time;
+        let read = async {
+            let mut records = 0;
+            // Each run reads from the beginning to the end that it found at its start.
+            while Instant::now() < until {
+                eventually("the first records", || self.has_records(topic)).await;
+                let wanted = rate.map_or(u64::MAX, |limit| limit as u64);
+                let second = Instant::now() + Duration::from_secs(1);
+                let consume = format!("consume --duration 2s --records {wanted}");
+                records += self.bench(&consume, topic).await["records"]
+                    .as_u64()
+                    .unwrap();
+                if rate.is_some() {
+                    tokio::time::sleep_until(second).await;
+                }
+            }
+            records
+        };
+        let (report, records_read) = tokio::join!(self.bench(&produce, topic), read);
+        let reached = report["records_per_second"].as_f64().unwrap();
+        println!(
+            "{topic}: {} records, {reached:.0} a second, p99 {} ms; {records_read} read",
+            report["records"], report["p99_ms"]
+        );
+        assert!(reached > 0.0);
+        reached
+    }
+
+    async fn has_records(&self, topic: &str) -> Result<(), String> {
+        for partition in (0..6).map(PartitionId::new) {
+            let latest = Position::Latest(Latest {});
+            let end = self.client.list_offset(topic, partition, latest).await;
+            if end.is_ok_and(|offset| offset > Some(0)) {
+                return Ok(());
+            }
+        }
+        Err(format!("{topic} is empty"))
+    }
+
+    async fn bench(&self, arguments: &str, topic: &str) -> Value {
+        let mut command = Command::new(binary());
+        command.arg("bench").args(arguments.split_whitespace());
+        command.args(["--topic", topic, "--output", "json"]);
+        command.args(["--bootstrap", &self.bootstrap]);
+        let output = command.kill_on_drop(true).output().await.unwrap();
+        assert!(output.status.success(), "bench {arguments}: {output:?}");
+        let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+        assert_eq!(report["failed"], 0, "{report}");
+        report
+    }
+}
+
+/// Whether no node has a log with `part` in its name. A deleted log is first renamed, then removed.
+fn is_removed(cluster: &Path, part: &str) -> io::Result<()> {
     for node in 1..=3 {
-        if let Some(entry) = fs::read_dir(cluster.join(format!("node-{node}/logs")))?.next() {
-            let path = entry?.path();
-            return Err(io::Error::other(format!("{} is there", path.display())));
+        for entry in fs::read_dir(cluster.join(format!("node-{node}/logs")))? {
+            let name = entry?.file_name().to_string_lossy().into_owned();
+            if name.contains(part) {
+                return Err(io::Error::other(format!("node {node} has {name}")));
+            }
         }
     }
     Ok(())
@@ -56,44 +143,13 @@ fn all_removed(cluster: &Path) -> io::Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_live_node_is_fenced_at_full_load() {
-    let mut left: u64 = std::env::var("SECONDS").map_or(8, |seconds| seconds.parse().unwrap());
-    let binary = Path::new(BINARY);
-    let cluster = Cluster::start_with(binary, &["--delete-grace", "0s"]).await;
-    let addresses = cluster.processes.addresses();
-    let clients: Vec<Client> = (0..PRODUCERS)
-        .map(|_| Client::new(addresses.clone(), ClientOptions::default()).unwrap())
-        .collect();
-    let mut number = 0;
-    while left > 0 {
-        let seconds = left.min(A_TOPIC);
-        left -= seconds;
-        number += 1;
-        let topic = format!("load-{number}");
-        let made = cluster
-            .client
-            .create_topic(&topic, 6, 3, BTreeMap::new())
-            .await;
-        made.unwrap();
-        cluster.all_in_sync(&topic).await;
-        load(&clients, &topic, Duration::from_secs(seconds)).await;
-        cluster.client.delete_topic(&topic).await.unwrap();
-        eventually("the deleted logs to be removed", || async {
-            all_removed(cluster.processes.directory()).map_err(|error| error.to_string())
-        })
-        .await;
-    }
-    // At most 10,000 are remembered, many times what a quiet cluster makes of so few topics.
-    let mut events = cluster.client.watch_events(false).await.unwrap();
-    let mut kinds = BTreeMap::<String, u32>::new();
-    while let Some(event) = events.message().await.unwrap() {
-        assert_ne!(event.kind, "broker-fenced", "{}", event.text);
-        *kinds.entry(event.kind).or_default() += 1;
-    }
-    println!("{kinds:?}");
-    assert_eq!(
-        kinds.get("broker-unfenced"),
-        Some(&3),
-        "from the beginning on"
-    );
-    assert_eq!(kinds.get("topic-created"), Some(&number));
+    let cluster = start(&[]).await;
+    let watched = Watched::begin(&cluster).await;
+    let time = Duration::from_secs(variable("SECONDS", 8));
+    Load::new(&cluster).run(time, None).await;
+    watched.assert_no_alarm(&cluster).await;
+    eventually("the deleted logs to be removed", || async {
+        is_removed(cluster.processes.directory(), ".deleted-")
+    })
+    .await;
 }

@@ -16,6 +16,7 @@ mod damage;
 mod dev;
 mod exactly_once;
 mod failover;
+mod false_alarms;
 mod full_disk;
 mod full_load;
 mod group_cli;
@@ -32,10 +33,12 @@ mod power_loss;
 mod produce_gaps;
 mod python;
 mod size;
+mod steady;
 mod terminal;
 mod unclean;
 mod unread_subscriptions;
 mod unreadable_records;
+mod vanished;
 mod wiped;
 
 /// The program under test.

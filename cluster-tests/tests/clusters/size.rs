@@ -33,7 +33,7 @@ use quorate_workload::{
 };
 use tokio::time::{Instant, sleep};
 
-use crate::BINARY;
+use crate::steady::{FLAGS, binary};
 
 /// The most partitions of one topic.
 const A_TOPIC: u32 = 10_000;
@@ -67,10 +67,7 @@ fn variable(name: &str, default: u64) -> u64 {
 }
 
 async fn start(flags: &[&str]) -> Cluster {
-    let binary = Path::new(BINARY);
-    // As many as by default: other tests take snapshots more often.
-    let snapshots = ["--snapshot-every-entries", "10000"];
-    Cluster::start_with(binary, &[&snapshots, flags].concat()).await
+    Cluster::start_with(&binary(), &[&FLAGS, flags].concat()).await
 }
 
 /// Creates a topic with three replicas of each partition. Waits until all are in sync.
@@ -124,8 +121,13 @@ async fn idle() {
     let begun = Instant::now();
     sleep(window).await;
     let took = begun.elapsed().as_secs_f64();
-    for (node, before) in nodes.into_iter().zip(before) {
-        let share = (cluster.cpu(node) - before) / took;
+    let used = nodes.iter().zip(before);
+    let shares: Vec<f64> = used
+        .map(|(node, earlier)| (cluster.cpu(*node) - earlier) / took)
+        .collect();
+    let sum: f64 = shares.iter().sum();
+    println!("all nodes: {:.2} % of one core", sum * 100.0);
+    for (node, share) in nodes.into_iter().zip(shares) {
         let pid = cluster.processes.pid(node).unwrap().unwrap();
         let memory = resident(pid).unwrap();
         println!(

@@ -1,0 +1,35 @@
+"""Writes 50 records a second to each of 6 partitions with librdkafka, and prints the partition of each record that is
+acknowledged. For clusters/vanished.rs.
+
+acks.py BOOTSTRAP TOPIC [SETTING=VALUE ...]"""
+
+import sys
+import time
+
+import confluent_kafka
+
+PARTITIONS = 6
+EVERY = 0.02
+
+
+def on_delivery(error, message):
+    if error:
+        print(error, file=sys.stderr)
+    else:
+        print(message.partition(), flush=True)
+
+
+def main(bootstrap, topic, *settings):
+    producer = confluent_kafka.Producer(
+        {"bootstrap.servers": bootstrap, "log_level": 2, **dict(setting.split("=") for setting in settings)}
+    )
+    while True:
+        for partition in range(PARTITIONS):
+            producer.produce(topic, b"record", partition=partition, on_delivery=on_delivery)
+        due = time.monotonic() + EVERY
+        while (left := due - time.monotonic()) > 0:
+            producer.poll(max(left, 0.001))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,151 @@
+//! Nodes that are busy, slow or far apart for `SECONDS` (default 2): none is fenced, the quorum elects nobody, and no
+//! leader changes. `full_load.rs` has the same for full load, `false_alarms/stops.rs` what a false alarm costs.
+
+mod stops;
+
+use std::time::Duration;
+
+use cluster_tests::{Cluster, StoppedThread};
+use quorate_types::NodeId;
+use tokio::time::{Instant, sleep};
+
+use crate::commit_gaps::{self, Committers};
+use crate::full_load::{self, A_TOPIC, Load};
+use crate::steady::{self, FLAGS, PARTITIONS, Watched, allowed, binary, longest, variable};
+
+fn duration() -> Duration {
+    Duration::from_secs(variable("SECONDS", 2))
+}
+
+/// Test builds get twice the session, and so twice the limit for silence: a busy machine adds to every stall.
+fn patience() -> &'static [&'static str] {
+    if steady::is_test_build() {
+        &["--broker-session-timeout", "6s"]
+    } else {
+        &[]
+    }
+}
+
+/// The start of a round every `period`, for the [`duration`] of the test.
+struct Rounds {
+    begin: Instant,
+    period: Duration,
+    started: u32,
+}
+
+impl Rounds {
+    fn every(period: Duration) -> Self {
+        Self {
+            begin: Instant::now(),
+            period,
+            started: 0,
+        }
+    }
+
+    /// Waits for the next round and returns its number, or waits for the end of the test.
+    async fn next(&mut self) -> Option<usize> {
+        let (round, due) = (self.started, self.period * self.started);
+        self.started += 1;
+        tokio::time::sleep_until(self.begin + due.min(duration())).await;
+        (due < duration()).then_some(round as usize)
+    }
+}
+
+async fn freeze(cluster: &mut Cluster, nodes: &[NodeId], time: Duration) {
+    for node in nodes {
+        cluster.processes.pause(*node).unwrap();
+    }
+    sleep(time).await;
+    for node in nodes {
+        cluster.processes.resume(*node).unwrap();
+    }
+}
+
+/// `PARTITIONS` (default 300) are created and deleted again and again, under half of the full load.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn many_partitions_come_and_go() {
+    let partitions = variable("PARTITIONS", 300);
+    let cluster = full_load::start(patience()).await;
+    let watched = Watched::begin(&cluster).await;
+    let mut load = Load::new(&cluster);
+    let full_rate = load.run(A_TOPIC.min(duration() / 2), None).await;
+    let until = Instant::now() + duration();
+    let churn = async {
+        let mut topics = 0;
+        while Instant::now() < until {
+            topics += 1;
+            let topic = format!("many-{topics}");
+            steady::create(&cluster, &topic, partitions).await;
+            cluster.client.delete_topic(&topic).await.unwrap();
+        }
+        println!("{partitions} partitions were created and deleted {topics} times");
+    };
+    tokio::join!(load.run(duration(), Some(full_rate / 2.0)), churn);
+    watched.assert_no_alarm(&cluster).await;
+}
+
+/// The disk stalls on all nodes at once, then on each in turn. Offset commits keep the metadata log busy.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_metadata_log_stalls_for_400_ms() {
+    let cluster = full_load::start(patience()).await;
+    steady::create(&cluster, commit_gaps::TOPIC, PARTITIONS).await;
+    let committers = Committers::start(&cluster.client, Duration::from_millis(100));
+    let watched = Watched::begin(&cluster).await;
+    let nodes = cluster.processes.node_ids();
+    let choices = [&nodes[..], &nodes[..1], &nodes[1..2], &nodes[2..]];
+    let mut rounds = Rounds::every(Duration::from_secs(5));
+    while let Some(round) = rounds.next().await {
+        let stop = |node: &NodeId| {
+            let process = cluster.processes.pid(*node).unwrap().unwrap();
+            StoppedThread::stop(process, "raft-log-writer").unwrap()
+        };
+        let _stopped: Vec<_> = choices[round % choices.len()].iter().map(stop).collect();
+        sleep(Duration::from_millis(400)).await;
+    }
+    watched.assert_no_alarm(&cluster).await;
+    committers.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_node_stops_for_300_ms() {
+    let mut cluster = full_load::start(patience()).await;
+    let watched = Watched::begin(&cluster).await;
+    let nodes = steady::controller_first(&cluster).await;
+    let mut rounds = Rounds::every(Duration::from_secs(10));
+    while let Some(round) = rounds.next().await {
+        let node = nodes[round % nodes.len()];
+        freeze(&mut cluster, &[node], Duration::from_millis(300)).await;
+    }
+    watched.assert_no_alarm(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn round_trips_take_100_ms() {
+    let flags = [&FLAGS, patience()].concat();
+    let one_way = Duration::from_millis(50);
+    let (cluster, _network) = Cluster::start_apart(&binary(), &flags, 3, one_way).await;
+    let watched = Watched::begin(&cluster).await;
+    steady::write_for(&watched.writer, duration()).await;
+    watched.assert_no_alarm(&cluster).await;
+}
+
+/// All nodes stand still, by default for longer than a session. The quorum may hold an election afterwards.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_laptop_sleeps() {
+    const PROMISED: Duration = Duration::from_millis(300);
+    let asleep = Duration::from_secs(variable("SECONDS", 4));
+    let mut cluster = full_load::start(&[]).await;
+    let watched = Watched::begin(&cluster).await;
+    let nodes = cluster.processes.node_ids();
+    freeze(&mut cluster, &nodes, asleep).await;
+    let awake = Instant::now();
+    // A wrong fencing may take a session to come.
+    steady::write_for(&watched.writer, Duration::from_millis(3_500)).await;
+    let gap = longest(&watched.writer.gaps(awake), |_| true);
+    println!(
+        "after the sleep, the longest gap was {} ms",
+        gap.as_millis()
+    );
+    watched.assert_no_fencing(&cluster).await;
+    assert!(gap <= allowed(PROMISED), "{gap:?}");
+}
