@@ -70,16 +70,19 @@ impl View {
         .await
     }
 
-    /// Waits until a node that lost its disk votes under another directory id than `before`. It is
-    /// in sync up to a second earlier, when the quorum does not survive the loss of another node.
-    pub async fn vote_moved(&self, node: NodeId, before: &str) {
+    /// Waits until a node that lost its disk votes under a new directory id, and returns that. It is in sync up to a second
+    /// earlier, when the quorum does not survive the loss of another node. `former` are all of its earlier ids: a node that has
+    /// just started may answer with any of them.
+    pub async fn vote_moved(&self, node: NodeId, former: &[String]) -> String {
         eventually("a vote for the new disk", || async {
             let cluster = self.client.describe_cluster().await;
             let vote = vote_of(&cluster.map_err(|e| e.to_string())?, node)?;
-            let moved = vote != before;
-            moved.then_some(()).ok_or_else(|| format!("still {vote}"))
+            if former.contains(&vote) {
+                return Err(format!("still {vote}"));
+            }
+            Ok(vote)
         })
-        .await;
+        .await
     }
 
     /// Waits until all brokers are active.

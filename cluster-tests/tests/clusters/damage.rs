@@ -110,6 +110,8 @@ fn damage(file: &Path, harm: Harm) {
 }
 
 struct Test {
+    /// The directory ids under which the damaged node has voted.
+    votes: Vec<String>,
     cluster: Cluster,
     writer: Writer,
     /// What was read after each case.
@@ -148,6 +150,7 @@ impl Test {
             .iter()
             .position(|partition| partition.replicas[0] == VICTIM.get());
         Self {
+            votes: vec![cluster.vote(VICTIM).await],
             cluster,
             writer,
             reads: Vec::new(),
@@ -217,7 +220,6 @@ impl Test {
     /// One kind of damage, from the stop to a cluster that is whole again.
     async fn case(&mut self, kind: &str, harm: Harm) {
         let begun = Instant::now();
-        let vote = self.cluster.vote(VICTIM).await;
         self.stop(VICTIM).await;
         let (data, folder) = (self.data(), self.folder());
         let file = match harm {
@@ -247,7 +249,8 @@ impl Test {
             println!("{what}: refused: {}", told[told.len() - 1]);
             fs::remove_dir_all(&data).unwrap();
             self.cluster.processes.start_node(VICTIM).unwrap();
-            self.cluster.vote_moved(VICTIM, &vote).await;
+            let vote = self.cluster.vote_moved(VICTIM, &self.votes).await;
+            self.votes.push(vote);
         }
         self.whole().await;
         self.let_it_lead(&what).await;

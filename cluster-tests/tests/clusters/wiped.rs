@@ -47,7 +47,7 @@ async fn a_node_without_its_disk_is_a_voter_and_in_sync_again_by_itself() {
         wipe(&mut cluster, node);
         let started = Instant::now();
         cluster.processes.start_node(node).unwrap();
-        cluster.vote_moved(node, &before).await;
+        cluster.vote_moved(node, &[before]).await;
         let voted = started.elapsed().as_millis();
         cluster.all_active().await;
         cluster.all_in_sync(TOPIC).await;
