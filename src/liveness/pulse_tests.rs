@@ -263,8 +263,9 @@ fn a_long_gap_raises_the_limit_for_five_minutes() {
 #[test]
 fn each_false_alarm_doubles_the_limit_for_ten_minutes() {
     let mut cluster = Cluster::new(3);
-    for (fenced_after, later) in [(550, 5_000), (1_050, 5_000), (2_050, 601_000), (550, 0)] {
+    for (fenced_after, later) in [(550, 5_000), (1_050, 5_000), (2_050, 604_000), (550, 0)] {
         assert_eq!(cluster.time_to_fence(2), fenced_after);
+        cluster.run(50);
         cluster.unfence(2);
         cluster.run(later);
     }

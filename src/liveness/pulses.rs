@@ -191,21 +191,21 @@ impl Pulses {
         nodes.filter_map(move |node| Some((*node, self.silent_for(*node, now)?)))
     }
 
-    /// The active brokers whose pulses have never arrived, although they and this node have long known of each other.
+    /// The brokers whose pulses have never arrived, although they and this node have long known of each other.
     pub(crate) fn never_heard(&self, now: Duration) -> impl Iterator<Item = NodeId> {
-        let has_listened = move |node: &NodeId| {
-            let known = self
-                .roster
-                .members
-                .get(node)
-                .filter(|member| member.is_active);
-            let since = known.map(|member| member.changed_at.max(self.roster.reshuffled_at));
-            since.is_some_and(|at| !self.is_recent(at.max(self.awake_since), now))
-        };
+        let has_listened = self.is_settled(self.me, now) && !self.is_recent(self.awake_since, now);
         let unheard = self
             .receivers()
             .filter(|node| !self.senders.contains_key(node));
-        unheard.filter(move |node| has_listened(node) && has_listened(&self.me))
+        unheard.filter(move |node| has_listened && self.is_settled(*node, now))
+    }
+
+    /// Whether all brokers know a broker's present state and its observers.
+    pub(crate) fn is_settled(&self, node: NodeId, now: Duration) -> bool {
+        let known = self.roster.members.get(&node);
+        known.is_some_and(|member| {
+            !self.is_recent(member.changed_at.max(self.roster.reshuffled_at), now)
+        })
     }
 
     /// The last pulse of a node, unless it is out of date.

@@ -100,7 +100,9 @@ impl Pulses {
             .filter(|(_, lasts)| *lasts > self.timing.session);
         for node in lasting.map(|(node, _)| node).chain(self.never_heard(now)) {
             let is_heard = fresh.iter().any(|(observer, pulse)| {
-                self.roster.observes(*observer, node) && !pulse.silent.contains(&node)
+                self.roster.observes(*observer, node)
+                    && self.is_settled(*observer, now)
+                    && !pulse.silent.contains(&node)
             });
             if is_heard {
                 links.push((self.me, node));

@@ -174,9 +174,9 @@ fn a_silent_follower_whose_stream_stays_open_is_not_proposed_again() {
     cluster.produce(1, 0, Acks::All, None);
     let before = changes(&cluster);
     cluster.node_mut(3).paused = true;
-    let request = cluster.produce(1, 1, Acks::All, None);
+    cluster.produce(1, 1, Acks::Leader, None);
     cluster.pass(Duration::from_millis(1_200));
-    assert_eq!(cluster.offset(request), 1);
+    assert_eq!(cluster.replica(1).log().high_watermark(), Offset::new(2));
     assert_eq!(changes(&cluster), before.next());
 }
 

@@ -11,19 +11,12 @@ use tokio::time::{Instant, sleep};
 
 use crate::commit_gaps::{self, Committers};
 use crate::full_load::{self, A_TOPIC, Load};
-use crate::steady::{self, FLAGS, PARTITIONS, Watched, allowed, binary, longest, variable};
+use crate::steady::{
+    self, FLAGS, PARTITIONS, Watched, allowed, binary, longest, patience, variable,
+};
 
 fn duration() -> Duration {
     Duration::from_secs(variable("SECONDS", 2))
-}
-
-/// Test builds get twice the session, and so twice the limit for silence: a busy machine adds to every stall.
-fn patience() -> &'static [&'static str] {
-    if steady::is_test_build() {
-        &["--broker-session-timeout", "6s"]
-    } else {
-        &[]
-    }
 }
 
 /// The start of a round every `period`, for the [`duration`] of the test.

@@ -143,7 +143,7 @@ fn is_removed(cluster: &Path, part: &str) -> io::Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_live_node_is_fenced_at_full_load() {
-    let cluster = start(&[]).await;
+    let cluster = start(steady::patience()).await;
     let watched = Watched::begin(&cluster).await;
     let time = Duration::from_secs(variable("SECONDS", 8));
     Load::new(&cluster).run(time, None).await;

@@ -47,6 +47,15 @@ pub fn allowed(promised: Duration) -> Duration {
     promised * if is_test_build() { 10 } else { 1 }
 }
 
+/// Test builds get twice the session, and so twice the limit for silence: a busy machine adds to every stall.
+pub fn patience() -> &'static [&'static str] {
+    if is_test_build() {
+        &["--broker-session-timeout", "6s"]
+    } else {
+        &[]
+    }
+}
+
 pub fn joined(addresses: &[Endpoint]) -> String {
     let each: Vec<String> = addresses.iter().map(ToString::to_string).collect();
     each.join(",")
