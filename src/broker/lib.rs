@@ -41,6 +41,7 @@ mod repairs;
 mod scrubber;
 mod slot;
 mod stream;
+mod stream_states;
 mod totals;
 mod transport;
 

@@ -15,8 +15,8 @@ use quorate_log::{Damage, DataDirectory, Flusher, Saver, TailBudget};
 use quorate_metadata::DamagedReplica;
 use quorate_quorum::QuorumHandle;
 use quorate_replication::{
-    Action, BeatAnswer, Beats, Context, DueBeats, Event, Hosting, Peer, Produce, ProduceError,
-    Produced, RequestId, StreamId, Streams, Timing, ToFollower, ToLeader,
+    Action, BeatAnswer, Context, DueBeats, Event, Hosting, Peer, Produce, ProduceError, Produced,
+    RequestId, Timing, ToFollower, ToLeader,
 };
 use quorate_types::{NodeId, TopicPartition};
 use tokio::runtime::Handle;
@@ -27,7 +27,6 @@ use crate::calls::ProduceCall;
 use crate::clock::{Clock, ControllerContact};
 use crate::disk_work::DiskWork;
 use crate::error::BrokerError;
-use crate::follower_queue::FollowerQueue;
 use crate::hosted::HostedReplicas;
 use crate::late_events::{LateEvents, StreamChange, brings_records, is_view};
 use crate::leader_links::LeaderLinks;
@@ -38,6 +37,7 @@ use crate::progress::Progress;
 use crate::proposals::Proposals;
 use crate::repairs::Repairer;
 use crate::slot::{Absence, Slot};
+use crate::stream_states::PlaneStreams;
 use crate::totals::TotalCounters;
 
 /// Requests and stream messages handled in one turn, before changes are published.
@@ -63,32 +63,6 @@ pub(crate) struct UnansweredProduce {
     /// When the plane took it from the mailbox, for the metrics.
     started: Duration,
     _permit: OwnedSemaphorePermit,
-}
-
-/// The queues to the followers, and what the beats have shown.
-pub(crate) struct PlaneStreams {
-    pub(crate) followers: BTreeMap<StreamId, FollowerQueue>,
-    pub(crate) beats: Beats,
-    quorum: QuorumHandle,
-}
-
-impl Streams for PlaneStreams {
-    fn free_bytes(&self, stream: StreamId) -> usize {
-        let queue = self.followers.get(&stream);
-        queue.map_or(0, FollowerQueue::free_bytes)
-    }
-
-    fn confirmed_at(&self, peer: Peer) -> Option<Duration> {
-        self.beats.confirmed_at(peer)
-    }
-
-    fn is_link_cut(&self, node: NodeId) -> bool {
-        let leader = self.quorum.leadership().borrow().leader;
-        leader.is_some_and(|controller| {
-            self.quorum
-                .with_pulses(|pulses, now| pulses.is_link_cut(node, controller, now))
-        })
-    }
 }
 
 /// Everything that [`Plane::recover`] needs.
@@ -187,11 +161,7 @@ impl Plane {
             progress: parts.progress,
             hosting: Hosting::new(parts.me, OPEN_RETRY),
             slots: BTreeMap::new(),
-            streams: PlaneStreams {
-                followers: BTreeMap::new(),
-                beats: Beats::new(parts.timing.heartbeat_interval),
-                quorum: parts.quorum,
-            },
+            streams: PlaneStreams::new(&parts.timing, parts.quorum, parts.clock.now()),
             beat_answers: Vec::new(),
             deadlines: BinaryHeap::new(),
             unanswered: BTreeMap::new(),
@@ -262,6 +232,7 @@ impl Plane {
             self.answer_beats();
             // Under constant mail, the branch of the sleep never runs.
             let now = self.clock.now();
+            self.streams.note_awake(now);
             if now.saturating_sub(last_tick) >= MIN_TICK {
                 last_tick = now;
                 self.tick(now);
@@ -440,6 +411,7 @@ impl Plane {
             quick => quick,
         };
         self.progress.record_at(now);
+        self.streams.note_awake(now);
         if ready.as_ref().is_some_and(brings_records) {
             self.late.on_records(partition, now);
         }

@@ -181,6 +181,20 @@ fn a_silent_follower_whose_stream_stays_open_is_not_proposed_again() {
 }
 
 #[test]
+fn a_leader_that_stood_still_blames_nobody_for_a_second() {
+    let mut cluster = Cluster::new();
+    cluster.node_mut(3).paused = true;
+    cluster.produce(1, 0, Acks::Leader, None);
+    let before = cluster.image.partition(&ID).cloned();
+    cluster.now += Duration::from_secs(60);
+    cluster.streams.resumed_at = Some(cluster.now);
+    cluster.pass(Duration::from_millis(900));
+    assert_eq!(cluster.image.partition(&ID).cloned(), before);
+    cluster.pass(Duration::from_millis(200));
+    assert_eq!(cluster.isr(), [1, 2]);
+}
+
+#[test]
 fn a_leader_resigns_after_a_second_if_only_the_controller_hears_its_followers() {
     for (cut_links, leader) in [(vec![node(2), node(3)], 2), (vec![node(2)], 1)] {
         let mut cluster = Cluster::new();

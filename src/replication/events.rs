@@ -104,6 +104,11 @@ pub trait Streams {
     fn is_link_cut(&self, _node: NodeId) -> bool {
         false
     }
+
+    /// When this node last went on after it had stood still, and read no stream meanwhile.
+    fn resumed_at(&self) -> Option<Duration> {
+        None
+    }
 }
 
 /// The state of the node during a step.
@@ -138,6 +143,12 @@ impl Context<'_> {
     /// harm.
     pub(crate) fn time(&self) -> Timestamp {
         self.cluster_time.unwrap_or(self.wall)
+    }
+
+    /// R6: whether this node has just stood still. It cannot tell yet whether a follower or its disk was slow, too.
+    pub(crate) fn has_just_resumed(&self, timing: &Timing) -> bool {
+        let resumed_at = self.streams.resumed_at();
+        resumed_at.is_some_and(|at| self.now < at + timing.slow_flush)
     }
 
     /// Whether the subscriptions with a peer have been confirmed lately. When that ends, each replica with such a

@@ -179,6 +179,7 @@ impl<F: Faults> ReplicaLeader<F> {
                 || self.is_silent(cx, member, log, timing)
         };
         node == self.view.me
+            || cx.has_just_resumed(timing)
             || self.is_caught_up(cx, node, log, timing)
                 && !(holds_back(node) && self.can_spare(holds_back))
     }

@@ -253,8 +253,10 @@ impl<D: Dir> Replica<D> {
             Role::Follower(follower) => follower.check_space(&self.log, cx.now),
             Role::Idle | Role::Failed(_) | Role::Damaged => {}
         }
-        self.resign_if_flush_hangs(cx.now);
-        self.resign_if_cut_off(cx);
+        if !cx.has_just_resumed(&self.timing) {
+            self.resign_if_flush_hangs(cx.now);
+            self.resign_if_cut_off(cx);
+        }
         self.checkpoint_if_due(cx, out);
         self.give_up_repair(cx, out);
         self.age_producers(cx.now);

@@ -39,9 +39,14 @@ pub(crate) const WALL: Timestamp = Timestamp::from_millis(7);
 pub(crate) struct UnlimitedStreams {
     /// The nodes that only the controller hears.
     pub(crate) cut_links: Vec<NodeId>,
+    pub(crate) resumed_at: Option<Duration>,
 }
 
 impl Streams for UnlimitedStreams {
+    fn resumed_at(&self) -> Option<Duration> {
+        self.resumed_at
+    }
+
     fn is_link_cut(&self, node: NodeId) -> bool {
         self.cut_links.contains(&node)
     }
