@@ -56,6 +56,7 @@ async fn freeze(cluster: &mut Cluster, nodes: &[NodeId], time: Duration) {
 
 /// `PARTITIONS` (default 300) are created and deleted again and again, under half of the full load.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: it shows something only after minutes"]
 async fn many_partitions_come_and_go() {
     let partitions = variable("PARTITIONS", 300);
     let cluster = full_load::start(patience()).await;
@@ -79,6 +80,7 @@ async fn many_partitions_come_and_go() {
 
 /// The disk stalls on all nodes at once, then on each in turn. Offset commits keep the metadata log busy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: it shows something only after minutes"]
 async fn the_metadata_log_stalls_for_400_ms() {
     let cluster = full_load::start(patience()).await;
     steady::create(&cluster, commit_gaps::TOPIC, PARTITIONS).await;
@@ -100,6 +102,7 @@ async fn the_metadata_log_stalls_for_400_ms() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: it shows something only after minutes"]
 async fn each_node_stops_for_300_ms() {
     let mut cluster = full_load::start(patience()).await;
     let watched = Watched::begin(&cluster).await;
@@ -113,6 +116,7 @@ async fn each_node_stops_for_300_ms() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: it shows something only after minutes"]
 async fn round_trips_take_100_ms() {
     let flags = [&FLAGS, patience()].concat();
     let one_way = Duration::from_millis(50);

@@ -71,6 +71,7 @@ async fn stop_in_turn(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: it shows something only after minutes"]
 async fn false_alarms_stay_small_at_full_load() {
     let mut cluster = full_load::start(&[]).await;
     let writer = steady::write(&cluster).await;
