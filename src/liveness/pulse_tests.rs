@@ -277,6 +277,16 @@ fn each_false_alarm_doubles_the_limit_for_ten_minutes() {
 }
 
 #[test]
+fn a_broker_whose_pulses_return_late_is_not_fenced_again() {
+    let mut cluster = Cluster::new(3);
+    cluster.freeze(&[2], 15_000);
+    cluster.unfence(2);
+    cluster.run(50);
+    cluster.freeze(&[2], 2_000);
+    assert!(cluster.fenced().is_empty());
+}
+
+#[test]
 fn silence_fences_only_a_minority_in_one_session() {
     let mut five = Cluster::new(5);
     five.freeze(&[4, 5], 600);

@@ -252,9 +252,8 @@ impl Pulses {
         self.silent_for(node, now)?;
         let sender = self.senders.get(&node)?;
         let silence = self.timing.with(sender.last.session).silence;
-        if now.saturating_sub(last_heartbeat) <= silence
-            || self.is_recent(self.roster.reshuffled_at, now)
-        {
+        // A broker that has just returned may be unfenced before the connections for its pulses are open again.
+        if now.saturating_sub(last_heartbeat) <= silence || !self.is_settled(node, now) {
             return None;
         }
         // The witnesses must be most of the observers in every image by which the broker may count its lease.
