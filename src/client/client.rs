@@ -261,9 +261,10 @@ impl Client {
         }
         let first = self.next_rotation() % nodes.len();
         nodes.rotate_left(first);
-        // Nodes that are fenced or did not answer lately come last: the others answer sooner.
+        // Fenced nodes come last, even after those that did not answer lately: while the active controller is
+        // replaced, all living nodes answer late.
         let (fallback, now) = (self.inner.fallback.lock(), Instant::now());
-        nodes.sort_by_key(|node| known.fenced.contains(node) || fallback.is_doubtful(node, now));
+        nodes.sort_by_key(|node| (known.fenced.contains(node), fallback.is_doubtful(node, now)));
         nodes
     }
 
@@ -346,6 +347,22 @@ impl Client {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_fenced_node_is_asked_after_nodes_that_answered_late() {
+        let nodes = [1, 2, 3].map(|port| Endpoint {
+            host: "127.0.0.1".to_owned(),
+            port,
+        });
+        let client = Client::new(nodes.to_vec(), ClientOptions::default()).unwrap();
+        let mut known = Metadata::default();
+        known.fenced = vec![nodes[0].clone()];
+        client.metadata_cache().newest.send_replace(Arc::new(known));
+        nodes.iter().for_each(|node| client.note_no_answer(node));
+        for _each_rotation in &nodes {
+            assert_eq!(client.nodes().last(), nodes.first());
+        }
+    }
 
     #[test]
     fn the_error_of_a_retried_call_begins_with_the_outage() {

@@ -1,14 +1,13 @@
-"""Writes 50 records a second to each of 6 partitions with librdkafka, and prints the partition of each record that is
-acknowledged. For clusters/vanished.rs.
+"""Writes 50 records a second to each of the first PARTITIONS partitions with librdkafka, and prints the partition of each
+record that is acknowledged. For clusters/vanished.rs.
 
-acks.py BOOTSTRAP TOPIC [SETTING=VALUE ...]"""
+acks.py BOOTSTRAP TOPIC PARTITIONS [SETTING=VALUE ...]"""
 
 import sys
 import time
 
 import confluent_kafka
 
-PARTITIONS = 6
 EVERY = 0.02
 
 
@@ -19,12 +18,12 @@ def on_delivery(error, message):
         print(message.partition(), flush=True)
 
 
-def main(bootstrap, topic, *settings):
+def main(bootstrap, topic, partitions, *settings):
     producer = confluent_kafka.Producer(
         {"bootstrap.servers": bootstrap, "log_level": 2, **dict(setting.split("=") for setting in settings)}
     )
     while True:
-        for partition in range(PARTITIONS):
+        for partition in range(int(partitions)):
             producer.produce(topic, b"record", partition=partition, on_delivery=on_delivery)
         due = time.monotonic() + EVERY
         while (left := due - time.monotonic()) > 0:

@@ -31,12 +31,19 @@ struct KafkaWriter {
     name: &'static str,
     /// The promised gaps in seconds: for the partitions that the node led, and for the others.
     promised: [Option<u64>; 2],
+    /// It writes to the first partitions of the topic.
+    partitions: u32,
     acks: Arc<Mutex<BTreeMap<PartitionId, Vec<Instant>>>>,
     _process: Child,
 }
 
 impl KafkaWriter {
-    fn start(name: &'static str, promised: [Option<u64>; 2], command: &mut Command) -> Self {
+    fn start(
+        name: &'static str,
+        promised: [Option<u64>; 2],
+        partitions: u32,
+        command: &mut Command,
+    ) -> Self {
         let spawned = command.stdout(Stdio::piped()).kill_on_drop(true).spawn();
         let mut process = spawned.unwrap();
         let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();
@@ -55,6 +62,7 @@ impl KafkaWriter {
         Self {
             name,
             promised,
+            partitions,
             acks,
             _process: process,
         }
@@ -69,14 +77,26 @@ impl KafkaWriters {
         let bootstrap = steady::joined(&cluster.processes.kafka_addresses());
         let mut writers = Vec::new();
         if let Some(python) = env::var_os("KAFKA_PYTHON") {
-            for (name, promised, setting) in [
-                ("librdkafka, default settings", Some(3), None),
-                ("librdkafka, short timeout", None, Some(LIBRDKAFKA_SETTING)),
+            for (name, promised, partitions, setting) in [
+                ("librdkafka, default settings", Some(3), PARTITIONS, None),
+                (
+                    "librdkafka, one partition",
+                    None,
+                    1,
+                    Some(LIBRDKAFKA_SETTING),
+                ),
             ] {
                 let mut command = Command::new(&python);
                 command.arg(format!("{CLIENTS}/acks.py"));
-                command.args([&bootstrap, TOPIC]).args(setting);
-                writers.push(KafkaWriter::start(name, [promised, None], &mut command));
+                command
+                    .args([&bootstrap, TOPIC, &partitions.to_string()])
+                    .args(setting);
+                writers.push(KafkaWriter::start(
+                    name,
+                    [promised, None],
+                    partitions,
+                    &mut command,
+                ));
             }
         }
         if let Ok(jars) = env::var("KAFKA_JARS") {
@@ -86,7 +106,12 @@ impl KafkaWriters {
             command.arg(format!("{CLIENTS}/Acks.java"));
             command.args([&bootstrap, TOPIC]).args(JAVA_SETTINGS);
             let name = "Java, short timeouts";
-            writers.push(KafkaWriter::start(name, [Some(4), Some(1)], &mut command));
+            writers.push(KafkaWriter::start(
+                name,
+                [Some(4), Some(1)],
+                PARTITIONS,
+                &mut command,
+            ));
         }
         Self(writers)
     }
@@ -101,7 +126,7 @@ impl KafkaWriters {
             eventually(writer.name, || async {
                 let acks = writer.acks.lock();
                 let written = acks.values().filter(|times| times.last() > Some(&at));
-                let late = PARTITIONS as usize - written.count();
+                let late = writer.partitions as usize - written.count();
                 (late == 0)
                     .then_some(())
                     .ok_or(format!("{late} partitions are late"))
@@ -114,12 +139,16 @@ impl KafkaWriters {
     pub fn add_gaps(&self, since: Instant, led: &BTreeSet<PartitionId>, figures: &mut Figures) {
         for writer in &self.0 {
             let now = Instant::now();
-            let gaps = (writer.acks.lock().iter())
+            let gaps: BTreeMap<_, _> = (writer.acks.lock().iter())
                 .map(|(partition, times)| (*partition, longest_gap(times, since, now)))
                 .collect();
             let roles = [("leader", true), ("follower", false)];
             for ((role, is_led), seconds) in roles.into_iter().zip(writer.promised) {
-                let gap = longest(&gaps, |partition| led.contains(partition) == is_led);
+                let has_role = |partition: &PartitionId| led.contains(partition) == is_led;
+                if !gaps.keys().any(has_role) {
+                    continue;
+                }
+                let gap = longest(&gaps, has_role);
                 let promised = seconds.map(Duration::from_secs);
                 figures.add(&format!("{}: {role}", writer.name), gap, promised);
             }
