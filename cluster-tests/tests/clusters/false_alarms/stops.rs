@@ -48,6 +48,7 @@ async fn stop_in_turn(
         steady::settle(cluster, writer).await;
         let led = steady::led(cluster, TOPIC, node).await;
         let before = steady::fencings(cluster, node).await;
+        let is_controller = cluster.controller().await == node;
         let at = Instant::now();
         cluster.processes.pause(node).unwrap();
         sleep(Duration::from_millis(1_500)).await;
@@ -60,11 +61,12 @@ async fn stop_in_turn(
         let own = longest(&gaps, |partition| led.contains(partition));
         let others = longest(&gaps, |partition| !led.contains(partition));
         figures.add("its own partitions", own, None);
-        figures.add(
-            "the others' partitions",
-            others,
-            Some(Duration::from_secs(1)),
-        );
+        // Once its limit has grown, a node leaves the ISRs as a silent follower after 1 s. That takes a controller.
+        let (kind, millis) = match is_controller {
+            true => ("the others' partitions, the controller is stopped", 2_000),
+            false => ("the others' partitions", 1_500),
+        };
+        figures.add(kind, others, Some(Duration::from_millis(millis)));
         stops.entry(node).or_default().push(is_fenced);
     }
     stops
