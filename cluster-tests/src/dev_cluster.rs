@@ -1,14 +1,14 @@
 //! A running `quorate dev`, as a user starts it.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::net::TcpListener;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
 use nix::fcntl::Flock;
 use quorate::NodePlan;
-use quorate_client::{Client, ClientOptions};
+use quorate_client::{Client, ClientOptions, Credentials};
 use quorate_types::Endpoint;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -48,11 +48,21 @@ impl DevCluster {
     /// # Panics
     /// If it ends before it is ready.
     pub async fn start(binary: &str, nodes: u16) -> Self {
+        Self::start_with(binary, nodes, &[]).await
+    }
+
+    /// Like [`start`](Self::start), with `--secure`.
+    pub async fn start_secure(binary: &str, nodes: u16) -> Self {
+        Self::start_with(binary, nodes, &["--secure"]).await
+    }
+
+    async fn start_with(binary: &str, nodes: u16, flags: &[&str]) -> Self {
         let lock = wait_for_machine().await;
         let directory = TempDir::new().expect("there is a temporary directory");
         let port = base_port(nodes).to_string();
         let mut process = Command::new(binary)
             .args(["dev", "--nodes", &nodes.to_string(), "--base-port", &port])
+            .args(flags)
             .arg("--data-dir")
             .arg(directory.path().join("data"))
             // Its notes about running clusters are there.
@@ -89,11 +99,30 @@ impl DevCluster {
         self.directory.path()
     }
 
-    /// A client of the cluster.
+    /// A folder of a secure cluster: `admin` with a certificate, or `console` with a login.
+    pub fn folder(&self, name: &str) -> PathBuf {
+        self.directory.path().join("data/certs").join(name)
+    }
+
+    /// What all nodes have logged.
+    pub fn logs(&self) -> String {
+        let log = |node| self.directory.path().join(format!("data/node-{node}.log"));
+        let each = (1..=self.addresses.len()).map(|node| fs::read_to_string(log(node)));
+        each.collect::<Result<_, _>>()
+            .expect("every node has a log")
+    }
+
+    /// A client of the cluster. In a secure cluster it is a super user.
     ///
     /// # Panics
     /// Never: there are addresses.
     pub fn client(&self) -> Client {
-        Client::new(self.addresses.clone(), ClientOptions::default()).expect("there are addresses")
+        let credentials = Credentials::from_folder(&self.folder("admin")).unwrap_or_default();
+        let made = Client::with_credentials(
+            self.addresses.clone(),
+            ClientOptions::default(),
+            credentials,
+        );
+        made.expect("there are addresses")
     }
 }

@@ -8,13 +8,14 @@ use std::process::Command;
 use serde_json::Value;
 
 /// The floor of each room; cluster-tests stands outside.
-const FLOORS: [(&str, u32); 24] = [
+const FLOORS: [(&str, u32); 25] = [
     ("quorate-types", 0),
     ("quorate-proto", 0),
     ("quorate-record", 1),
     ("quorate-config", 1),
-    ("quorate-wire", 1),
-    ("quorate-net", 1),
+    ("quorate-auth", 1),
+    ("quorate-wire", 2),
+    ("quorate-net", 2),
     ("quorate-metadata", 2),
     ("quorate-log", 2),
     ("quorate-replication", 3),
@@ -35,7 +36,8 @@ const FLOORS: [(&str, u32); 24] = [
     ("cluster-tests", 10),
 ];
 
-const PURE: [&str; 8] = [
+const PURE: [&str; 9] = [
+    "quorate-auth",
     "quorate-types",
     "quorate-record",
     "quorate-config",

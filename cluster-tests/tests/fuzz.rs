@@ -11,7 +11,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use cluster_tests::fuzzed::{
-    CODECS, DECODERS, TARGETS, batches, kafka, message_sets, messages, metadata, recovery, seeds,
+    CODECS, DECODERS, TARGETS, batches, kafka, logins, message_sets, messages, metadata, recovery,
+    seeds,
 };
 use cluster_tests::hostile::batch;
 use rand::rngs::StdRng;
@@ -105,6 +106,11 @@ fn no_batch_breaks_who_parses_or_reads_it() {
 #[test]
 fn no_bytes_break_who_reads_a_kafka_request() {
     changed("kafka", kafka);
+}
+
+#[test]
+fn no_bytes_log_anybody_in() {
+    changed("logins", logins);
 }
 
 #[test]

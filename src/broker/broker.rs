@@ -136,6 +136,12 @@ impl Broker {
         time.unwrap_or_else(Clock::wall)
     }
 
+    /// Tells the cluster's time (R15), or `None` while this node does not know it. It does not keep the broker alive.
+    pub fn cluster_clock(&self) -> impl Fn() -> Option<Timestamp> + Send + Sync + use<> {
+        let (contact, clock) = (self.inner.contact.clone(), self.inner.clock);
+        move || contact.cluster_time(clock.now())
+    }
+
     /// The memory for fetch responses.
     pub fn fetch_memory(&self) -> &FetchBudget {
         &self.inner.fetch_budget

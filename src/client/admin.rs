@@ -14,10 +14,10 @@ use quorate_proto::v1::producer_client::ProducerClient;
 use quorate_types::{NodeId, Offset, PartitionId, Timestamp, TopicId};
 use quorate_wire::was_not_sent;
 use tokio::time::{sleep, timeout};
-use tonic::transport::Channel;
 use tonic::{Response, Status, Streaming};
 
 use crate::client::{Client, RetryBudget, node_error};
+use crate::credentials::Channel;
 use crate::error::ClientError;
 use crate::failed_tries::FailedTries;
 use crate::producer_types::ProducerRecord;

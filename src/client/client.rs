@@ -11,10 +11,10 @@ use quorate_net::Connector;
 use quorate_types::{Endpoint, ErrorCode};
 use quorate_wire::{ErrorInfo, NO_FORWARD, was_not_sent};
 use tokio::time::{Instant, sleep};
-use tonic::transport::Channel;
 use tonic::{Request, Status};
 
 use crate::address_fallback::{AddressFallback, Route};
+use crate::credentials::{Channel, Credentials};
 use crate::error::ClientError;
 use crate::foreign_server;
 use crate::metadata::{Metadata, TopicInfo};
@@ -47,6 +47,7 @@ impl Default for ClientOptions {
 struct ClientInner {
     bootstrap: Vec<Endpoint>,
     options: ClientOptions,
+    credentials: Credentials,
     connector: Connector,
     metadata_cache: MetadataCache,
     rotation: AtomicUsize,
@@ -144,11 +145,23 @@ impl RetryBudget {
 
 impl Client {
     /// Makes a client that finds the cluster through the `bootstrap` addresses. It connects at the
-    /// first call.
+    /// first call, with [`Credentials::from_environment`].
+    ///
+    /// # Errors
+    /// [`ClientError::Invalid`] if `bootstrap` is empty, or if the folder in `QUORATE_TLS_DIR` cannot be used.
+    pub fn new(bootstrap: Vec<Endpoint>, options: ClientOptions) -> Result<Self, ClientError> {
+        Self::with_credentials(bootstrap, options, Credentials::from_environment()?)
+    }
+
+    /// The same with other credentials.
     ///
     /// # Errors
     /// [`ClientError::Invalid`] if `bootstrap` is empty.
-    pub fn new(bootstrap: Vec<Endpoint>, options: ClientOptions) -> Result<Self, ClientError> {
+    pub fn with_credentials(
+        bootstrap: Vec<Endpoint>,
+        options: ClientOptions,
+        credentials: Credentials,
+    ) -> Result<Self, ClientError> {
         if bootstrap.is_empty() {
             return Err(ClientError::Invalid(
                 "at least one bootstrap address is needed".into(),
@@ -158,7 +171,8 @@ impl Client {
             inner: Arc::new(ClientInner {
                 bootstrap,
                 options,
-                connector: Connector::new(options.connect_timeout),
+                connector: Connector::new(credentials.transport.clone(), options.connect_timeout),
+                credentials,
                 metadata_cache: MetadataCache::default(),
                 rotation: AtomicUsize::new(0),
                 fallback: Mutex::default(),
@@ -245,8 +259,25 @@ impl Client {
 
     /// The connection to a node. It is opened by the first call, and opened again after it breaks.
     pub(crate) fn channel(&self, to: &Endpoint) -> Result<Channel, ClientError> {
-        let channel = self.inner.connector.channel(to);
-        channel.map_err(|error| ClientError::Invalid(format!("{to}: {error}")))
+        let credentials = &self.inner.credentials;
+        match self.inner.connector.channel(credentials.address(to)) {
+            Ok(channel) => Ok(Channel::new(channel, credentials.clone())),
+            Err(error) => Err(ClientError::Invalid(format!("{to}: {error}"))),
+        }
+    }
+
+    /// Opens a connection to a node that nothing else uses, with this client's credentials. It is for the clients in
+    /// [`v1`](crate::v1).
+    ///
+    /// # Errors
+    /// [`ClientError::Connection`] if the node does not accept it within `limit`.
+    pub async fn connect(&self, to: &Endpoint, limit: Duration) -> Result<Channel, ClientError> {
+        let credentials = &self.inner.credentials;
+        let connector = Connector::new(credentials.transport.clone(), limit);
+        match connector.connect(credentials.address(to)).await {
+            Ok(channel) => Ok(Channel::new(channel, credentials.clone())),
+            Err(error) => Err(ClientError::Connection(format!("{to}: {error}"))),
+        }
     }
 
     /// All known nodes in the order to try them. The order rotates with each call, so that an
@@ -324,6 +355,13 @@ impl Client {
                     if let Some(topic) = metadata.topics.get(name) {
                         return Ok(topic.clone());
                     }
+                    if let Some(why) = metadata.refused_topics.get(name) {
+                        self.metadata_cache().topics.lock().remove(name);
+                        return Err(ClientError::Refused(ErrorInfo::new(
+                            ErrorCode::TopicAuthorizationFailed,
+                            why,
+                        )));
+                    }
                     let since = *unknown_since.get_or_insert_with(Instant::now);
                     if since.elapsed() >= UNKNOWN_AFTER {
                         let code = ErrorCode::UnknownTopicOrPartition;
@@ -333,7 +371,7 @@ impl Client {
                 }
                 Err(error) => {
                     self.check_is_quorate(&mut budget, &error).await?;
-                    if budget.is_exhausted(&error) {
+                    if !error.is_retriable() || budget.is_exhausted(&error) {
                         return Err(error);
                     }
                     wait_reason.set(error);

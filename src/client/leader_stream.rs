@@ -19,11 +19,11 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
-use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::address_fallback::Route;
 use crate::client::{Client, to_leader};
+use crate::credentials::Channel;
 use crate::error::ClientError;
 
 /// How long opening a stream may take.

@@ -61,6 +61,9 @@
 //! # }
 //! ```
 //!
+//! # Security
+//! [`Client::new`] uses TLS and a login if `QUORATE_TLS_DIR` names a folder. See [`Credentials`].
+//!
 //! # Guarantees
 //! With [`Acks::All`], the default, [`Delivery::wait`] returns when every in-sync replica has the
 //! record on disk. (A topic with `durability=page-cache` settles for their page caches, as Kafka
@@ -81,6 +84,7 @@ mod admin;
 mod client;
 mod consumer;
 mod consumer_types;
+mod credentials;
 mod delivery;
 mod error;
 mod failed_tries;
@@ -95,12 +99,14 @@ mod producer;
 mod producer_ids;
 mod producer_types;
 mod refresh;
+mod security;
 mod sender;
 mod waiting;
 
 pub use client::{Client, ClientOptions};
 pub use consumer::Consumer;
 pub use consumer_types::{ConsumerOptions, ConsumerRecords, TopicPartition, TopicPartitionOffset};
+pub use credentials::{Channel, Credentials};
 pub use delivery::{Acked, Delivery};
 pub use error::ClientError;
 pub use group::{GroupConsumer, GroupEvent, GroupOptions, OffsetToCommit, StartPosition};

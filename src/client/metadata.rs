@@ -33,6 +33,8 @@ pub struct Metadata {
     pub(crate) fenced: Vec<Endpoint>,
     /// The topics that this client uses.
     pub topics: BTreeMap<String, TopicInfo>,
+    /// Those that it may not describe, with the reasons.
+    pub(crate) refused_topics: BTreeMap<String, String>,
     /// Why no records can be written, and what to do.
     pub outage: Option<String>,
     /// The cluster's id, and the metadata log index that the answering node had applied.
@@ -71,6 +73,7 @@ impl Metadata {
                 .collect(),
             brokers: response.brokers.iter().filter_map(endpoint).collect(),
             topics: response.topics.into_iter().filter_map(topic).collect(),
+            refused_topics: response.refused_topics.into_iter().collect(),
             outage: response.outage,
             version: (response.cluster_id, response.applied_index),
             epochs: response.leaders.map_or(0, |leaders| leaders.epochs),
@@ -100,7 +103,7 @@ impl Metadata {
         let ((cluster, applied), (known, newest)) = (&self.version, &before.version);
         if cluster == known && applied < newest {
             let older = std::mem::replace(self, before.clone());
-            self.outage = older.outage;
+            (self.outage, self.refused_topics) = (older.outage, older.refused_topics);
             for (name, topic) in older.topics {
                 self.topics.entry(name).or_insert(topic);
             }

@@ -9,7 +9,7 @@ use futures::stream::FuturesUnordered;
 use quorate_net::MESSAGE_BYTES;
 use quorate_proto::v1;
 use quorate_proto::v1::cluster_client::ClusterClient;
-use quorate_types::{Endpoint, NodeId, PartitionId};
+use quorate_types::{Endpoint, ErrorCode, NodeId, PartitionId};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -122,6 +122,12 @@ impl Client {
             while !asked.is_empty() {
                 match timeout(ASK_NEXT_AFTER, asked.next()).await {
                     Ok(Some((_, Ok(())))) => return Ok(()),
+                    // Every node would say the same, and count a wrong password once more.
+                    Ok(Some((_, Err(error))))
+                        if error.code().is_some_and(ErrorCode::is_access_refused) =>
+                    {
+                        return Err(error);
+                    }
                     Ok(Some((node, Err(error)))) => failures.add(&node, error),
                     Ok(None) | Err(_) => {}
                 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use quorate_proto::v1;
 use quorate_record::ProducerTag;
 use quorate_types::{ErrorCode, PartitionId, ProducerEpoch, ProducerId, Sequence};
+use quorate_wire::ErrorInfo;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tracing::debug;
 
@@ -211,6 +212,10 @@ impl PartitionSender {
             Some(leader) => leader,
             None => {
                 let metadata = self.client.refresh().await?;
+                if let Some(why) = metadata.refused_topics.get(&self.topic) {
+                    let refusal = ErrorInfo::new(ErrorCode::TopicAuthorizationFailed, why);
+                    return Err(ClientError::Refused(refusal));
+                }
                 let leader = metadata.leader(&self.topic, self.partition);
                 if leader.is_none()
                     && let Some(error) = self.unknown_partition.take()
@@ -234,6 +239,7 @@ impl PartitionSender {
         self.note_failure(error.to_string());
         match error.code() {
             Some(ErrorCode::UnknownTopicOrPartition) => self.fail_oldest(error),
+            Some(code) if code.is_access_refused() => self.fail_oldest(error),
             _ => self.back_off().await,
         }
     }

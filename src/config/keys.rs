@@ -93,6 +93,9 @@ settings! {
     /// More names of this node that browsers may use, separated by commas; its advertised name and all addresses always
     /// work
     console_hosts: Vec<String> = key("console-hosts", Kind::Text, None);
+    /// Folder with this node's tls.crt, tls.key and ca.crt, as `quorate cert create` writes it; by default `tls` in the data
+    /// directory, if that exists
+    tls_dir: Option<PathBuf> = key("tls-dir", Kind::Path, None);
     /// Rack or zone of this node; replicas are spread over racks
     rack: Option<String> = key("rack", Kind::Text, None);
     /// Time for a controlled shutdown after SIGTERM
@@ -203,7 +206,7 @@ mod tests {
 
     #[test]
     fn the_help_shows_25_settings() {
-        assert_eq!(KEYS.iter().filter(|key| !key.hidden).count(), 25);
+        assert_eq!(KEYS.iter().filter(|key| !key.hidden).count(), 26);
     }
 
     #[test]

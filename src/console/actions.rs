@@ -5,7 +5,7 @@ mod offsets;
 use std::collections::BTreeMap;
 
 use axum::body::Bytes;
-use axum::extract::{Path, State};
+use axum::extract::{Extension, Path};
 use axum::http::StatusCode;
 use axum::response::{Html, IntoResponse, Redirect, Response};
 use maud::html;
@@ -224,7 +224,7 @@ fn page_of(action: &str, form: &PageAddress, refused: &Refused) -> String {
 
 /// `POST /do/ACTION`. A form that is refused comes back as it was sent.
 pub(crate) async fn act(
-    State(console): State<Console>,
+    Extension(console): Extension<Console>,
     Path(action): Path<String>,
     body: Bytes,
 ) -> Response {

@@ -3,9 +3,10 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use quorate_client::{Client, ClientError, ClientOptions};
+use quorate_auth::Login;
+use quorate_client::{Client, ClientError, ClientOptions, Credentials};
 use quorate_config::ConsoleMode;
-use quorate_gateway::{Caller, ClientInfo, Gateway};
+use quorate_gateway::{Caller, Gateway};
 use quorate_insight::Insight;
 use quorate_net::web_address;
 use tokio::sync::Semaphore;
@@ -32,7 +33,6 @@ pub struct ConsoleConfig {
 }
 
 struct ConsoleState {
-    caller: Caller,
     insight: Insight,
     config: ConsoleConfig,
     streams: Arc<Semaphore>,
@@ -41,18 +41,20 @@ struct ConsoleState {
     searches: Searches,
 }
 
-/// What pages are made from. Cheap to clone.
+/// What the pages of one caller are made from. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Console {
     state: Arc<ConsoleState>,
+    caller: Caller,
 }
 
 impl Console {
     pub(crate) fn new(gateway: Gateway, insight: Insight, config: ConsoleConfig) -> Self {
         Self {
+            // Nothing is served under this name: `for_caller` replaces it.
+            caller: gateway.caller(Login::anonymous([0; 4].into(), false, false), true),
             state: Arc::new(ConsoleState {
                 failover: FailoverWatch::new(config.dev_socket.clone()),
-                caller: gateway.caller(ClientInfo::default(), true),
                 insight,
                 config,
                 streams: Arc::new(Semaphore::new(MAX_STREAMS)),
@@ -60,6 +62,11 @@ impl Console {
                 searches: Searches::default(),
             }),
         }
+    }
+
+    pub(crate) fn for_caller(&self, caller: Caller) -> Self {
+        let state = Arc::clone(&self.state);
+        Self { state, caller }
     }
 
     pub(crate) fn gateway(&self) -> &Gateway {
@@ -76,19 +83,25 @@ impl Console {
 
     /// The sender of the console's requests.
     pub(crate) fn caller(&self) -> &Caller {
-        &self.state.caller
+        &self.caller
     }
 
-    /// A client of the cluster, for changes that belong to another node. It uses the addresses for nodes: in a container,
+    /// A client of the cluster, with the caller's rights, for changes that belong to another node. It uses the addresses for nodes: in a container,
     /// those for clients may not lead to the other nodes.
     ///
     /// # Errors
     /// If this node knows no node yet.
     pub(crate) fn client(&self) -> Result<Client, ClientError> {
         let image = self.caller().metadata();
-        let nodes = image.brokers().values();
-        let addresses = nodes.map(|broker| broker.internal.clone()).collect();
-        Client::new(addresses, ClientOptions::default())
+        let nodes = || image.brokers().values();
+        let internal = nodes().map(|broker| (broker.client.clone(), broker.internal.clone()));
+        let credentials = Credentials::delegated(
+            &self.gateway().config().tls,
+            self.caller.login(),
+            internal.collect(),
+        );
+        let addresses = nodes().map(|broker| broker.internal.clone()).collect();
+        Client::with_credentials(addresses, ClientOptions::default(), credentials)
     }
 
     /// Permits for live streams.
@@ -109,14 +122,16 @@ impl Console {
         &self.state.failover
     }
 
-    /// The consoles of some other nodes, as `http://host:port`. Those that are up come first.
+    /// The consoles of some other nodes, with TLS if the caller uses it. Those that are up come first.
     pub(crate) fn other_nodes(&self) -> Vec<String> {
         let image = self.caller().metadata();
         let me = self.gateway().me();
         let each = image.brokers().values().filter(|broker| broker.node != me);
         let mut others: Vec<_> = each.collect();
         others.sort_by_key(|broker| !self.insight().is_up(&image, broker.node));
-        let urls = others.iter().map(|broker| web_address(&broker.client));
+        let urls = others
+            .iter()
+            .map(|broker| web_address(&broker.client, self.caller.login().is_encrypted));
         urls.take(MAX_OTHER_NODES).collect()
     }
 }

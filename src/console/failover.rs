@@ -6,7 +6,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use quorate_auth::Principal;
 use quorate_client::{Client, ClientError};
+use quorate_gateway::Caller;
 use quorate_insight::{IncidentKind, Insight, Subject};
 use quorate_types::{NodeId, RaftIndex};
 use quorate_workload::{Fault, ProbeReport, WriteProbe};
@@ -60,6 +62,7 @@ pub async fn send_to_dev(socket: &Path, action: &str) -> io::Result<String> {
 struct OwnWrites {
     probe: Option<WriteProbe>,
     noted: RaftIndex,
+    writer: Option<Principal>,
 }
 
 /// Starts and stops the writes, and tells what they show.
@@ -102,7 +105,7 @@ impl FailoverWatch {
     /// Why that is not possible.
     pub(crate) async fn start_writing(
         &self,
-        client: Result<Client, ClientError>,
+        (caller, client): (&Caller, Result<Client, ClientError>),
         insight: &Insight,
         topic: &str,
     ) -> Result<(), String> {
@@ -113,8 +116,14 @@ impl FailoverWatch {
         let probe = WriteProbe::start(&writer, topic).await;
         let mut own = self.own.lock().await;
         own.probe = Some(probe.map_err(|error| error.to_string())?);
+        own.writer = Some(caller.login().principal.clone());
         own.noted = insight.incidents().lock().newest();
         Ok(())
+    }
+
+    /// Whether a caller has started this node's writes.
+    pub(crate) async fn is_written_by(&self, caller: &Caller) -> bool {
+        self.own.lock().await.writer.as_ref() == Some(&caller.login().principal)
     }
 
     /// Ends the writes. Their result stays until the next start.

@@ -1,18 +1,23 @@
-//! Keeps other web sites out (console U8), and tells browsers what pages may do.
+//! Keeps other web sites out (console U8), lets only callers in that may describe the cluster (SEC-16), and tells browsers what pages may do.
 
 use std::net::IpAddr;
 
+use axum::Extension;
 use axum::extract::{Request, State};
 use axum::http::header::{
     CACHE_CONTROL, CONTENT_SECURITY_POLICY, HOST, ORIGIN, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
 };
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use axum::middleware::Next;
-use axum::response::{IntoResponse, Response};
+use axum::response::{IntoResponse, Redirect, Response};
 
+use quorate_auth::{LoginMethod, Mode, Operation, Resource};
 use quorate_config::ConsoleMode;
+use quorate_gateway::Logins;
+use quorate_net::Peer;
 
 use crate::console::Console;
+use crate::login::{LOGIN_PAGE, identify, login_page, refuse_program};
 
 /// The host without its port, in lower case: `[::1]:7070` is `::1`.
 fn host_name(host: &str) -> String {
@@ -39,8 +44,12 @@ fn allows(console: &Console, host: &str) -> bool {
             .any(|broker| is(&broker.client.host))
 }
 
-/// Checks where a request comes from.
-fn check(console: &Console, request: &Request) -> Result<(), (StatusCode, String)> {
+/// Checks where a request comes from. Returns the host that it names.
+fn check(
+    console: &Console,
+    peer: &Peer,
+    request: &Request,
+) -> Result<String, (StatusCode, String)> {
     let text = |headers: &HeaderMap, name| {
         let value = headers.get(name)?.to_str().ok()?;
         Some(value.to_owned())
@@ -60,37 +69,91 @@ fn check(console: &Console, request: &Request) -> Result<(), (StatusCode, String
         ));
     }
     if matches!(*request.method(), Method::GET | Method::HEAD) {
-        return Ok(());
+        return Ok(host);
     }
     let origin = text(request.headers(), ORIGIN).unwrap_or_default();
     if origin.split_once("://").map(|(_, from)| from) != Some(host.as_str()) {
+        Logins::new(console.gateway(), peer).refuse(None, "a form was posted from another site");
         let why = "Changes are accepted only from the console's own pages.\n";
         return Err((StatusCode::FORBIDDEN, why.to_owned()));
     }
-    // The end of a search changes nothing.
-    let changes = !request.uri().path().starts_with("/search/");
+    // A login and the end of a search change nothing.
+    let changes = !request.uri().path().starts_with("/search/") && !is_for_everybody(request);
     if console.config().mode == ConsoleMode::ReadOnly && changes {
         let why = "This console is read-only: the setting `console` says so.\n";
         return Err((StatusCode::FORBIDDEN, why.to_owned()));
     }
-    Ok(())
+    Ok(host)
 }
 
-/// Handles a request only if it comes from the console's own pages, and adds the headers of every response.
+/// Whether a request needs no right.
+fn is_for_everybody(request: &Request) -> bool {
+    let path = request.uri().path();
+    [LOGIN_PAGE, "/logout"].contains(&path) || path.starts_with("/assets/")
+}
+
+/// The console of the request's sender, or the answer if that may not have what it asks for.
+async fn admit(
+    console: &Console,
+    peer: &Peer,
+    request: Request,
+) -> Result<(Console, Request), Response> {
+    let host = check(console, peer, &request).map_err(IntoResponse::into_response)?;
+    let target = request
+        .uri()
+        .path_and_query()
+        .map_or("/", |it| it.as_str())
+        .to_owned();
+    let ((security, mode), is_open) = (console.gateway().security(), is_for_everybody(&request));
+    let (head, body) = request.into_parts();
+    let is_reading = matches!(head.method, Method::GET | Method::HEAD);
+    if mode == Mode::On && !peer.is_encrypted && !security.policy.is_tls_optional && is_reading {
+        return Err(Redirect::temporary(&format!("https://{host}{target}")).into_response());
+    }
+    let identified = identify(console.gateway(), peer, &head.headers).await;
+    let caller = identified.map_err(|error| refuse_program(None, &error))?;
+    if let Err(error) = caller.check_login().await {
+        return Err((StatusCode::FORBIDDEN, format!("{}\n", error.message)).into_response());
+    }
+    if !is_open {
+        let next = if is_reading { &target } else { "/" };
+        // Everybody comes without a login at first. That is no refusal to note.
+        if caller.login().method == LoginMethod::None
+            && !caller.may(Operation::Describe, Resource::CLUSTER)
+        {
+            return Err(login_page(StatusCode::UNAUTHORIZED, next, "", None));
+        }
+        caller.arrive(peer);
+        let allowed = caller
+            .authorize(Operation::Describe, Resource::CLUSTER)
+            .await;
+        allowed
+            .map_err(|error| login_page(StatusCode::FORBIDDEN, next, "", Some(&error.message)))?;
+    }
+    Ok((console.for_caller(caller), Request::from_parts(head, body)))
+}
+
+/// Handles a request only if it comes from the console's own pages and its sender may see them, and adds the headers of
+/// every response.
 pub(crate) async fn guard(
     State(console): State<Console>,
+    Extension(peer): Extension<Peer>,
     request: Request,
     next: Next,
 ) -> Response {
-    let Ok(_permit) = console.requests().try_acquire() else {
-        let why = "too many requests at a time: try again\n";
-        return (StatusCode::SERVICE_UNAVAILABLE, why).into_response();
+    let (mut response, nodes) = match admit(&console, &peer, request).await {
+        Ok((own, mut admitted)) => {
+            // The login page may wait for its turn, and must not keep others out meanwhile.
+            let permit = (!is_for_everybody(&admitted)).then(|| console.requests().try_acquire());
+            if matches!(permit, Some(Err(_))) {
+                let why = "too many requests at a time: try again\n";
+                return (StatusCode::SERVICE_UNAVAILABLE, why).into_response();
+            }
+            admitted.extensions_mut().insert(own.clone());
+            (next.run(admitted).await, own.other_nodes().join(" "))
+        }
+        Err(refusal) => (refusal, String::new()),
     };
-    let mut response = match check(&console, &request) {
-        Ok(()) => next.run(request).await,
-        Err(refused) => refused.into_response(),
-    };
-    let nodes = console.other_nodes().join(" ");
     let policy = format!(
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; base-uri 'none'; \
          frame-ancestors 'none'; form-action 'self' {nodes}; connect-src 'self' {nodes}"

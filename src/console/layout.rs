@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use maud::{DOCTYPE, Markup, PreEscaped, html};
+use quorate_auth::LoginMethod;
 use quorate_metadata::Registration;
 use quorate_types::NodeId;
 
@@ -19,15 +20,17 @@ pub(crate) enum Tab {
     Nodes,
     Events,
     Failover,
+    Security,
 }
 
-const TABS: [(Tab, &str, &str); 6] = [
+const TABS: [(Tab, &str, &str); 7] = [
     (Tab::Overview, "/", "Overview"),
     (Tab::Topics, "/topics", "Topics"),
     (Tab::Groups, "/groups", "Groups"),
     (Tab::Nodes, "/nodes", "Nodes"),
     (Tab::Events, "/events", "Events"),
     (Tab::Failover, "/failover", "Failover"),
+    (Tab::Security, "/security", "Security"),
 ];
 
 /// The parts of a page that change while it is open, by their ids (console T4).
@@ -73,11 +76,7 @@ pub(crate) fn document(console: &Console, address: &PageAddress, page: &Page) ->
         (DOCTYPE)
         html lang="en" {
             head {
-                meta charset="utf-8";
-                meta name="viewport" content="width=device-width";
-                title { (page.title) " · Quorate" }
-                link rel="stylesheet" href=(STYLE.path());
-                link rel="icon" href=(ICON.path());
+                (head(&page.title))
                 script type="module" src=(SCRIPT.path()) {}
             }
             body data-address=(address.with("", None)) data-node=(console.gateway().me()) data-nodes=(nodes) data-version=(*VERSION) {
@@ -95,8 +94,36 @@ pub(crate) fn document(console: &Console, address: &PageAddress, page: &Page) ->
                         kbd { "/" }
                     }
                     button.live type="button" title="Updated every second; . pauses" hidden { i {} span { "Live" } }
+                    @let login = console.caller().login();
+                    @if let LoginMethod::Password(_) = login.method {
+                        form method="post" action="/logout" { button title={ "Logged in as " (login.principal) } { "Log out" } }
+                    }
                 }
                 main id="main" { (page.body) }
+            }
+        }
+    }
+}
+
+fn head(title: &str) -> Markup {
+    html! {
+        meta charset="utf-8";
+        meta name="viewport" content="width=device-width";
+        title { (title) " · Quorate" }
+        link rel="stylesheet" href=(STYLE.path());
+        link rel="icon" href=(ICON.path());
+    }
+}
+
+/// A document without navigation and script, for a caller that may see nothing else.
+pub(crate) fn bare_document(title: &str, body: &Markup) -> Markup {
+    html! {
+        (DOCTYPE)
+        html lang="en" {
+            head { (head(title)) }
+            body {
+                header.bar { a.mark href="/" { (mark()) "quorate" } }
+                main.narrow id="main" { (body) }
             }
         }
     }

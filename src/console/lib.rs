@@ -12,6 +12,7 @@ mod format;
 mod guard;
 mod layout;
 mod live;
+mod login;
 mod metrics;
 mod pages;
 mod places;
@@ -24,15 +25,17 @@ use std::sync::Arc;
 use axum::Json;
 use axum::Router;
 use axum::body::{Body, Bytes};
-use axum::extract::{Path, RawQuery, State};
-use axum::http::StatusCode;
+use axum::extract::{Extension, Path, RawQuery};
 use axum::http::header::CONTENT_TYPE;
+use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use futures::stream;
+use quorate_auth::{Operation, Resource};
 use quorate_gateway::Gateway;
 use quorate_insight::Insight;
+use quorate_net::Peer;
 use serde_json::{Value, json};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -60,7 +63,10 @@ const MAX_SCRAPES: usize = 4;
 const CHUNK_BYTES: usize = 64 << 10;
 
 /// `POST /search/stop?page=URL`.
-async fn stop_search(State(console): State<Console>, RawQuery(query): RawQuery) -> StatusCode {
+async fn stop_search(
+    Extension(console): Extension<Console>,
+    RawQuery(query): RawQuery,
+) -> StatusCode {
     let own = PageAddress::parse(&format!("?{}", query.unwrap_or_default()));
     let page = PageAddress::parse(own.get("page").unwrap_or_default());
     pages::stop(&console, &page);
@@ -83,6 +89,7 @@ pub fn console(gateway: Gateway, insight: Insight, config: ConsoleConfig) -> Rou
         "/nodes/{node}",
         "/events",
         "/failover",
+        "/security",
         "/find",
     ];
     let router = pages.into_iter().fold(Router::new(), |router, path| {
@@ -90,6 +97,8 @@ pub fn console(gateway: Gateway, insight: Insight, config: ConsoleConfig) -> Rou
     });
     router
         .route("/topics/{topic}/download", get(pages::download))
+        .route(login::LOGIN_PAGE, get(login::show).post(login::log_in))
+        .route("/logout", post(login::log_out))
         .route("/live", get(live::live))
         .route("/failover/{action}", post(pages::act))
         .route("/do/{action}", post(actions::act))
@@ -98,13 +107,17 @@ pub fn console(gateway: Gateway, insight: Insight, config: ConsoleConfig) -> Rou
             "/assets/{name}",
             get(|Path(name): Path<String>| async move { assets::serve(&name) }),
         )
-        .layer(from_fn_with_state(console.clone(), guard::guard))
-        .with_state(console)
+        .layer(from_fn_with_state(console, guard::guard))
 }
 
 /// The endpoints of a node. `/healthz` succeeds if the process serves requests, `/readyz` if the
-/// node takes part in the cluster. There is `/metrics` only if `metrics` is given.
-pub fn router(readiness: Readiness, metrics: Option<(Metrics, ComputedMetrics)>) -> Router {
+/// node takes part in the cluster. There is `/metrics` only if `metrics` is given. It needs the right to describe the
+/// cluster; the other two need neither TLS nor a login (SEC-12).
+pub fn router(
+    gateway: Gateway,
+    readiness: Readiness,
+    metrics: Option<(Metrics, ComputedMetrics)>,
+) -> Router {
     let ready = move || {
         let response = health(readiness());
         async move { response }
@@ -116,9 +129,19 @@ pub fn router(readiness: Readiness, metrics: Option<(Metrics, ComputedMetrics)>)
         return router;
     };
     let permits = Arc::new(Semaphore::new(MAX_SCRAPES));
-    let render = move || {
-        let response = scrape(&permits, || recorded.render() + &computed());
-        async move { response }
+    let render = move |Extension(peer): Extension<Peer>, headers: HeaderMap| async move {
+        let caller = match login::identify(&gateway, &peer, &headers).await {
+            Ok(caller) => caller,
+            Err(error) => return login::refuse_program(None, &error),
+        };
+        if let Err(error) = caller
+            .authorize(Operation::Describe, Resource::CLUSTER)
+            .await
+        {
+            return login::refuse_program(Some(&caller), &error);
+        }
+        caller.arrive(&peer);
+        scrape(&permits, || recorded.render() + &computed())
     };
     router.route("/metrics", get(render))
 }

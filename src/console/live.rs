@@ -6,7 +6,7 @@ use std::fmt::Write;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
-use axum::extract::{RawQuery, State};
+use axum::extract::{Extension, RawQuery};
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
@@ -62,7 +62,10 @@ async fn send_regions(console: &Console, address: &PageAddress, events: &Sender<
 }
 
 /// `GET /live?page=URL`.
-pub(crate) async fn live(State(console): State<Console>, RawQuery(query): RawQuery) -> Response {
+pub(crate) async fn live(
+    Extension(console): Extension<Console>,
+    RawQuery(query): RawQuery,
+) -> Response {
     let Ok(permit) = console.streams().clone().try_acquire_owned() else {
         return StatusCode::SERVICE_UNAVAILABLE.into_response();
     };

@@ -10,14 +10,16 @@ mod nodes;
 mod overview;
 mod parts;
 mod readers;
+mod security;
 mod topic;
 mod topic_frame;
 mod topics;
 
-use axum::extract::State;
+use axum::extract::Extension;
 use axum::http::{StatusCode, Uri};
 use axum::response::{Html, IntoResponse, Response};
 use maud::html;
+use quorate_auth::{Operation, Resource};
 
 use crate::address::PageAddress;
 use crate::console::Console;
@@ -44,6 +46,11 @@ pub(crate) async fn render(
     address: &PageAddress,
     visit: Visit,
 ) -> Result<Page, Missing> {
+    // An open page ends with its right (SEC-24).
+    let allowed = console
+        .caller()
+        .check(Operation::Describe, Resource::CLUSTER);
+    allowed.map_err(|error| Missing(error.message))?;
     let mut page = content(console, address, visit).await?;
     // The titles of these two say it themselves. A page without regions never changes.
     let is_told = matches!(page.tab, Some(Tab::Overview | Tab::Failover));
@@ -54,9 +61,21 @@ pub(crate) async fn render(
     Ok(page)
 }
 
+/// Checks the right that a page needs besides Describe on the cluster and on its topic.
+fn check_right(console: &Console, segments: &[&str]) -> Result<(), Missing> {
+    let (operation, resource) = match segments {
+        ["groups", group, ..] => (Operation::Describe, Resource::group(group)),
+        ["topics", topic, "settings"] => (Operation::DescribeConfigs, Resource::topic(topic)),
+        _ => return Ok(()),
+    };
+    let allowed = console.caller().check(operation, resource);
+    allowed.map_err(|error| Missing(error.message))
+}
+
 async fn content(console: &Console, address: &PageAddress, visit: Visit) -> Result<Page, Missing> {
     let decoded = address.segments();
     let segments: Vec<&str> = decoded.iter().map(String::as_str).collect();
+    check_right(console, &segments)?;
     match segments[..] {
         [] => Ok(overview::page(console, address).await),
         ["topics"] => Ok(topics::page(console, address).await),
@@ -68,13 +87,14 @@ async fn content(console: &Console, address: &PageAddress, visit: Visit) -> Resu
         ["nodes", node] => nodes::page(console, node, address).await,
         ["events"] => Ok(events::page(console, address)),
         ["failover"] => Ok(failover::page(console, address).await),
+        ["security"] => Ok(security::page(console).await),
         ["find"] => Ok(topics::find(console, address.get("q").unwrap_or_default())),
         _ => forms::page(console, address, &Form::new(address)).await,
     }
 }
 
 /// Serves a page.
-pub(crate) async fn serve(State(console): State<Console>, uri: Uri) -> Response {
+pub(crate) async fn serve(Extension(console): Extension<Console>, uri: Uri) -> Response {
     let address = PageAddress::of(&uri);
     let (status, page) = match render(&console, &address, Visit::Load).await {
         Ok(page) => (StatusCode::OK, page),

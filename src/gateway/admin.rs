@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quorate_auth::{Operation, Resource};
 use quorate_config::{InvalidSetting, TopicSettings};
 use quorate_metadata::{
     AddPartitions, AlterTopic, BrokerState, Command, CreateTopic, MetadataImage,
@@ -69,21 +70,6 @@ impl Gateway {
         }
     }
 
-    /// Carries a change out, or only checks it.
-    async fn change(&self, command: Command, validate_only: bool) -> Result<(), RequestError> {
-        if !validate_only {
-            return tokio::select! {
-                decided = self.propose(command, DECISION_TIMEOUT) => decided.map(|_done| ()),
-                outage = self.wait_for_outage() => Err(outage),
-            };
-        }
-        let image = self.fresh_image().await.unwrap_or_else(|| self.image());
-        match image.preview(&command) {
-            Outcome::Refused(refusal) => Err(RequestError::new(refusal.code, refusal.message)),
-            _ => Ok(()),
-        }
-    }
-
     /// Waits until this node's image shows a change that the quorum has decided.
     async fn wait_for(&self, is_done: impl FnMut(&MetadataImage) -> bool) -> bool {
         let mut is_done = is_done;
@@ -142,6 +128,28 @@ impl Gateway {
 }
 
 impl Topics<'_> {
+    /// Carries out a change of a resource, or only checks it.
+    async fn change(
+        self,
+        resource: Resource<'_>,
+        command: Command,
+        validate_only: bool,
+    ) -> Result<(), RequestError> {
+        if !validate_only {
+            let proposal =
+                self.caller
+                    .propose((self.operation, resource), command, DECISION_TIMEOUT);
+            return tokio::select! {
+                decided = proposal => decided.map(|_done| ()),
+                outage = self.gateway.wait_for_outage() => Err(outage),
+            };
+        }
+        match self.caller.newest_metadata().await.preview(&command) {
+            Outcome::Refused(refusal) => Err(RequestError::new(refusal.code, refusal.message)),
+            _ => Ok(()),
+        }
+    }
+
     /// Creates a topic, and returns it as this node's image has it. With `validate_only`, it only checks whether
     /// the topic could be created, and returns `None`.
     ///
@@ -156,6 +164,19 @@ impl Topics<'_> {
         let gateway = self.gateway;
         let name = TopicName::new(&new.name)
             .map_err(|error| RequestError::new(ErrorCode::InvalidTopic, error.to_string()))?;
+        // Create on the cluster allows every name.
+        let resource = || {
+            let (security, _) = gateway.security();
+            let any = security.authorize(self.caller.login(), Operation::Create, Resource::CLUSTER);
+            if any.is_ok() {
+                Resource::CLUSTER
+            } else {
+                Resource::topic(&new.name)
+            }
+        };
+        self.caller
+            .confirm_refusal(|| self.caller.check(Operation::Create, resource()))
+            .await?;
         gateway.wait_while_forming().await;
         gateway.check_assignment_level(&new.assignment)?;
         let id = Uuid::new_v4();
@@ -173,7 +194,9 @@ impl Topics<'_> {
             config: gateway.requested(config)?,
             assignment: new.assignment,
         });
-        gateway.change(command, validate_only).await?;
+        self.to(Operation::Create)
+            .change(resource(), command, validate_only)
+            .await?;
         if validate_only {
             return Ok(None);
         }
@@ -207,8 +230,8 @@ impl Topics<'_> {
         unset: Vec<String>,
         validate_only: bool,
     ) -> Result<Topic, RequestError> {
-        let gateway = self.gateway;
-        let topic = self.find(TopicKey::Name(name)).await?;
+        let (gateway, topics) = (self.gateway, self.to(Operation::AlterConfigs));
+        let topic = topics.find(TopicKey::Name(name)).await?;
         if set.is_empty() && unset.is_empty() {
             let message = "nothing to alter: name settings to set or to unset";
             return Err(RequestError::new(ErrorCode::InvalidRequest, message));
@@ -226,8 +249,12 @@ impl Topics<'_> {
             set.all(|(key, value)| config.get(key) == Some(value))
                 && alter.unset.iter().all(|key| !config.contains_key(key))
         };
-        gateway
-            .change(Command::AlterTopic(alter.clone()), validate_only)
+        topics
+            .change(
+                Resource::topic(name),
+                Command::AlterTopic(alter.clone()),
+                validate_only,
+            )
             .await?;
         if validate_only {
             return Ok(topic);
@@ -238,7 +265,7 @@ impl Topics<'_> {
         };
         // The change is decided, even if this node's image lags.
         let _lag = gateway.wait_for(altered).await;
-        self.known(TopicKey::Name(name))
+        topics.known(TopicKey::Name(name))
     }
 
     /// Adds partitions to a topic until it has `count`. Every group with offsets in the topic reads them from
@@ -254,8 +281,8 @@ impl Topics<'_> {
         assignment: Vec<Vec<NodeId>>,
         validate_only: bool,
     ) -> Result<Topic, RequestError> {
-        let gateway = self.gateway;
-        let topic = self.find(TopicKey::Name(name)).await?;
+        let (gateway, topics) = (self.gateway, self.to(Operation::Alter));
+        let topic = topics.find(TopicKey::Name(name)).await?;
         gateway.check_level("adding partitions", AddPartitions::LEVEL)?;
         gateway.check_assignment_level(&assignment)?;
         let add = Command::AddPartitions(AddPartitions {
@@ -264,7 +291,9 @@ impl Topics<'_> {
             seed: Uuid::new_v4().as_u64_pair().0,
             assignment,
         });
-        gateway.change(add, validate_only).await?;
+        topics
+            .change(Resource::topic(name), add, validate_only)
+            .await?;
         if validate_only {
             return Ok(topic);
         }
@@ -274,7 +303,7 @@ impl Topics<'_> {
         };
         // The partitions are there, even if this node's image lags.
         let _lag = gateway.wait_for(added).await;
-        self.known(TopicKey::Name(name))
+        topics.known(TopicKey::Name(name))
     }
 
     /// Deletes a topic with its records.
@@ -282,11 +311,15 @@ impl Topics<'_> {
     /// # Errors
     /// `REQUEST_TIMED_OUT`, after which the topic may be gone; those of [`Self::find`].
     pub async fn delete(self, key: TopicKey<'_>) -> Result<Topic, RequestError> {
-        let gateway = self.gateway;
-        let topic = self.find(key).await?;
+        let (gateway, topics) = (self.gateway, self.to(Operation::Delete));
+        let topic = topics.find(key).await?;
         let topic_id = topic.id;
-        gateway
-            .change(Command::DeleteTopic { topic_id }, false)
+        topics
+            .change(
+                Resource::topic(topic.name.as_str()),
+                Command::DeleteTopic { topic_id },
+                false,
+            )
             .await?;
         // The topic is deleted, even if this node's image lags.
         let _lag = gateway

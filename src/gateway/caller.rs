@@ -2,22 +2,24 @@
 
 use std::sync::Arc;
 
+use quorate_auth::{Login, Operation};
 use quorate_metadata::MetadataImage;
 
-use crate::calls::ClientInfo;
 use crate::gateway::Gateway;
 
 /// The sender of a request, and what it may read and change. Cheap to clone.
 #[derive(Clone)]
 pub struct Caller {
     pub(crate) gateway: Gateway,
-    client: Arc<ClientInfo>,
+    login: Arc<Login>,
     may_forward: bool,
 }
 
 /// The cluster's topics, as one caller sees and changes them.
 #[derive(Clone, Copy)]
 pub struct Topics<'a> {
+    /// The right that lookups need.
+    pub(crate) operation: Operation,
     pub(crate) caller: &'a Caller,
     pub(crate) gateway: &'a Gateway,
 }
@@ -39,19 +41,19 @@ pub struct Groups<'a> {
 impl Gateway {
     /// The sender of a request. `may_forward` says whether the request may be passed on to another node. A client that looks up leaders itself wants to be refused
     /// instead, and a request that was passed on once is not passed on again.
-    pub fn caller(&self, client: ClientInfo, may_forward: bool) -> Caller {
+    pub fn caller(&self, login: Login, may_forward: bool) -> Caller {
         Caller {
             gateway: self.clone(),
-            client: Arc::new(client),
+            login: Arc::new(login),
             may_forward,
         }
     }
 }
 
 impl Caller {
-    /// The client, as far as it is known.
-    pub fn client(&self) -> &ClientInfo {
-        &self.client
+    /// The identity of the caller.
+    pub fn login(&self) -> &Login {
+        &self.login
     }
 
     /// The same client, for requests that this node makes for it, wherever they have to go.
@@ -73,7 +75,7 @@ impl Caller {
         &self.gateway
     }
 
-    /// What the caller may know of the cluster's metadata. It may be old.
+    /// All of the cluster's metadata. It may be old. An edge shows only what the caller [`Self::may`] describe.
     pub fn metadata(&self) -> Arc<MetadataImage> {
         self.gateway.image()
     }
@@ -92,6 +94,7 @@ impl Caller {
     /// Topics, and changes of them.
     pub fn topics(&self) -> Topics<'_> {
         Topics {
+            operation: Operation::Describe,
             caller: self,
             gateway: &self.gateway,
         }

@@ -8,13 +8,6 @@ use quorate_types::{
     Endpoint, ErrorCode, LeaderEpoch, PartitionId, RequestError, TopicId, TopicPartition,
 };
 
-/// The client that sent a request, as far as it is known. The default stands for this node itself.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ClientInfo {
-    /// Its address, empty if unknown. It is only shown.
-    pub host: String,
-}
-
 /// Where a request has to go.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Route {

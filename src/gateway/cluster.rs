@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use quorate_auth::{Operation, Resource};
 use quorate_metadata::{Command, MetadataImage};
 use quorate_quorum::QuorumDescription;
 use quorate_types::{ErrorCode, RequestError, TopicPartition};
@@ -13,6 +14,8 @@ use crate::caller::{Caller, Topics};
 const FEATURE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Partitions in one command to the metadata quorum.
 const ELECTIONS_PER_COMMAND: usize = 1_000;
+
+const ALTER_CLUSTER: (Operation, Resource<'_>) = (Operation::Alter, Resource::CLUSTER);
 
 /// Which leader an election should bring (KIP-460).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,6 +77,9 @@ impl Topics<'_> {
         partitions: &[TopicPartition],
         timeout: Duration,
     ) -> Result<Vec<Result<(), RequestError>>, RequestError> {
+        self.caller
+            .authorize(Operation::Alter, Resource::CLUSTER)
+            .await?;
         let before = self.caller.newest_metadata().await;
         let ids = partitions.iter();
         let checks = ids.map(|id| election.check_needed(&before, id));
@@ -85,7 +91,7 @@ impl Topics<'_> {
         for chunk in needed.chunks(ELECTIONS_PER_COMMAND) {
             let partitions = chunk.to_vec();
             let command = Command::ElectPreferredLeaders { partitions };
-            self.gateway.propose(command, timeout).await?;
+            self.caller.propose(ALTER_CLUSTER, command, timeout).await?;
         }
         let after = self.caller.newest_metadata().await;
         let outcomes = partitions.iter().zip(checked).map(|(id, result)| {
@@ -107,7 +113,7 @@ impl Caller {
     /// Those of a change that the quorum refuses or does not decide in time.
     pub async fn set_feature(&self, level: u32) -> Result<(), RequestError> {
         let command = Command::SetFeature { level };
-        let decided = self.gateway.propose(command, FEATURE_TIMEOUT).await;
+        let decided = self.propose(ALTER_CLUSTER, command, FEATURE_TIMEOUT).await;
         decided.map(|_done| ())
     }
 
@@ -116,6 +122,8 @@ impl Caller {
     /// # Errors
     /// `LEADER_NOT_AVAILABLE` without a leader, `BROKER_NOT_AVAILABLE` if it does not answer.
     pub async fn describe_quorum(&self) -> Result<QuorumDescription, RequestError> {
+        self.authorize(Operation::Describe, Resource::CLUSTER)
+            .await?;
         let image = self.metadata();
         let known = self
             .gateway
@@ -132,7 +140,7 @@ impl Caller {
         let told = self
             .gateway
             .forward()
-            .describe_quorum(&leader.internal, self.client());
+            .describe_quorum(&leader.internal, self.login());
         told.await.map_err(|error| error.of_node(leader.node))
     }
 }

@@ -24,7 +24,7 @@ impl Caller {
         look_up: impl Fn() -> Result<T, RequestError>,
     ) -> Result<T, RequestError> {
         use ErrorCode::{InconsistentTopicId, UnknownTopicId, UnknownTopicOrPartition};
-        let missing = match look_up() {
+        let missing = match self.confirm_refusal(&look_up).await {
             Err(error) => error,
             found => return found,
         };

@@ -2,11 +2,12 @@
 //! another node do not pass through here: the gRPC edge passes them on as they came.
 
 use async_trait::async_trait;
+use quorate_auth::Login;
 use quorate_broker::{FetchLimits, FetchPosition, Fetched, ListedOffset, LogDescription};
 use quorate_quorum::QuorumDescription;
 use quorate_types::{Endpoint, ErrorCode, NodeId, RequestError};
 
-use crate::calls::{ClientInfo, OffsetLookup, PartitionMetadata};
+use crate::calls::{OffsetLookup, PartitionMetadata};
 
 /// Asks other nodes, at their internal addresses. Each call ends soon after the time that its request allows.
 #[async_trait]
@@ -18,7 +19,7 @@ pub trait Forward: Send + Sync {
         partition: &PartitionMetadata,
         position: FetchPosition,
         limits: FetchLimits,
-        client: &ClientInfo,
+        client: &Login,
     ) -> Result<Fetched, ForwardError>;
 
     /// Asks the partition's leader for an offset.
@@ -27,7 +28,7 @@ pub trait Forward: Send + Sync {
         to: &Endpoint,
         partition: &PartitionMetadata,
         lookup: OffsetLookup,
-        client: &ClientInfo,
+        client: &Login,
     ) -> Result<ListedOffset, ForwardError>;
 
     /// Asks the partition's leader to describe its log.
@@ -35,14 +36,14 @@ pub trait Forward: Send + Sync {
         &self,
         to: &Endpoint,
         partition: &PartitionMetadata,
-        client: &ClientInfo,
+        client: &Login,
     ) -> Result<LogDescription, ForwardError>;
 
     /// Asks the leader of the metadata quorum for its members' progress.
     async fn describe_quorum(
         &self,
         to: &Endpoint,
-        client: &ClientInfo,
+        client: &Login,
     ) -> Result<QuorumDescription, ForwardError>;
 }
 

@@ -2,18 +2,23 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorate_auth::{Bucket, Guesses, Principal, QuotaEntity, QuotaKind, Secret};
 use quorate_broker::Broker;
 use quorate_metadata::{Command, MetadataImage, Outcome};
+use quorate_net::tls::NodeTls;
 use quorate_quorum::QuorumHandle;
-use quorate_types::{ErrorCode, NodeId, PartitionId, RequestError, Timestamp};
+use quorate_types::{ErrorCode, NodeId, PartitionId, RaftIndex, RequestError, Timestamp};
 use tokio::sync::Semaphore;
 
+use crate::audit::Audit;
 use crate::forward::Forward;
+use crate::issuer_keys::IssuerKeys;
 
 /// Timeouts of requests, and defaults of new topics.
 #[derive(Debug, Clone)]
@@ -31,6 +36,10 @@ pub struct GatewayConfig {
     /// The most long polls that may wait at other nodes at the same time. A stream needs one for each partition
     /// that it waits for; without one, it polls the partition every 250 ms.
     pub forwarded_polls: usize,
+    /// The node's certificates.
+    pub tls: NodeTls,
+    /// Where the node keeps the keys of the issuer of tokens.
+    pub issuer_keys_file: Option<PathBuf>,
 }
 
 impl Default for GatewayConfig {
@@ -42,6 +51,8 @@ impl Default for GatewayConfig {
             replication_factor: 3,
             topic_defaults: BTreeMap::new(),
             forwarded_polls: 1_024,
+            tls: NodeTls::default(),
+            issuer_keys_file: None,
         }
     }
 }
@@ -64,6 +75,37 @@ struct GatewayState {
     round_robin: AtomicU32,
     /// The rest of the last block that the quorum has allocated to this node.
     unused_producer_ids: Mutex<Range<u64>>,
+    access: AccessState,
+}
+
+/// What a node remembers about its callers.
+pub(crate) struct AccessState {
+    /// When the last confirmation of rights began, and whether it succeeded.
+    pub(crate) last_confirmation: tokio::sync::Mutex<Option<(tokio::time::Instant, bool)>>,
+    pub(crate) passwords: Mutex<PasswordChecks>,
+    /// Held while a password is hashed, so that passwords take one core at most.
+    pub(crate) hashing: Arc<tokio::sync::Mutex<()>>,
+    /// The places of attempts that wait. A caller's network chooses the queue.
+    pub(crate) password_queues: [Semaphore; 16],
+    /// Hashes the passwords that are remembered.
+    pub(crate) process_key: Secret,
+    pub(crate) issuer_keys: IssuerKeys,
+    pub(crate) audit: Audit,
+    /// With the time at which the full ones were last removed.
+    pub(crate) buckets: Mutex<(Buckets, Option<std::time::Instant>)>,
+}
+
+type Buckets = BTreeMap<(QuotaEntity, QuotaKind), Bucket>;
+
+/// Attempts in one queue. Each takes about 2 ms.
+const PASSWORD_QUEUE: usize = 64;
+
+/// The outcomes of recent logins with passwords.
+#[derive(Default)]
+pub(crate) struct PasswordChecks {
+    pub(crate) guesses: Guesses,
+    /// A keyed hash of each user's right password, with the user's version.
+    pub(crate) right: BTreeMap<Principal, (RaftIndex, Secret)>,
 }
 
 impl Gateway {
@@ -83,6 +125,19 @@ impl Gateway {
                 quorum,
                 forward,
                 polls: (polls(), polls()),
+                access: AccessState {
+                    last_confirmation: tokio::sync::Mutex::default(),
+                    passwords: Mutex::default(),
+                    hashing: Arc::default(),
+                    password_queues: std::array::from_fn(|_| Semaphore::new(PASSWORD_QUEUE)),
+                    process_key: Secret::new(rand::random::<[u8; 32]>()),
+                    issuer_keys: IssuerKeys::new(
+                        config.tls.clone(),
+                        config.issuer_keys_file.clone(),
+                    ),
+                    audit: Audit::default(),
+                    buckets: Mutex::default(),
+                },
                 config,
                 round_robin: AtomicU32::new(me.get()),
                 unused_producer_ids: Mutex::new(0..0),
@@ -112,6 +167,10 @@ impl Gateway {
 
     pub(crate) fn forward(&self) -> &dyn Forward {
         &*self.state.forward
+    }
+
+    pub(crate) fn access(&self) -> &AccessState {
+        &self.state.access
     }
 
     pub(crate) fn polls(&self) -> &(Semaphore, Semaphore) {
@@ -168,22 +227,22 @@ impl Gateway {
         }
     }
 
-    /// Proposes one command to the metadata quorum.
+    /// Proposes commands to the metadata quorum, and returns the outcome of the last one.
     ///
     /// # Errors
     /// The refusal; `REQUEST_TIMED_OUT` if the quorum does not decide in time: the command may be
     /// applied later.
     pub(crate) async fn propose(
         &self,
-        command: Command,
+        commands: Vec<Command>,
         timeout: Duration,
     ) -> Result<Outcome, RequestError> {
-        let answer = self.quorum().propose(vec![command], timeout).await;
+        let answer = self.quorum().propose(commands, timeout).await;
         let outcomes = answer.map_err(|error| {
             let message = format!("the metadata quorum did not decide: {error}");
             self.name_missing_nodes(RequestError::new(ErrorCode::RequestTimedOut, message))
         })?;
-        match outcomes.into_iter().next() {
+        match outcomes.into_iter().next_back() {
             Some(Outcome::Refused(refusal)) => {
                 Err(RequestError::new(refusal.code, refusal.message))
             }

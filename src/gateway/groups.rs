@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quorate_auth::{Operation, Resource};
 use quorate_group::{Answer, ClassicAnswer, ClassicRequest, GroupError, GroupTiming, Heartbeat};
 use quorate_metadata::Shard;
 use quorate_types::{ErrorCode, GroupId, RequestError};
@@ -16,6 +17,31 @@ use crate::gateway::Gateway;
 const IMAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl<'a> Groups<'a> {
+    /// Checks that the caller may do something to a group, which need not exist.
+    ///
+    /// # Errors
+    /// `GROUP_AUTHORIZATION_FAILED`; `COORDINATOR_NOT_AVAILABLE` if no quorum confirms that.
+    pub async fn authorize(self, operation: Operation, group: &str) -> Result<(), RequestError> {
+        let allowed = self
+            .caller
+            .authorize(operation, Resource::group(group))
+            .await;
+        allowed.map_err(|error| match error.code {
+            ErrorCode::LeaderNotAvailable => {
+                RequestError::new(ErrorCode::CoordinatorNotAvailable, error.message)
+            }
+            _ => error,
+        })
+    }
+
+    /// Whether the caller sees a group in lists.
+    pub fn shows(self, group: &GroupId) -> bool {
+        let resources = [Resource::CLUSTER, Resource::group(group.as_str())];
+        resources
+            .into_iter()
+            .any(|it| self.caller.may(Operation::Describe, it))
+    }
+
     /// The timeouts of groups.
     pub fn timing(self) -> &'a GroupTiming {
         self.gateway.broker().groups().timing()
@@ -76,6 +102,7 @@ impl<'a> Groups<'a> {
     /// `NOT_COORDINATOR` if another node coordinates the group; those of [`Self::group_error`].
     pub async fn classic(self, event: ClassicRequest) -> Result<ClassicAnswer, RequestError> {
         let group = event.group().clone();
+        self.authorize(Operation::Read, group.as_str()).await?;
         let (route, shard) = self.coordinator(&group)?;
         if route != Route::Local {
             return Err(self.error(&group, ErrorCode::NotCoordinator));
@@ -93,6 +120,12 @@ impl<'a> Groups<'a> {
     /// What the coordinator refuses.
     pub async fn heartbeat(self, beat: Heartbeat, shard: Shard) -> Result<Answer, RequestError> {
         let group = beat.group.clone();
+        self.authorize(Operation::Read, group.as_str()).await?;
+        for topic in beat.profile.iter().flat_map(|profile| &profile.topics) {
+            self.caller
+                .authorize(Operation::Read, Resource::topic(topic.as_str()))
+                .await?;
+        }
         match self.gateway.broker().groups().heartbeat(beat).await {
             Ok(answer) => Ok(answer),
             Err(error) => Err(self.gateway.group_error(&group, shard, &error).await),
@@ -105,6 +138,7 @@ impl<'a> Groups<'a> {
     /// # Errors
     /// `NON_EMPTY_GROUP`, `GROUP_ID_NOT_FOUND`; `NOT_COORDINATOR` if another node coordinates the group.
     pub async fn delete(self, group: &GroupId) -> Result<(), RequestError> {
+        self.authorize(Operation::Delete, group.as_str()).await?;
         let (route, shard) = self.coordinator(group)?;
         if route != Route::Local {
             return Err(self.error(group, ErrorCode::NotCoordinator));

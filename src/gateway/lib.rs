@@ -1,28 +1,47 @@
 //! What every edge needs to serve clients: where topics, partitions and groups are, who leads and
 //! coordinates, admin changes, producer ids and epochs, and typed errors. An edge translates its protocol to
-//! these calls and back.
+//! these calls and back. The gateway alone decides who may do what (SEC-22).
 
+mod access;
 mod admin;
+mod audit;
 mod caller;
 mod calls;
+mod changes;
 mod cluster;
 mod confirm;
 mod forward;
 mod gateway;
 mod groups;
+mod issuer_keys;
 mod leaders;
+mod logins;
 mod logs;
 mod offsets;
 mod produce;
 mod producers;
+mod quotas;
 mod topics;
 
 pub use admin::NewTopic;
 pub use caller::{Caller, Groups, Logs, Topics};
-pub use calls::{ClientInfo, NamedOffset, OffsetLookup, PartitionMetadata, Route, TopicKey};
+pub use calls::{NamedOffset, OffsetLookup, PartitionMetadata, Route, TopicKey};
 pub use cluster::Election;
 pub use forward::{Forward, ForwardError, Retry};
 pub use gateway::{Gateway, GatewayConfig};
 pub use leaders::LeadersVersion;
+pub use logins::{Logins, ScramLogin};
 pub use logs::fetch_error;
 pub use produce::{StartedProduce, batch_error};
+
+/// Describes the metrics. To be called once, when the recorder is installed.
+pub fn describe_metrics() {
+    metrics::describe_counter!(
+        "quorate_access_refused_total",
+        "Failed logins, and requests refused for a missing right"
+    );
+    metrics::describe_counter!(
+        "quorate_throttled_requests_total",
+        "Requests that waited for a quota"
+    );
+}

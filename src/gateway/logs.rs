@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures::future::{join, join_all};
+use quorate_auth::{Operation, QuotaKind, Resource};
 use quorate_broker::{
     FetchBudget, FetchError, FetchLimits, FetchPosition, FetchSet, Fetched, Holder, ListedOffset,
     LogDescription, OffsetPosition, Space,
@@ -48,6 +49,17 @@ pub fn fetch_error(error: &FetchError) -> RequestError {
 }
 
 impl<'a> Logs<'a> {
+    /// Each call asks anew, so that a stream loses a right with its next request or response (SEC-24).
+    pub(crate) async fn authorize(
+        self,
+        operation: Operation,
+        partition: &PartitionMetadata,
+    ) -> Result<(), RequestError> {
+        self.caller
+            .authorize(operation, Resource::topic(partition.topic.name.as_str()))
+            .await
+    }
+
     /// Where a partition's leader is.
     ///
     /// # Errors
@@ -120,6 +132,8 @@ impl<'a> Logs<'a> {
         holder: Holder,
     ) -> Result<(Fetched, Option<OwnedSemaphorePermit>), RequestError> {
         let Route::Remote(leader) = self.leader(partition)? else {
+            self.authorize(Operation::Read, partition).await?;
+            self.caller.throttle(QuotaKind::ConsumerByteRate).await;
             let call = self
                 .gateway
                 .broker()
@@ -142,7 +156,7 @@ impl<'a> Logs<'a> {
                 partition,
                 position,
                 limits,
-                self.caller.client(),
+                self.caller.login(),
             );
             fetched.await
         };
@@ -178,7 +192,7 @@ impl<'a> Logs<'a> {
         let fetched =
             self.gateway
                 .forward()
-                .fetch(leader, partition, position, limits, self.caller.client());
+                .fetch(leader, partition, position, limits, self.caller.login());
         fetched.await
     }
 
@@ -192,6 +206,11 @@ impl<'a> Logs<'a> {
         partition: &PartitionMetadata,
         fetched: Result<Fetched, FetchError>,
     ) -> Result<Fetched, RequestError> {
+        self.authorize(Operation::Read, partition).await?;
+        if let Some(read) = fetched.as_ref().ok().filter(|read| !read.bytes.is_empty()) {
+            self.caller
+                .charge(QuotaKind::ConsumerByteRate, read.bytes.len() as f64);
+        }
         if fetched.as_ref().is_ok_and(|read| read.diverging.is_some()) {
             self.gateway.confirm_leading(partition).await?;
         }
@@ -226,6 +245,7 @@ impl<'a> Logs<'a> {
         epoch: LeaderEpoch,
         current_epoch: Option<LeaderEpoch>,
     ) -> Result<Option<(LeaderEpoch, Offset)>, RequestError> {
+        self.authorize(Operation::Describe, partition).await?;
         let found = self
             .gateway
             .broker()
@@ -238,8 +258,13 @@ impl<'a> Logs<'a> {
     }
 
     /// The batch with an offset, from the partition's leader, or the next one if compaction has removed it. `None` if there
-    /// is neither, or if the leader does not answer within a second.
+    /// is neither, if the caller may not read it, or if the leader does not answer within a second.
     pub async fn batch_at(self, partition: &PartitionMetadata, offset: Offset) -> Option<Batch> {
+        self.caller
+            .topics()
+            .to(Operation::Read)
+            .shows(&partition.topic)
+            .then_some(())?;
         let position = FetchPosition {
             offset,
             max_bytes: 1,
@@ -285,13 +310,12 @@ impl<'a> Logs<'a> {
         partition: &PartitionMetadata,
         lookup: OffsetLookup,
     ) -> Result<ListedOffset, RequestError> {
+        self.authorize(Operation::Describe, partition).await?;
         if let Route::Remote(leader) = self.leader(partition)? {
-            let listed = self.gateway.forward().list_offset(
-                &leader,
-                partition,
-                lookup,
-                self.caller.client(),
-            );
+            let listed =
+                self.gateway
+                    .forward()
+                    .list_offset(&leader, partition, lookup, self.caller.login());
             return listed.await.map_err(|error| error.of_leader(Retry::Safe));
         }
         let call =
@@ -320,6 +344,7 @@ impl<'a> Logs<'a> {
         before: Option<Offset>,
         timeout: Duration,
     ) -> Result<Offset, RequestError> {
+        self.authorize(Operation::Delete, partition).await?;
         self.gateway
             .check_level("deleting records", TopicSettings::RETENTION_LEVEL)?;
         if !partition.topic.settings.cleanup.deletes {
@@ -346,11 +371,12 @@ impl<'a> Logs<'a> {
         self,
         partition: &PartitionMetadata,
     ) -> Result<LogDescription, RequestError> {
+        self.authorize(Operation::Describe, partition).await?;
         if let Route::Remote(leader) = self.leader(partition)? {
             let described =
                 self.gateway
                     .forward()
-                    .describe_log(&leader, partition, self.caller.client());
+                    .describe_log(&leader, partition, self.caller.login());
             return described
                 .await
                 .map_err(|error| error.of_leader(Retry::Safe));
@@ -366,10 +392,12 @@ impl<'a> Logs<'a> {
         partitions: &[PartitionId],
         ask: impl Fn(PartitionMetadata) -> F,
     ) -> Vec<Option<T>> {
+        let is_shown = self.caller.topics().shows(topic);
         let ask_one = |number: &PartitionId| {
             let known = self.caller.topics().known_partition(topic.clone(), *number);
             let answer = known
                 .ok()
+                .filter(|_| is_shown)
                 .map(|partition| timeout(LEADER_TIMEOUT, ask(partition)));
             async { answer?.await.ok().flatten() }
         };

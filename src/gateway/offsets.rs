@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use quorate_auth::Operation;
 use quorate_broker::{CommitCall, RefusedOffsets};
 use quorate_metadata::{CommittedPosition, Committer, OffsetToCommit};
 use quorate_types::{ErrorCode, GroupId, RequestError, TopicPartition};
@@ -35,6 +36,7 @@ impl Groups<'_> {
         group: &GroupId,
         by: Option<&Committer>,
         offsets: &[NamedOffset<'_>],
+        is_confirmed: bool,
     ) -> Result<CheckedCommit, RequestError> {
         let invalid = |why: String| Err(RequestError::new(ErrorCode::InvalidRequest, why));
         if offsets.is_empty() {
@@ -54,7 +56,7 @@ impl Groups<'_> {
         let is_owned = |partition: &TopicPartition| {
             member.is_none_or(|known| known.owned.contains_key(partition))
         };
-        let topics = self.caller.topics();
+        let topics = self.caller.topics().to(Operation::Read);
         let mut seen = BTreeSet::new();
         let mut commit = CheckedCommit {
             offsets: Vec::with_capacity(offsets.len()),
@@ -70,6 +72,9 @@ impl Groups<'_> {
                 Ok(partition) => partition.id,
                 Err(error) if error.code == ErrorCode::InvalidTopic => return Err(error),
                 Err(error) => {
+                    if is_confirmed {
+                        self.caller.note_refusal(&error);
+                    }
                     commit.refused.push((index, error.code));
                     continue;
                 }
@@ -110,15 +115,25 @@ impl Groups<'_> {
         offsets: &[NamedOffset<'_>],
         timeout: Duration,
     ) -> Result<RefusedOffsets, RequestError> {
+        let deletions = offsets
+            .iter()
+            .filter(|named| named.offset.is_none())
+            .count();
+        if deletions > 0 {
+            self.authorize(Operation::Delete, group.as_str()).await?;
+        }
+        if deletions < offsets.len().max(1) {
+            self.authorize(Operation::Read, group.as_str()).await?;
+        }
         let (route, shard) = self.coordinator(group)?;
         if route != Route::Local {
             return Err(self.error(group, ErrorCode::NotCoordinator));
         }
-        let mut commit = self.check_commit(group, by.as_ref(), offsets)?;
+        let mut commit = self.check_commit(group, by.as_ref(), offsets, false)?;
         if !commit.refused.is_empty() {
             // The image that led to the refusals may be old.
             self.gateway.confirm_coordinating(group, shard).await?;
-            commit = self.check_commit(group, by.as_ref(), offsets)?;
+            commit = self.check_commit(group, by.as_ref(), offsets, true)?;
         }
         let mut refused = commit.refused;
         if !commit.offsets.is_empty() {

@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use quorate_auth::{Operation, QuotaKind};
 use quorate_broker::{AccountedBy, MIN_STREAMED_PRODUCE, PendingProduce, ProduceCall};
 use quorate_record::{BatchError, partition_for_key};
 use quorate_replication::{ProduceError, Produced};
@@ -94,6 +95,7 @@ impl Logs<'_> {
         call: ProduceCall,
         accounted_by: AccountedBy,
     ) -> Result<StartedProduce, RequestError> {
+        self.authorize(Operation::Write, &partition).await?;
         let (began, size) = (Instant::now(), call.batch.size());
         let reserved = reserved_bytes(&call, accounted_by);
         let memory = self
@@ -107,8 +109,15 @@ impl Logs<'_> {
     /// [`Self::produce`] for the batches of one request. Those that have failed before keep their errors.
     pub async fn produce_all(
         self,
-        batches: Vec<Result<(PartitionMetadata, ProduceCall), RequestError>>,
+        mut batches: Vec<Result<(PartitionMetadata, ProduceCall), RequestError>>,
     ) -> Vec<Result<StartedProduce, RequestError>> {
+        for batch in &mut batches {
+            if let Ok((partition, _)) = batch
+                && let Err(refusal) = self.authorize(Operation::Write, partition).await
+            {
+                *batch = Err(refusal);
+            }
+        }
         let (began, by) = (Instant::now(), AccountedBy::Connection);
         let calls = || batches.iter().flatten().map(|(_, call)| call);
         let timeout = calls().map(|call| call.timeout).max().unwrap_or_default();
@@ -141,6 +150,8 @@ impl Logs<'_> {
         memory: OwnedSemaphorePermit,
         waited: Duration,
     ) -> StartedProduce {
+        self.caller
+            .charge(QuotaKind::ProducerByteRate, call.batch.size() as f64);
         call.timeout = call.timeout.saturating_sub(waited);
         StartedProduce {
             gateway: self.gateway.clone(),

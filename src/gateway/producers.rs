@@ -1,5 +1,6 @@
 //! The ids and epochs of idempotent producers (R11).
 
+use quorate_auth::{Operation, Resource};
 use quorate_metadata::{Command, Outcome};
 use quorate_record::ProducerTag;
 use quorate_replication::ProduceError;
@@ -12,18 +13,28 @@ use crate::produce::produce_error;
 const BLOCK: u32 = 1_000;
 
 impl Caller {
+    /// A producer needs Write on some topic, or IdempotentWrite on the cluster (KIP-679).
+    async fn authorize_producer(&self) -> Result<(), RequestError> {
+        let check = || match self.gateway.security().0.writable_topic(self.login()) {
+            Some(topic) => self.check(Operation::Write, Resource::topic(topic)),
+            None => self.check(Operation::IdempotentWrite, Resource::CLUSTER),
+        };
+        self.confirm_refusal(check).await
+    }
+
     /// A producer id that no other producer has.
     ///
     /// # Errors
-    /// `REQUEST_TIMED_OUT` if the quorum does not decide in time.
+    /// `REQUEST_TIMED_OUT` if the quorum does not decide in time; those of [`Self::authorize`].
     pub async fn allocate_producer_id(&self) -> Result<ProducerId, RequestError> {
+        self.authorize_producer().await?;
         if let Some(id) = self.gateway.unused_producer_ids().lock().next() {
             return Ok(ProducerId::new(id));
         }
         let command = Command::AllocateProducerIds { count: BLOCK };
         match self
             .gateway
-            .propose(command, self.gateway.request_timeout(0))
+            .propose(vec![command], self.gateway.request_timeout(0))
             .await?
         {
             Outcome::ProducerIds { first, count } => {
@@ -47,10 +58,11 @@ impl Caller {
         id: ProducerId,
         epoch: ProducerEpoch,
     ) -> Result<(ProducerId, ProducerEpoch), RequestError> {
+        self.authorize_producer().await?;
         let command = Command::BumpProducerEpoch { id, epoch };
         match self
             .gateway
-            .propose(command, self.gateway.request_timeout(0))
+            .propose(vec![command], self.gateway.request_timeout(0))
             .await?
         {
             Outcome::ProducerEpoch { id, epoch } => Ok((id, epoch)),

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use quorate_auth::{Operation, Resource};
 use quorate_metadata::Topic;
 use quorate_types::{
     CurrentLeader, ErrorCode, PartitionId, RequestError, TopicName, TopicPartition,
@@ -12,12 +13,25 @@ use crate::calls::{PartitionMetadata, TopicKey};
 use crate::gateway::Gateway;
 
 impl Topics<'_> {
+    /// The same topics for a caller that is about to do something else than describe them.
+    #[must_use]
+    pub fn to(self, operation: Operation) -> Self {
+        Self { operation, ..self }
+    }
+
+    /// Whether the caller sees a topic in lists.
+    pub fn shows(self, topic: &Topic) -> bool {
+        self.caller
+            .may(self.operation, Resource::topic(topic.name.as_str()))
+    }
+
     /// Looks a topic up in this node's image, which may be old: [`Self::find`] makes sure that a missing topic does not
     /// exist.
     ///
     /// # Errors
     /// `INVALID_TOPIC_EXCEPTION`, `UNKNOWN_TOPIC_OR_PARTITION`; `UNKNOWN_TOPIC_ID` and
-    /// `INCONSISTENT_TOPIC_ID` if the topic no longer has the id.
+    /// `INCONSISTENT_TOPIC_ID` if the topic no longer has the id; those of
+    /// [`Caller::check`](crate::Caller::check), whether the topic exists or not.
     pub fn known(self, key: TopicKey<'_>) -> Result<Topic, RequestError> {
         let image = self.caller.metadata();
         let (text, id) = match key {
@@ -28,9 +42,28 @@ impl Topics<'_> {
                     let message = format!("there is no topic with the id {id}");
                     RequestError::new(ErrorCode::UnknownTopicId, message)
                 };
-                return image.topic(id).cloned().ok_or_else(missing);
+                let topic = image.topic(id).ok_or_else(missing)?;
+                let allowed = self
+                    .caller
+                    .check(self.operation, Resource::topic(topic.name.as_str()));
+                return match allowed {
+                    // The message has the name.
+                    Err(error)
+                        if error.code == ErrorCode::TopicAuthorizationFailed
+                            && !self.to(Operation::Describe).shows(topic) =>
+                    {
+                        let who = &self.caller.login().principal;
+                        let why = format!(
+                            "{who} may not {} the topic with the id {id}",
+                            self.operation
+                        );
+                        Err(RequestError::new(error.code, why))
+                    }
+                    other => other.map(|()| topic.clone()),
+                };
             }
         };
+        self.caller.check(self.operation, Resource::topic(text))?;
         let name = TopicName::new(text)
             .map_err(|error| RequestError::new(ErrorCode::InvalidTopic, error.to_string()))?;
         match (image.topic_by_name(&name), id) {

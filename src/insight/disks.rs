@@ -93,6 +93,7 @@ mod tests {
                 used_per_hour: *used_per_hour,
             };
             let report = NodeReport {
+                security: quorate_auth::SecurityReport::default(),
                 node,
                 version: String::new(),
                 started: Timestamp::from_millis(0),

@@ -3,6 +3,7 @@
 
 mod disks;
 mod pulses;
+mod security;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -496,6 +497,7 @@ impl Insight {
         }
         evidence.check_nodes();
         evidence.check_pulses();
+        evidence.check_security();
         evidence.check_disks();
         evidence.check_groups();
         evidence.check_losses(&self.incidents().lock());

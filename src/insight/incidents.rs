@@ -107,6 +107,7 @@ fn headline(event: &ClusterEvent) -> Option<String> {
         EventKind::TopicAltered(_) => format!("Topic {name} was altered"),
         EventKind::TopicDeleted => format!("Topic {name} was deleted"),
         EventKind::DataLost(..) => format!("Records of {name} were lost"),
+        EventKind::SecurityChanged(_) => "Security settings were changed".to_owned(),
         EventKind::FeatureLevelRaised(level) => format!("The feature level was raised to {level}"),
         _ => return None,
     })
@@ -197,6 +198,9 @@ impl Incident {
                     sentence(&counted(u64::from(*partitions), "partition", "partitions"))
                 }
                 EventKind::TopicAltered(settings) => sentence(settings),
+                EventKind::SecurityChanged(change) => {
+                    sentence(&format!("{change}, {}", event.cause))
+                }
                 // Its cause says only that it was the first time.
                 EventKind::BrokerRegistered(_) if event.broker_change.is_none() => String::new(),
                 _ => sentence(&plain(&event.cause)),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use parking_lot::Mutex;
+use quorate_auth::SecurityReport;
 use quorate_broker::Broker;
 use quorate_config::Setting;
 use quorate_metadata::MetadataImage;
@@ -46,6 +47,7 @@ pub(crate) struct InsightState {
     pub(crate) others: Arc<dyn OtherNodes>,
     /// The settings that were given to the node.
     pub(crate) given: BTreeMap<String, Setting>,
+    pub(crate) security: Box<dyn Fn() -> SecurityReport + Send + Sync>,
     pub(crate) started: Timestamp,
     pub(crate) reports: Mutex<CachedReports>,
     pub(crate) disk_trend: Mutex<DiskTrend>,
@@ -56,13 +58,15 @@ pub(crate) struct InsightState {
 }
 
 impl Insight {
-    /// Begins to observe. `given` are the settings that were given to the node.
+    /// Begins to observe. `given` are the settings that were given to the node. `security` tells its certificate and its
+    /// callers.
     pub fn new(
         me: NodeId,
         broker: Broker,
         quorum: QuorumHandle,
         others: Arc<dyn OtherNodes>,
         given: BTreeMap<String, Setting>,
+        security: impl Fn() -> SecurityReport + Send + Sync + 'static,
     ) -> Self {
         let incidents = Arc::<Mutex<Incidents>>::default();
         let noted = Arc::clone(&incidents);
@@ -74,6 +78,7 @@ impl Insight {
                 quorum,
                 others,
                 given,
+                security: Box::new(security),
                 started: Timestamp::now(),
                 reports: Mutex::default(),
                 disk_trend: Mutex::default(),

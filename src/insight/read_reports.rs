@@ -61,6 +61,7 @@ impl Insight {
                 used_per_hour,
             }),
             settings: self.state.given.clone(),
+            security: (self.state.security)(),
         }
     }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use quorate_auth::SecurityReport;
 use quorate_config::Setting;
 use quorate_types::{NodeId, Timestamp};
 use tokio::time::Instant;
@@ -43,6 +44,8 @@ pub struct NodeReport {
     pub storage: Option<Storage>,
     /// The settings that were given to it, by name. All others have their defaults.
     pub settings: BTreeMap<String, Setting>,
+    /// Its certificate and its callers.
+    pub security: SecurityReport,
 }
 
 /// The last reports of all nodes, and when they were asked for.

@@ -1,5 +1,5 @@
 //! The responses to Metadata that describe all topics. After a change many clients ask for the same one, and with
-//! 10,000 partitions it is large.
+//! 10,000 partitions it is large. Only callers that may see everything get them (SEC-24).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use imbl::OrdMap;
 use parking_lot::Mutex;
+use quorate_auth::Security;
 use quorate_metadata::{Broker, MetadataImage, Registration, Topic};
 use quorate_types::{NodeId, TopicId, TopicPartition};
 
@@ -32,6 +33,7 @@ struct Encoded {
     brokers: OrdMap<NodeId, Broker>,
     topics: OrdMap<TopicId, Topic>,
     partitions: OrdMap<TopicPartition, Arc<Registration>>,
+    security: Arc<Security>,
     /// At most one for each version, listener, choice of operations and set of restarting brokers.
     responses: BTreeMap<Variant, Bytes>,
 }
@@ -49,12 +51,14 @@ impl AllTopics {
         // Unchanged maps are shared between images. Commits of offsets change none of these.
         let is_current = encoded.brokers.ptr_eq(image.brokers())
             && encoded.topics.ptr_eq(image.topics())
-            && encoded.partitions.ptr_eq(image.partitions());
+            && encoded.partitions.ptr_eq(image.partitions())
+            && Arc::ptr_eq(&encoded.security, image.security());
         if !is_current {
             *encoded = Encoded {
                 brokers: image.brokers().clone(),
                 topics: image.topics().clone(),
                 partitions: image.partitions().clone(),
+                security: Arc::clone(image.security()),
                 responses: BTreeMap::new(),
             };
         }

@@ -1,9 +1,11 @@
-//! One file for each API, or for some that belong together: `security` has those about ACLs, users and quotas. It decodes
-//! the request, calls the gateway, and encodes the response.
+//! One file for each API, or for some that belong together. It decodes the request, calls the gateway, and encodes the
+//! response.
 
+mod acls;
 mod alter_configs;
 pub(crate) mod api_versions;
 mod classic;
+mod client_quotas;
 mod create_partitions;
 mod create_topics;
 mod delete_records;
@@ -27,7 +29,8 @@ mod offset_delete;
 mod offset_fetch;
 mod offset_for_leader_epoch;
 pub(crate) mod produce;
-mod security;
+pub(crate) mod sasl;
+mod scram_users;
 
 use std::collections::BTreeSet;
 
@@ -37,6 +40,7 @@ use kafka_protocol::protocol::StrBytes;
 use quorate_metadata::CommittedPosition;
 use quorate_types::{ErrorCode, GroupId, LeaderEpoch, NodeId, Offset, RequestError, TopicId};
 
+use crate::errors::{self, ErrorsOf};
 use crate::reader::{Decoded, Malformed, Reader};
 use crate::response::Body;
 use crate::session::Session;
@@ -71,6 +75,8 @@ pub(crate) async fn answer(
         ApiKey::DeleteGroups => groups::delete(session, version, request).await,
         ApiKey::OffsetDelete => offset_delete::delete_offsets(session, version, request).await,
         ApiKey::ApiVersions => api_versions::handle(session, version, request),
+        ApiKey::SaslHandshake => sasl::handshake(session, version, request),
+        ApiKey::SaslAuthenticate => sasl::authenticate(session, version, request).await,
         ApiKey::CreateTopics => create_topics::handle(session, version, request).await,
         ApiKey::DeleteTopics => delete_topics::handle(session, version, request).await,
         ApiKey::DeleteRecords => delete_records::handle(session, version, request).await,
@@ -78,27 +84,31 @@ pub(crate) async fn answer(
         ApiKey::OffsetForLeaderEpoch => {
             offset_for_leader_epoch::handle(session, version, request).await
         }
-        ApiKey::DescribeAcls => security::describe_acls(version, request),
-        ApiKey::CreateAcls => security::create_acls(version, request),
-        ApiKey::DeleteAcls => security::delete_acls(version, request),
+        ApiKey::DescribeAcls => acls::describe(session, version, request).await,
+        ApiKey::CreateAcls => acls::create(session, version, request).await,
+        ApiKey::DeleteAcls => acls::delete(session, version, request).await,
         ApiKey::DescribeConfigs => describe_configs::handle(session, version, request).await,
         ApiKey::AlterConfigs => alter_configs::handle_all(session, version, request).await,
         ApiKey::CreatePartitions => create_partitions::handle(session, version, request).await,
         ApiKey::IncrementalAlterConfigs => {
             alter_configs::handle_incremental(session, version, request).await
         }
-        ApiKey::DescribeLogDirs => describe_log_dirs::handle(session, version, request),
+        ApiKey::DescribeLogDirs => describe_log_dirs::handle(session, version, request).await,
         ApiKey::ElectLeaders => elect_leaders::handle(session, version, request).await,
         ApiKey::ListPartitionReassignments => {
-            list_partition_reassignments::handle(session, version, request)
+            list_partition_reassignments::handle(session, version, request).await
         }
-        ApiKey::DescribeClientQuotas => security::describe_quotas(version, request),
-        ApiKey::AlterClientQuotas => security::alter_quotas(version, request),
-        ApiKey::DescribeUserScramCredentials => security::describe_scram_users(version, request),
-        ApiKey::AlterUserScramCredentials => security::alter_scram_users(version, request),
+        ApiKey::DescribeClientQuotas => client_quotas::describe(session, version, request).await,
+        ApiKey::AlterClientQuotas => client_quotas::alter(session, version, request).await,
+        ApiKey::DescribeUserScramCredentials => {
+            scram_users::describe(session, version, request).await
+        }
+        ApiKey::AlterUserScramCredentials => scram_users::alter(session, version, request).await,
         ApiKey::DescribeQuorum => describe_quorum::handle(session, version, request).await,
         ApiKey::DescribeCluster => describe_cluster::handle(session, version, request),
-        ApiKey::ListConfigResources => list_config_resources::handle(session, version, request),
+        ApiKey::ListConfigResources => {
+            list_config_resources::handle(session, version, request).await
+        }
         ApiKey::DescribeTopicPartitions => {
             describe_topic_partitions::handle(session, version, request).await
         }
@@ -160,6 +170,14 @@ fn with_topics<'a, P>(topics: &'a [(&'a str, Vec<P>)]) -> Vec<(&'a str, &'a P)> 
 fn group_id(name: &str) -> Result<GroupId, RequestError> {
     let invalid = |error| RequestError::new(ErrorCode::InvalidGroupId, format!("{error}"));
     GroupId::new(name).map_err(invalid)
+}
+
+/// The code and the message of an outcome, for tools.
+fn outcome(result: Result<(), RequestError>) -> (i16, Option<StrBytes>) {
+    match result.map_err(|error| errors::told(ErrorsOf::Admin, error)) {
+        Ok(()) => (errors::NONE, None),
+        Err((code, message)) => (code, Some(text(&message))),
+    }
 }
 
 fn text(text: &str) -> StrBytes {

@@ -12,18 +12,20 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesOrdered, StreamExt};
+use quorate_auth::QuotaKind;
 use quorate_net::LogLimit;
+use quorate_types::RequestError;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, timeout};
 use tracing::{debug, warn};
 
-use crate::api::{self, api_versions, produce};
+use crate::api::{self, api_versions, produce, sasl};
 use crate::frames::{Frames, ReadError, Received};
 use crate::metrics::{count_closed, count_request};
 use crate::reader::Reader;
 use crate::response::{Answer, MAX_PENDING_BYTES, Outgoing};
-use crate::session::Session;
+use crate::session::{SaslState, Session};
 use crate::versions::{APIS, Api, ApiKey};
 
 /// Requests of one connection without a response.
@@ -45,6 +47,8 @@ struct Begun {
 enum CloseReason {
     #[error(transparent)]
     Read(#[from] ReadError),
+    #[error("{}", .0.message)]
+    Refused(RequestError),
     #[error("API {key} version {version} is not served here")]
     Unsupported { key: i16, version: i16 },
     #[error("{api:?} version {version} of client {client:?}: {error}")]
@@ -70,7 +74,7 @@ pub(crate) async fn serve<R, W>(
     W: AsyncWrite + Unpin,
 {
     let (queue, begun) = mpsc::channel(MAX_PENDING);
-    let peer = session.peer;
+    let peer = session.peer.address.ip();
     let mut writing = pin!(write_responses(writer, begun, write_timeout));
     let closing = tokio::select! {
         written = &mut writing => {
@@ -89,6 +93,8 @@ pub(crate) async fn serve<R, W>(
         Some(CloseReason::Read(ReadError::Io(error))) => {
             debug!(%peer, %error, "a Kafka client's connection failed");
         }
+        // The audit log has it.
+        Some(CloseReason::Refused(_)) => count_closed(),
         Some(reason) => {
             count_closed();
             let kind = match &reason {
@@ -128,6 +134,9 @@ async fn begin_request<R: AsyncRead + Unpin>(
     pending_bytes: &Arc<Semaphore>,
 ) -> Result<Begun, CloseReason> {
     frames.next().await?;
+    if session.has_bare_sasl && !matches!(session.sasl, SaslState::Idle) {
+        return Box::pin(bare_sasl_step(frames, session)).await;
+    }
     let (key, version) = (frames.i16().await?, frames.i16().await?);
     let correlation = frames.i32().await?;
     // The client id has the old form in every version.
@@ -149,6 +158,11 @@ async fn begin_request<R: AsyncRead + Unpin>(
         let answer = Answer::Response(api_versions::unsupported());
         return Ok(begun(ready(answer).boxed(), Instant::now()));
     }
+    session.set_client_id(&client);
+    admit(session, api.key)
+        .await
+        .map_err(CloseReason::Refused)?;
+    let caller = session.caller.clone();
     let answered = async {
         let flexible = api.is_flexible(version);
         frames.tags(flexible).await?;
@@ -165,20 +179,71 @@ async fn begin_request<R: AsyncRead + Unpin>(
         let bytes = frames.rest().await?;
         let _received = end_request(frames, session)?;
         let since = Instant::now();
-        session.client_id.clone_from(&client);
         let request = Reader::new(&bytes, at, flexible);
         // In a box, so that an idle connection does not keep room for it.
         let answer = api::answer(session, api.key, version, request, frames.closed());
         let mut body = Box::pin(answer).await?;
-        session.is_established |= api.key != ApiKey::ApiVersions;
+        session.is_established |= !is_for_login(api.key);
         body.count_towards(pending_bytes).await;
-        Ok(begun(ready(Answer::Response(body)).boxed(), since))
+        Ok(begun(ready(body.into_answer()).boxed(), since))
     };
-    answered.await.map_err(|error| CloseReason::Request {
-        api: api.key,
-        version,
-        client: client.chars().take(64).collect(),
-        error,
+    caller
+        .metered(answered)
+        .await
+        .map_err(|error| CloseReason::Request {
+            api: api.key,
+            version,
+            client: client.chars().take(64).collect(),
+            error,
+        })
+}
+
+fn is_for_login(key: ApiKey) -> bool {
+    matches!(
+        key,
+        ApiKey::ApiVersions | ApiKey::SaslHandshake | ApiKey::SaslAuthenticate
+    )
+}
+
+/// Checks the caller's login, and waits for its quotas before the rest of a request is read. Members of groups never wait
+/// (SEC-30).
+async fn admit(session: &mut Session, key: ApiKey) -> Result<(), RequestError> {
+    use ApiKey as K;
+    if is_for_login(key) {
+        return Ok(());
+    }
+    session.admit().await?;
+    let quota = match key {
+        K::Produce => QuotaKind::ProducerByteRate,
+        K::Fetch => QuotaKind::ConsumerByteRate,
+        K::Heartbeat
+        | K::JoinGroup
+        | K::SyncGroup
+        | K::LeaveGroup
+        | K::OffsetCommit
+        | K::FindCoordinator => return Ok(()),
+        _ => QuotaKind::RequestPercentage,
+    };
+    session.caller.throttle(quota).await;
+    Ok(())
+}
+
+/// After version 0 of the handshake, a frame is a SASL message and nothing else. A failure closes the connection.
+async fn bare_sasl_step<R: AsyncRead + Unpin>(
+    frames: &mut Frames<R>,
+    session: &mut Session,
+) -> Result<Begun, CloseReason> {
+    let (message, since) = (frames.rest().await?, Instant::now());
+    let _received = end_request(frames, session)?;
+    let answer = sasl::step(session, &message)
+        .await
+        .map_err(CloseReason::Refused)?;
+    Ok(Begun {
+        place: Api::find(ApiKey::SaslAuthenticate as i16).map_or(0, |(place, _)| place),
+        version: 0,
+        correlation: 0,
+        since,
+        answer: ready(Answer::Bare(answer)).boxed(),
     })
 }
 
@@ -230,6 +295,8 @@ async fn write_responses<W: AsyncWrite + Unpin>(
                 return Err(io::ErrorKind::WriteZero.into());
             }
         }
+        // TLS may have kept the end.
+        timeout(write_timeout, writer.flush()).await??;
         outgoing.clear();
         if !stays {
             return Ok(());
@@ -259,6 +326,10 @@ fn add(outgoing: &mut Outgoing, (begun, answer): (Begun, Answer)) -> bool {
                 api.has_response_tags(begun.version),
                 body,
             );
+            true
+        }
+        Answer::Bare(bytes) => {
+            outgoing.push_bare(&bytes);
             true
         }
         Answer::Nothing => true,

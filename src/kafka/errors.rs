@@ -26,6 +26,7 @@ pub(crate) enum ErrorsOf {
 }
 
 const PRODUCE: &[E] = &[
+    E::TopicAuthorizationFailed,
     E::NotLeaderOrFollower,
     E::FencedLeaderEpoch,
     E::UnknownLeaderEpoch,
@@ -49,6 +50,7 @@ const PRODUCE: &[E] = &[
     E::TransactionalIdAuthorizationFailed,
 ];
 const FETCH: &[E] = &[
+    E::TopicAuthorizationFailed,
     E::NotLeaderOrFollower,
     E::FencedLeaderEpoch,
     E::UnknownLeaderEpoch,
@@ -60,6 +62,7 @@ const FETCH: &[E] = &[
     E::CorruptMessage,
 ];
 const OFFSETS: &[E] = &[
+    E::TopicAuthorizationFailed,
     E::NotLeaderOrFollower,
     E::LeaderNotAvailable,
     E::FencedLeaderEpoch,
@@ -71,6 +74,8 @@ const OFFSETS: &[E] = &[
     E::InvalidRequest,
 ];
 const OFFSET_COMMIT: &[E] = &[
+    E::GroupAuthorizationFailed,
+    E::TopicAuthorizationFailed,
     E::NotCoordinator,
     E::CoordinatorNotAvailable,
     E::RequestTimedOut,
@@ -86,6 +91,7 @@ const OFFSET_COMMIT: &[E] = &[
 ];
 
 const GROUP: &[E] = &[
+    E::GroupAuthorizationFailed,
     E::NotCoordinator,
     E::CoordinatorNotAvailable,
     E::InvalidGroupId,
@@ -116,6 +122,7 @@ pub(crate) fn code(api: ErrorsOf, code: ErrorCode) -> ErrorCode {
             | E::InvalidTopic
             | E::LeaderNotAvailable
             | E::ListenerNotFound
+            | E::TopicAuthorizationFailed
             | E::InvalidReplicationFactor => code,
             // The topic may be there in a moment.
             _ => E::LeaderNotAvailable,
@@ -162,6 +169,8 @@ fn at_leader(api: ErrorsOf, code: ErrorCode) -> ErrorCode {
         E::BrokerNotAvailable | E::LeaderNotAvailable | E::ReplicaNotAvailable => {
             E::NotLeaderOrFollower
         }
+        // The login has ended during the request. The next one closes the connection.
+        E::SaslAuthenticationFailed => E::NotLeaderOrFollower,
         E::ThrottlingQuotaExceeded => E::RequestTimedOut,
         E::DataLoss => E::OffsetOutOfRange,
         E::InconsistentTopicId => E::UnknownTopicId,
@@ -177,9 +186,10 @@ fn at_leader(api: ErrorsOf, code: ErrorCode) -> ErrorCode {
 
 fn of_coordinator(code: ErrorCode) -> ErrorCode {
     match code {
-        E::ThrottlingQuotaExceeded | E::LeaderNotAvailable | E::StaleGroupEpoch => {
-            E::CoordinatorNotAvailable
-        }
+        E::ThrottlingQuotaExceeded
+        | E::LeaderNotAvailable
+        | E::StaleGroupEpoch
+        | E::SaslAuthenticationFailed => E::CoordinatorNotAvailable,
         E::GroupIdNotFound => E::UnknownMemberId,
         E::UnknownTopicId | E::InconsistentTopicId | E::InvalidTopic => E::UnknownTopicOrPartition,
         _ => code,

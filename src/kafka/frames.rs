@@ -400,9 +400,6 @@ impl<R: AsyncRead + Unpin> Frames<R> {
 /// What to tell the user if the first bytes belong to another protocol.
 fn other_protocol(first: [u8; 4]) -> Option<&'static str> {
     match &first {
-        [0x16, 0x03, ..] => {
-            Some("the client speaks TLS, but this port has none: set `security.protocol=PLAINTEXT`")
-        }
         b"PRI " => Some("the client speaks HTTP/2: gRPC clients connect to the port of `listen`"),
         b"GET " | b"POST" | b"HEAD" | b"PUT " => {
             Some("the client speaks HTTP, but this is the port for Kafka clients")

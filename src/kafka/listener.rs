@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use futures::stream::{self, BoxStream, StreamExt};
-use quorate_gateway::{ClientInfo, Gateway};
-
-use quorate_net::{Accepted, ConnectionQuota, Incoming, LogLimit};
+use quorate_gateway::{Gateway, Logins};
+use quorate_net::{Accepted, ConnectionQuota, Handshakes, Incoming, LogLimit};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -19,7 +18,7 @@ use crate::all_topics::AllTopics;
 use crate::connection;
 use crate::conversion::Conversions;
 use crate::frames::{Frames, ReceiveBudget};
-use crate::session::{BrokerSetting, CLIENT_PORT, Session, Shared};
+use crate::session::{BrokerSetting, CLIENT_PORT, SaslState, Session, Shared};
 
 /// The port's name in metrics and logs.
 const PORT: &str = "kafka";
@@ -100,6 +99,7 @@ impl KafkaServer {
             () = cancel.cancelled() => return,
         }
         let connections = Arc::new(Connections {
+            handshakes: Handshakes::with_clients(gateway.config().tls.clone()),
             gateway,
             shared,
             budget: ReceiveBudget::new(config.request_bytes),
@@ -111,8 +111,10 @@ impl KafkaServer {
         let mut accepting = JoinSet::new();
         for listener in listeners {
             let incoming = Incoming::new(listener.socket, Arc::clone(&connections.quota));
-            let accepted = stream::unfold(incoming, async |mut incoming| {
-                Some((incoming.next().await, incoming))
+            let port = (incoming, connections.handshakes.clone());
+            let accepted = stream::unfold(port, async |(mut incoming, handshakes)| {
+                let next = incoming.next(|| handshakes.needs_login()).await;
+                Some((next, (incoming, handshakes)))
             });
             accepting.spawn(Arc::clone(&connections).accept(listener.name, accepted.boxed()));
         }
@@ -152,6 +154,7 @@ struct Connections {
     gateway: Gateway,
     shared: Arc<Shared>,
     config: KafkaConfig,
+    handshakes: Handshakes,
     budget: ReceiveBudget,
     quota: Arc<ConnectionQuota>,
     log_limit: LogLimit,
@@ -167,8 +170,8 @@ impl Connections {
             return true;
         }
         let why = "Kafka clients are served only on the ports of `kafka-listen` until every node runs this version";
-        if self.log_limit.allows(accepted.peer.ip(), why) {
-            warn!(peer = %accepted.peer, needed = SHARED_PORT_LEVEL, level, why, "closed a connection");
+        if self.log_limit.allows(accepted.peer.address.ip(), why) {
+            warn!(peer = %accepted.peer.address, needed = SHARED_PORT_LEVEL, level, why, "closed a connection");
         }
         false
     }
@@ -191,27 +194,36 @@ impl Connections {
         let _ended = open.join_all().await;
     }
 
-    async fn serve(self: Arc<Self>, listener: Arc<str>, accepted: Accepted) {
+    async fn serve(self: Arc<Self>, listener: Arc<str>, arrived: Accepted) {
         let (silence, pause) = KEEPALIVE;
-        accepted.stream.keep_alive(silence, pause);
-        let peer = accepted.peer.ip().to_canonical();
-        let client = ClientInfo {
-            host: peer.to_string(),
+        arrived.stream.keep_alive(silence, pause);
+        let completed = match &*listener {
+            CLIENT_PORT => Some(arrived),
+            // In a box, so that an open connection does not keep room for it.
+            _ => {
+                let handshake = Box::pin(self.handshakes.complete(arrived, IDLE_TIMEOUT));
+                self.cancel.run_until_cancelled(handshake).await.flatten()
+            }
         };
-        let caller = self.gateway.caller(client, false);
+        let Some(accepted) = completed else { return };
+        let logins = Logins::new(&self.gateway, &accepted.peer);
+        let caller = self.gateway.caller(logins.by_connection(), false);
         let session = Session {
             fetching: caller.logs().fetch_set(),
             shared: Arc::clone(&self.shared),
             caller,
             listener,
-            peer,
-            client_id: String::new(),
+            peer: accepted.peer,
+            logins,
+            sasl: SaslState::Idle,
+            has_bare_sasl: false,
+            noted: None,
             is_established: false,
             refresh: None,
             open: accepted.open,
         };
         let limit = self.config.receive_timeout;
-        let (reader, writer) = accepted.stream.into_split();
+        let (reader, writer) = tokio::io::split(accepted.stream);
         let frames = Frames::new(reader, limit, IDLE_TIMEOUT, self.budget.clone());
         let stop = self.cancel.cancelled();
         tokio::select! {

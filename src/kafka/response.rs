@@ -17,6 +17,8 @@ pub(crate) const MAX_PENDING_BYTES: usize = 32 << 20;
 /// The answer to a request, when it is there.
 pub(crate) enum Answer {
     Response(Body),
+    /// A SASL message without a header, after version 0 of the handshake.
+    Bare(Bytes),
     /// The request wants none (`acks=0`).
     Nothing,
     /// The client learns of an error only by losing the connection.
@@ -36,6 +38,19 @@ impl Body {
         Self {
             pieces: writer.finish(),
             memory: memory.into_iter().collect(),
+        }
+    }
+
+    /// No response: the connection is closed instead, because the API has no place for the error.
+    pub(crate) fn closing() -> Self {
+        Self::default()
+    }
+
+    pub(crate) fn into_answer(self) -> Answer {
+        if self.pieces.is_empty() {
+            Answer::Close
+        } else {
+            Answer::Response(self)
         }
     }
 
@@ -98,6 +113,13 @@ impl Outgoing {
         self.pieces
             .extend(body.pieces.into_iter().filter(|piece| !piece.is_empty()));
         self.memory.extend(body.memory);
+    }
+
+    /// Adds bytes with nothing but their length before them.
+    pub(crate) fn push_bare(&mut self, bytes: &[u8]) {
+        let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_be_bytes();
+        self.size += length.len() + bytes.len();
+        self.pieces.push_back([&length, bytes].concat().into());
     }
 
     /// Releases the memory of everything that was written.

@@ -1,12 +1,13 @@
 //! What the requests of one connection share.
 
-use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
+use quorate_auth::{Login, Operation, ScramMechanism, SecurityChange};
 use quorate_broker::FetchSet;
-use quorate_gateway::{Caller, Gateway, PartitionMetadata, TopicKey};
+use quorate_gateway::{Caller, Gateway, Logins, PartitionMetadata, ScramLogin, TopicKey};
 use quorate_metadata::{Broker, BrokerState, MetadataImage};
-use quorate_net::OpenConnection;
+use quorate_net::{OpenConnection, Peer};
 use quorate_types::{Endpoint, ErrorCode, NodeId, PartitionId, RequestError};
 
 use crate::all_topics::AllTopics;
@@ -34,6 +35,23 @@ pub(crate) struct Shared {
     pub(crate) conversions: Conversions,
 }
 
+/// The SASL message that a connection waits for.
+pub(crate) enum SaslState {
+    /// None: there is no login in progress.
+    Idle,
+    Plain,
+    Bearer,
+    ScramFirst(ScramMechanism),
+    ScramFinal(Box<ScramLogin>),
+    /// A login has failed.
+    Failed,
+}
+
+/// How often the gateway is told that a connection is still in use.
+const NOTE_INTERVAL: Duration = Duration::from_secs(1);
+/// Characters of a client id that count.
+const MAX_CLIENT_ID: usize = 255;
+
 /// A client's connection.
 pub(crate) struct Session {
     pub(crate) shared: Arc<Shared>,
@@ -41,9 +59,13 @@ pub(crate) struct Session {
     pub(crate) caller: Caller,
     /// The name of the listener that the client connected to, or [`CLIENT_PORT`].
     pub(crate) listener: Arc<str>,
-    pub(crate) peer: IpAddr,
-    /// The name that the client gives itself.
-    pub(crate) client_id: String,
+    pub(crate) peer: Peer,
+    pub(crate) logins: Logins,
+    pub(crate) sasl: SaslState,
+    /// Whether the messages of the present login come without headers.
+    pub(crate) has_bare_sasl: bool,
+    /// When the gateway was last told of this caller.
+    pub(crate) noted: Option<Instant>,
     /// Whether the connection has carried a request, besides those for the API versions. On a new one, the client may
     /// have no other connection.
     pub(crate) is_established: bool,
@@ -71,19 +93,82 @@ impl Session {
         self.caller.gateway()
     }
 
+    /// Takes the name that the client gives itself in a request.
+    pub(crate) fn set_client_id(&mut self, given: &str) {
+        let end = given
+            .char_indices()
+            .nth(MAX_CLIENT_ID)
+            .map_or(given.len(), |(at, _)| at);
+        if *self.caller.login().client_id != given[..end] {
+            let login = Login {
+                client_id: given[..end].into(),
+                ..self.caller.login().clone()
+            };
+            self.caller = self.gateway().caller(login, false);
+        }
+    }
+
+    /// Checks that the connection may make requests besides those for a login.
+    pub(crate) async fn admit(&mut self) -> Result<(), RequestError> {
+        if !matches!(self.sasl, SaslState::Idle) {
+            return Err(RequestError::new(
+                ErrorCode::IllegalSaslState,
+                "its login has failed or is not complete",
+            ));
+        }
+        self.caller.check_login().await?;
+        if self.peer.is_pending() || self.noted.is_none_or(|at| at.elapsed() > NOTE_INTERVAL) {
+            self.caller.arrive(&self.peer);
+            self.noted = Some(Instant::now());
+        }
+        Ok(())
+    }
+
+    /// Makes or only checks groups of changes, and returns the outcome of each. A group with a change that would be refused
+    /// is left out as a whole.
+    pub(crate) async fn alter_security(
+        &self,
+        mut groups: Vec<Result<Vec<SecurityChange>, RequestError>>,
+        validate_only: bool,
+    ) -> Vec<Result<(), RequestError>> {
+        for is_check in [true, validate_only] {
+            let changes: Vec<_> = groups.iter().flatten().flatten().cloned().collect();
+            let answer = match is_check {
+                _ if changes.is_empty() => break,
+                true => self.caller.check_security_changes(&changes).await,
+                false => self.caller.alter_security(&changes).await,
+            };
+            let mut outcomes = answer
+                .unwrap_or_else(|error| vec![Err(error); changes.len()])
+                .into_iter();
+            for group in &mut groups {
+                let own = outcomes.by_ref().take(group.as_ref().map_or(0, Vec::len));
+                if let Some(error) = own.filter_map(Result::err).reduce(|first, _| first) {
+                    *group = Err(error);
+                }
+            }
+        }
+        groups.into_iter().map(|group| group.map(drop)).collect()
+    }
+
     /// Looks up a partition by the number that the client sent.
     ///
     /// # Errors
     /// Those of [`Topics::find_partition`](quorate_gateway::Topics::find_partition).
     pub(crate) async fn find_partition(
         &self,
+        operation: Operation,
         topic: TopicKey<'_>,
         signed: i32,
     ) -> Result<PartitionMetadata, RequestError> {
         let number = PartitionId::from_signed(signed).map_err(|error| {
             RequestError::new(ErrorCode::UnknownTopicOrPartition, error.to_string())
         })?;
-        self.caller.topics().find_partition(topic, number).await
+        self.caller
+            .topics()
+            .to(operation)
+            .find_partition(topic, number)
+            .await
     }
 
     /// The address of a broker for clients of this listener; `None` if the broker does not have the listener.

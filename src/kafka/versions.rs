@@ -19,6 +19,7 @@ pub(crate) enum ApiKey {
     SyncGroup = 14,
     DescribeGroups = 15,
     ListGroups = 16,
+    SaslHandshake = 17,
     ApiVersions = 18,
     CreateTopics = 19,
     DeleteTopics = 20,
@@ -31,6 +32,7 @@ pub(crate) enum ApiKey {
     DescribeConfigs = 32,
     AlterConfigs = 33,
     DescribeLogDirs = 35,
+    SaslAuthenticate = 36,
     CreatePartitions = 37,
     DeleteGroups = 42,
     ElectLeaders = 43,
@@ -64,7 +66,7 @@ const fn api(key: ApiKey, versions: RangeInclusive<i16>, flexible_from: i16) -> 
 }
 
 /// Every API, by number. Clients use whatever is listed here.
-pub(crate) static APIS: [Api; 39] = [
+pub(crate) static APIS: [Api; 41] = [
     api(ApiKey::Produce, 0..=13, 9),
     api(ApiKey::Fetch, 0..=18, 12),
     api(ApiKey::ListOffsets, 0..=10, 6),
@@ -78,6 +80,7 @@ pub(crate) static APIS: [Api; 39] = [
     api(ApiKey::SyncGroup, 0..=5, 4),
     api(ApiKey::DescribeGroups, 0..=6, 5),
     api(ApiKey::ListGroups, 0..=5, 3),
+    api(ApiKey::SaslHandshake, 0..=1, 2),
     api(ApiKey::ApiVersions, 0..=4, 3),
     api(ApiKey::CreateTopics, 0..=7, 5),
     api(ApiKey::DeleteTopics, 0..=6, 4),
@@ -90,6 +93,7 @@ pub(crate) static APIS: [Api; 39] = [
     api(ApiKey::DescribeConfigs, 1..=4, 4),
     api(ApiKey::AlterConfigs, 0..=2, 2),
     api(ApiKey::DescribeLogDirs, 1..=4, 2),
+    api(ApiKey::SaslAuthenticate, 0..=2, 2),
     api(ApiKey::CreatePartitions, 0..=3, 2),
     api(ApiKey::DeleteGroups, 0..=2, 2),
     api(ApiKey::ElectLeaders, 0..=2, 2),

@@ -4,7 +4,7 @@
 use quorate_types::{ErrorCode, Fault, Faults, NoFaults, Timestamp};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64_with_seed};
 
-use crate::cause::Cause;
+use crate::cause::{Cause, Reason};
 use crate::codec::{self, CodecError};
 use crate::command::{Command, Envelope, LogId, Outcome};
 use crate::event::{ClusterEvent, EventKind, EventSubject};
@@ -34,6 +34,8 @@ pub(crate) struct Transaction<'a> {
     events: Vec<ClusterEvent>,
     /// The cause of the last event, whose text is used again: one fencing may cause 10,000 elections.
     last_cause: Option<Cause>,
+    /// The cause of what a client has asked for.
+    pub(crate) request: Reason,
     pub(crate) fault: Option<Fault>,
 }
 
@@ -111,6 +113,8 @@ impl Transaction<'_> {
                 report,
                 why,
             } => self.report_disk(*node, *epoch, *report, why),
+            Command::AlterSecurity { changes } => self.alter_security(changes),
+            Command::RequestedBy { who } => self.note_requester(who),
             Command::CountUptime => {
                 self.image.cluster_uptime = self.image.cluster_uptime.next();
                 Outcome::Done
@@ -155,6 +159,7 @@ impl MetadataImage {
             time: Timestamp::default(),
             events: Vec::new(),
             last_cause: None,
+            request: Reason::Asked,
             fault: None,
         };
         transaction.run(command)
@@ -274,6 +279,7 @@ impl MetadataImage {
             time: envelope.time,
             events: Vec::new(),
             last_cause: None,
+            request: Reason::Asked,
             fault,
         };
         let mut outcomes = Vec::with_capacity(envelope.commands.len());

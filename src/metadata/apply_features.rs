@@ -44,7 +44,7 @@ impl Transaction<'_> {
         self.emit(
             EventSubject::Cluster,
             EventKind::FeatureLevelRaised(level),
-            "asked for",
+            self.request.clone(),
         );
         Outcome::Done
     }

@@ -84,7 +84,7 @@ impl Transaction<'_> {
         self.image.topics.insert(topic.id, topic);
         let subject = EventSubject::Topic(create.topic_id, create.name.clone());
         let created = EventKind::TopicCreated(create.partitions);
-        self.emit(subject, created, Reason::Asked);
+        self.emit(subject, created, self.request.clone());
         self.create_partitions(create.topic_id, 0, &placed, &settings);
         Outcome::Created {
             topic_id: create.topic_id,
@@ -196,7 +196,7 @@ impl Transaction<'_> {
         self.image.topics.insert(topic.id, topic);
         let altered = EventKind::TopicAltered(format!("partitions={}", add.partitions).into());
         let subject = EventSubject::Topic(add.topic_id, name);
-        self.emit(subject, altered, Reason::Asked);
+        self.emit(subject, altered, self.request.clone());
         self.create_partitions(add.topic_id, first, &placed, &settings);
         self.commit_first_offsets(add.topic_id, first..add.partitions);
         Outcome::Done
@@ -277,7 +277,7 @@ impl Transaction<'_> {
         let partitions = (0..topic.partitions).map(PartitionId::new);
         let ids = partitions.map(|number| TopicPartition::new(alter.topic_id, number));
         self.image.topics.insert(topic.id, topic);
-        self.emit(subject, altered, Reason::Asked);
+        self.emit(subject, altered, self.request.clone());
         for id in ids {
             let Some(old) = self.image.partitions.get(&id).cloned() else {
                 continue;
@@ -314,7 +314,7 @@ impl Transaction<'_> {
         }
         self.remove_topic_from_groups(topic_id);
         let subject = EventSubject::Topic(topic_id, topic.name);
-        self.emit(subject, EventKind::TopicDeleted, Reason::Asked);
+        self.emit(subject, EventKind::TopicDeleted, self.request.clone());
         // After the event, which is in the topic's history, too.
         self.image.history.remove_topic(topic_id);
         Outcome::Done

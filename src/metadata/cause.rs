@@ -35,6 +35,8 @@ pub(crate) fn truncated(text: &str) -> Arc<str> {
 pub(crate) enum Reason {
     /// A client asked for it.
     Asked,
+    /// A client with this name and address asked for it.
+    AskedBy(Arc<str>),
     /// The topic was created.
     Created,
     /// The node registered for the first time.
@@ -120,6 +122,7 @@ impl Cause {
                 (None, None) => return None,
             },
             Reason::Asked
+            | Reason::AskedBy(_)
             | Reason::Created
             | Reason::FirstStart
             | Reason::Ready
@@ -165,6 +168,7 @@ impl fmt::Display for Cause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &*self.0 {
             Reason::Asked => f.write_str("on request"),
+            Reason::AskedBy(who) => write!(f, "on request of {who}"),
             Reason::Created => f.write_str("the topic was created"),
             Reason::FirstStart => f.write_str("its first start"),
             Reason::Restart {

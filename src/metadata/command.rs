@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use quorate_auth::SecurityChange;
 use quorate_types::{
     BootId, BrokerEpoch, ClusterId, DirectoryId, Endpoint, ErrorCode, Incarnation, LeaderEpoch,
     NodeId, Offset, PartitionEpoch, ProducerEpoch, ProducerId, RaftIndex, Term, Timestamp, TopicId,
@@ -406,6 +407,17 @@ pub enum Command {
     /// Adds one [`crate::ClusterUptime::STEP`] to the cluster's uptime. Proposed by the active
     /// controller.
     CountUptime,
+    /// Changes users, rights or the mode of security. A refused change does not affect the others. Needs feature level
+    /// [`crate::SECURITY_LEVEL`].
+    AlterSecurity {
+        /// The changes, in order.
+        changes: Vec<SecurityChange>,
+    },
+    /// Says who asked for the commands after it in the envelope. Needs feature level [`crate::SECURITY_LEVEL`].
+    RequestedBy {
+        /// The caller and its address. It is only shown: no decision depends on it.
+        who: String,
+    },
 }
 
 impl Command {

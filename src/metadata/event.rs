@@ -127,6 +127,8 @@ event_kinds! { subject;
         "{subject}: isr {}", listed(isr);
     /// The feature level has risen. From now on commands may have new effects.
     FeatureLevelRaised(level: u32) = "feature-level-raised", "feature level {level}";
+    /// A user, a right or the mode of security has changed.
+    SecurityChanged(change: Arc<str>) = "security-changed", "{change}";
     /// A topic was created.
     #[serde(rename = "created")]
     TopicCreated(partitions: u32) = "topic-created", "{subject} created with {partitions} partitions";

@@ -1,6 +1,8 @@
 //! The script of the golden log (`golden_tests.rs`). In it, a small cluster applies and refuses
 //! every command. As on a real node, the proposals depend on the image.
 
+mod security;
+
 use std::collections::BTreeMap;
 
 use quorate_types::{
@@ -157,6 +159,7 @@ pub(crate) fn script<'a>(apply: impl FnMut(Step, LogId) -> MetadataImage + 'a) {
     level_four(&mut life);
     level_five(&mut life);
     level_six(&mut life);
+    security::level_seven(&mut life);
 }
 
 fn brokers_and_topics(life: &mut Life) {

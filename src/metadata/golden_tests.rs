@@ -20,7 +20,7 @@ use crate::golden_script::{Step, script};
 use crate::{Command, Envelope, LogId, MetadataImage, Outcome};
 
 /// The number of commands. Each must be in the log.
-const COMMANDS: usize = 23;
+const COMMANDS: usize = 25;
 
 fn number(command: &Command) -> usize {
     match command {
@@ -47,6 +47,8 @@ fn number(command: &Command) -> usize {
         Command::AddPartitions(_) => 20,
         Command::AlterPartitions { .. } => 21,
         Command::ReportDisk { .. } => 22,
+        Command::AlterSecurity { .. } => 23,
+        Command::RequestedBy { .. } => 24,
     }
 }
 

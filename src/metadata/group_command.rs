@@ -147,7 +147,7 @@ impl OffsetCommit {
     pub const ARRIVAL_LEVEL: u32 = 2;
 }
 
-/// A refused change or offset of an `AlterPartitions`, `AlterGroups` or `CommitOffsets` command.
+/// A refused change or offset of an `AlterPartitions`, `AlterGroups`, `AlterSecurity` or `CommitOffsets` command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RefusedItem {

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use imbl::OrdMap;
+use quorate_auth::Security;
 use quorate_types::{
     ClusterId, GroupEpoch, GroupId, GroupShard, NodeId, ProducerEpoch, ProducerId, Timestamp,
     TopicId, TopicName, TopicPartition,
@@ -44,6 +45,7 @@ pub struct MetadataImage {
     /// The epochs of a new group begin above it.
     pub(crate) highest_deleted_epoch: GroupEpoch,
     pub(crate) cluster_uptime: ClusterUptime,
+    pub(crate) security: Arc<Security>,
 }
 
 impl Default for MetadataImage {
@@ -73,6 +75,7 @@ impl MetadataImage {
             offsets: OrdMap::new(),
             highest_deleted_epoch: GroupEpoch::ZERO,
             cluster_uptime: ClusterUptime::default(),
+            security: Arc::default(),
         }
     }
 
@@ -95,6 +98,11 @@ impl MetadataImage {
     /// The feature level, which decides what commands do. It starts at 1.
     pub fn feature_level(&self) -> u32 {
         self.feature_level
+    }
+
+    /// The users, rights and mode of security. Images share it until it changes.
+    pub fn security(&self) -> &Arc<Security> {
+        &self.security
     }
 
     /// All registered brokers.

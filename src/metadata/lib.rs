@@ -14,6 +14,7 @@ mod apply_disks;
 mod apply_features;
 mod apply_groups;
 mod apply_partitions;
+mod apply_security;
 mod apply_topics;
 mod base64_bytes;
 mod broker;
@@ -77,7 +78,7 @@ pub use command::{
 pub use committed_position::CommittedPosition;
 pub use delta::Delta;
 pub use event::{ClusterEvent, EventKind, EventSubject};
-pub use features::{MAX_LEVEL, MIN_LEVEL, PULSES_LEVEL, UnknownLevel, check_level};
+pub use features::{MAX_LEVEL, MIN_LEVEL, PULSES_LEVEL, SECURITY_LEVEL, UnknownLevel, check_level};
 pub use group::{
     CommittedOffset, ConsumerMembers, GROUP_SHARDS, Group, GroupMembers, GroupVersion, Member,
     MemberProfile, Offsets, Owned, Shard, group_shard,

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use imbl::OrdMap;
+use quorate_auth::Security;
 use quorate_config::TopicSettings;
 use quorate_types::{
     ClusterId, DirectoryId, GroupEpoch, GroupShard, NodeId, RaftIndex, TopicId, TopicName,
@@ -52,6 +53,12 @@ pub(crate) struct StoredImage {
     former_epochs: GroupEpoch,
     #[serde(default)]
     uptime: ClusterUptime,
+    #[serde(default, skip_serializing_if = "is_unset")]
+    security: Arc<Security>,
+}
+
+fn is_unset(security: &Security) -> bool {
+    *security == Security::default()
 }
 
 fn is_first_epoch(epoch: &GroupEpoch) -> bool {
@@ -109,6 +116,7 @@ impl MetadataImage {
             offsets: store_offsets(&self.offsets),
             former_epochs: self.highest_deleted_epoch,
             uptime: self.cluster_uptime,
+            security: Arc::clone(&self.security),
         }
     }
 
@@ -169,6 +177,7 @@ impl MetadataImage {
             offsets: load_offsets(stored.offsets),
             highest_deleted_epoch: stored.former_epochs,
             cluster_uptime: stored.uptime,
+            security: stored.security,
         }
     }
 }

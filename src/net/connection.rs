@@ -10,18 +10,17 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures::stream;
 use futures::{Stream, StreamExt};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpListener;
 use tokio::time::{Instant, Sleep, sleep_until};
-use tonic::transport::server::{Connected, TcpConnectInfo};
+use tonic::transport::server::Connected;
 use tracing::warn;
 
 use crate::conn::Conn;
-use crate::incoming::{Accepted, Incoming};
+use crate::incoming::Accepted;
 use crate::log_limit::LogLimit;
-use crate::quota::{ConnectionQuota, Displaced, OpenConnection};
+use crate::peer::Peer;
+use crate::quota::{Displaced, OpenConnection};
 
 /// The end of an HTTP/1.1 request's head. The first lines of an HTTP/2 client end in the same way.
 const HEAD_END: &[u8] = b"\r\n\r\n";
@@ -34,26 +33,12 @@ pub(crate) fn is_kafka(first: u8) -> bool {
 /// Limits of a listener.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConnectionLimits {
-    /// Most open connections. Above that, see [`ConnectionQuota`].
+    /// Most open connections. Above that, see [`ConnectionQuota`](crate::ConnectionQuota).
     pub connections: usize,
     /// A connection that has sent nothing for this long is closed.
     pub idle: Duration,
     /// The same for a connection that has not sent its first byte.
     pub first_byte: Duration,
-}
-
-/// The connections of a listener as they are accepted. The stream does not end.
-pub fn accept(
-    listener: TcpListener,
-    port: &'static str,
-    limits: ConnectionLimits,
-) -> impl Stream<Item = io::Result<Connection>> {
-    let quota = ConnectionQuota::new(port, limits.connections);
-    let incoming = Incoming::new(listener, quota);
-    let accepted = stream::unfold(incoming, async |mut incoming| {
-        Some((incoming.next().await, incoming))
-    });
-    connections(accepted, limits)
 }
 
 pub(crate) fn connections(
@@ -67,6 +52,7 @@ pub(crate) fn connections(
 /// An accepted connection, which counts against the limit while it is open.
 pub struct Connection {
     stream: Conn,
+    peer: Peer,
     limits: ConnectionLimits,
     /// The last sign of life.
     last_active: Instant,
@@ -88,6 +74,7 @@ impl Connection {
         let now = Instant::now();
         Self {
             stream: accepted.stream,
+            peer: accepted.peer,
             limits,
             last_active: now,
             has_spoken: false,
@@ -106,9 +93,8 @@ impl Connection {
             return Ok(());
         }
         let why = "the client speaks Kafka's protocol: its ports are those of `listen` and `kafka-listen`";
-        if let Ok(peer) = self.stream.peer_addr()
-            && self.log_limit.allows(peer.ip(), why)
-        {
+        let peer = self.peer.address;
+        if self.log_limit.allows(peer.ip(), why) {
             warn!(%peer, why, "closed a connection");
         }
         Err(io::Error::new(io::ErrorKind::InvalidData, why))
@@ -118,16 +104,16 @@ impl Connection {
     fn find_request(&mut self, read: &[u8]) {
         for byte in read {
             if self.head_end == HEAD_END.len() {
-                return;
+                break;
             }
             self.head_end = match *byte {
                 byte if byte == HEAD_END[self.head_end] => self.head_end + 1,
                 b'\r' => 1,
                 _ => 0,
             };
-            if self.head_end == HEAD_END.len() {
-                self.open.on_request();
-            }
+        }
+        if self.head_end == HEAD_END.len() {
+            self.open.on_request();
         }
     }
 
@@ -172,6 +158,8 @@ impl AsyncRead for Connection {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        // The reader is also woken when the caller has logged in.
+        self.find_request(&[]);
         let before = buffer.filled().len();
         match Pin::new(&mut self.stream).poll_read(cx, buffer) {
             Poll::Ready(result) => {
@@ -229,10 +217,10 @@ impl AsyncWrite for Connection {
 }
 
 impl Connected for Connection {
-    type ConnectInfo = TcpConnectInfo;
+    type ConnectInfo = Peer;
 
     fn connect_info(&self) -> Self::ConnectInfo {
-        self.stream.connect_info()
+        self.peer.clone()
     }
 }
 
@@ -243,9 +231,10 @@ mod tests {
 
     use futures::StreamExt;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    use tokio::net::TcpStream;
+    use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
+    use crate::{ConnectionQuota, Incoming};
 
     const SHORT: Duration = Duration::from_millis(50);
 
@@ -263,7 +252,11 @@ mod tests {
             idle: first_byte * 4,
             first_byte,
         };
-        (at, Box::pin(accept(listener, "test", limits)))
+        let all = Incoming::new(listener, ConnectionQuota::new("test", connections));
+        let accepted = futures::stream::unfold(all, async |mut incoming| {
+            Some((incoming.next(|| false).await, incoming))
+        });
+        (at, Box::pin(super::connections(accepted, limits)))
     }
 
     #[tokio::test]

@@ -3,9 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use quorate_types::Endpoint;
 use tonic::transport::{Channel, Error, Server};
+use tower::util::BoxService;
+
+use crate::conn::Conn;
+use crate::tls::NodeTls;
+use crate::transport::Transport;
 
 /// The largest gRPC message between clients and nodes in either direction, in bytes.
 pub const MESSAGE_BYTES: usize = 72 << 20;
@@ -29,31 +35,33 @@ pub fn tune_server(server: Server) -> Server {
 }
 
 /// The address of a node's web pages, without a path.
-pub fn web_address(node: &Endpoint) -> String {
-    format!("http://{node}")
+pub fn web_address(node: &Endpoint, is_encrypted: bool) -> String {
+    let scheme = if is_encrypted { "https" } else { "http" };
+    format!("{scheme}://{node}")
 }
 
 /// Opens gRPC connections, one for each address. What must not wait behind records, such as heartbeats, has a connector
 /// of its own.
 #[derive(Debug)]
 pub struct Connector {
+    transport: Transport,
     connect_timeout: Duration,
     channels: Mutex<BTreeMap<Endpoint, Channel>>,
 }
 
-impl Default for Connector {
-    fn default() -> Self {
-        Self::new(CONNECT_TIMEOUT)
-    }
-}
-
 impl Connector {
-    /// Gives up connecting to an address after this time; by default after 1 s.
-    pub fn new(connect_timeout: Duration) -> Self {
+    /// Gives up connecting to an address after `connect_timeout`. A TLS handshake may take 10 s more.
+    pub fn new(transport: Transport, connect_timeout: Duration) -> Self {
         Self {
+            transport,
             connect_timeout,
             channels: Mutex::default(),
         }
+    }
+
+    /// For a node's calls to other nodes. Gives up connecting after 1 s.
+    pub fn between_nodes(tls: &NodeTls) -> Self {
+        Self::new(Transport::Node(tls.clone()), CONNECT_TIMEOUT)
     }
 
     /// The connection to an address. It is opened by the first call, and opened again after it breaks.
@@ -65,7 +73,7 @@ impl Connector {
         if let Some(channel) = channels.get(to) {
             return Ok(channel.clone());
         }
-        let channel = self.endpoint(to)?.connect_lazy();
+        let channel = endpoint(to)?.connect_with_connector_lazy(self.opener(to));
         channels.insert(to.clone(), channel.clone());
         Ok(channel)
     }
@@ -75,19 +83,27 @@ impl Connector {
     /// # Errors
     /// The host cannot stand in an address, or nothing accepts the connection in time.
     pub async fn connect(&self, to: &Endpoint) -> Result<Channel, Error> {
-        self.endpoint(to)?.connect().await
+        endpoint(to)?.connect_with_connector(self.opener(to)).await
     }
 
-    fn endpoint(&self, to: &Endpoint) -> Result<tonic::transport::Endpoint, Error> {
-        let endpoint = tonic::transport::Endpoint::from_shared(web_address(to))?;
-        Ok(endpoint
-            .connect_timeout(self.connect_timeout)
-            .tcp_nodelay(true)
-            .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
-            .keep_alive_timeout(KEEPALIVE_TIMEOUT)
-            .keep_alive_while_idle(true)
-            .max_frame_size(FRAME_BYTES)
-            .initial_stream_window_size(STREAM_WINDOW)
-            .initial_connection_window_size(CONNECTION_WINDOW))
+    fn opener(&self, to: &Endpoint) -> BoxService<http::Uri, TokioIo<Conn>, std::io::Error> {
+        let (transport, address, limit) =
+            (self.transport.clone(), to.clone(), self.connect_timeout);
+        BoxService::new(tower::service_fn(move |_uri| {
+            let (way, node) = (transport.clone(), address.clone());
+            async move { way.open(&node, limit).await.map(TokioIo::new) }
+        }))
     }
+}
+
+fn endpoint(to: &Endpoint) -> Result<tonic::transport::Endpoint, Error> {
+    // With https, tonic would want to do the TLS itself.
+    let endpoint = tonic::transport::Endpoint::from_shared(web_address(to, false))?;
+    Ok(endpoint
+        .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
+        .keep_alive_timeout(KEEPALIVE_TIMEOUT)
+        .keep_alive_while_idle(true)
+        .max_frame_size(FRAME_BYTES)
+        .initial_stream_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW))
 }

@@ -1,6 +1,5 @@
 //! Accepts connections up to a limit.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +9,7 @@ use tracing::warn;
 
 use crate::conn::Conn;
 use crate::metrics::count_refused_connection;
+use crate::peer::Peer;
 use crate::quota::{ConnectionQuota, Displaced, OpenConnection};
 
 /// Pause after a failed accept, most often because no file descriptors are left.
@@ -28,8 +28,8 @@ pub struct Incoming {
 pub struct Accepted {
     /// The connection itself.
     pub stream: Conn,
-    /// The client's address.
-    pub peer: SocketAddr,
+    /// The client.
+    pub peer: Peer,
     /// Its place among the open connections.
     pub open: OpenConnection,
     /// When to give it up.
@@ -47,10 +47,11 @@ impl Incoming {
     }
 
     /// Waits for the next connection. Above the limit, another one makes room for it, or it is closed at once.
-    pub async fn next(&mut self) -> Accepted {
+    /// `needs_login` tells whether a new connection has limits until its login (SEC-20).
+    pub async fn next(&mut self, needs_login: impl Fn() -> bool) -> Accepted {
         let port = self.quota.port;
         loop {
-            let (stream, peer) = match self.listener.accept().await {
+            let (stream, address) = match self.listener.accept().await {
                 Ok(accepted) => accepted,
                 Err(error) => {
                     count_refused_connection(port);
@@ -62,12 +63,16 @@ impl Incoming {
             if self.quota.is_full() {
                 self.warn_full();
             }
-            let Some((open, displaced)) = self.quota.admit(peer.ip()).await else {
+            let local = stream.local_addr().unwrap_or(address).ip();
+            let peer = Peer::new(address, local, needs_login());
+            let Some((open, displaced)) = self.quota.admit(&peer).await else {
                 count_refused_connection(port);
                 continue;
             };
+            // Without this option only latency suffers.
+            let _slower = stream.set_nodelay(true);
             return Accepted {
-                stream: Conn::accepted(stream),
+                stream: Conn::plain(stream),
                 peer,
                 open,
                 displaced,

@@ -1,19 +1,26 @@
-//! Every connection of a process. Ports accept them up to a limit; a [`Connector`] opens them.
+//! Every connection of a process, with or without TLS. Ports accept them up to a limit; a [`Connector`] opens them.
 
 mod conn;
 mod connection;
 mod connector;
+mod handshake;
 mod incoming;
 mod log_limit;
 mod metrics;
+mod peer;
 mod protocols;
 mod quota;
+pub mod tls;
+mod transport;
 
 pub use conn::{Conn, Reached};
-pub use connection::{Connection, ConnectionLimits, accept};
+pub use connection::{Connection, ConnectionLimits};
 pub use connector::{Connector, MESSAGE_BYTES, tune_server, web_address};
+pub use handshake::Handshakes;
 pub use incoming::{Accepted, Incoming};
 pub use log_limit::LogLimit;
 pub use metrics::{OpenGauge, describe as describe_metrics};
-pub use protocols::accept_by_protocol;
+pub use peer::Peer;
+pub use protocols::accept;
 pub use quota::{ConnectionQuota, Displaced, OpenConnection};
+pub use transport::Transport;

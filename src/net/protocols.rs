@@ -10,19 +10,21 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::connection::{Connection, ConnectionLimits, connections, is_kafka};
+use crate::handshake::Handshakes;
 use crate::incoming::{Accepted, Incoming};
 use crate::quota::ConnectionQuota;
 
 /// Connections that wait until a server takes them.
 const PENDING: usize = 16;
 
-/// The connections of HTTP clients, as [`accept`](crate::accept) returns them. Those of Kafka clients go to `kafka`. The port
-/// is closed when the stream is dropped.
-pub fn accept_by_protocol(
+/// The connections of HTTP clients, after their handshakes. Those of Kafka clients go to `kafka` if it is given. The port is
+/// closed when the stream is dropped.
+pub fn accept(
     listener: TcpListener,
     port: &'static str,
     limits: ConnectionLimits,
-    kafka: mpsc::Sender<Accepted>,
+    handshakes: Handshakes,
+    kafka: Option<mpsc::Sender<Accepted>>,
 ) -> impl Stream<Item = io::Result<Connection>> {
     let quota = ConnectionQuota::new(port, limits.connections);
     let mut incoming = Incoming::new(listener, quota);
@@ -31,18 +33,16 @@ pub fn accept_by_protocol(
         let mut silent = JoinSet::new();
         loop {
             let accepted = tokio::select! {
-                accepted = incoming.next() => accepted,
+                accepted = incoming.next(|| handshakes.needs_login()) => accepted,
                 () = http.closed() => return,
             };
-            let (to_http, to_kafka) = (http.clone(), kafka.clone());
+            let (to_http, to_kafka, tls) = (http.clone(), kafka.clone(), handshakes.clone());
             silent.spawn(async move {
-                if let Some((connection, first)) =
-                    wait_for_first_byte(accepted, limits.first_byte).await
-                {
-                    let server = if is_kafka(first) { to_kafka } else { to_http };
-                    // A server that stops takes no more connections.
-                    let _closed = server.send(connection).await;
-                }
+                let complete = tls.complete(accepted, limits.first_byte).await?;
+                let (connection, first) = wait_for_first_byte(complete, limits.first_byte).await?;
+                let server = to_kafka.filter(|_| is_kafka(first)).unwrap_or(to_http);
+                // A server that stops takes no more connections.
+                server.send(connection).await.ok()
             });
             while silent.try_join_next().is_some() {}
         }
@@ -83,7 +83,8 @@ mod tests {
             first_byte: Duration::from_millis(200),
         };
         let (kafka, mut of_kafka) = mpsc::channel(9);
-        let mut http = pin!(accept_by_protocol(listener, "test", limits, kafka));
+        let handshakes = Handshakes::with_clients(crate::tls::NodeTls::default());
+        let mut http = pin!(accept(listener, "test", limits, handshakes, Some(kafka)));
         let mut silent = TcpStream::connect(at).await.unwrap();
         for first in *b"\0PG\0" {
             let mut client = TcpStream::connect(at).await.unwrap();

@@ -3,11 +3,14 @@
 //! A program that connects again and again must not lock all others out. At the limit, the oldest connection without a
 //! request is closed. If each has sent one, an address with more than half of the connections loses its oldest one to
 //! another address. It cannot win the place back, so nobody takes places from each other in turn.
+//!
+//! While security is on, a connection counts as one without a request until its login, and such connections may take a
+//! quarter of the places (SEC-20).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -15,6 +18,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::timeout;
 
 use crate::metrics::{OpenGauge, count_refused_connection};
+use crate::peer::Peer;
 
 /// How long a connection may take to make room for another.
 const ROOM_TIMEOUT: Duration = Duration::from_secs(1);
@@ -41,8 +45,8 @@ struct OpenConnections {
 /// Counts an open connection for as long as it exists.
 pub struct OpenConnection {
     quota: Arc<ConnectionQuota>,
-    number: u64,
-    address: IpAddr,
+    number: AtomicU64,
+    peer: Peer,
     is_silent: AtomicBool,
     _gauge: OpenGauge,
     _permit: OwnedSemaphorePermit,
@@ -69,9 +73,12 @@ impl ConnectionQuota {
     /// Takes a place for a connection from this address. `None` if none becomes free.
     pub(crate) async fn admit(
         self: &Arc<Self>,
-        peer: IpAddr,
+        peer: &Peer,
     ) -> Option<(OpenConnection, Displaced)> {
-        let address = peer.to_canonical();
+        let address = peer.address.ip();
+        if peer.is_pending() && self.open.lock().limit_silent(self.limit.div_ceil(4)) {
+            count_refused_connection(self.port);
+        }
         let mut acquired = Arc::clone(&self.permits).try_acquire_owned().ok();
         if acquired.is_none() && self.open.lock().make_room(address, self.limit) {
             count_refused_connection(self.port);
@@ -82,8 +89,8 @@ impl ConnectionQuota {
         let (end, displaced) = oneshot::channel();
         let open = OpenConnection {
             quota: Arc::clone(self),
-            number: self.open.lock().add(address, end, self.limit),
-            address,
+            number: self.open.lock().add(address, end, self.limit).into(),
+            peer: peer.clone(),
             is_silent: AtomicBool::new(true),
             _gauge: OpenGauge::connection(self.port),
             _permit: permit,
@@ -105,14 +112,25 @@ impl OpenConnections {
         number
     }
 
-    fn remove(&mut self, number: u64, address: IpAddr) {
+    /// The connection ends when the result is dropped.
+    fn remove(&mut self, number: u64, address: IpAddr) -> Option<oneshot::Sender<()>> {
         self.silent.remove(&number);
-        if let Some(same) = self.by_address.get_mut(&address) {
-            same.remove(&number);
-            if same.is_empty() {
-                self.by_address.remove(&address);
-            }
+        let same = self.by_address.get_mut(&address)?;
+        let end = same.remove(&number);
+        if same.is_empty() {
+            self.by_address.remove(&address);
         }
+        end
+    }
+
+    /// Ends the oldest connection without a request if there are `most` of them. Returns whether it did.
+    fn limit_silent(&mut self, most: usize) -> bool {
+        let oldest = self
+            .silent
+            .first_key_value()
+            .filter(|_| self.silent.len() >= most);
+        let found = oldest.map(|(number, address)| (*number, *address));
+        found.is_some_and(|(number, address)| self.remove(number, address).is_some())
     }
 
     /// Ends a connection in favour of a new one from `address`. `false` if none has to make room.
@@ -138,15 +156,31 @@ impl OpenConnections {
 impl OpenConnection {
     /// The client has sent a request.
     pub fn on_request(&self) {
-        if self.is_silent.swap(false, Ordering::Relaxed) {
-            self.quota.open.lock().silent.remove(&self.number);
+        if self.is_silent.load(Ordering::Relaxed) && !self.peer.is_pending() {
+            self.is_silent.store(false, Ordering::Relaxed);
+            let number = self.number.load(Ordering::Relaxed);
+            self.quota.open.lock().silent.remove(&number);
+        }
+    }
+
+    /// The handshake begins, and the connection counts as the newest. Otherwise, in a rush, each would make room for another
+    /// just when its turn has come.
+    pub(crate) fn on_progress(&self) {
+        let (mut open, address) = (self.quota.open.lock(), self.peer.address.ip());
+        if let Some(end) = open.remove(self.number.load(Ordering::Relaxed), address) {
+            let number = open.add(address, end, self.quota.limit);
+            self.number.store(number, Ordering::Relaxed);
         }
     }
 }
 
 impl Drop for OpenConnection {
     fn drop(&mut self) {
-        self.quota.open.lock().remove(self.number, self.address);
+        let number = *self.number.get_mut();
+        self.quota
+            .open
+            .lock()
+            .remove(number, self.peer.address.ip());
     }
 }
 
@@ -154,6 +188,33 @@ impl Drop for OpenConnection {
 #[allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 mod tests {
     use super::*;
+
+    fn peer(address: IpAddr) -> Peer {
+        Peer::new((address, 1).into(), address, false)
+    }
+
+    #[tokio::test]
+    async fn connections_without_a_login_take_a_quarter_of_the_places() {
+        let (quota, address) = (ConnectionQuota::new("test", 8), IpAddr::from([10, 0, 0, 1]));
+        let mut all = Vec::new();
+        for number in 0..5 {
+            let caller = Peer::new((address, 1).into(), address, true);
+            let (open, displaced) = quota.admit(&caller).await.unwrap();
+            if number == 0 {
+                caller.admit();
+            }
+            open.on_request();
+            all.push((open, displaced));
+            all.get(1).inspect(|(second, _)| second.on_progress());
+        }
+        let stays = |(_, displaced): &mut (_, Displaced)| {
+            displaced.try_recv() == Err(oneshot::error::TryRecvError::Empty)
+        };
+        assert_eq!(
+            all.iter_mut().map(stays).collect::<Vec<_>>(),
+            [true, true, false, false, true]
+        );
+    }
 
     /// Opens connections from an address as a client that sends a request on each.
     async fn speaking(
@@ -163,7 +224,7 @@ mod tests {
     ) -> Vec<(OpenConnection, Displaced)> {
         let mut open = Vec::new();
         for _ in 0..count {
-            let admitted = quota.admit(address).await.unwrap();
+            let admitted = quota.admit(&peer(address)).await.unwrap();
             admitted.0.on_request();
             open.push(admitted);
         }
@@ -180,7 +241,8 @@ mod tests {
             let _dropped = displaced.await;
             drop(open);
         };
-        tokio::join!(quota.admit(address), ending).0.unwrap()
+        let new = peer(address);
+        tokio::join!(quota.admit(&new), ending).0.unwrap()
     }
 
     #[tokio::test]
@@ -188,8 +250,8 @@ mod tests {
         let quota = ConnectionQuota::new("test", 3);
         let address = IpAddr::from([10, 0, 0, 1]);
         let _speaking = speaking(&quota, address, 1).await;
-        let oldest = quota.admit(address).await.unwrap();
-        let mut newer = quota.admit(address).await.unwrap();
+        let oldest = quota.admit(&peer(address)).await.unwrap();
+        let mut newer = quota.admit(&peer(address)).await.unwrap();
         let (newest, _) = admit_instead(&quota, address, oldest).await;
         assert!(
             newer
@@ -200,11 +262,11 @@ mod tests {
         newer.0.on_request();
         newest.on_request();
         assert!(
-            quota.admit(address).await.is_none(),
+            quota.admit(&peer(address)).await.is_none(),
             "each has sent a request"
         );
         drop(newest);
-        assert!(quota.admit(address).await.is_some());
+        assert!(quota.admit(&peer(address)).await.is_some());
     }
 
     #[tokio::test]
@@ -213,16 +275,16 @@ mod tests {
         let [many, few, new] = [1, 2, 3].map(|last| IpAddr::from([10, 0, 0, last]));
         let mut of_many = speaking(&quota, many, 4).await;
         let mut others = speaking(&quota, few, 1).await;
-        assert!(quota.admit(many).await.is_none(), "it has enough");
+        assert!(quota.admit(&peer(many)).await.is_none(), "it has enough");
         for _ in 0..2 {
             let admitted = admit_instead(&quota, new, of_many.remove(0)).await;
             admitted.0.on_request();
             others.push(admitted);
         }
         assert!(
-            quota.admit(new).await.is_none(),
+            quota.admit(&peer(new)).await.is_none(),
             "nobody has most of them now"
         );
-        assert!(quota.admit(many).await.is_none());
+        assert!(quota.admit(&peer(many)).await.is_none());
     }
 }

@@ -8,6 +8,7 @@ use quorate_gateway::{Gateway, GatewayConfig};
 use quorate_group::GroupTiming;
 use quorate_insight::Insight;
 use quorate_log::DataDirectory;
+use quorate_net::tls::NodeTls;
 use quorate_quorum::QuorumConfig;
 use quorate_replication::Timing;
 use quorate_rpc::{EdgeConfig, LogControl};
@@ -25,7 +26,7 @@ pub(crate) fn console(gateway: &Gateway, insight: Insight, settings: &NodeSettin
     quorate_console::console(gateway.clone(), insight, config)
 }
 
-pub(crate) fn gateway_config(settings: &NodeSettings) -> GatewayConfig {
+pub(crate) fn gateway_config(settings: &NodeSettings, tls: &NodeTls) -> GatewayConfig {
     GatewayConfig {
         default_timeout: settings.produce_timeout,
         partitions: settings.num_partitions,
@@ -33,6 +34,8 @@ pub(crate) fn gateway_config(settings: &NodeSettings) -> GatewayConfig {
         topic_defaults: settings.topic_defaults.clone(),
         // Long polls from one node may take only a small part of another node's request limit.
         forwarded_polls: (settings.max_requests / 16).max(1),
+        tls: tls.clone(),
+        issuer_keys_file: Some(settings.data_dir.join("issuer-keys.json")),
         ..GatewayConfig::default()
     }
 }
@@ -46,7 +49,11 @@ pub(crate) fn edge_config(settings: &NodeSettings, log_level: Option<LogControl>
     }
 }
 
-pub(crate) fn quorum_config(settings: &NodeSettings, directory: &DataDirectory) -> QuorumConfig {
+pub(crate) fn quorum_config(
+    settings: &NodeSettings,
+    directory: &DataDirectory,
+    tls: &NodeTls,
+) -> QuorumConfig {
     QuorumConfig {
         node: settings.node_id,
         directory: directory.directory_id(),
@@ -56,6 +63,7 @@ pub(crate) fn quorum_config(settings: &NodeSettings, directory: &DataDirectory) 
         path: settings.data_dir.join("metadata"),
         controllers: settings.controllers.clone(),
         advertise: settings.internal_advertise.clone(),
+        tls: tls.clone(),
         heartbeat: settings.election_timeout() / 10,
         election_min: settings.election_timeout() / 2,
         election_max: settings.election_timeout(),

@@ -1,9 +1,7 @@
-//! What programs hear that ask for ACLs, quotas and SCRAM users, of which a cluster has none.
+//! What programs without a login hear about ACLs, quotas, users and logins while security is off.
 
 use kafka_protocol::messages::alter_client_quotas_request::{EntityData, EntryData, OpData};
-use kafka_protocol::messages::alter_user_scram_credentials_request::{
-    ScramCredentialDeletion, ScramCredentialUpsertion,
-};
+use kafka_protocol::messages::alter_user_scram_credentials_request::ScramCredentialUpsertion;
 use kafka_protocol::messages::create_acls_request::AclCreation;
 use kafka_protocol::messages::delete_acls_request::DeleteAclsFilter;
 use kafka_protocol::messages::describe_user_scram_credentials_request::UserName;
@@ -46,7 +44,12 @@ pub(crate) async fn security(client: &mut KafkaClient) {
         let alter = AlterClientQuotasRequest::default().with_entries(entries.into());
         let altered = client.call(version, &alter).await;
         let codes = altered.entries.iter().map(|entry| entry.error_code);
-        assert!(codes.eq([0, ErrorCode::InvalidRequest.number()]));
+        assert!(codes.eq([0, 0]), "{altered:?}");
+        let removal = AlterClientQuotasRequest::default().with_entries(alter.entries[..1].to_vec());
+        client.call(version, &removal).await;
+        let kerberos = SaslHandshakeRequest::default().with_mechanism(text("GSSAPI"));
+        let offered = client.call(version, &kerberos).await.mechanisms;
+        assert_eq!(offered, ["SCRAM-SHA-256", "SCRAM-SHA-512"].map(text));
     }
     let ask = DescribeUserScramCredentialsRequest::default().with_users(None);
     let all = client.call(0, &ask).await;
@@ -55,10 +58,25 @@ pub(crate) async fn security(client: &mut KafkaClient) {
     let users = vec![UserName::default().with_name(text("a"))];
     let one = DescribeUserScramCredentialsRequest::default().with_users(Some(users));
     assert_eq!(client.call(0, &one).await.results[0].error_code, missing);
-    let alter = AlterUserScramCredentialsRequest::default()
-        .with_deletions(vec![ScramCredentialDeletion::default()])
-        .with_upsertions(vec![ScramCredentialUpsertion::default()]);
+    // Nobody plants a user before security is on (SEC-14).
+    let planted = ScramCredentialUpsertion::default()
+        .with_name(text("a"))
+        .with_mechanism(1)
+        .with_iterations(4_096)
+        .with_salt(vec![1; 16].into())
+        .with_salted_password(vec![1; 32].into());
+    let alter = AlterUserScramCredentialsRequest::default().with_upsertions(vec![planted]);
     let altered = client.call(0, &alter).await;
-    let codes = altered.results.iter().map(|result| result.error_code);
-    assert!(codes.eq([missing, ErrorCode::UnsupportedSaslMechanism.number()]));
+    let refused = ErrorCode::ClusterAuthorizationFailed.number();
+    assert_eq!(altered.results[0].error_code, refused);
+}
+
+/// A login without a handshake. The connection serves nothing else afterwards.
+pub(crate) async fn login_out_of_order(client: &mut KafkaClient) {
+    for version in 0..=2 {
+        let answer = client
+            .call(version, &SaslAuthenticateRequest::default())
+            .await;
+        assert_eq!(answer.error_code, ErrorCode::IllegalSaslState.number());
+    }
 }

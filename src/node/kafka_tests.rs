@@ -35,7 +35,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::kafka_security_tests::security;
+use crate::kafka_security_tests::{login_out_of_order, security};
 use crate::kafka_tool_tests::tools;
 use crate::kafka_topic_tests::{chosen_replicas, settings, settings_of_other_clusters};
 use crate::old_kafka_tests::OLD_VERSIONS;
@@ -553,6 +553,7 @@ async fn every_listed_version_of_every_api_is_served() {
         };
         assert_eq!(features, expected);
     }
+    login_out_of_order(&mut client).await;
     for api in &listed.api_keys {
         for version in api.min_version..=api.max_version {
             let key = (api.api_key, version);

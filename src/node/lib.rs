@@ -67,6 +67,7 @@ mod state_tests;
 mod subscribe_tests;
 #[cfg(test)]
 mod tests;
+mod tls;
 
 pub use error::NodeError;
 pub use node::{Node, NodeTools};

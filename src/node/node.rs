@@ -1,6 +1,8 @@
 //! A running node: its start, its shutdown, and what makes it stop by itself.
 
+use std::fs::Permissions;
 use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,6 +40,7 @@ use crate::error::NodeError;
 use crate::gauges::Gauges;
 use crate::kafka;
 use crate::serve::{NodeServices, Port, listen, serve_clients, serve_nodes};
+use crate::tls::TlsKeeper;
 
 /// How long open calls may take to end when a server stops.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
@@ -137,21 +140,22 @@ fn gateway_and_insight(
     settings: &NodeSettings,
     broker: &Broker,
     quorum: &QuorumHandle,
-    peers: &Arc<Peers>,
-) -> (Gateway, Insight) {
-    let me = settings.node_id;
+    tls: &TlsKeeper,
+) -> (Gateway, Insight, Arc<Peers>) {
+    let (me, config) = (settings.node_id, gateway_config(settings, &tls.tls));
+    let peers = Arc::new(Peers::new(quorum.images(), &tls.tls));
+    let gateway = Gateway::new(me, broker.clone(), quorum.clone(), peers.clone(), config);
+    let sources = (tls.clone(), gateway.clone(), quorum.clone());
+    let security = move || sources.0.report(&sources.1, &sources.2.image());
     let insight = Insight::new(
         me,
         broker.clone(),
         quorum.clone(),
         peers.clone(),
         settings.given.clone(),
+        security,
     );
-    let config = gateway_config(settings);
-    (
-        Gateway::new(me, broker.clone(), quorum.clone(), peers.clone(), config),
-        insight,
-    )
+    (gateway, insight, peers)
 }
 
 impl Node {
@@ -179,17 +183,15 @@ impl Node {
         let nodes = listen("--internal-listen", &requested.internal_listen).await?;
         let (settings, kafka) = kafka::listen_for_clients(requested).await?;
         let directory = Arc::new(open_directory(&settings).await?);
-        let client_address = listener.local_addr().map_err(|source| NodeError::Listen {
-            setting: "--listen",
-            address: settings.listen.clone(),
-            source,
-        })?;
-        let cancel = CancellationToken::new();
-        let quorum =
-            Quorum::start(quorum_config(&settings, &directory), cancel.child_token()).await?;
+        let client_address = address_of(&listener, &settings)?;
+        let keeper = TlsKeeper::start(&settings).await;
+        let (tls, cancel) = (&keeper.tls, CancellationToken::new());
+        let config = quorum_config(&settings, &directory, tls);
+        let quorum = Quorum::start(config, cancel.child_token()).await?;
         let handle = quorum.handle.clone();
+        keeper.apply(&handle.image());
         let timing = LivenessTiming::new(settings.broker_session_timeout);
-        let (prober, stop) = (Arc::new(TcpProber::default()), cancel.child_token());
+        let (prober, stop) = (Arc::new(TcpProber::new(tls)), cancel.child_token());
         let (controller, controller_task) =
             quorate_controller::start(handle.clone(), prober, timing, stop);
         let me = Identity {
@@ -200,11 +202,11 @@ impl Node {
             broker_config(&settings),
             Arc::clone(&directory),
             handle.clone(),
-            Arc::new(ReplicationLink::new(me, handle.clone())),
-            Arc::new(ControlLink::default()),
+            Arc::new(ReplicationLink::new(me, handle.clone(), tls)),
+            Arc::new(ControlLink::new(tls)),
         )?;
-        let peers = Arc::new(Peers::new(handle.images()));
-        let (gateway, insight) = gateway_and_insight(&settings, &broker, &handle, &peers);
+        tls.set_clock(broker.cluster_clock());
+        let (gateway, insight, peers) = gateway_and_insight(&settings, &broker, &handle, &keeper);
         let edge = Edge::new(
             gateway.clone(),
             insight.clone(),
@@ -232,9 +234,11 @@ impl Node {
                 computed_metrics(&settings, &directory, &broker, &handle),
             )
         });
-        let endpoints = quorate_console::router(readiness, metrics);
+        let endpoints = quorate_console::router(gateway.clone(), readiness, metrics);
         let console = endpoints.merge(console(&gateway, insight.clone(), &settings));
         spawn_until_cancelled(&mut helpers, &cancel, insight.record_history());
+        let renewals = keeper.clone().run(handle.clone(), gateway.clone());
+        spawn_until_cancelled(&mut helpers, &cancel, renewals);
         let (port, services) = (Port::new("clients", &settings), edge.clone());
         let process = (settings.node_id, broker.clone(), handle.clone());
         let registered = kafka::registered(process, !kafka.is_empty());
@@ -243,12 +247,12 @@ impl Node {
             serve_clients(listener, of_kafka, port, services, health, console, cancel)
         });
         let kafka = ServerTask::spawn(|cancel| server.serve(registered, cancel).map(Ok));
-        let console = format!("{}/", quorate_net::web_address(&settings.advertise));
+        let console = quorate_net::web_address(&settings.advertise, tls.has_certificate()) + "/";
         info!(node = %settings.node_id, clients = %client_address, console, "node started");
         let warnings = warn_of_shared_addresses(handle.clone(), settings.node_id);
         spawn_until_cancelled(&mut helpers, &cancel, warnings);
-        let keeper = keep_cluster_id(handle, directory.clone(), cancel.child_token());
-        helpers.spawn(keeper);
+        let keeping = keep_cluster_id(handle, directory.clone(), cancel.child_token());
+        helpers.spawn(keeping);
         Ok(Self {
             settings,
             tools,
@@ -441,6 +445,8 @@ async fn open_directory(settings: &NodeSettings) -> Result<DataDirectory, NodeEr
         part: "opening the data directory",
         reason: panicked.to_string(),
     })??;
+    // The metadata has the keys of users (SEC-29). A volume may belong to somebody else, who decides then.
+    let _not_ours = std::fs::set_permissions(&settings.data_dir, Permissions::from_mode(0o700));
     directory.space().set_reserve(settings.disk_reserve);
     directory.remove_deleted_after(settings.delete_grace);
     Ok(directory)
@@ -464,6 +470,7 @@ fn readiness_of(broker: Broker) -> Readiness {
 /// Registers the help texts and units of the metrics.
 fn describe_metrics() {
     quorate_net::describe_metrics();
+    quorate_gateway::describe_metrics();
     quorate_rpc::describe_metrics();
     quorate_kafka::describe_metrics();
     quorate_broker::describe_metrics();
@@ -555,4 +562,16 @@ async fn keep_cluster_id(
         Ok(Err(error)) => error!(%error, "could not write the cluster's id to the data directory"),
         Err(error) => error!(%error, "writing the cluster's id to the data directory panicked"),
     }
+}
+
+/// The address at which clients are served, with the port that the system has chosen if the setting has 0.
+fn address_of(
+    listener: &tokio::net::TcpListener,
+    settings: &NodeSettings,
+) -> Result<SocketAddr, NodeError> {
+    listener.local_addr().map_err(|source| NodeError::Listen {
+        setting: "--listen",
+        address: settings.listen.clone(),
+        source,
+    })
 }

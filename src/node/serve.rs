@@ -7,7 +7,7 @@ use axum::Router;
 use futures::Stream;
 use quorate_config::{INTERNAL_CONNECTIONS, NodeSettings, OTHER_REQUEST_BYTES};
 use quorate_net::{
-    Accepted, Connection, ConnectionLimits, MESSAGE_BYTES, accept, accept_by_protocol, tune_server,
+    Accepted, Connection, ConnectionLimits, Handshakes, MESSAGE_BYTES, accept, tune_server,
 };
 use quorate_proto::internal::controller_server::ControllerServer;
 use quorate_proto::internal::replication_server::ReplicationServer;
@@ -17,9 +17,11 @@ use quorate_proto::v1::cluster_server::ClusterServer;
 use quorate_proto::v1::consumer_server::ConsumerServer;
 use quorate_proto::v1::groups_server::GroupsServer;
 use quorate_proto::v1::producer_server::ProducerServer;
+use quorate_proto::v1::security_server::SecurityServer;
 use quorate_quorum::RaftService;
 use quorate_rpc::{
-    AdmissionLimits, ControllerService, Edge, ReplicationService, with_admission_control,
+    AdmissionLimits, ControllerService, Edge, ReplicationService, with_access_control,
+    with_admission_control,
 };
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -72,7 +74,6 @@ impl Port {
                 request_bytes: settings.request_bytes,
                 other_bytes: OTHER_REQUEST_BYTES,
                 receive_timeout: settings.receive_timeout,
-                trusts_callers: false,
             },
             streams_per_connection: settings.max_streams_per_connection,
         }
@@ -89,10 +90,6 @@ impl Port {
             connections: ConnectionLimits {
                 connections: INTERNAL_CONNECTIONS,
                 ..port.connections
-            },
-            admission: AdmissionLimits {
-                trusts_callers: true,
-                ..port.admission
             },
             streams_per_connection: port.streams_per_connection.max(streams),
             ..port
@@ -112,7 +109,8 @@ fn client_services(edge: &Edge, port: &Port) -> Router {
         .add_service(ConsumerServer::new(edge.clone()).max_encoding_message_size(MESSAGE_BYTES))
         .add_service(AdminServer::new(edge.clone()))
         .add_service(GroupsServer::new(edge.clone()).max_encoding_message_size(MESSAGE_BYTES))
-        .add_service(ClusterServer::new(edge.clone()));
+        .add_service(ClusterServer::new(edge.clone()))
+        .add_service(SecurityServer::new(edge.clone()).max_encoding_message_size(MESSAGE_BYTES));
     let set = || {
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET)
@@ -124,7 +122,7 @@ fn client_services(edge: &Edge, port: &Port) -> Router {
         .add_service(set().build_v1().expect(GOOD))
         .add_service(set().build_v1alpha().expect(GOOD));
     with_admission_control(
-        routes.prepare().into_axum_router(),
+        with_access_control(routes.prepare().into_axum_router(), edge.gateway().clone()),
         port.name,
         port.admission,
     )
@@ -148,7 +146,14 @@ pub(crate) async fn serve_clients<H: Health>(
 ) -> Result<(), tonic::transport::Error> {
     let router = with_health(client_services(&edge, &port), health).merge(console);
     let server = tune_server(Server::builder()).accept_http1(true);
-    let incoming = accept_by_protocol(listener, port.name, port.connections, kafka);
+    let handshakes = Handshakes::with_clients(edge.gateway().config().tls.clone());
+    let incoming = accept(
+        listener,
+        port.name,
+        port.connections,
+        handshakes,
+        Some(kafka),
+    );
     serve(server, router, incoming, port, cancel).await
 }
 
@@ -184,7 +189,8 @@ pub(crate) async fn serve_nodes(
         .into_axum_router()
         .reset_fallback();
     let server = tune_server(Server::builder());
-    let incoming = accept(listener, port.name, port.connections);
+    let handshakes = Handshakes::with_nodes(services.edge.gateway().config().tls.clone());
+    let incoming = accept(listener, port.name, port.connections, handshakes, None);
     serve(server, forwarded.merge(own), incoming, port, cancel).await
 }
 

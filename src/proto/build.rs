@@ -5,13 +5,14 @@ use std::path::{Path, PathBuf};
 use prost::Message;
 
 /// What clients speak; told to them by server reflection.
-const PUBLIC: [&str; 6] = [
+const PUBLIC: [&str; 7] = [
     "quorate/v1/common.proto",
     "quorate/v1/producer.proto",
     "quorate/v1/consumer.proto",
     "quorate/v1/admin.proto",
     "quorate/v1/cluster.proto",
     "quorate/v1/groups.proto",
+    "quorate/v1/security.proto",
 ];
 
 const INTERNAL: [&str; 3] = [

@@ -91,7 +91,7 @@ async fn on_signals(mut stop: Stop, monitor: &Monitor, bar: &ProgressBar) -> Fai
 
 /// Creates clients that share no connections.
 fn clients(global: &Global, count: u16) -> Result<Vec<Client>, Failure> {
-    let one = || Client::new(global.nodes(), ClientOptions::default());
+    let one = || global.client_of(global.nodes(), ClientOptions::default());
     let clients: Result<Vec<Client>, _> = (0..count).map(|_| one()).collect();
     clients.map_err(|error| Failure::new("cannot reach a cluster", error))
 }

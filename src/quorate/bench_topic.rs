@@ -35,7 +35,13 @@ impl BenchTopic {
         client
             .create_topic(&name, args.partitions, replicas, config)
             .await
-            .map_err(|error| client_failure(format!("topic {name} was not created"), &error))?;
+            .map_err(|error| {
+                let failure = client_failure(format!("topic {name} was not created"), &error);
+                match error.code().filter(|code| code.is_access_refused()) {
+                    Some(_) => failure.hint("each run has a new topic: allow --all --prefix --topic bench-, or name one with --topic"),
+                    None => failure,
+                }
+            })?;
         Ok(Self {
             name,
             delete: !args.keep_topic,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_client::{Client, ClientOptions};
+use quorate_client::{Client, ClientOptions, Credentials};
 use quorate_proto::v1;
 use quorate_types::Endpoint;
 use tokio::time::timeout;
@@ -24,8 +24,12 @@ pub(crate) fn address(endpoint: Option<&v1::Endpoint>) -> String {
 
 /// Asks the node at an address why it is not ready. Returns its id and the reason, or `None` if it is ready or does not
 /// answer.
-pub(crate) async fn ask_why_not_ready(node: Endpoint) -> Option<(u32, String)> {
-    let client = Client::new(vec![node], ClientOptions::default()).ok()?;
+pub(crate) async fn ask_why_not_ready(
+    node: Endpoint,
+    credentials: Credentials,
+) -> Option<(u32, String)> {
+    let client =
+        Client::with_credentials(vec![node], ClientOptions::default(), credentials).ok()?;
     let answer = timeout(REASONS, client.describe_nodes()).await.ok()?.ok()?;
     Some((answer.node_id, answer.not_ready?))
 }

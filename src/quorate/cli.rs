@@ -16,6 +16,7 @@ use crate::healthcheck_args::HealthcheckArgs;
 use crate::log_args::LogCommand;
 use crate::partition_args::PartitionCommand;
 use crate::produce_args::ProduceArgs;
+use crate::security_args::{AclCommand, CertCommand, QuotaCommand, SecurityArgs, UserCommand};
 use crate::server_args::ServerArgs;
 use crate::topic_args::{TopicCommand, topic_settings};
 
@@ -90,6 +91,32 @@ pub enum Command {
         q         leave\n\n\
         It changes nothing.")]
     Top,
+    /// Show who calls how and what is refused; switch security on or off
+    Security(SecurityArgs),
+    /// Make, show and revoke certificates for TLS
+    #[command(
+        subcommand,
+        after_help = "Example:\n  quorate cert create certs --node a --node b --node c --admin root"
+    )]
+    Cert(CertCommand),
+    /// Create, list and delete users with passwords
+    #[command(
+        subcommand,
+        after_help = "Example:\n  quorate user create alice --folder alice"
+    )]
+    User(UserCommand),
+    /// Allow or deny users to do something
+    #[command(
+        subcommand,
+        after_help = "Example:\n  quorate acl allow alice --read --write --topic orders --group billing"
+    )]
+    Acl(Box<AclCommand>),
+    /// Limit the throughput of users and client ids
+    #[command(
+        subcommand,
+        after_help = "Example:\n  quorate quota set --user alice --producer-byte-rate 10MiB"
+    )]
+    Quota(QuotaCommand),
     /// Run one node of a cluster
     #[command(after_help = format!(
         "Example: the first of three nodes\n  \
@@ -159,15 +186,21 @@ pub fn command() -> clap::Command {
         shown = shown.arg(flag.long(name).global(true).help_heading(COMMON_HEADING));
     }
     for (name, flags) in [
-        ("dev", &["bootstrap", "cluster", "watch"][..]),
+        ("dev", &["tls-dir", "bootstrap", "cluster", "watch"][..]),
         ("server", &["bootstrap", "cluster", "watch"]),
-        ("log", &["bootstrap", "cluster", "watch"]),
-        ("completions", &["bootstrap", "output", "cluster", "watch"]),
-        ("man", &["bootstrap", "output", "cluster", "watch"]),
+        ("log", &["tls-dir", "bootstrap", "cluster", "watch"]),
+        (
+            "completions",
+            &["tls-dir", "bootstrap", "output", "cluster", "watch"],
+        ),
+        (
+            "man",
+            &["tls-dir", "bootstrap", "output", "cluster", "watch"],
+        ),
         ("produce", &["watch"]),
         ("consume", &["watch"]),
         ("bench", &["watch"]),
-        ("healthcheck", &["watch"]),
+        ("healthcheck", &["tls-dir", "watch"]),
         ("top", &["output", "watch"]),
     ] {
         for flag in flags {
@@ -207,6 +240,7 @@ pub fn parse() -> Cli {
             let unset = |arg: Arg| arg.env(Resettable::Reset);
             let typed = command()
                 .mut_arg("bootstrap", unset)
+                .mut_arg("tls-dir", unset)
                 .mut_arg("output", unset);
             if let Err(plainer) = parsed(typed) {
                 plainer.exit();

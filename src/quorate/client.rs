@@ -16,7 +16,8 @@ pub(crate) fn client_with_notices(
     global: &Global,
     print_notice: impl Fn(&str) + Send + 'static,
 ) -> Result<Client, Failure> {
-    let client = Client::new(global.nodes(), ClientOptions::default())
+    let client = global
+        .client_of(global.nodes(), ClientOptions::default())
         .map_err(|error| Failure::new("cannot reach a cluster", error))?;
     tokio::spawn(waiting::report(client.clone(), print_notice));
     Ok(client)
@@ -39,6 +40,9 @@ pub(crate) fn client_failure(what: impl Into<String>, error: &ClientError) -> Fa
         ClientError::NotQuorate { .. } => failure.hint(
             "set --bootstrap (or QUORATE_BOOTSTRAP) to the client port of a node, 7070 by default",
         ),
+        ClientError::Connection(why) | ClientError::Unreachable(why) if why.contains("TLS: ") => {
+            failure.hint("check --tls-dir (QUORATE_TLS_DIR) with `quorate cert show`; set it to '' for a cluster without TLS")
+        }
         ClientError::Connection(_) | ClientError::Unreachable(_) => {
             failure.hint(dev_clusters::address_hint(&error.to_string()))
         }

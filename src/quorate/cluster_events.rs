@@ -109,7 +109,7 @@ async fn follow_events(global: &Global, mut shown: PrintedEvents) -> Outcome {
     let mut nodes = global.nodes();
     let mut gone: Option<(Endpoint, String)> = None;
     loop {
-        let (node, client, mut events) = match (connect(&nodes).await, &gone) {
+        let (node, client, mut events) = match (connect(global, &nodes).await, &gone) {
             (Ok(reached), _) => reached,
             (Err(error), None) => return Err(client_failure("cannot watch events", &error)),
             (Err(_), Some((old, reason))) => {
@@ -154,6 +154,7 @@ async fn follow_events(global: &Global, mut shown: PrintedEvents) -> Outcome {
 
 /// Watches events at the first node that answers, with a client that knows only this node.
 async fn connect(
+    global: &Global,
     nodes: &[Endpoint],
 ) -> Result<(Endpoint, Client, Streaming<v1::ClusterEvent>), ClientError> {
     let deadline = Instant::now() + RECONNECT;
@@ -167,11 +168,12 @@ async fn connect(
                 call_timeout: Duration::ZERO,
                 ..ClientOptions::default()
             };
-            let client = Client::new(vec![node.clone()], options)?;
+            let client = global.client_of(vec![node.clone()], options)?;
             let asked = timeout(ONE_NODE, client.watch_events(true)).await;
             match asked
                 .unwrap_or_else(|_| Err(ClientError::Connection(format!("{node}: no answer"))))
             {
+                Err(error) if !error.is_retriable() => return Err(error),
                 Ok(events) => return Ok((node.clone(), client, events)),
                 Err(error) if !error.is_retriable() => return Err(error),
                 Err(error) => last = error,

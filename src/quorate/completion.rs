@@ -85,6 +85,7 @@ fn candidates(
     };
     let global = Global {
         cluster: None,
+        tls_dir: None,
         watch: None,
         bootstrap: named_nodes(&mut std::env::args()),
         output: OutputFormat::Text,

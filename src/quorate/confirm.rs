@@ -12,6 +12,15 @@ use crate::output::{self, counted};
 /// # Errors
 /// If the answer is no.
 pub(crate) fn confirm(question: &str, yes: bool) -> Outcome {
+    ask(question, yes, "nothing was deleted")
+}
+
+/// The same before a change that deletes nothing.
+pub(crate) fn confirm_change(question: &str, yes: bool) -> Outcome {
+    ask(question, yes, "nothing was changed")
+}
+
+fn ask(question: &str, yes: bool, after_no: &str) -> Outcome {
     if yes || !io::stdin().is_terminal() || !io::stderr().is_terminal() {
         return Ok(());
     }
@@ -22,7 +31,7 @@ pub(crate) fn confirm(question: &str, yes: bool) -> Outcome {
     match (read, answer.trim().to_lowercase().as_str()) {
         (Ok(_), "y" | "yes") => Ok(()),
         _ => {
-            output::notice("nothing was deleted");
+            output::notice(after_no);
             Err(Failure::Reported)
         }
     }

@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use quorate_client::Credentials;
 use quorate_net::web_address;
 use quorate_types::{Endpoint, NodeId};
 use quorate_workload::Fault;
@@ -16,6 +17,7 @@ use crate::dev_args::{DevAction, DevArgs};
 use crate::dev_clusters::DevCluster;
 use crate::dev_logs::LogForwarder;
 use crate::dev_ready::{NOT_STARTED, StartupCheck, make_ready};
+use crate::dev_secure::{ADMIN, DevSecurity};
 use crate::dev_watch::DevWatch;
 use crate::failure::{Failure, Outcome};
 use crate::global_args::{Global, OutputFormat};
@@ -134,10 +136,16 @@ async fn run_cluster(global: &Global, args: DevArgs) -> Outcome {
     let _marker = announced.announce(temporary.is_some()).map_err(failed)?;
     print_directory(global, &directory, temporary.is_some(), args.logs)?;
     let logs = LogForwarder::start(&nodes, &directory, args.logs).map_err(failed)?;
-    let mut cluster = start_nodes(nodes, &directory).map_err(failed)?;
-    let watch = DevWatch::new(addresses.clone());
+    let secure = DevSecurity::prepare(&directory, args.secure)?;
+    let mut cluster = start_nodes(nodes, &directory, secure.as_ref()).map_err(failed)?;
+    let watch = DevWatch::new(addresses.clone(), credentials(secure.as_ref()));
     let mut signals = Stop::new()?;
-    let mut becoming_ready = tokio::spawn(make_ready(addresses.clone(), directory, count));
+    let mut becoming_ready = tokio::spawn(become_ready(
+        addresses.clone(),
+        directory,
+        count,
+        secure.clone(),
+    ));
     let mut check = interval(CHECK);
     let mut started = false;
     loop {
@@ -153,7 +161,7 @@ async fn run_cluster(global: &Global, args: DevArgs) -> Outcome {
                 // Another cluster may have answered, if a node of this one could not start.
                 starting.check(&mut cluster)?;
                 started = true;
-                print_ready(global, &addresses, &cluster.kafka_addresses(), count)?;
+                print_ready(global, &addresses, &cluster.kafka_addresses(), secure.as_ref())?;
             }
             accepted = control.accept() => {
                 let (stream, _) = accepted.map_err(failed)?;
@@ -168,7 +176,29 @@ async fn run_cluster(global: &Global, args: DevArgs) -> Outcome {
         .map_err(|error| Failure::new("the cluster did not stop", error))
 }
 
-fn start_nodes(nodes: Vec<NodePlan>, directory: &Path) -> io::Result<LocalCluster> {
+fn credentials(secure: Option<&DevSecurity>) -> Credentials {
+    secure.map(|it| it.credentials.clone()).unwrap_or_default()
+}
+
+async fn become_ready(
+    addresses: Vec<Endpoint>,
+    directory: PathBuf,
+    nodes: u32,
+    secure: Option<DevSecurity>,
+) -> Outcome {
+    let client = make_ready(addresses, directory, nodes, credentials(secure.as_ref())).await?;
+    match secure {
+        Some(folders) => folders.complete(&client).await,
+        None => Ok(()),
+    }
+}
+
+fn start_nodes(
+    nodes: Vec<NodePlan>,
+    directory: &Path,
+    secure: Option<&DevSecurity>,
+) -> io::Result<LocalCluster> {
+    let folder = secure.map(|it| format!("--tls-dir={}", it.node.display()));
     LocalCluster::start(LocalClusterOptions {
         binary: std::env::current_exe()?,
         nodes,
@@ -184,7 +214,9 @@ fn start_nodes(nodes: Vec<NodePlan>, directory: &Path) -> io::Result<LocalCluste
             &dev_control::socket(directory).to_string_lossy(),
         ]
         .map(str::to_owned)
-        .into(),
+        .into_iter()
+        .chain(folder)
+        .collect(),
     })
 }
 
@@ -221,38 +253,66 @@ fn print_directory(global: &Global, directory: &Path, temporary: bool, logs: boo
     ))
 }
 
-fn print_ready(global: &Global, addresses: &[Endpoint], kafka: &[Endpoint], nodes: u32) -> Outcome {
+fn print_ready(
+    global: &Global,
+    addresses: &[Endpoint],
+    kafka: &[Endpoint],
+    secure: Option<&DevSecurity>,
+) -> Outcome {
     if global.output == OutputFormat::Json {
         let list: Vec<String> = addresses.iter().map(ToString::to_string).collect();
         let listeners: Vec<String> = kafka.iter().map(ToString::to_string).collect();
-        return output::json_line(&json!({ "ready": list, "kafka": listeners }));
+        let mut ready = json!({ "ready": list, "kafka": listeners });
+        if let Some(it) = secure {
+            ready["security"] =
+                json!({ "tls_dir": it.admin, "user": ADMIN, "password": it.password });
+        }
+        return output::json_line(&ready);
     }
     let list = output::list(addresses);
     output::line(format!("ready: {list}"))?;
     if let Some(first) = addresses.first() {
         output::line(format!(
             "open:  {}/failover to kill nodes and watch",
-            web_address(first)
+            web_address(first, secure.is_some())
+        ))?;
+    }
+    if let Some(password) = secure.map(|it| &it.password) {
+        output::line(format!(
+            "login: {ADMIN}, password {password} (the browser warns once of the certificate)"
         ))?;
     }
     // A script that waits for the line above may have closed the pipe.
-    let _unread = output::line(what_next(&list, &output::list(kafka), nodes));
+    let _unread = output::line(what_next(
+        &list,
+        &output::list(kafka),
+        addresses.len(),
+        secure,
+    ));
     Ok(())
 }
 
 /// Shows what to type in another terminal.
-fn what_next(addresses: &str, kafka: &str, nodes: u32) -> String {
+fn what_next(addresses: &str, kafka: &str, nodes: usize, secure: Option<&DevSecurity>) -> String {
     // Called by a path, the binary may not be in PATH: show the path.
     let called = std::env::args().next().filter(|name| name.contains('/'));
     let quorate = called.as_deref().unwrap_or("quorate");
     let killed = nodes.min(2);
+    let folder = secure.map(|it| it.admin.display());
+    let tls = folder
+        .as_ref()
+        .map(|path| format!(" QUORATE_TLS_DIR={path}"))
+        .unwrap_or_default();
+    let settings = folder
+        .map(|path| format!(", and {path}/client.properties or librdkafka.conf"))
+        .unwrap_or_default();
     let clients = match kafka {
         "" => String::new(),
-        servers => format!("Kafka clients: bootstrap.servers={servers}\n"),
+        servers => format!("Kafka clients: bootstrap.servers={servers}{settings}\n"),
     };
     format!(
         "\nIn another terminal:\n  \
-         export QUORATE_BOOTSTRAP={addresses}\n  \
+         export QUORATE_BOOTSTRAP={addresses}{tls}\n  \
          echo hello | {quorate} produce demo\n  \
          {quorate} consume demo --from beginning\n  \
          {quorate} dev kill {killed}\n\

@@ -9,6 +9,7 @@ use clap::{Args, Subcommand};
 #[command(after_help = "Examples:\n  \
     quorate dev                      start three nodes, data in a temporary directory\n  \
     quorate dev --data-dir ./data    keep the data\n  \
+    quorate dev --secure             with TLS, logins and ACLs\n  \
     quorate dev kill 2               in another terminal: kill node 2\n  \
     quorate dev start 2              and start it again")]
 pub struct DevArgs {
@@ -30,6 +31,9 @@ pub struct DevArgs {
     )]
     pub base_port: Option<u16>,
 
+    /// Use TLS, logins and ACLs; prints a password for the console and a folder for the commands
+    #[arg(long)]
+    pub secure: bool,
     /// Show everything that the nodes log, not only warnings and errors
     #[arg(long)]
     pub logs: bool,

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorate_client::{Client, ClientError, ClientOptions};
+use quorate_client::{Client, ClientError, ClientOptions, Credentials};
 use quorate_types::{Endpoint, ErrorCode, NodeId, PartitionId};
 use tokio::time::{Instant, interval, timeout};
 
@@ -93,10 +93,15 @@ pub(crate) async fn make_ready(
     addresses: Vec<Endpoint>,
     directory: PathBuf,
     nodes: u32,
-) -> Outcome {
+    credentials: Credentials,
+) -> Result<Client, Failure> {
     let what = "the cluster does not accept records";
-    let client = Client::new(addresses.clone(), ClientOptions::default())
-        .map_err(|error| Failure::new(what, error))?;
+    let client = Client::with_credentials(
+        addresses.clone(),
+        ClientOptions::default(),
+        credentials.clone(),
+    )
+    .map_err(|error| Failure::new(what, error))?;
     let attempts = async {
         let mut again = interval(RETRY);
         let deadline = Instant::now() + READY;
@@ -119,7 +124,7 @@ pub(crate) async fn make_ready(
     let limited = timeout(READY, attempts);
     let ready = tokio::select! {
         made = limited => made,
-        never = tell_progress(addresses) => match never {},
+        never = tell_progress(addresses, credentials) => match never {},
     };
     ready
         .map_err(|_| {
@@ -131,17 +136,20 @@ pub(crate) async fn make_ready(
         .map_err(|error| Failure::new(what, error))?;
     probe(&client)
         .await
-        .map_err(|error| Failure::new(what, error))
+        .map_err(|error| Failure::new(what, error))?;
+    Ok(client)
 }
 
 /// Says why nodes are not ready, such as how many logs they have recovered, and says it again when it changes.
-async fn tell_progress(nodes: Vec<Endpoint>) -> Infallible {
+async fn tell_progress(nodes: Vec<Endpoint>, credentials: Credentials) -> Infallible {
     let mut again = interval(TOLD);
     again.tick().await;
     let mut told = BTreeMap::new();
     loop {
         again.tick().await;
-        let asked = nodes.iter().cloned().map(ask_why_not_ready);
+        let asked = nodes
+            .iter()
+            .map(|node| ask_why_not_ready(node.clone(), credentials.clone()));
         for (node, why) in join_all(asked).await.into_iter().flatten() {
             if told.get(&node) != Some(&why) {
                 output::notice(format!("node {node} is not ready: {why}"));

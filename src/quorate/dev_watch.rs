@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use quorate_client::{Client, ClientOptions};
+use quorate_client::{Client, ClientOptions, Credentials};
 use quorate_console::{FailoverReport, ProcessState};
 use quorate_types::{Endpoint, NodeId};
 use quorate_workload::{Fault, WriteProbe};
@@ -16,20 +16,26 @@ use crate::local_node::NodeState;
 #[derive(Clone)]
 pub(crate) struct DevWatch {
     nodes: Vec<Endpoint>,
+    credentials: Credentials,
     writes: Arc<Mutex<Option<WriteProbe>>>,
 }
 
 impl DevWatch {
-    pub(crate) fn new(nodes: Vec<Endpoint>) -> Self {
+    pub(crate) fn new(nodes: Vec<Endpoint>, credentials: Credentials) -> Self {
         Self {
             nodes,
+            credentials,
             writes: Arc::default(),
         }
     }
 
     /// Starts to write to a topic. This waits for the cluster.
     pub(crate) async fn start(&self, topic: &str) -> std::io::Result<()> {
-        let built = Client::new(self.nodes.clone(), ClientOptions::default());
+        let built = Client::with_credentials(
+            self.nodes.clone(),
+            ClientOptions::default(),
+            self.credentials.clone(),
+        );
         let client = built.map_err(std::io::Error::other)?;
         let writes = WriteProbe::start(&client, topic).await;
         *self.writes.lock() = Some(writes.map_err(std::io::Error::other)?);

@@ -1,8 +1,10 @@
 //! The flags that every command has.
 
+use std::path::Path;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use quorate_client::{Client, ClientError, ClientOptions, Credentials};
 use quorate_config::parse_duration;
 use quorate_types::Endpoint;
 
@@ -30,6 +32,9 @@ pub struct Global {
     #[arg(long, global = true, help_heading = COMMON_HEADING, value_name = "NAME", conflicts_with = "bootstrap")]
     pub cluster: Option<String>,
 
+    /// Use TLS with this folder: ca.crt, and a certificate or a login [env: QUORATE_TLS_DIR]
+    #[arg(long, id = "tls-dir", global = true, help_heading = COMMON_HEADING, env = "QUORATE_TLS_DIR", hide_env = true, value_name = "DIR")]
+    pub tls_dir: Option<String>,
     /// Print the result of a list, describe or status command again and again [default: every 2s]
     #[arg(
         long,
@@ -60,6 +65,24 @@ pub struct Global {
 }
 
 impl Global {
+    /// The client's folder. An empty name stands for none.
+    pub fn tls_dir(&self) -> Option<&Path> {
+        self.tls_dir
+            .as_deref()
+            .filter(|name| !name.is_empty())
+            .map(Path::new)
+    }
+
+    /// A client of these nodes, with the folder of --tls-dir.
+    pub fn client_of(
+        &self,
+        nodes: Vec<Endpoint>,
+        options: ClientOptions,
+    ) -> Result<Client, ClientError> {
+        let credentials = self.tls_dir().map(Credentials::from_folder).transpose()?;
+        Client::with_credentials(nodes, options, credentials.unwrap_or_default())
+    }
+
     /// The bootstrap addresses, or the default address of a node if none was given.
     pub fn nodes(&self) -> Vec<Endpoint> {
         if !self.bootstrap.is_empty() {

@@ -86,6 +86,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let global = Global {
             cluster: None,
+            tls_dir: None,
             watch: None,
             bootstrap: vec![Endpoint {
                 host: "127.0.0.1".to_owned(),
@@ -134,6 +135,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let global = Global {
             cluster: None,
+            tls_dir: None,
             watch: None,
             bootstrap: vec![Endpoint {
                 host: "127.0.0.1".to_owned(),

@@ -4,14 +4,17 @@
 // `println!` and `eprintln!` panic when nobody reads the output: use `output`.
 #![warn(clippy::print_stderr, clippy::print_stdout)]
 
+mod acl;
 mod bench;
 mod bench_args;
 mod bench_failover;
 mod bench_report;
 mod bench_topic;
 mod broker_status;
+mod cert;
 mod cli;
 mod client;
+mod client_files;
 mod cluster;
 mod cluster_args;
 mod cluster_events;
@@ -28,6 +31,7 @@ mod dev_clusters;
 mod dev_control;
 mod dev_logs;
 mod dev_ready;
+mod dev_secure;
 mod dev_watch;
 mod failure;
 mod format;
@@ -61,6 +65,8 @@ mod produce;
 mod produce_args;
 mod reading;
 mod record_input;
+mod security;
+mod security_args;
 mod server;
 mod server_args;
 mod stop;
@@ -69,6 +75,7 @@ mod tally;
 mod top;
 mod topic;
 mod topic_args;
+mod user;
 mod waiting;
 mod watch;
 
@@ -174,6 +181,11 @@ async fn run(mut global: Global, command: Command) -> Outcome {
         Command::Consume(args) => consume::run(&global, args).await,
         Command::Group(action) => group::run(&global, action).await,
         Command::Cluster(action) => cluster::run(&global, action).await,
+        Command::Security(args) => security::run(&global, args.action).await,
+        Command::Cert(action) => cert::run(&global, action).await,
+        Command::User(action) => user::run(&global, action).await,
+        Command::Acl(action) => acl::run(&global, *action).await,
+        Command::Quota(action) => acl::run_quota(&global, action).await,
         Command::Top => top::run(&global).await,
         Command::Server(_) | Command::Completions { .. } | Command::Man { .. } => Ok(()),
         Command::Healthcheck(args) => healthcheck::run(&global, args).await,

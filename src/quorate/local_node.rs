@@ -65,6 +65,8 @@ impl LocalNode {
         let mut command = Command::new(binary);
         command
             .args(arguments)
+            // It names the folder of a client here.
+            .env_remove("QUORATE_TLS_DIR")
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(log_file(&self.plan.log_path(directory))?)

@@ -18,21 +18,32 @@ fn path() -> Option<PathBuf> {
     Some(settings?.join(FILE))
 }
 
-/// The nodes of a cluster, from the text of the file.
-fn find(text: &str, name: &str) -> Result<Vec<Endpoint>, String> {
-    let clusters: BTreeMap<String, String> =
+/// An entry of the file: the nodes alone, or a table with the client's folder.
+#[derive(serde::Deserialize)]
+#[serde(untagged, deny_unknown_fields, rename_all_fields = "kebab-case")]
+enum NamedCluster {
+    Nodes(String),
+    Secure { bootstrap: String, tls_dir: String },
+}
+
+/// The nodes of a cluster and the client's folder, from the text of the file.
+fn find(text: &str, name: &str) -> Result<(Vec<Endpoint>, Option<String>), String> {
+    let clusters: BTreeMap<String, NamedCluster> =
         toml::from_str(text).map_err(|error| error.to_string())?;
-    let Some(nodes) = clusters.get(name) else {
+    let Some(entry) = clusters.get(name) else {
         let known: Vec<&str> = clusters.keys().map(String::as_str).collect();
         return Err(format!(
             "it names no cluster {name}, only {}",
             known.join(", ")
         ));
     };
+    let (nodes, folder) = match entry {
+        NamedCluster::Nodes(nodes) => (nodes, None),
+        NamedCluster::Secure { bootstrap, tls_dir } => (bootstrap, Some(tls_dir.clone())),
+    };
     let parsed = nodes.split(',').map(|node| node.trim().parse::<Endpoint>());
-    parsed
-        .collect::<Result<_, _>>()
-        .map_err(|error| format!("{name}: {error}"))
+    let all = parsed.collect::<Result<_, _>>();
+    Ok((all.map_err(|error| format!("{name}: {error}"))?, folder))
 }
 
 /// Replaces the name of a cluster by its nodes.
@@ -40,15 +51,21 @@ fn find(text: &str, name: &str) -> Result<Vec<Endpoint>, String> {
 /// # Errors
 /// If the file does not have it.
 pub(crate) fn resolve(global: &mut Global) -> Result<(), Failure> {
-    let Some(name) = &global.cluster else {
+    // `acl allow --cluster` without a name means the resource.
+    let Some(name) = global.cluster.as_ref().filter(|it| !it.is_empty()) else {
         return Ok(());
     };
     let failed = |why: String| Failure::usage(format!("cannot use --cluster {name}"), why);
     let path = path().ok_or_else(|| failed("HOME is not set".to_owned()))?;
     let read = std::fs::read_to_string(&path);
     let text = read.map_err(|error| failed(format!("{}: {error}", path.display())))?;
-    global.bootstrap =
+    let (nodes, folder) =
         find(&text, name).map_err(|why| failed(format!("{}: {why}", path.display())))?;
+    global.bootstrap = nodes;
+    let typed = global.tls_dir.take();
+    // The folder of the entry comes after the flag, and before the variable.
+    let is_flag = typed != std::env::var("QUORATE_TLS_DIR").ok();
+    global.tls_dir = if is_flag { typed } else { folder.or(typed) };
     Ok(())
 }
 
@@ -59,7 +76,9 @@ mod tests {
     #[test]
     fn a_name_stands_for_its_nodes() {
         let file = "prod = \"a:7070, b:7070\"\ntest = \"c\"\n";
-        let nodes = find(file, "prod").unwrap();
+        let (nodes, _) = find(file, "prod").unwrap();
+        let secure = find("s = { bootstrap = 'a:1', tls-dir = '/keys' }", "s");
+        assert_eq!(secure.unwrap().1.as_deref(), Some("/keys"));
         assert_eq!(
             nodes.iter().map(ToString::to_string).collect::<Vec<_>>(),
             ["a:7070", "b:7070"]

@@ -13,7 +13,7 @@ use ratatui::crossterm::event::{self, Event, KeyCode, KeyEventKind};
 use tokio::sync::mpsc;
 use tokio::time::interval;
 
-use crate::client::client;
+use crate::client::{client, client_failure};
 use crate::failure::{Failure, Outcome};
 use crate::global_args::Global;
 use crate::latest::Latest;
@@ -166,6 +166,9 @@ pub(crate) async fn run(global: &Global) -> Outcome {
         tokio::select! {
             Some(found) = looked.recv() => match found {
                 Ok(snapshot) => (screen.snapshot, screen.error) = (snapshot, None),
+                Err(error) if error.code().is_some_and(|code| code.is_access_refused()) => {
+                    break Err(client_failure(what, &error));
+                }
                 Err(error) => screen.error = Some(error.to_string()),
             },
             pressed = keys.recv() => match pressed {

@@ -187,6 +187,12 @@ async fn alter(global: &Global, args: AlterArgs) -> Outcome {
 
 /// Prints the settings that were changed, or all in force.
 fn print_settings(topic: &v1::TopicDescription, all: bool) -> Outcome {
+    // A caller without the right gets one setting at most.
+    if topic.settings.len() <= 1 {
+        return output::line(
+            "the settings are not shown: that needs --describe-configs on the topic",
+        );
+    }
     let chosen = topic
         .settings
         .iter()

@@ -36,6 +36,7 @@ fn is_reading(command: &Command) -> bool {
                 | ClusterCommand::Quorum
                 | ClusterCommand::Events { follow: false, .. }
         ),
+        Command::Security(args) => args.action.is_none(),
         _ => false,
     }
 }

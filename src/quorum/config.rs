@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use quorate_net::tls::NodeTls;
 use quorate_types::{ClusterId, DirectoryId, Endpoint, Incarnation, NodeId, RaftIndex};
 
 use crate::ids::{Peer, RaftId};
@@ -27,6 +28,8 @@ pub struct QuorumConfig {
     pub controllers: Vec<(NodeId, Endpoint)>,
     /// Where other nodes reach this one.
     pub advertise: Endpoint,
+    /// How it calls other nodes. A cluster whose first controller has a certificate begins with security on (SEC-3).
+    pub tls: NodeTls,
     /// The interval between a Raft leader's heartbeats.
     pub heartbeat: Duration,
     /// The shortest time without a leader after which a voter starts an election.

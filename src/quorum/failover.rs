@@ -341,6 +341,6 @@ mod tests {
             stands_at(Some(1)),
             [ROUND_INTERVAL * 2, ROUND_INTERVAL * 6, ROUND_INTERVAL * 14]
         );
-        assert_eq!(stands_at(None), []);
+        assert!(stands_at(None).is_empty());
     }
 }

@@ -4,7 +4,7 @@ use std::io;
 
 use openraft::EntryPayload;
 use quorate_log::Severity;
-use quorate_metadata::{Envelope, LogId};
+use quorate_metadata::{Command, Envelope, LogId};
 
 use crate::disk::LogMarks;
 use crate::ids::{Entry, RaftLogId};
@@ -155,12 +155,26 @@ pub(crate) fn describe_entry(index: u64, bytes: u64, stored: io::Result<Entry>) 
         EntryPayload::Normal(proposal) => match Envelope::decode(&proposal.0) {
             Err(error) => line(term, "unreadable", error.to_string()),
             Ok(envelope) => {
-                let commands = serde_json::to_string(&envelope.commands)
-                    .unwrap_or_else(|error| error.to_string());
+                let commands = without_secrets(&envelope.commands);
                 let from = envelope.origin.node;
                 let what = format!("from node {from}, number {}: {commands}", envelope.sequence);
                 line(term, "commands", what)
             }
         },
     }
+}
+
+/// Commands as they are stored, but without keys (SEC-29).
+fn without_secrets(commands: &[Command]) -> String {
+    let each = commands.iter().map(|command| match command {
+        Command::AlterSecurity { .. } => serde_json::to_value(command).map(|mut value| {
+            quorate_auth::Secret::hide_all(&mut value);
+            value.to_string()
+        }),
+        _ => serde_json::to_string(command),
+    });
+    let texts: Vec<String> = each
+        .map(|text| text.unwrap_or_else(|error| error.to_string()))
+        .collect();
+    format!("[{}]", texts.join(","))
 }

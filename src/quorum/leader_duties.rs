@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_auth::{Mode, Policy, Secret, SecurityChange};
 use quorate_metadata::{Command, MAX_LEVEL};
 use quorate_types::ClusterId;
 
@@ -25,13 +26,9 @@ pub(crate) async fn run_leader_duties(core: Arc<Core>) {
         let mut interval = VOTER_CHECK_INTERVAL;
         if now.is_self {
             if core.view.image().cluster_id().is_none() {
-                let cluster_id = ClusterId::from(uuid::Uuid::new_v4());
-                let command = Command::BootstrapCluster {
-                    cluster_id,
-                    level: MAX_LEVEL,
-                };
+                let commands = bootstrap(core.config.tls.has_certificate());
                 if let Err(error) = core
-                    .propose_in_term(now.term, vec![command], BOOTSTRAP_TIMEOUT)
+                    .propose_in_term(now.term, commands, BOOTSTRAP_TIMEOUT)
                     .await
                 {
                     tracing::debug!(%error, "the cluster has no id yet");
@@ -47,6 +44,20 @@ pub(crate) async fn run_leader_duties(core: Arc<Core>) {
             () = tokio::time::sleep(interval), if now.is_self => {}
         }
     }
+}
+
+/// The first entry of a cluster. With a certificate there is no moment at which the cluster is open (SEC-3).
+fn bootstrap(has_certificate: bool) -> Vec<Command> {
+    let mode = if has_certificate { Mode::On } else { Mode::Off };
+    let changes = vec![
+        SecurityChange::InitKey(Secret::new(rand::random::<[u8; 32]>())),
+        SecurityChange::SetPolicy(Policy::new(mode)),
+    ];
+    let (cluster_id, level) = (ClusterId::from(uuid::Uuid::new_v4()), MAX_LEVEL);
+    vec![
+        Command::BootstrapCluster { cluster_id, level },
+        Command::AlterSecurity { changes },
+    ]
 }
 
 async fn repair_voters(core: &Core) {

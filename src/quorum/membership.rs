@@ -140,10 +140,19 @@ async fn try_join(core: &Core) -> JoinProgress {
         .iter()
         .filter(|(_, _, who)| who.is_none())
         .map(|(node, endpoint, _)| format!("; controller {node} at {endpoint} does not answer"));
+    let why = silent.collect::<String>();
     JoinProgress::Waiting(format!(
-        "no leader has added this node{}",
-        silent.collect::<String>()
+        "no leader has added this node{why}{}",
+        tls_hint(core, &why)
     ))
+}
+
+/// The words to add if controllers are `silent`: a node with an empty disk does not fall back to plaintext (SEC-10).
+fn tls_hint(core: &Core, silent: &str) -> &'static str {
+    if silent.is_empty() || !core.config.tls.has_certificate() {
+        return "";
+    }
+    " (this node has a certificate, so the controllers need certificates of the same CA, too)"
 }
 
 /// Creates the quorum if that is up to this node and all controllers are ready. Returns what the
@@ -173,7 +182,8 @@ fn first_members(
     let mut members = BTreeMap::new();
     for (node, endpoint, answer) in answers {
         let Some(identity) = answer else {
-            return Err(format!("controller {node} at {endpoint} does not answer"));
+            let why = format!("controller {node} at {endpoint} does not answer");
+            return Err(format!("{why}{}", tls_hint(core, &why)));
         };
         if identity.id.node != *node {
             let other = identity.id.node;

@@ -75,10 +75,10 @@ impl Peers {
         Self {
             me: config.raft_id(),
             age: Arc::new(DirectoryAge::new(config.seen)),
+            connector: Arc::new(Connector::between_nodes(&config.tls)),
             config: Arc::new(config),
             view,
             addresses: Arc::default(),
-            connector: Arc::default(),
             silent: Arc::default(),
             call_failed: Arc::default(),
         }

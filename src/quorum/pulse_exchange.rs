@@ -37,7 +37,7 @@ struct Link {
 
 /// Sends pulses until the member is stopped.
 pub(crate) async fn exchange_pulses(core: Arc<Core>) {
-    let connector = Connector::default();
+    let connector = Connector::between_nodes(&core.config.tls);
     let mut links = BTreeMap::<NodeId, Link>::new();
     let (mut leadership, mut images) = (core.leadership.subscribe(), core.view.images());
     let mut tick = interval(PulseTiming::new(core.config.session_timeout).interval);

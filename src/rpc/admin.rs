@@ -1,5 +1,6 @@
 //! The `Admin` service: creates, alters, deletes and describes topics.
 
+use quorate_auth::Operation;
 use quorate_gateway::{Caller, NewTopic, Route, TopicKey};
 use quorate_proto::v1;
 use quorate_proto::v1::admin_server::Admin;
@@ -7,6 +8,7 @@ use quorate_types::{Offset, PartitionId, TopicPartition};
 use quorate_wire::ErrorInfo;
 use tonic::{Request, Response, Status};
 
+use crate::access::caller_of;
 use crate::describe;
 use crate::edge::Edge;
 use crate::forwarding::topic_id_of;
@@ -30,7 +32,7 @@ impl Edge {
             ..NewTopic::default()
         };
         let created = caller.topics().create(new, false).await?;
-        let description = created.map(|topic| describe::topic(&caller.metadata(), &topic));
+        let description = created.map(|topic| describe::topic(caller, &caller.metadata(), &topic));
         Ok(description.unwrap_or_default())
     }
 
@@ -40,7 +42,12 @@ impl Edge {
         caller: &Caller,
     ) -> Result<v1::DeleteRecordsResponse, ErrorInfo> {
         let (id, number) = (request.topic_id.as_deref(), request.partition);
-        let found = self.find_partition(caller, &request.topic, id, number);
+        let found = self.find_partition(
+            caller.topics().to(Operation::Delete),
+            &request.topic,
+            id,
+            number,
+        );
         let partition = found.await?;
         let signed = request.before.map(Offset::from_signed);
         let before = signed.transpose().map_err(invalid_request)?;
@@ -66,7 +73,7 @@ impl Edge {
     ) -> Result<v1::TopicDescription, ErrorInfo> {
         let topic = caller.topics().find(TopicKey::Name(name)).await?;
         let image = caller.metadata();
-        let mut description = describe::topic(&image, &topic);
+        let mut description = describe::topic(caller, &image, &topic);
         let numbers: Vec<_> = (0..topic.partitions).map(PartitionId::new).collect();
         for (number, partition) in numbers.iter().zip(&mut description.partitions) {
             if let Some(registration) = image.partition(&TopicPartition::new(topic.id, *number)) {
@@ -97,7 +104,7 @@ impl Admin for Edge {
         &self,
         request: Request<v1::CreateTopicRequest>,
     ) -> Result<Response<v1::CreateTopicResponse>, Status> {
-        let caller = self.caller(&request);
+        let caller = caller_of(&request)?;
         let created = self.create_and_describe_topic(request.into_inner(), &caller);
         let topic = created.await.map_err(refused)?;
         Ok(Response::new(v1::CreateTopicResponse {
@@ -109,11 +116,11 @@ impl Admin for Edge {
         &self,
         request: Request<v1::AlterTopicRequest>,
     ) -> Result<Response<v1::AlterTopicResponse>, Status> {
-        let caller = self.caller(&request);
+        let caller = caller_of(&request)?;
         let v1::AlterTopicRequest { name, set, unset } = request.into_inner();
         let values = set.into_iter().collect();
         let altered = caller.topics().alter(&name, values, unset, false).await;
-        let topic = describe::topic(&caller.metadata(), &altered.map_err(refused)?);
+        let topic = describe::topic(&caller, &caller.metadata(), &altered.map_err(refused)?);
         Ok(Response::new(v1::AlterTopicResponse { topic: Some(topic) }))
     }
 
@@ -121,11 +128,11 @@ impl Admin for Edge {
         &self,
         request: Request<v1::AddPartitionsRequest>,
     ) -> Result<Response<v1::AddPartitionsResponse>, Status> {
-        let caller = self.caller(&request);
+        let caller = caller_of(&request)?;
         let v1::AddPartitionsRequest { name, partitions } = request.into_inner();
         let topics = caller.topics();
         let added = topics.add_partitions(&name, partitions, Vec::new(), false);
-        let topic = describe::topic(&caller.metadata(), &added.await.map_err(refused)?);
+        let topic = describe::topic(&caller, &caller.metadata(), &added.await.map_err(refused)?);
         Ok(Response::new(v1::AddPartitionsResponse {
             topic: Some(topic),
         }))
@@ -135,7 +142,7 @@ impl Admin for Edge {
         &self,
         request: Request<v1::DeleteTopicRequest>,
     ) -> Result<Response<v1::DeleteTopicResponse>, Status> {
-        let caller = self.caller(&request);
+        let caller = caller_of(&request)?;
         let name = TopicKey::Name(&request.get_ref().name);
         let deleted = caller.topics().delete(name).await;
         deleted.map_err(refused)?;
@@ -146,7 +153,7 @@ impl Admin for Edge {
         &self,
         request: Request<v1::DeleteRecordsRequest>,
     ) -> Result<Response<v1::DeleteRecordsResponse>, Status> {
-        let caller = self.caller(&request);
+        let caller = caller_of(&request)?;
         let deleted = self.delete_records_before(request.into_inner(), &caller);
         deleted.await.map(Response::new).map_err(refused)
     }
@@ -155,10 +162,13 @@ impl Admin for Edge {
         &self,
         request: Request<v1::ListTopicsRequest>,
     ) -> Result<Response<v1::ListTopicsResponse>, Status> {
-        let image = self.caller(&request).metadata();
+        let caller = caller_of(&request)?;
+        caller.authorize_list().await.map_err(refused)?;
+        let image = caller.metadata();
         let mut topics: Vec<_> = image
             .topics()
             .values()
+            .filter(|topic| caller.topics().shows(topic))
             .map(|topic| describe::topic_summary(&image, topic))
             .collect();
         topics.sort_by(|a, b| a.name.cmp(&b.name));
@@ -169,7 +179,7 @@ impl Admin for Edge {
         &self,
         request: Request<v1::DescribeTopicRequest>,
     ) -> Result<Response<v1::DescribeTopicResponse>, Status> {
-        let caller = self.caller(&request);
+        let caller = caller_of(&request)?;
         let described = self.topic_with_logs(&request.get_ref().name, &caller).await;
         let topic = described.map_err(refused)?;
         Ok(Response::new(v1::DescribeTopicResponse {

@@ -13,7 +13,6 @@ use axum::body::Body;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use futures::future::BoxFuture;
-use quorate_wire::FORWARDED;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 use tower::{Layer, Service};
@@ -36,8 +35,6 @@ pub struct AdmissionLimits {
     pub other_bytes: usize,
     /// How long a message may take from its first byte to its last.
     pub receive_timeout: Duration,
-    /// Whether the callers are nodes, which may say that they forward a request.
-    pub trusts_callers: bool,
 }
 
 /// Puts admission control in front of a port's services.
@@ -63,8 +60,8 @@ fn refusal(status: &Status) -> Response {
     status.clone().into_http::<Body>()
 }
 
-/// The response to a caller that does not speak HTTP/2.
-fn not_http2(is_method: bool) -> Response {
+/// The response to a caller that does not speak gRPC over HTTP/2.
+fn not_grpc(is_method: bool) -> Response {
     if is_method {
         let why = "this is a gRPC method: it needs HTTP/2\n";
         return (StatusCode::HTTP_VERSION_NOT_SUPPORTED, why).into_response();
@@ -137,13 +134,14 @@ where
         self.inner.poll_ready(cx)
     }
 
-    fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
-        if !self.state.limits.trusts_callers {
-            request.headers_mut().remove(FORWARDED);
-        }
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let method = Arc::clone(self.state.methods.get(request.uri().path()));
-        if request.version() < http::Version::HTTP_2 {
-            let response = not_http2(method.is_known());
+        // Over TLS, browsers speak HTTP/2, too.
+        let content = request.headers().get(http::header::CONTENT_TYPE);
+        let is_grpc = method.is_known()
+            || content.is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"));
+        if request.version() < http::Version::HTTP_2 || !is_grpc {
+            let response = not_grpc(method.is_known());
             return Box::pin(std::future::ready(Ok(response)));
         }
         let permit = match self.acquire_permit(&method) {
@@ -192,7 +190,6 @@ mod tests {
             request_bytes: 1 << 20,
             other_bytes: 1 << 20,
             receive_timeout: Duration::from_secs(1),
-            trusts_callers: false,
         };
         let router = Router::new().fallback(|| async { "an answer" });
         let mut port = with_admission_control(router, "test", limits);

@@ -1,12 +1,14 @@
 //! The `Cluster` service: the state of the cluster, its events, and the settings of nodes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::Stream;
-use quorate_gateway::{LeadersVersion, Route};
+use futures::future::OptionFuture;
+use quorate_auth::{Operation, Resource};
+use quorate_gateway::{Caller, LeadersVersion, Route};
 use quorate_insight::ClusterHistory;
 use quorate_metadata::{MetadataImage, Topic};
 use quorate_proto::v1;
@@ -17,6 +19,7 @@ use tokio::sync::{broadcast, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
+use crate::access::caller_of;
 use crate::describe;
 use crate::edge::Edge;
 use crate::forwarding::topic_id_of;
@@ -26,13 +29,15 @@ use crate::status::{refused, to_status};
 
 const LOG_LEVEL: &str = "/quorate.v1.Cluster/LogLevel";
 
-/// The topics that a request names and that exist, sorted by name, or all.
+/// The topics that a request names, that exist and that the caller may describe, sorted by name; or all of those.
 fn requested_topics<'a>(
     image: &'a MetadataImage,
     request: &v1::DescribeClusterRequest,
+    caller: &Caller,
 ) -> Vec<&'a Topic> {
+    let is_shown = |topic: &&Topic| caller.topics().shows(topic);
     if request.all_topics {
-        return image.topics().values().collect();
+        return image.topics().values().filter(is_shown).collect();
     }
     let names: BTreeSet<&String> = request.topics.iter().collect();
     let parsed = names
@@ -40,7 +45,58 @@ fn requested_topics<'a>(
         .filter_map(|name| TopicName::new(name).ok());
     parsed
         .filter_map(|name| image.topic_by_name(&name))
+        .filter(is_shown)
         .collect()
+}
+
+/// Checks the rights that a request needs. Everybody may learn the brokers' addresses. Returns the named topics that the
+/// caller may not describe, with the reasons.
+async fn authorize_describe(
+    request: &v1::DescribeClusterRequest,
+    caller: &Caller,
+) -> Result<HashMap<String, String>, Status> {
+    if request.state {
+        caller
+            .authorize(Operation::Describe, Resource::CLUSTER)
+            .await
+            .map_err(refused)?;
+    } else if request.all_topics {
+        caller.authorize_list().await.map_err(refused)?;
+    }
+    let mut refusals = HashMap::new();
+    for name in &request.topics {
+        let topic = Resource::topic(name);
+        // One confirmation is enough for all.
+        let allowed = if refusals.is_empty() {
+            caller.authorize(Operation::Describe, topic).await
+        } else {
+            caller.check(Operation::Describe, topic)
+        };
+        match allowed {
+            Err(error) if error.code.is_access_refused() => {
+                drop(refusals.insert(name.clone(), error.message))
+            }
+            other => other.map_err(refused)?,
+        }
+    }
+    Ok(refusals)
+}
+
+/// What every caller may know: where the brokers are, and the leaders of the topics that it may describe.
+fn for_everybody(full: v1::DescribeClusterResponse) -> v1::DescribeClusterResponse {
+    let address = |broker: v1::BrokerDescription| v1::BrokerDescription {
+        node_id: broker.node_id,
+        endpoint: broker.endpoint,
+        state: broker.state,
+        ..v1::BrokerDescription::default()
+    };
+    v1::DescribeClusterResponse {
+        brokers: full.brokers.into_iter().map(address).collect(),
+        quorum: None,
+        not_ready: None,
+        warnings: Vec::new(),
+        ..full
+    }
 }
 
 #[tonic::async_trait]
@@ -49,15 +105,14 @@ impl Cluster for Edge {
         &self,
         request: Request<v1::DescribeClusterRequest>,
     ) -> Result<Response<v1::DescribeClusterResponse>, Status> {
-        let caller = self.caller(&request);
+        let caller = caller_of(&request)?;
         let message = request.into_inner();
-        let reports = if caller.may_forward() && message.state {
-            Some(self.insight().reports().await)
-        } else {
-            None
+        let refused_topics = authorize_describe(&message, &caller).await?;
+        let wants_reports = caller.may_forward() && message.state;
+        let reports = OptionFuture::from(wants_reports.then(|| self.insight().reports())).await;
+        let version = |image: &MetadataImage| {
+            LeadersVersion::new(image, requested_topics(image, &message, &caller))
         };
-        let version =
-            |image: &MetadataImage| LeadersVersion::new(image, requested_topics(image, &message));
         let image = match message.newer_than {
             Some(told) => {
                 let known = LeadersVersion {
@@ -68,8 +123,8 @@ impl Cluster for Edge {
             }
             None => caller.metadata(),
         };
-        let topics = requested_topics(&image, &message).into_iter();
-        let quorum = self.insight().quorum();
+        let topics = requested_topics(&image, &message, &caller).into_iter();
+        let described = topics.map(|topic| describe::topic(&caller, &image, topic));
         let counts = self.insight().counts(&image);
         let missing = self.insight().missing_nodes();
         let shared = image.shared_addresses();
@@ -89,9 +144,9 @@ impl Cluster for Edge {
                     describe::broker(&image, &counts, (broker, state), report)
                 })
                 .collect(),
-            quorum: Some(describe::quorum(&quorum)),
+            quorum: Some(describe::quorum(&self.insight().quorum())),
             applied_index: image.applied().index.to_signed(),
-            topics: topics.map(|topic| describe::topic(&image, topic)).collect(),
+            topics: described.collect(),
             node_id: self.me().get(),
             feature_level: image.feature_level(),
             not_ready: self.insight().ready().err(),
@@ -109,15 +164,19 @@ impl Cluster for Edge {
                 applied_index: image.applied().index.to_signed(),
                 epochs: version(&image).epochs,
             }),
+            refused_topics,
         };
-        Ok(Response::new(response))
+        if caller.may(Operation::Describe, Resource::CLUSTER) {
+            return Ok(Response::new(response));
+        }
+        Ok(Response::new(for_everybody(response)))
     }
 
     async fn describe_partitions(
         &self,
         request: Request<v1::DescribePartitionsRequest>,
     ) -> Result<Response<v1::DescribePartitionsResponse>, Status> {
-        let caller = self.caller(&request);
+        let caller = caller_of(&request)?;
         let described = self
             .describe_partitions_of(request.get_ref(), &caller)
             .await;
@@ -141,7 +200,7 @@ impl Cluster for Edge {
     ) -> Result<Response<v1::History>, Status> {
         let query = history::query(request.get_ref());
         let span = query.span;
-        let read = if self.caller(&request).may_forward() {
+        let read = if caller_of(&request)?.may_forward() {
             self.insight().history(query).await
         } else {
             Arc::new(ClusterHistory {
@@ -165,10 +224,11 @@ impl Cluster for Edge {
         &self,
         request: Request<v1::DescribeLogRequest>,
     ) -> Result<Response<v1::PartitionLog>, Status> {
-        let caller = self.caller(&request);
+        let caller = caller_of(&request)?;
         let mut message = request.into_inner();
         let topic_id = message.topic_id.as_deref();
-        let found = self.find_partition(&caller, &message.topic, topic_id, message.partition);
+        let found =
+            self.find_partition(caller.topics(), &message.topic, topic_id, message.partition);
         let (partition, logs) = (found.await.map_err(refused)?, caller.logs());
         if let Route::Remote(leader) = logs.leader(&partition).map_err(refused)? {
             message.topic_id = topic_id_of(&partition);
@@ -185,7 +245,7 @@ impl Cluster for Edge {
         request: Request<v1::SetFeatureRequest>,
     ) -> Result<Response<v1::SetFeatureResponse>, Status> {
         let level = request.get_ref().level;
-        let set = self.caller(&request).set_feature(level).await;
+        let set = caller_of(&request)?.set_feature(level).await;
         set.map_err(refused)?;
         Ok(Response::new(v1::SetFeatureResponse { level }))
     }
@@ -194,7 +254,13 @@ impl Cluster for Edge {
         &self,
         request: Request<v1::LogLevelRequest>,
     ) -> Result<Response<v1::LogLevelResponse>, Status> {
-        let caller = self.caller(&request);
+        let caller = caller_of(&request)?;
+        if request.get_ref().level.is_some() {
+            caller
+                .authorize(Operation::AlterConfigs, Resource::CLUSTER)
+                .await
+                .map_err(refused)?;
+        }
         let node = request.get_ref().node_id.map_or(self.me(), NodeId::new);
         if node != self.me() && caller.may_forward() {
             let image = caller.metadata();
@@ -204,9 +270,9 @@ impl Cluster for Edge {
                 return Err(to_status(&ErrorInfo::new(code, message)));
             };
             let (message, to) = (request.into_inner(), &broker.internal);
-            let passed =
-                self.peers()
-                    .call(to, LOG_LEVEL, message, NETWORK_TIMEOUT, caller.client());
+            let passed = self
+                .peers()
+                .call(to, LOG_LEVEL, message, NETWORK_TIMEOUT, caller.login());
             let answer = passed.await.map_err(|error| refused(error.of_node(node)));
             return answer.map(Response::new);
         }
@@ -229,7 +295,7 @@ impl Cluster for Edge {
         &self,
         request: Request<v1::WatchEventsRequest>,
     ) -> Result<Response<Self::WatchEventsStream>, Status> {
-        let follow = request.into_inner().follow;
+        let (caller, follow) = (caller_of(&request)?, request.into_inner().follow);
         // Subscribed before the past events are read, so that none is missed in between.
         let mut live = self.insight().subscribe_events();
         let past = self.insight().events();
@@ -253,7 +319,12 @@ impl Cluster for Edge {
                 };
                 let event = match received {
                     Ok(event) if Some(event.index) <= last => continue,
-                    Ok(event) => Ok(describe::event(&event)),
+                    Ok(event) => {
+                        let allowed = caller
+                            .authorize(Operation::Describe, Resource::CLUSTER)
+                            .await;
+                        allowed.map(|()| describe::event(&event)).map_err(refused)
+                    }
                     Err(broadcast::error::RecvError::Lagged(missed)) => {
                         let message = format!("{missed} events were missed: watch again");
                         let code = ErrorCode::ThrottlingQuotaExceeded;

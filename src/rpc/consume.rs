@@ -6,6 +6,7 @@ mod responses;
 use std::sync::Arc;
 
 use futures::stream::{self, BoxStream, Stream, StreamExt};
+use quorate_auth::Operation;
 use quorate_gateway::{Caller, TopicKey};
 use quorate_proto::v1;
 use quorate_types::TopicPartition;
@@ -33,7 +34,7 @@ impl Edge {
         let parsed = request.topic_id.as_deref().map(quorate_wire::topic_id);
         let id = parsed.transpose().map_err(invalid_request)?;
         let key = TopicKey::new(&request.topic, id);
-        let topic = caller.topics().find(key).await?;
+        let topic = caller.topics().to(Operation::Read).find(key).await?;
         // The stream reads wherever the partitions are led.
         let reading = caller.forwarding();
         let starts = partition_starts(request, topic.partitions)?;

@@ -2,8 +2,11 @@
 
 use std::time::Duration;
 
+use quorate_auth::Operation;
 use quorate_broker::{FetchLimits, FetchPosition, Holder, OffsetPosition};
-use quorate_gateway::{Caller, OffsetLookup, PartitionMetadata, Route, TopicKey, fetch_error};
+use quorate_gateway::{
+    Caller, OffsetLookup, PartitionMetadata, Route, TopicKey, Topics, fetch_error,
+};
 use quorate_proto::v1;
 use quorate_proto::v1::consumer_server::Consumer;
 use quorate_types::{ErrorCode, LeaderEpoch, Offset, PartitionId, Timestamp};
@@ -11,6 +14,7 @@ use quorate_wire::ErrorInfo;
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::access::caller_of;
 use crate::body::ResponseMemory;
 use crate::consume::RecordStream;
 use crate::edge::Edge;
@@ -35,7 +39,7 @@ fn leader_epoch(number: Option<i32>) -> Result<Option<LeaderEpoch>, ErrorInfo> {
 impl Edge {
     pub(crate) async fn find_partition(
         &self,
-        caller: &Caller,
+        topics: Topics<'_>,
         topic: &str,
         topic_id: Option<&[u8]>,
         partition: i32,
@@ -43,7 +47,7 @@ impl Edge {
         let id = topic_id.map(quorate_wire::topic_id).transpose();
         let key = TopicKey::new(topic, id.map_err(invalid_request)?);
         let number = PartitionId::from_signed(partition).map_err(invalid_request)?;
-        Ok(caller.topics().find_partition(key, number).await?)
+        Ok(topics.find_partition(key, number).await?)
     }
 
     /// Fetches from a partition's leader. Also returns the memory reserved for the answer.
@@ -53,7 +57,12 @@ impl Edge {
         caller: &Caller,
     ) -> Result<(v1::FetchResponse, Option<OwnedSemaphorePermit>), ErrorInfo> {
         let (topic_id, number) = (request.topic_id.as_deref(), request.partition);
-        let found = self.find_partition(caller, &request.topic, topic_id, number);
+        let found = self.find_partition(
+            caller.topics().to(Operation::Read),
+            &request.topic,
+            topic_id,
+            number,
+        );
         let partition = found.await?;
         let max_bytes = match request.max_bytes {
             0 => DEFAULT_FETCH_BYTES,
@@ -108,7 +117,7 @@ impl Edge {
     ) -> Result<v1::ListOffsetsResponse, ErrorInfo> {
         use v1::list_offsets_request::Position;
         let (topic_id, number) = (request.topic_id.as_deref(), request.partition);
-        let found = self.find_partition(caller, &request.topic, topic_id, number);
+        let found = self.find_partition(caller.topics(), &request.topic, topic_id, number);
         let partition = found.await?;
         if let Route::Remote(leader) = caller.logs().leader(&partition)? {
             request.topic_id = topic_id_of(&partition);
@@ -148,7 +157,7 @@ impl Consumer for Edge {
         &self,
         request: Request<v1::FetchRequest>,
     ) -> Result<Response<v1::FetchResponse>, Status> {
-        let caller = self.caller(&request);
+        let caller = caller_of(&request)?;
         let fetched = self.fetch_once(request.into_inner(), &caller).await;
         let (answer, memory) = fetched.map_err(refused)?;
         let mut response = Response::new(answer);
@@ -165,7 +174,7 @@ impl Consumer for Edge {
         &self,
         request: Request<Streaming<v1::FetchStreamRequest>>,
     ) -> Result<Response<Self::FetchStreamStream>, Status> {
-        let caller = self.caller(&request);
+        let caller = caller_of(&request)?;
         let responses = fetch_stream::serve(self.clone(), request.into_inner(), caller);
         Ok(Response::new(responses))
     }
@@ -176,7 +185,7 @@ impl Consumer for Edge {
         &self,
         request: Request<v1::ConsumeRequest>,
     ) -> Result<Response<Self::ConsumeStream>, Status> {
-        let caller = self.caller(&request);
+        let caller = caller_of(&request)?;
         let stream = self.consume_stream(request.get_ref(), &caller).await;
         stream.map(Response::new).map_err(refused)
     }
@@ -185,7 +194,7 @@ impl Consumer for Edge {
         &self,
         request: Request<v1::ListOffsetsRequest>,
     ) -> Result<Response<v1::ListOffsetsResponse>, Status> {
-        let caller = self.caller(&request);
+        let caller = caller_of(&request)?;
         let listed = self.list_offset(request.into_inner(), &caller).await;
         listed.map(Response::new).map_err(refused)
     }

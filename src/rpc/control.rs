@@ -10,6 +10,7 @@ use quorate_broker::{
     ControllerLink, ControllerSession, Heartbeat, HeartbeatReply, ImageDifference, TransportError,
 };
 use quorate_controller::{ControllerHandle, ProbeResult, Prober};
+use quorate_net::tls::NodeTls;
 use quorate_net::{Conn, Connector, Reached};
 use quorate_proto::internal as proto;
 use quorate_proto::internal::controller_client::ControllerClient;
@@ -129,9 +130,16 @@ impl Controller for ControllerService {
 }
 
 /// Opens sessions with the controller, on a connection that carries nothing else.
-#[derive(Default)]
 pub struct ControlLink {
     connector: Connector,
+}
+
+impl ControlLink {
+    /// Calls with this node's certificate, if it has one.
+    pub fn new(tls: &NodeTls) -> Self {
+        let connector = Connector::between_nodes(tls);
+        Self { connector }
+    }
 }
 
 #[async_trait]
@@ -215,7 +223,7 @@ fn from_proto(answer: proto::HeartbeatAnswer) -> HeartbeatReply {
 }
 
 /// Checks whether a process answers at a node's internal address.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct TcpProber {
     connector: Connector,
 }
@@ -231,6 +239,12 @@ impl Prober for TcpProber {
 }
 
 impl TcpProber {
+    /// Calls with this node's certificate, if it has one.
+    pub fn new(tls: &NodeTls) -> Self {
+        let connector = Connector::between_nodes(tls);
+        Self { connector }
+    }
+
     async fn identify(&self, to: &Endpoint) -> ProbeResult {
         match Conn::probe(to, PROBE_TIMEOUT).await {
             Reached::Accepted => {}

@@ -1,7 +1,9 @@
 //! Converts the metadata image to the descriptions of the protocol.
 
+use quorate_auth::{Operation, Resource};
 use quorate_broker::LogDescription;
 use quorate_config::{Setting, TopicSettings};
+use quorate_gateway::Caller;
 use quorate_insight::{
     ClusterCounts, Finding, Incident, NodeReport, Severity, Storage, Subject, count_repairs,
 };
@@ -21,7 +23,14 @@ pub(crate) fn nodes(list: &[NodeId]) -> Vec<u32> {
 }
 
 /// A topic with its partitions. The caller fills in the high watermarks.
-pub(crate) fn topic(image: &MetadataImage, topic: &Topic) -> v1::TopicDescription {
+/// A topic with its partitions, and with the settings that the caller may read.
+pub(crate) fn topic(caller: &Caller, image: &MetadataImage, topic: &Topic) -> v1::TopicDescription {
+    let reads_all = caller.topics().to(Operation::DescribeConfigs).shows(topic);
+    // The state of the cluster cannot be judged without this one.
+    let is_shown = |name: &str| {
+        reads_all
+            || name == "min.insync.replicas" && caller.may(Operation::Describe, Resource::CLUSTER)
+    };
     let partitions = (0..topic.partitions)
         .map(PartitionId::new)
         .filter_map(|number| {
@@ -34,8 +43,14 @@ pub(crate) fn topic(image: &MetadataImage, topic: &Topic) -> v1::TopicDescriptio
         name: topic.name.to_string(),
         topic_id: topic.id.as_bytes().to_vec().into(),
         partitions: partitions.collect(),
-        config: topic.config.clone().into_iter().collect(),
+        config: topic
+            .config
+            .clone()
+            .into_iter()
+            .filter(|(name, _)| is_shown(name))
+            .collect(),
         settings: TopicSettings::in_force(&topic.config, image.feature_level())
+            .filter(|(setting, ..)| is_shown(setting.name))
             .map(|(setting, value, is_set)| v1::TopicSetting {
                 name: setting.name.to_owned(),
                 value: value.to_owned(),
@@ -146,6 +161,10 @@ pub(crate) fn node(report: NodeReport) -> v1::NodeDescription {
         not_ready: report.not_ready,
         storage: report.storage.map(storage),
         settings: settings.collect(),
+        security: Some(quorate_wire::security_report_to_proto(
+            report.node,
+            report.security,
+        )),
     }
 }
 
@@ -175,6 +194,7 @@ pub(crate) fn node_from_proto(description: v1::NodeDescription) -> NodeReport {
             used_per_hour: storage.used_per_hour,
         }),
         settings: settings.collect(),
+        security: quorate_wire::security_report(description.security.unwrap_or_default()),
     }
 }
 

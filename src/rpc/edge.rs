@@ -81,7 +81,8 @@ impl Edge {
         self.gateway().me()
     }
 
-    pub(crate) fn gateway(&self) -> &Gateway {
+    /// The way to the node's data.
+    pub fn gateway(&self) -> &Gateway {
         &self.state.gateway
     }
 

@@ -86,7 +86,11 @@ impl Edge {
             request,
         } = request;
         let fetched = match self.streamed_fetches().try_acquire() {
-            Ok(_permit) => self.fetch_once(request.unwrap_or_default(), caller).await,
+            Ok(_permit) => {
+                caller
+                    .metered(self.fetch_once(request.unwrap_or_default(), caller))
+                    .await
+            }
             Err(_full) => {
                 let message = "too many fetches wait at this node: try again later";
                 Err(ErrorInfo::new(ErrorCode::ThrottlingQuotaExceeded, message))

@@ -5,17 +5,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_gateway::{Caller, ClientInfo, PartitionMetadata, Retry};
+use quorate_gateway::{Caller, PartitionMetadata, Retry};
 use quorate_metadata::Shard;
 use quorate_types::{Endpoint, GroupId};
-use quorate_wire::{ErrorInfo, FORWARDED, NO_FORWARD};
-use tonic::Request;
+use quorate_wire::ErrorInfo;
 
 use crate::edge::Edge;
 use crate::peers::NETWORK_TIMEOUT;
-
-/// Most characters of a client's address.
-const HOST_MAX: usize = 64;
 
 /// The id of a partition's topic, as a request names it. With it, another node refuses to take an old topic of the same name
 /// for this one.
@@ -24,25 +20,6 @@ pub(crate) fn topic_id_of(partition: &PartitionMetadata) -> Option<Bytes> {
 }
 
 impl Edge {
-    /// The sender of a request. The port for clients removes what only nodes may say
-    /// ([`crate::with_admission_control`]).
-    pub(crate) fn caller<T>(&self, request: &Request<T>) -> Caller {
-        let metadata = request.metadata();
-        let address = || {
-            request
-                .remote_addr()
-                .map(|address| address.ip().to_string())
-        };
-        // Another node names its client here.
-        let client = metadata.get(FORWARDED).map(|value| {
-            let host = value.to_str().unwrap_or_default();
-            host.chars().take(HOST_MAX).collect()
-        });
-        let may_forward = client.is_none() && !metadata.contains_key(NO_FORWARD);
-        let host = client.or_else(address).unwrap_or_default();
-        self.gateway().caller(ClientInfo { host }, may_forward)
-    }
-
     /// Passes a request on to a partition's leader. The leader may take `wait` to answer.
     pub(crate) async fn to_leader<M: Message + 'static, R: Message + Default + 'static>(
         &self,
@@ -56,7 +33,7 @@ impl Edge {
             method,
             message,
             wait + NETWORK_TIMEOUT,
-            caller.client(),
+            caller.login(),
         );
         let passed = answer.await;
         passed.map_err(|error| error.of_leader(Retry::Safe).into())
@@ -75,7 +52,7 @@ impl Edge {
             method,
             message,
             wait + NETWORK_TIMEOUT,
-            caller.client(),
+            caller.login(),
         );
         let groups = caller.groups();
         Ok(groups

@@ -14,6 +14,7 @@ use quorate_proto::v1::groups_server::Groups;
 use quorate_wire::ErrorInfo;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::access::caller_of;
 use crate::edge::Edge;
 use crate::peers::NETWORK_TIMEOUT;
 use crate::status::refused;
@@ -49,7 +50,7 @@ impl Groups for Edge {
         &self,
         request: Request<Streaming<v1::SubscribeRequest>>,
     ) -> Result<Response<Self::SubscribeStream>, Status> {
-        let caller = self.caller(&request);
+        let caller = caller_of(&request)?;
         let responses = subscribe::serve(self.clone(), request.into_inner(), caller);
         Ok(Response::new(responses))
     }
@@ -58,7 +59,7 @@ impl Groups for Edge {
         &self,
         request: Request<v1::HeartbeatRequest>,
     ) -> Result<Response<v1::HeartbeatResponse>, Status> {
-        let caller = self.caller(&request);
+        let caller = caller_of(&request)?;
         let answer = self.group_heartbeat(request.into_inner(), &caller).await;
         answer.map(Response::new).map_err(refused)
     }
@@ -67,7 +68,7 @@ impl Groups for Edge {
         &self,
         request: Request<v1::CommitOffsetsRequest>,
     ) -> Result<Response<v1::CommitOffsetsResponse>, Status> {
-        let caller = self.caller(&request);
+        let caller = caller_of(&request)?;
         let answer = self.commit_group_offsets(request.get_ref(), &caller).await;
         answer.map(Response::new).map_err(refused)
     }
@@ -76,7 +77,7 @@ impl Groups for Edge {
         &self,
         request: Request<v1::FetchOffsetsRequest>,
     ) -> Result<Response<v1::FetchOffsetsResponse>, Status> {
-        let caller = self.caller(&request);
+        let caller = caller_of(&request)?;
         let answer = self.fetch_group_offsets(request.get_ref(), &caller).await;
         answer.map(Response::new).map_err(refused)
     }
@@ -85,7 +86,7 @@ impl Groups for Edge {
         &self,
         request: Request<v1::ListGroupsRequest>,
     ) -> Result<Response<v1::ListGroupsResponse>, Status> {
-        let caller = self.caller(&request);
+        let caller = caller_of(&request)?;
         let listed = self.list_groups(request.get_ref(), &caller).await;
         listed.map(Response::new).map_err(refused)
     }
@@ -94,7 +95,7 @@ impl Groups for Edge {
         &self,
         request: Request<v1::DescribeGroupRequest>,
     ) -> Result<Response<v1::DescribeGroupResponse>, Status> {
-        let caller = self.caller(&request);
+        let caller = caller_of(&request)?;
         let answer = self.describe_group(request.get_ref(), &caller).await;
         answer.map(Response::new).map_err(refused)
     }
@@ -103,7 +104,7 @@ impl Groups for Edge {
         &self,
         request: Request<v1::DeleteGroupRequest>,
     ) -> Result<Response<v1::DeleteGroupResponse>, Status> {
-        let caller = self.caller(&request);
+        let caller = caller_of(&request)?;
         let deleted = self.delete_group(request.into_inner(), &caller).await;
         deleted.map(Response::new).map_err(refused)
     }

@@ -4,6 +4,7 @@
 //! Raft, controller sessions, replication and forwarded requests each have connections of their own,
 //! so that a heartbeat never waits behind data.
 
+mod access;
 mod admin;
 mod admission;
 mod body;
@@ -26,12 +27,14 @@ mod produce_stream;
 mod producer;
 mod records;
 mod replication;
+mod security;
 mod starts;
 mod status;
 mod stream_responses;
 mod subscribe;
 mod subscriptions;
 
+pub use access::with_access_control;
 pub use admission::{AdmissionLimits, with_admission_control};
 pub use control::{ControlLink, ControllerService, TcpProber};
 pub use edge::{Edge, EdgeConfig, LogControl};

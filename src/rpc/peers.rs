@@ -6,18 +6,20 @@ use std::time::Duration;
 
 use http::uri::PathAndQuery;
 use prost::Message;
+use quorate_auth::Login;
 use quorate_broker::{
     FetchLimits, FetchPosition, Fetched, ListedOffset, LogDescription, OffsetPosition,
 };
-use quorate_gateway::{ClientInfo, Forward, ForwardError, OffsetLookup, PartitionMetadata};
+use quorate_gateway::{Forward, ForwardError, OffsetLookup, PartitionMetadata};
 use quorate_insight::{HistoryPart, HistoryQuery, NodeReport, OtherNodes};
 use quorate_metadata::{BrokerState, MetadataImage};
+use quorate_net::tls::NodeTls;
 use quorate_net::{Connector, MESSAGE_BYTES};
 use quorate_proto::v1;
 use quorate_proto::v1::producer_client::ProducerClient;
 use quorate_quorum::QuorumDescription;
 use quorate_types::{Endpoint, ErrorCode, LeaderEpoch, NodeId, Offset, RequestError, Timestamp};
-use quorate_wire::{FORWARDED, was_not_sent};
+use quorate_wire::{FORWARDED, FORWARDED_LOGIN, was_not_sent};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::client::Grpc;
@@ -70,10 +72,15 @@ fn bytes_of(number: usize) -> u32 {
 }
 
 /// Marks a request as passed on for a client: the node that receives it has to answer it itself.
-pub(crate) fn mark_forwarded<T>(request: &mut Request<T>, client: &ClientInfo) {
-    let parsed = MetadataValue::try_from(&client.host);
-    let host = parsed.unwrap_or_else(|_| MetadataValue::from_static(""));
-    request.metadata_mut().insert(FORWARDED, host);
+pub(crate) fn mark_forwarded<T>(request: &mut Request<T>, client: &Login) {
+    let metadata = request.metadata_mut();
+    // Nodes of older versions read the host from it.
+    let host = MetadataValue::try_from(client.host.to_string());
+    metadata.insert(
+        FORWARDED,
+        host.unwrap_or_else(|_| MetadataValue::from_static("")),
+    );
+    metadata.insert_bin(FORWARDED_LOGIN, quorate_wire::forwarded_login(client));
 }
 
 /// Why a forwarded request failed.
@@ -96,7 +103,7 @@ fn serving(image: &MetadataImage) -> Addresses {
 
 impl Peers {
     /// Connects to no node yet. `images` tells which nodes serve.
-    pub fn new(mut images: watch::Receiver<Arc<MetadataImage>>) -> Self {
+    pub fn new(mut images: watch::Receiver<Arc<MetadataImage>>, tls: &NodeTls) -> Self {
         let (sender, receiver) = watch::channel(Addresses::default());
         let follow = async move {
             loop {
@@ -112,7 +119,7 @@ impl Peers {
             }
         };
         Self {
-            connector: Connector::default(),
+            connector: Connector::between_nodes(tls),
             serving: receiver,
             _follower: AbortOnDropHandle::new(tokio::spawn(follow)),
         }
@@ -152,7 +159,7 @@ impl Peers {
         method: &'static str,
         message: M,
         limit: Duration,
-        client: &ClientInfo,
+        client: &Login,
     ) -> Result<R, ForwardError> {
         let mut connection = Grpc::new(self.channel(to)?).max_decoding_message_size(MESSAGE_BYTES);
         let opened = connection.ready().await;
@@ -190,7 +197,7 @@ impl Forward for Peers {
         partition: &PartitionMetadata,
         position: FetchPosition,
         limits: FetchLimits,
-        client: &ClientInfo,
+        client: &Login,
     ) -> Result<Fetched, ForwardError> {
         let message = v1::FetchRequest {
             topic: partition.topic.name.to_string(),
@@ -235,7 +242,7 @@ impl Forward for Peers {
         to: &Endpoint,
         partition: &PartitionMetadata,
         lookup: OffsetLookup,
-        client: &ClientInfo,
+        client: &Login,
     ) -> Result<ListedOffset, ForwardError> {
         use v1::list_offsets_request::{Earliest, Latest, MaxTimestamp, Position};
         let position = match lookup.position {
@@ -267,7 +274,7 @@ impl Forward for Peers {
         &self,
         to: &Endpoint,
         partition: &PartitionMetadata,
-        client: &ClientInfo,
+        client: &Login,
     ) -> Result<LogDescription, ForwardError> {
         let message = v1::DescribeLogRequest {
             topic: partition.topic.name.to_string(),
@@ -281,7 +288,7 @@ impl Forward for Peers {
     async fn describe_quorum(
         &self,
         to: &Endpoint,
-        client: &ClientInfo,
+        client: &Login,
     ) -> Result<QuorumDescription, ForwardError> {
         let message = v1::DescribeClusterRequest::default();
         let answer: v1::DescribeClusterResponse = self
@@ -295,7 +302,7 @@ impl Forward for Peers {
 impl OtherNodes for Peers {
     async fn describe_node(&self, node: NodeId, at: &Endpoint) -> Result<NodeReport, RequestError> {
         let message = v1::DescribeNodeRequest::default();
-        let own = &ClientInfo::default();
+        let own = &Login::node();
         let answer = self.call(at, DESCRIBE_NODE, message, NETWORK_TIMEOUT, own);
         let described = answer.await.map_err(|error| error.of_node(node))?;
         Ok(describe::node_from_proto(described))
@@ -308,7 +315,7 @@ impl OtherNodes for Peers {
         query: &HistoryQuery,
     ) -> Result<HistoryPart, RequestError> {
         let message = history::request(query);
-        let own = &ClientInfo::default();
+        let own = &Login::node();
         let answer = self.call(at, READ_HISTORY, message, NETWORK_TIMEOUT, own);
         let read = answer.await.map_err(|error| error.of_node(node))?;
         Ok(history::part(read))

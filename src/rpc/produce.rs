@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use prost::Message;
+use quorate_auth::Operation;
 use quorate_broker::{AccountedBy, ProduceCall};
 use quorate_gateway::{Caller, PartitionMetadata, Retry, Route, TopicKey, batch_error};
 use quorate_proto::v1;
@@ -59,7 +60,10 @@ impl Edge {
     ) -> Result<PartitionMetadata, ErrorInfo> {
         let parsed = request.topic_id.as_deref().map(quorate_wire::topic_id);
         let id = parsed.transpose().map_err(invalid_request)?;
-        let (key, topics) = (TopicKey::new(&request.topic, id), caller.topics());
+        let (key, topics) = (
+            TopicKey::new(&request.topic, id),
+            caller.topics().to(Operation::Write),
+        );
         let topic = topics.find(key).await?;
         let number = match request.partition {
             Some(number) => PartitionId::from_signed(number).map_err(invalid_request)?,
@@ -165,7 +169,7 @@ impl Edge {
             let (_memory, limit) = reserving.await?;
             let produced = self
                 .peers()
-                .call(&leader, PRODUCE, request, limit, caller.client());
+                .call(&leader, PRODUCE, request, limit, caller.login());
             return produced.await.map_err(|error| {
                 let told = error.of_leader(Retry::Unsafe);
                 self.gateway().name_missing_nodes(told).into()

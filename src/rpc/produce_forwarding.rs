@@ -12,7 +12,8 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use parking_lot::Mutex;
-use quorate_gateway::{Caller, ClientInfo, Retry};
+use quorate_auth::Login;
+use quorate_gateway::{Caller, Retry};
 use quorate_proto::v1;
 use quorate_proto::v1::producer_client::ProducerClient;
 use quorate_types::{Endpoint, ErrorCode};
@@ -71,7 +72,7 @@ impl LeaderForwarders {
         &mut self,
         leader: Endpoint,
         client: ProducerClient<Channel>,
-        (requested_by, fenced): (ClientInfo, BoxFuture<'static, ()>),
+        (requested_by, fenced): (Login, BoxFuture<'static, ()>),
     ) -> mpsc::Sender<QueuedProduce> {
         // A task that has ended has answered all of its requests, so a new one can take over.
         self.queues.retain(|_, queue| !queue.is_closed());
@@ -110,7 +111,7 @@ impl ProduceForwarder {
             result,
             memory: Arc::new(memory),
         };
-        let by = (caller.client().clone(), peers.fenced(&leader).boxed());
+        let by = (caller.login().clone(), peers.fenced(&leader).boxed());
         self.queue(leader, client, by, queued).await;
         pending
     }
@@ -119,7 +120,7 @@ impl ProduceForwarder {
         &self,
         leader: Endpoint,
         client: ProducerClient<Channel>,
-        by: (ClientInfo, BoxFuture<'static, ()>),
+        by: (Login, BoxFuture<'static, ()>),
         request: QueuedProduce,
     ) {
         let queue = self.leaders.lock().queue_to(leader, client, by);
@@ -153,7 +154,7 @@ impl LeaderForwarder {
     async fn run(
         mut self,
         client: ProducerClient<Channel>,
-        requested_by: ClientInfo,
+        requested_by: Login,
         fenced: BoxFuture<'static, ()>,
     ) {
         let status = tokio::select! {
@@ -177,7 +178,7 @@ impl LeaderForwarder {
     async fn forward_requests(
         &mut self,
         mut client: ProducerClient<Channel>,
-        requested_by: &ClientInfo,
+        requested_by: &Login,
     ) -> Status {
         let (outgoing, queued) = mpsc::channel::<(v1::ProduceStreamRequest, RequestMemory)>(QUEUE);
         // A request that is taken from here goes into the connection's buffers.
@@ -319,7 +320,7 @@ mod tests {
                 memory: Arc::new(Arc::clone(&memory).try_acquire_owned().unwrap()),
             };
             let client = ProducerClient::new(channel.clone());
-            let by = (ClientInfo::default(), std::future::pending().boxed());
+            let by = (Login::node(), std::future::pending().boxed());
             let queued = forwarder.queue(leader.clone(), client, by, request);
             queued.await;
             results.push(pending);

@@ -9,6 +9,7 @@ use std::pin::pin;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, FuturesUnordered};
+use quorate_auth::QuotaKind;
 use quorate_broker::AccountedBy;
 use quorate_gateway::{Caller, Route};
 use quorate_proto::v1;
@@ -126,7 +127,10 @@ impl Edge {
     ) -> BoxFuture<'static, v1::ProduceStreamResponse> {
         let refused =
             |error| Box::pin(std::future::ready(stream_response(request_id, Err(error)))) as _;
-        match self.start_produce(request, caller, forwarder).await {
+        match caller
+            .metered(self.start_produce(request, caller, forwarder))
+            .await
+        {
             Ok(pending) => Box::pin(async move { stream_response(request_id, pending.await) }),
             Err(error) => refused(error),
         }
@@ -138,6 +142,7 @@ impl Edge {
         caller: &Caller,
         forwarder: &ProduceForwarder,
     ) -> Result<BoxFuture<'static, ProduceResult>, ErrorInfo> {
+        caller.throttle(QuotaKind::ProducerByteRate).await;
         let partition = self.choose_partition(&mut request, caller).await?;
         let (logs, accounted_by) = (caller.logs(), AccountedBy::Connection);
         if let Route::Remote(leader) = logs.leader(&partition)? {

@@ -7,6 +7,7 @@ use quorate_types::{ErrorCode, ProducerEpoch, ProducerId};
 use quorate_wire::{ErrorInfo, WireError};
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::access::caller_of;
 use crate::edge::Edge;
 use crate::produce_stream::{self, ProduceResponses};
 use crate::status::{invalid_request, to_status};
@@ -47,7 +48,7 @@ impl Producer for Edge {
         &self,
         request: Request<v1::ProduceRequest>,
     ) -> Result<Response<v1::ProduceResponse>, Status> {
-        let caller = self.caller(&request);
+        let caller = caller_of(&request)?;
         let answer = self.produce_one(request.into_inner(), &caller).await;
         answer.map(Response::new).map_err(|error| to_status(&error))
     }
@@ -58,7 +59,7 @@ impl Producer for Edge {
         &self,
         request: Request<Streaming<v1::ProduceStreamRequest>>,
     ) -> Result<Response<Self::ProduceStreamStream>, Status> {
-        let caller = self.caller(&request);
+        let caller = caller_of(&request)?;
         let answers = produce_stream::serve(self.clone(), request.into_inner(), caller);
         Ok(Response::new(answers))
     }
@@ -67,7 +68,7 @@ impl Producer for Edge {
         &self,
         request: Request<v1::InitProducerRequest>,
     ) -> Result<Response<v1::InitProducerResponse>, Status> {
-        let caller = self.caller(&request);
+        let caller = caller_of(&request)?;
         let assigned = self.assign_producer_id(request.get_ref(), &caller).await;
         let (id, epoch) = assigned.map_err(|error| to_status(&error))?;
         Ok(Response::new(v1::InitProducerResponse {

@@ -17,6 +17,7 @@ use quorate_broker::{
     Broker, LeaderStream, MessagesToFollower, ReplicationTransport, TransportError,
 };
 use quorate_log::Copied;
+use quorate_net::tls::NodeTls;
 use quorate_net::{Connector, MESSAGE_BYTES};
 use quorate_proto::internal as proto;
 use quorate_proto::internal::replication_client::ReplicationClient;
@@ -244,11 +245,11 @@ pub struct ReplicationLink {
 
 impl ReplicationLink {
     /// Opens streams in the name of this node.
-    pub fn new(me: Identity, quorum: QuorumHandle) -> Self {
+    pub fn new(me: Identity, quorum: QuorumHandle, tls: &NodeTls) -> Self {
         Self {
             me,
             quorum,
-            connector: Arc::default(),
+            connector: Arc::new(Connector::between_nodes(tls)),
         }
     }
 

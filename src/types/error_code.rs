@@ -179,14 +179,41 @@ error_codes! {
     FetchSessionIdNotFound = ("FETCH_SESSION_ID_NOT_FOUND", 70), retriable: true;
     /// The leader has no listener of the name that the client uses.
     ListenerNotFound = ("LISTENER_NOT_FOUND", 72), retriable: true;
-    /// The cluster has no authorizer.
+    /// Security is off, and the caller has not logged in.
     SecurityDisabled = ("SECURITY_DISABLED", 54), retriable: false;
+    /// No ACL allows the caller this operation on the topic.
+    TopicAuthorizationFailed = ("TOPIC_AUTHORIZATION_FAILED", 29), retriable: false;
+    /// No ACL allows the caller this operation on the group.
+    GroupAuthorizationFailed = ("GROUP_AUTHORIZATION_FAILED", 30), retriable: false;
+    /// No ACL allows the caller this operation on the cluster, or it needs a super user.
+    ClusterAuthorizationFailed = ("CLUSTER_AUTHORIZATION_FAILED", 31), retriable: false;
+    /// The login is wrong or has ended, or the cluster does not serve such a connection.
+    SaslAuthenticationFailed = ("SASL_AUTHENTICATION_FAILED", 58), retriable: false;
+    /// A SASL message came out of order.
+    IllegalSaslState = ("ILLEGAL_SASL_STATE", 34), retriable: false;
+    /// The resource, for example a user, exists or is named twice.
+    DuplicateResource = ("DUPLICATE_RESOURCE", 92), retriable: false;
+    /// A user's name, salt or number of iterations is not allowed.
+    UnacceptableCredential = ("UNACCEPTABLE_CREDENTIAL", 93), retriable: false;
     /// The cluster does not know this way to authenticate.
     UnsupportedSaslMechanism = ("UNSUPPORTED_SASL_MECHANISM", 33), retriable: false;
     /// There is no such resource, for example no such user.
     ResourceNotFound = ("RESOURCE_NOT_FOUND", 91), retriable: false;
     /// An internal error of the server.
     UnknownServerError = ("UNKNOWN_SERVER_ERROR", -1), retriable: false;
+}
+
+impl ErrorCode {
+    /// Whether the caller was refused for who it is.
+    pub const fn is_access_refused(self) -> bool {
+        matches!(
+            self,
+            Self::TopicAuthorizationFailed
+                | Self::GroupAuthorizationFailed
+                | Self::ClusterAuthorizationFailed
+                | Self::SaslAuthenticationFailed
+        )
+    }
 }
 
 impl std::fmt::Display for ErrorCode {

@@ -23,6 +23,8 @@ pub enum GrpcCode {
     NotFound = 5,
     /// The object already exists.
     AlreadyExists = 6,
+    /// The caller lacks a right.
+    PermissionDenied = 7,
     /// A limit was reached.
     ResourceExhausted = 8,
     /// The system's state does not allow it.
@@ -35,6 +37,8 @@ pub enum GrpcCode {
     Unavailable = 14,
     /// Stored data is damaged or lost.
     DataLoss = 15,
+    /// The login is missing, wrong, or has ended.
+    Unauthenticated = 16,
 }
 
 /// The gRPC code of an error code.
@@ -42,7 +46,9 @@ pub fn grpc_code(code: ErrorCode) -> GrpcCode {
     use ErrorCode as E;
     match code {
         E::UnknownTopicOrPartition | E::UnknownTopicId => GrpcCode::NotFound,
-        E::TopicAlreadyExists => GrpcCode::AlreadyExists,
+        E::TopicAlreadyExists | E::DuplicateResource => GrpcCode::AlreadyExists,
+        E::SaslAuthenticationFailed => GrpcCode::Unauthenticated,
+        code if code.is_access_refused() => GrpcCode::PermissionDenied,
         E::OffsetOutOfRange => GrpcCode::OutOfRange,
         E::RequestTimedOut => GrpcCode::DeadlineExceeded,
         E::ThrottlingQuotaExceeded => GrpcCode::ResourceExhausted,

@@ -4,6 +4,7 @@
 mod convert;
 mod error;
 mod groups;
+mod security;
 mod unsent;
 
 pub use convert::{WireError, acks, acks_to_proto, endpoint_to_proto, producer_epoch, topic_id};
@@ -11,6 +12,11 @@ pub use error::{DOMAIN, ErrorInfo, GrpcCode, grpc_code};
 pub use groups::{
     SUBSCRIPTION_TOPICS, assignor, assignor_to_proto, client_id, group_id, instance_id, member_id,
     subscription,
+};
+pub use security::{
+    acl, acl_to_proto, forwarded_login, keys_to_proto, parse_forwarded_login, policy,
+    policy_to_proto, quota_entity, security_change, security_report, security_report_to_proto,
+    security_to_proto,
 };
 pub use unsent::was_not_sent;
 
@@ -21,3 +27,7 @@ pub const NO_FORWARD: &str = "quorate-no-forward";
 /// The gRPC metadata key of requests that a node has forwarded, with the address of the client. Counts only on
 /// the port for nodes.
 pub const FORWARDED: &str = "quorate-forwarded";
+
+/// The gRPC metadata key with the login of the client that a node calls for, as JSON (SEC-25). Counts only on the port for
+/// nodes.
+pub const FORWARDED_LOGIN: &str = "quorate-forwarded-bin";

@@ -10,7 +10,6 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 use quorate_client::{Client, ClientError};
-use quorate_net::Connector;
 use quorate_proto::v1;
 use quorate_proto::v1::produce_request::Payload;
 use quorate_proto::v1::produce_stream_response::Result as Answer;
@@ -103,7 +102,7 @@ impl RequestSink {
         let led_partitions = (0..self.partitions)
             .filter(|partition| leader(*partition).is_some_and(|(at, _)| at == node))
             .collect();
-        let opened = timeout(OPEN_TIMEOUT, connect(&node)).await;
+        let opened = timeout(OPEN_TIMEOUT, connect(&self.client, &node)).await;
         let (outgoing, answers) =
             opened.map_err(|_| ClientError::Connection(format!("{node}: no answer in time")))??;
         let pending = PendingRequests::new(Mutex::new(Some(HashMap::new())));
@@ -198,9 +197,8 @@ type ProduceStream = (
 
 /// Opens a connection of its own, not the client's, because each sink stands for a separate
 /// program.
-async fn connect(node: &Endpoint) -> Result<ProduceStream, ClientError> {
-    let opened = Connector::new(OPEN_TIMEOUT).connect(node).await;
-    let channel = opened.map_err(|error| ClientError::Connection(format!("{node}: {error}")))?;
+async fn connect(client: &Client, node: &Endpoint) -> Result<ProduceStream, ClientError> {
+    let channel = client.connect(node, OPEN_TIMEOUT).await?;
     let (outgoing, requests) = mpsc::channel(QUEUE_REQUESTS);
     let answers = ProducerClient::new(channel)
         .produce_stream(ReceiverStream::new(requests))

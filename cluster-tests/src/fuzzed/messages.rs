@@ -40,6 +40,7 @@ pub const DECODERS: &[super::Target] = decoders! {
         CommitOffsetsRequest, CommitOffsetsResponse, FetchOffsetsRequest, FetchOffsetsResponse,
         ListGroupsRequest, ListGroupsResponse, DescribeGroupRequest, DescribeGroupResponse,
         DeleteGroupRequest, DeleteGroupResponse,
+        DescribeSecurityRequest, DescribeSecurityResponse, AlterSecurityRequest, AlterSecurityResponse,
     }
     internal {
         RaftRequest, RaftReply, SnapshotChunk, ProposeRequest, ProposeReply,

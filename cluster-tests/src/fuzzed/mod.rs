@@ -8,6 +8,7 @@ mod batches;
 #[path = "../../../src/kafka/frames.rs"]
 mod frames;
 mod kafka;
+mod logins;
 mod message_sets;
 mod messages;
 mod metadata;
@@ -19,6 +20,7 @@ mod seeds;
 
 pub use batches::batches;
 pub use kafka::kafka;
+pub use logins::logins;
 pub use message_sets::message_sets;
 pub use messages::{DECODERS, messages};
 pub use metadata::metadata;
@@ -29,9 +31,10 @@ pub use seeds::{CODECS, seeds};
 pub type Target = (&'static str, fn(&[u8]));
 
 /// Every target. Its corpus and its program in `fuzz/` have the same name.
-pub const TARGETS: [Target; 6] = [
+pub const TARGETS: [Target; 7] = [
     ("batch", batches),
     ("kafka", kafka),
+    ("logins", logins),
     ("message_sets", message_sets),
     ("messages", messages),
     ("metadata", metadata),

@@ -63,6 +63,7 @@ pub fn seeds(target: &str) -> Vec<(String, Vec<u8>)> {
     let named = |(number, bytes): (usize, Vec<u8>)| (format!("{number:02}"), bytes);
     let seeds = match target {
         "kafka" => of_kafka(),
+        "logins" => super::logins::samples(),
         "batch" => of_batches(),
         "message_sets" => of_message_sets(),
         "messages" => of_messages(),

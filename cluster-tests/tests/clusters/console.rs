@@ -37,7 +37,7 @@ async fn answer_to(node: &Endpoint, request: &str) -> String {
 }
 
 /// Sends the fields of a form.
-async fn answer_to_form(node: &Endpoint, request: &str, form: &str) -> String {
+pub async fn answer_to_form(node: &Endpoint, request: &str, form: &str) -> String {
     let mut stream = TcpStream::connect((node.host.as_str(), node.port))
         .await
         .unwrap();
@@ -60,6 +60,8 @@ async fn other_web_sites_get_nothing_and_names_stay_text() {
     let own = format!("Host: {node}");
     for (request, status) in [
         (format!("GET /\n{own}"), "200"),
+        // A proxy's own login (SEC-16).
+        (format!("GET /\n{own}\r\nAuthorization: Basic YTpi"), "200"),
         ("GET /\nHost: quorate.example".to_owned(), "421"),
         ("GET /healthz\nHost: quorate.example".to_owned(), "200"),
         (format!("GET /topics/nothing\n{own}"), "404"),
@@ -376,4 +378,42 @@ async fn a_page_leaves_its_dead_node() {
     let took = killed.elapsed();
     println!("the page was on another node after {} ms", took.as_millis());
     assert!(took < MOVES_WITHIN, "{took:?}");
+}
+
+/// SEC-16.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs chromium: .ci/console"]
+async fn one_login_lasts_when_the_page_moves_to_another_node() {
+    let cluster = DevCluster::start_secure(BINARY, 3).await;
+    let mut browser = Browser::start().await;
+    let first = &cluster.addresses[0];
+    let pictures = std::env::temp_dir().join("quorate-console");
+    std::fs::create_dir_all(&pictures).unwrap();
+    let plain = json!({ "url": format!("http://{first}/failover") });
+    browser.call("Page.navigate", plain).await;
+    browser.wait_until("location.protocol == 'https:'").await;
+    browser.wait_for_text("Password").await;
+    let login = std::fs::read_to_string(cluster.folder("console").join("login")).unwrap();
+    let (user, password) = login.trim().split_once(':').unwrap();
+    for (typed, then) in [("wrong", "password is wrong"), (password, "Start writing")] {
+        browser.save_picture(&pictures.join("login.png")).await;
+        let fill = format!(
+            "document.forms[0].user.value = '{user}'; document.forms[0].password.value = '{typed}'"
+        );
+        browser.value(&fill).await;
+        browser.click("Log in").await;
+        browser.wait_for_text(then).await;
+    }
+    browser.click("Start writing").await;
+    browser.wait_for_text("Now kill a node").await;
+    browser.click("Kill node 1").await;
+    browser
+        .wait_until(&format!("location.host != '{first}'"))
+        .await;
+    browser.wait_for_text("Node 1 was killed").await;
+    browser.click("Security").await;
+    browser.wait_for_text("localhost").await;
+    browser.save_picture(&pictures.join("security.png")).await;
+    browser.click("Log out").await;
+    browser.wait_for_text("Password").await;
 }

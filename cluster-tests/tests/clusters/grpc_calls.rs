@@ -29,7 +29,7 @@ const TOPIC_ID: [u8; 16] = [b't'; 16];
 
 /// Messages as they are on the wire.
 #[derive(Debug, Clone, Copy, Default)]
-struct RawCodec;
+pub struct RawCodec;
 
 impl Codec for RawCodec {
     type Encode = Vec<u8>;

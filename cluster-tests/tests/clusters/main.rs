@@ -32,6 +32,7 @@ mod pauses;
 mod power_loss;
 mod produce_gaps;
 mod python;
+mod rights;
 mod size;
 mod steady;
 mod terminal;

@@ -16,6 +16,9 @@ fn rules(line: &str) -> Vec<String> {
     let mut previous = "";
     for word in words.filter(|word| !word.is_empty()) {
         let is_console = previous.eq_ignore_ascii_case("console");
+        if previous == "SEC" && word.bytes().all(|byte| byte.is_ascii_digit()) {
+            rules.push(format!("SEC-{word}"));
+        }
         previous = word;
         let is_letter = |first: char| LETTERS.contains(first) || is_console && first.is_uppercase();
         let number = word.strip_prefix(is_letter).unwrap_or_default();

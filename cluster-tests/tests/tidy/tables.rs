@@ -11,7 +11,7 @@ pub const LONG: &[(&str, usize, &str)] = &[
     ("src/broker/lifecycle.rs send_heartbeats", 105, "one select loop"),
     ("src/broker/plane.rs on_mail", 99, "an arm for each mail"),
     ("src/log/truncate.rs cut", 79, "takes back each position, in an order that survives a crash"),
-    ("src/metadata/cause.rs fmt", 73, "an arm for each reason"),
+    ("src/metadata/cause.rs fmt", 74, "an arm for each reason"),
     ("src/node/gauges.rs partitions", 104, "a list of metrics"),
     ("src/node/node.rs assemble", 98, "puts the node together, in order"),
     ("src/replication/replica_role.rs on_view", 73, "an arm for each role"),

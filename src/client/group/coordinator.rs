@@ -11,11 +11,11 @@ use quorate_proto::v1::groups_client::GroupsClient;
 use quorate_types::{Endpoint, ErrorCode};
 use rand::Rng;
 use tokio::time::{sleep, timeout};
-use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use crate::address_fallback::Route;
 use crate::client::{Client, RetryBudget, node_error, to_leader};
+use crate::credentials::Channel;
 use crate::error::ClientError;
 use crate::refresh::PATIENCE;
 

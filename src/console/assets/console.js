@@ -97,9 +97,9 @@ addEventListener('pagehide', () => stream?.close())
 addEventListener('pageshow', event => { if (event.persisted) listen() })
 
 // Keys: never while somebody types, and not at all after they were turned off in the list that ? opens.
-const KEYS = [['/', 'find'], ['g o', 'overview'], ['g t', 'topics'], ['g g', 'groups'], ['g n', 'nodes'], ['g e', 'events'],
+const KEYS = [['/', 'find'], ['g o', 'overview'], ['g t', 'topics'], ['g g', 'groups'], ['g n', 'nodes'], ['g e', 'events'], ['g s', 'security'],
   ['g f', 'failover'], ['j k', 'next and previous row'], ['Enter', 'open the row'], ['Esc', 'leave'], ['.', 'pause updates'], ['?', 'this list']]
-const PAGES = { o: '/', t: '/topics', g: '/groups', n: '/nodes', e: '/events', f: '/failover' }
+const PAGES = { o: '/', t: '/topics', g: '/groups', n: '/nodes', e: '/events', f: '/failover', s: '/security' }
 const ROWS = 'tbody tr, .log>li, .needs li'
 let row, gone = 0
 function select(next, scroll = true) {

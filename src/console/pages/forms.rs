@@ -9,9 +9,9 @@ use quorate_metadata::{MetadataImage, Topic};
 use quorate_types::words::{counted, sentence};
 use quorate_types::{GroupId, PartitionId};
 
-use super::Missing;
 use super::messages::record;
 use super::topic_frame::{TopicTab, frame};
+use super::{Missing, check_right};
 use crate::address::{PageAddress, segment};
 use crate::console::Console;
 use crate::form::Form;
@@ -27,6 +27,8 @@ pub(crate) async fn page(
 ) -> Result<Page, Missing> {
     let decoded = address.segments();
     let segments: Vec<&str> = decoded.iter().map(String::as_str).collect();
+    // A form that was refused comes here directly.
+    check_right(console, &segments)?;
     match segments[..] {
         ["create-topic"] => Ok(create_topic(form)),
         ["topics", topic, "produce"] => produce(console, topic, form).await,

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures::future::join;
 use maud::{Markup, html};
+use quorate_auth::Operation;
 use quorate_gateway::TopicKey;
 use quorate_metadata::Topic;
 use quorate_record::Filter;
@@ -39,7 +40,12 @@ const PACE: Duration = Duration::from_millis(250);
 pub(crate) fn stop(console: &Console, address: &PageAddress) {
     let segments = address.segments();
     let name = segments.get(1).map(String::as_str).unwrap_or_default();
-    if let Ok(topic) = console.caller().topics().known(TopicKey::Name(name)) {
+    if let Ok(topic) = console
+        .caller()
+        .topics()
+        .to(Operation::Read)
+        .known(TopicKey::Name(name))
+    {
         console.searches().stop(&wanted(&topic, address));
     }
 }
@@ -74,7 +80,8 @@ pub(crate) async fn page(
     address: &PageAddress,
     visit: Visit,
 ) -> Result<Page, Missing> {
-    let known = console.caller().topics().known(TopicKey::Name(name));
+    let readable = console.caller().topics().to(Operation::Read);
+    let known = readable.known(TopicKey::Name(name));
     let topic = known.map_err(|error| Missing(sentence(&error.message)))?;
     let wanted = wanted(&topic, address);
     let parsed = Filter::parse(&wanted.filter);

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use maud::{Markup, html};
+use quorate_auth::{Operation, Resource};
 use quorate_broker::LogDescription;
 use quorate_metadata::Topic;
 use quorate_types::words::duration;
@@ -70,7 +71,13 @@ impl Reader {
 /// The groups that read a topic, the latest first. Only the first few know their ages.
 pub(super) async fn readers(console: &Console, topic: &Topic, logs: &Logs) -> Vec<Reader> {
     let image = console.caller().metadata();
-    let found = image.groups().iter().filter_map(|(id, group)| {
+    let is_visible = |id: &GroupId| {
+        console
+            .caller()
+            .may(Operation::Describe, Resource::group(id.as_str()))
+    };
+    let visible = image.groups().iter().filter(|(id, _)| is_visible(id));
+    let found = visible.filter_map(|(id, group)| {
         let all = image.offsets(id).into_iter();
         let mut offsets = all
             .filter(|(partition, _)| partition.topic_id == topic.id)

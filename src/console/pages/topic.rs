@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use maud::{Markup, html};
+use quorate_auth::Operation;
 use quorate_broker::LogDescription;
 use quorate_config::{TopicSettings, TopicValue};
 use quorate_gateway::TopicKey;
@@ -144,7 +145,9 @@ pub(crate) async fn page(
         (regions.add("partitions", "panel", &view.partitions(console)))
         div.half {
             (regions.add("groups", "panel", &view.groups()))
-            (regions.add("settings", "panel", &view.settings()))
+            @if console.caller().topics().to(Operation::DescribeConfigs).shows(&topic) {
+                (regions.add("settings", "panel", &view.settings()))
+            }
         }
     };
     let page = Page::new(topic.name.to_string(), Tab::Topics, regions, body);

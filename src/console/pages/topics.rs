@@ -104,7 +104,8 @@ pub(crate) fn sorted(
     let value = column.map_or(ORDERS[1].2, |(_, _, value)| *value);
     let counts = console.insight().counts(image);
     let wanted = search.to_lowercase();
-    let all = image.topics().values();
+    let visible = console.caller().topics();
+    let all = image.topics().values().filter(|topic| visible.shows(topic));
     let topics = all.filter(|topic| topic.name.as_str().to_lowercase().contains(&wanted));
     let mut rows: Vec<TopicRow> = topics
         .map(|topic| row(image, topic, counts.topic(topic.id), latest))

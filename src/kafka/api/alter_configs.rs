@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use kafka_protocol::messages::alter_configs_response::AlterConfigsResourceResponse as AllAltered;
 use kafka_protocol::messages::incremental_alter_configs_response::AlterConfigsResourceResponse;
 use kafka_protocol::messages::{AlterConfigsResponse, IncrementalAlterConfigsResponse};
+use quorate_auth::{Operation, Resource};
 use quorate_config::{TopicSetting, list_items};
 use quorate_gateway::TopicKey;
 use quorate_types::{ErrorCode, RequestError};
@@ -46,7 +47,11 @@ fn alter_list(
         Some(setting) => setting.kind.is_list().then_some(setting.default),
         None => key.ends_with(THROTTLED).then_some(""),
     }?;
-    let topic = session.caller.topics().known(TopicKey::Name(name));
+    let topic = session
+        .caller
+        .topics()
+        .to(Operation::AlterConfigs)
+        .known(TopicKey::Name(name));
     let config = topic.map(|known| known.config).unwrap_or_default();
     let before = list_items(config.get(key).map_or(default, String::as_str));
     let items = list_items(list);
@@ -65,6 +70,8 @@ pub(crate) async fn handle_incremental(
     version: i16,
     mut request: Reader<'_>,
 ) -> Decoded<Body> {
+    // The changes of lists begin with the present settings, and a right may be new.
+    session.caller.fresh_metadata().await;
     let resources = request.structs(|resource| {
         let (kind, name) = (resource.i8()?, resource.string()?);
         let changes = resource
@@ -140,9 +147,10 @@ pub(crate) async fn handle_all(
             .filter_map(|(key, value)| Some((key, value?)))
             .collect();
         // What is not named goes back to its default.
-        let topics = session.caller.topics();
+        let topics = session.caller.topics().to(Operation::AlterConfigs);
         let known = topics
-            .known(TopicKey::Name(name))
+            .find(TopicKey::Name(name))
+            .await
             .map(|topic| topic.config)
             .unwrap_or_default();
         let unset = known.into_keys().filter(|key| !set.contains_key(key));
@@ -173,7 +181,17 @@ async fn alter(
     validate_only: bool,
 ) -> (i16, Option<String>) {
     let refused = |code, why: String| Err(RequestError::new(code, why));
+    let named = if resource.kind == TOPIC {
+        Resource::topic(resource.name)
+    } else {
+        Resource::CLUSTER
+    };
+    let allowed = session
+        .caller
+        .authorize(Operation::AlterConfigs, named)
+        .await;
     let altered = match (resource.kind, resource.refused) {
+        _ if allowed.is_err() => allowed,
         (TOPIC, None) if resource.set.is_empty() && resource.unset.is_empty() => Ok(()),
         (TOPIC, None) => {
             let Alteration {

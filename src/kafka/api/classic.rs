@@ -86,7 +86,12 @@ impl JoinRequest<'_> {
             return Err(RequestError::new(ErrorCode::InvalidSessionTimeout, why));
         }
         let instance = instance_id(self.instance)?;
-        let visible = session.client_id.chars().filter(|c| !c.is_control());
+        let visible = session
+            .caller
+            .login()
+            .client_id
+            .chars()
+            .filter(|c| !c.is_control());
         let client: String = visible.take(NAME_MAX).collect();
         let name: String = instance
             .as_ref()
@@ -110,7 +115,7 @@ impl JoinRequest<'_> {
             profile: ClassicMember {
                 instance,
                 client_id: client,
-                client_host: session.peer.to_string(),
+                client_host: session.caller.login().host.to_string(),
                 session_timeout_ms,
                 rebalance_timeout_ms: u32::try_from(self.rebalance_timeout_ms)
                     .unwrap_or(0)

@@ -7,6 +7,7 @@ use kafka_protocol::messages::CreateTopicsResponse;
 use kafka_protocol::messages::create_topics_response::{
     CreatableTopicConfigs, CreatableTopicResult,
 };
+use quorate_auth::Operation;
 use quorate_config::TopicSettings;
 use quorate_gateway::NewTopic;
 use quorate_metadata::Topic;
@@ -177,12 +178,19 @@ fn describe(
         .partition(&first)
         .map_or(0, |partition| partition.replicas.len());
     let in_force = TopicSettings::in_force(&topic.config, image.feature_level());
-    let configs = in_force.map(|(setting, value, is_set)| {
-        CreatableTopicConfigs::default()
-            .with_name(text(setting.name))
-            .with_value(Some(text(value)))
-            .with_config_source(source(is_set))
-    });
+    let may_see = session
+        .caller
+        .topics()
+        .to(Operation::DescribeConfigs)
+        .shows(topic);
+    let configs = in_force
+        .filter(|_| may_see)
+        .map(|(setting, value, is_set)| {
+            CreatableTopicConfigs::default()
+                .with_name(text(setting.name))
+                .with_value(Some(text(value)))
+                .with_config_source(source(is_set))
+        });
     result
         .with_num_partitions(i32::try_from(topic.partitions).unwrap_or(i32::MAX))
         .with_replication_factor(i16::try_from(replicas).unwrap_or(i16::MAX))

@@ -6,6 +6,7 @@ use kafka_protocol::messages::DeleteRecordsResponse;
 use kafka_protocol::messages::delete_records_response::{
     DeleteRecordsPartitionResult, DeleteRecordsTopicResult,
 };
+use quorate_auth::Operation;
 use quorate_gateway::TopicKey;
 use quorate_types::{ErrorCode, Offset, RequestError};
 
@@ -74,7 +75,7 @@ async fn delete(
         before => Some(Offset::from_signed(before).map_err(out_of_range)?),
     };
     let partition = session
-        .find_partition(TopicKey::Name(topic), number)
+        .find_partition(Operation::Delete, TopicKey::Name(topic), number)
         .await?;
     let logs = session.caller.logs();
     logs.delete_records(&partition, before, timeout).await

@@ -2,10 +2,11 @@
 
 use kafka_protocol::messages::describe_cluster_response::DescribeClusterBroker;
 use kafka_protocol::messages::{BrokerId, DescribeClusterResponse};
+use quorate_auth::Resource;
 use quorate_metadata::BrokerState;
 use quorate_types::ErrorCode;
 
-use crate::api::metadata::{CLUSTER_OPERATIONS, NOT_ASKED};
+use crate::api::metadata::NOT_ASKED;
 use crate::api::text;
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
@@ -46,7 +47,7 @@ pub(crate) fn handle(session: &Session, version: i16, mut request: Reader<'_>) -
     });
     let cluster = image.cluster_id().map(|id| id.to_string());
     let operations = if with_operations {
-        CLUSTER_OPERATIONS
+        session.caller.operations_on(Resource::CLUSTER)
     } else {
         NOT_ASKED
     };

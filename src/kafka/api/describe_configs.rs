@@ -6,6 +6,7 @@ use kafka_protocol::messages::DescribeConfigsResponse;
 use kafka_protocol::messages::describe_configs_response::{
     DescribeConfigsResourceResult, DescribeConfigsResult, DescribeConfigsSynonym,
 };
+use quorate_auth::{Operation, Resource};
 use quorate_config::{TopicSettings, TopicValue};
 use quorate_gateway::TopicKey;
 use quorate_types::{ErrorCode, PartitionId, RequestError, TopicPartition};
@@ -134,10 +135,14 @@ async fn settings(
             .with_documentation(Some(text(help)))
     };
     let me = session.gateway().me().to_string();
+    if requested.kind == BROKER {
+        let (operation, cluster) = (Operation::DescribeConfigs, Resource::CLUSTER);
+        session.caller.authorize(operation, cluster).await?;
+    }
     match requested.kind {
         TOPIC => {
-            let name = TopicKey::Name(requested.name);
-            let topic = session.caller.topics().find(name).await?;
+            let topics = session.caller.topics().to(Operation::DescribeConfigs);
+            let topic = topics.find(TopicKey::Name(requested.name)).await?;
             // A topic with fewer replicas needs all of them. Tools compare this number with the ISR.
             let image = session.caller.metadata();
             let first = TopicPartition::new(topic.id, PartitionId::ZERO);

@@ -1,5 +1,6 @@
 //! DescribeLogDirs: this node's data directory with the sizes of its logs.
 
+use quorate_auth::{Operation, Resource};
 use std::collections::BTreeMap;
 
 use kafka_protocol::messages::DescribeLogDirsResponse;
@@ -7,7 +8,7 @@ use kafka_protocol::messages::describe_log_dirs_response::{
     DescribeLogDirsPartition, DescribeLogDirsResult, DescribeLogDirsTopic,
 };
 
-use crate::api::{Wanted, text, topic_name};
+use crate::api::{Wanted, outcome, text, topic_name};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
@@ -19,9 +20,25 @@ fn signed(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
 
-pub(crate) fn handle(session: &Session, version: i16, mut request: Reader<'_>) -> Decoded<Body> {
+pub(crate) async fn handle(
+    session: &Session,
+    version: i16,
+    mut request: Reader<'_>,
+) -> Decoded<Body> {
     let wanted = Wanted::read(&mut request)?;
     request.tags()?;
+    let allowed = session
+        .caller
+        .authorize(Operation::Describe, Resource::CLUSTER)
+        .await;
+    if allowed.is_err() {
+        // Versions before 3 have no place for it. Their clients take an empty list for this error.
+        let code = if version >= 3 { outcome(allowed).0 } else { 0 };
+        return Ok(Body::of(
+            &DescribeLogDirsResponse::default().with_error_code(code),
+            version,
+        ));
+    }
     let (image, logs) = (session.caller.metadata(), session.caller.logs());
     let mut by_topic: BTreeMap<&str, Vec<DescribeLogDirsPartition>> = BTreeMap::new();
     for (id, size) in logs.hosted() {

@@ -31,6 +31,17 @@ pub(crate) async fn handle(
     // First, because the leader goes on.
     let committed = session.caller.metadata().applied().index.to_signed() + 1;
     let described = session.caller.describe_quorum().await;
+    if let Some(error) = described
+        .as_ref()
+        .err()
+        .filter(|it| it.code.is_access_refused())
+    {
+        let refused = DescribeQuorumResponse::default().with_error_code(error.code.number());
+        return Ok(Body::of(
+            &refused.with_error_message(Some(text(&error.message))),
+            version,
+        ));
+    }
     let topics = requested.iter().map(|(name, numbers)| {
         let partitions = numbers.iter().map(|number| match (*name, *number) {
             (METADATA, 0) => match &described {

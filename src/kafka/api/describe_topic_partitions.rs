@@ -37,13 +37,14 @@ pub(crate) async fn handle(
     };
     request.tags()?;
     let caller = &session.caller;
+    if requested.is_empty() && caller.authorize_list().await.is_err() {
+        return Ok(Body::closing());
+    }
     let image = caller.metadata();
     let mut names: Vec<String> = if requested.is_empty() {
-        image
-            .topics()
-            .values()
-            .map(|topic| topic.name.to_string())
-            .collect()
+        let all = image.topics().values();
+        let shown = all.filter(|topic| caller.topics().shows(topic));
+        shown.map(|topic| topic.name.to_string()).collect()
     } else {
         requested.into_iter().map(str::to_owned).collect()
     };

@@ -2,6 +2,7 @@
 
 use kafka_protocol::messages::ElectLeadersResponse;
 use kafka_protocol::messages::elect_leaders_response::{PartitionResult, ReplicaElectionResult};
+use quorate_auth::{Operation, Resource};
 use quorate_gateway::Election;
 use quorate_types::{ErrorCode, PartitionId, RequestError, TopicName, TopicPartition};
 
@@ -10,6 +11,17 @@ use crate::errors::{self, ErrorsOf, NONE};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
+
+fn election(kind: i8) -> Result<Election, RequestError> {
+    match kind {
+        0 => Ok(Election::Preferred),
+        1 => Ok(Election::Unclean),
+        _ => Err(RequestError::new(
+            ErrorCode::InvalidRequest,
+            "the type of an election is 0 (preferred) or 1 (unclean)",
+        )),
+    }
+}
 
 pub(crate) async fn handle(
     session: &Session,
@@ -25,8 +37,9 @@ pub(crate) async fn handle(
     request.tags()?;
     let image = session.caller.newest_metadata().await;
     let all = wanted.is_none();
+    let may_elect = session.caller.may(Operation::Alter, Resource::CLUSTER);
     let topics = wanted.unwrap_or_else(|| {
-        let topics = image.topics().values();
+        let topics = image.topics().values().filter(|_| may_elect);
         let with_partitions =
             topics.map(|topic| (topic.name.as_str(), (0..topic.partitions as i32).collect()));
         with_partitions.collect()
@@ -41,18 +54,14 @@ pub(crate) async fn handle(
         .iter()
         .flat_map(|(name, numbers)| numbers.iter().filter_map(|number| id(name, *number)))
         .collect();
-    let elected = match kind {
-        0 | 1 => {
-            let election = [Election::Preferred, Election::Unclean][usize::from(kind == 1)];
-            let timeout = session.gateway().request_timeout(millis);
-            let topics = session.caller.topics();
-            topics.elect_leaders(election, &found, timeout).await
-        }
-        _ => Err(RequestError::new(
-            ErrorCode::InvalidRequest,
-            "the type of an election is 0 (preferred) or 1 (unclean)",
-        )),
+    let timeout = session.gateway().request_timeout(millis);
+    let changes = session.caller.topics();
+    let elected = match election(kind) {
+        Ok(it) => changes.elect_leaders(it, &found, timeout).await,
+        Err(error) => Err(error),
     };
+    let failure = elected.as_ref().err().cloned();
+    let denial = failure.filter(|error| error.code.is_access_refused());
     let (elections, refused) = match elected {
         Ok(outcomes) => (outcomes, None),
         // Version 0 has no place for an error of the whole request.
@@ -64,7 +73,7 @@ pub(crate) async fn handle(
     for (name, numbers) in topics.iter().filter(|_| refused.is_none()) {
         let described = numbers.iter().filter_map(|number| {
             let outcome = id(name, *number).and_then(|_known| outcomes.next());
-            result(*number, outcome, all)
+            result(*number, denial.clone().map(Err).or(outcome), all)
         });
         let partitions: Vec<_> = described.collect();
         if !partitions.is_empty() {

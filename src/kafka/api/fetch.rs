@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quorate_auth::{Operation, QuotaKind};
 use quorate_broker::{FetchLimits, FetchPosition, Fetched};
 use quorate_gateway::{Caller, PartitionMetadata, TopicKey};
 use quorate_types::{ErrorCode, NodeId, Offset, RequestError, TopicId};
 
-use crate::api::produce::{current_leader, node_endpoints};
+use crate::api::produce::{current_leader, node_endpoints, throttle_time};
 use crate::api::{for_each, leader_epoch};
 use crate::errors::{self, ErrorsOf, NONE};
 use crate::reader::{Decoded, Reader};
@@ -138,7 +139,9 @@ async fn find(
         return Err(RequestError::new(ErrorCode::OffsetOutOfRange, why));
     }
     let key = topic.id.map_or(TopicKey::Name(topic.name), TopicKey::Id);
-    session.find_partition(key, requested.number).await
+    session
+        .find_partition(Operation::Read, key, requested.number)
+        .await
 }
 
 pub(crate) async fn handle(
@@ -235,7 +238,7 @@ impl FetchResponse<'_> {
         let version = self.version;
         let mut out = Writer::new(ApiKey::Fetch.is_flexible(version));
         if version >= 1 {
-            out.i32(0);
+            out.i32(throttle_time(self.caller, QuotaKind::ConsumerByteRate));
         }
         if version >= 7 {
             out.i16(NONE);

@@ -2,9 +2,10 @@
 
 use kafka_protocol::messages::find_coordinator_response::Coordinator;
 use kafka_protocol::messages::{BrokerId, FindCoordinatorResponse};
+use quorate_auth::Operation;
 use quorate_types::{Endpoint, ErrorCode, NodeId, RequestError};
 
-use crate::api::{group_id, text};
+use crate::api::{for_each, group_id, text};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::{Session, node_number};
@@ -31,8 +32,9 @@ pub(crate) async fn handle(
         None => request.list(Reader::string)?,
     };
     request.tags()?;
-    let coordinators = keys.iter().map(|key| {
-        let (code, message, node, address) = match find(session, kind, key) {
+    let lookups = for_each(&keys, |key| find(session, kind, key)).await;
+    let coordinators = keys.iter().zip(lookups).map(|(key, lookup)| {
+        let (code, message, node, address) = match lookup {
             Ok((node, address)) => (0, None, Some(node), address),
             Err(error) => {
                 let address = Endpoint {
@@ -78,7 +80,7 @@ pub(crate) async fn handle(
     Ok(Body::of(&response, version))
 }
 
-fn find(session: &Session, kind: i8, key: &str) -> Result<(NodeId, Endpoint), RequestError> {
+async fn find(session: &Session, kind: i8, key: &str) -> Result<(NodeId, Endpoint), RequestError> {
     match kind {
         GROUP => {}
         TRANSACTION => {
@@ -91,6 +93,11 @@ fn find(session: &Session, kind: i8, key: &str) -> Result<(NodeId, Endpoint), Re
             return Err(RequestError::new(ErrorCode::InvalidRequest, why));
         }
     }
+    session
+        .caller
+        .groups()
+        .authorize(Operation::Describe, key)
+        .await?;
     let group = group_id(key)?;
     let image = session.caller.metadata();
     let known = image

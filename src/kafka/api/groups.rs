@@ -9,16 +9,17 @@ use kafka_protocol::messages::list_groups_response::ListedGroup;
 use kafka_protocol::messages::{
     DeleteGroupsResponse, DescribeGroupsResponse, GroupId as KafkaGroupId, ListGroupsResponse,
 };
+use quorate_auth::{Operation, Resource};
 use quorate_metadata::{Group, GroupMembers, Member, MetadataImage};
 use quorate_types::{ErrorCode, GroupId, TopicPartition};
 
-use crate::api::{group_id, text};
+use crate::api::{for_each, group_id, text};
 use crate::errors::{self, ErrorsOf, NONE};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
 
-/// The permitted operations were not asked for, or are not known.
+/// The permitted operations were not asked for.
 const NO_OPERATIONS: i32 = i32::MIN;
 /// The type of groups that the coordinator assigns, by what their members are to each other.
 const CONSUMERS: &str = "consumer";
@@ -64,6 +65,17 @@ pub(crate) async fn list(
     };
     let (states, types) = (filter(4)?, filter(5)?);
     request.tags()?;
+    if let Err(error) = session.caller.authorize_list().await {
+        let code = if error.code.is_retriable() {
+            ErrorCode::CoordinatorNotAvailable
+        } else {
+            error.code
+        };
+        return Ok(Body::of(
+            &ListGroupsResponse::default().with_error_code(code.number()),
+            version,
+        ));
+    }
     let image = session.caller.newest_metadata().await;
     let me = session.gateway().me();
     let is_wanted = |wanted: &[&str], is: &str| {
@@ -74,7 +86,8 @@ pub(crate) async fn list(
             GroupMembers::Consumer(ref consumer) if !consumer.members.is_empty() => CONSUMERS,
             _ => "classic",
         };
-        let here = image.coordinator(id).coordinator == Some(me);
+        let here =
+            image.coordinator(id).coordinator == Some(me) && session.caller.groups().shows(id);
         let listed = here && is_wanted(&states, state(group)) && is_wanted(&types, kind);
         listed.then(|| {
             let entry = ListedGroup::default()
@@ -94,15 +107,23 @@ pub(crate) async fn describe(
     mut request: Reader<'_>,
 ) -> Decoded<Body> {
     let ids = request.list(Reader::string)?;
-    if version >= 3 {
-        let _with_operations = request.bool()?;
-    }
+    let with_operations = version >= 3 && request.bool()?;
     request.tags()?;
     let fresh = session.caller.fresh_metadata().await;
-    let groups = ids.iter().map(|name| {
-        let described = DescribedGroup::default()
+    let rights = for_each(&ids, |name| {
+        session.caller.groups().authorize(Operation::Describe, name)
+    })
+    .await;
+    let groups = ids.iter().zip(rights).map(|(name, allowed)| {
+        let mut described = DescribedGroup::default()
             .with_group_id(KafkaGroupId(text(name)))
             .with_authorized_operations(NO_OPERATIONS);
+        if let Err(error) = allowed {
+            return described.with_error_code(error.code.number());
+        }
+        if with_operations {
+            described.authorized_operations = session.caller.operations_on(Resource::group(name));
+        }
         let Some(image) = &fresh else {
             let code = ErrorCode::CoordinatorNotAvailable.number();
             return described.with_error_code(code);

@@ -2,20 +2,35 @@
 
 use kafka_protocol::messages::ListConfigResourcesResponse;
 use kafka_protocol::messages::list_config_resources_response::ConfigResource;
+use quorate_auth::{Operation, Resource};
 
 use crate::api::describe_configs::{BROKER, TOPIC};
-use crate::api::text;
+use crate::api::{outcome, text};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
 
-pub(crate) fn handle(session: &Session, version: i16, mut request: Reader<'_>) -> Decoded<Body> {
+pub(crate) async fn handle(
+    session: &Session,
+    version: i16,
+    mut request: Reader<'_>,
+) -> Decoded<Body> {
     // Version 0 lists subscriptions to client metrics, of which there are none.
     let kinds = match version {
         0 => None,
         _ => Some(request.list(Reader::i8)?),
     };
     request.tags()?;
+    let allowed = session
+        .caller
+        .authorize(Operation::DescribeConfigs, Resource::CLUSTER)
+        .await;
+    if let (code, Some(_)) = outcome(allowed) {
+        return Ok(Body::of(
+            &ListConfigResourcesResponse::default().with_error_code(code),
+            version,
+        ));
+    }
     let is_asked = |kind: i8| {
         kinds
             .as_ref()

@@ -4,6 +4,7 @@ use kafka_protocol::messages::ListOffsetsResponse;
 use kafka_protocol::messages::list_offsets_response::{
     ListOffsetsPartitionResponse, ListOffsetsTopicResponse,
 };
+use quorate_auth::Operation;
 use quorate_broker::{ListedOffset, OffsetPosition};
 use quorate_gateway::{OffsetLookup, TopicKey};
 use quorate_types::{ErrorCode, LeaderEpoch, RequestError, Timestamp};
@@ -121,7 +122,11 @@ async fn look_up(
         }
     };
     let partition = session
-        .find_partition(TopicKey::Name(topic), requested.partition)
+        .find_partition(
+            Operation::Describe,
+            TopicKey::Name(topic),
+            requested.partition,
+        )
         .await?;
     let lookup = OffsetLookup {
         current_epoch: requested.current_epoch,

@@ -6,17 +6,30 @@ use kafka_protocol::messages::list_partition_reassignments_response::{
     OngoingPartitionReassignment, OngoingTopicReassignment,
 };
 use kafka_protocol::messages::{BrokerId, ListPartitionReassignmentsResponse};
+use quorate_auth::{Operation, Resource};
 use quorate_types::NodeId;
 
-use crate::api::{Wanted, topic_name};
+use crate::api::{Wanted, outcome, topic_name};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::{Session, node_number};
 
-pub(crate) fn handle(session: &Session, version: i16, mut request: Reader<'_>) -> Decoded<Body> {
+pub(crate) async fn handle(
+    session: &Session,
+    version: i16,
+    mut request: Reader<'_>,
+) -> Decoded<Body> {
     let _timeout = request.i32()?;
     let wanted = Wanted::read(&mut request)?;
     request.tags()?;
+    let allowed = session
+        .caller
+        .authorize(Operation::Describe, Resource::CLUSTER)
+        .await;
+    if let (code, message @ Some(_)) = outcome(allowed) {
+        let refused = ListPartitionReassignmentsResponse::default().with_error_code(code);
+        return Ok(Body::of(&refused.with_error_message(message), version));
+    }
     let numbers = |nodes: &[NodeId]| {
         let numbers = nodes.iter().map(|node| BrokerId(node_number(Some(*node))));
         numbers.collect::<Vec<_>>()

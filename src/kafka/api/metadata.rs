@@ -9,6 +9,7 @@ use kafka_protocol::messages::metadata_response::{
     MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic,
 };
 use kafka_protocol::messages::{BrokerId, MetadataResponse};
+use quorate_auth::Resource;
 use quorate_gateway::{NewTopic, TopicKey};
 use quorate_metadata::{Broker, BrokerState, MetadataImage, Registration, Topic};
 use quorate_types::{
@@ -25,10 +26,6 @@ use crate::session::{Session, node_number};
 
 /// Authorized operations that were not asked for.
 pub(crate) const NOT_ASKED: i32 = i32::MIN;
-/// All operations on a topic, and on the cluster, as bits (KIP-430). There are no access rights yet.
-const TOPIC_OPERATIONS: i32 = 0b1101_1111_1000;
-pub(crate) const CLUSTER_OPERATIONS: i32 = 0b1_1111_1010_0000;
-
 /// Topics that Kafka keeps for itself. They do not exist here, and no client may create them by asking.
 const INTERNAL_TOPICS: [&str; 2] = ["__consumer_offsets", "__transaction_state"];
 
@@ -92,6 +89,9 @@ pub(crate) async fn handle(
         // needs a little time to notice.
         sleep(NOTICE_TIME).await;
     }
+    if requested.topics.is_none() && session.caller.authorize_list().await.is_err() {
+        return Ok(Body::closing());
+    }
     session.caller.topics().wait_for_new_leaders().await;
     let may_create = requested.may_create && session.shared.auto_create_topics;
     let topics = requested.topics.as_deref().unwrap_or_default();
@@ -110,7 +110,11 @@ pub(crate) async fn handle(
         restarting: restarting.clone(),
     };
     let encode_all = || {
-        let mut topics: Vec<Topic> = image.topics().values().cloned().collect();
+        let shown = image
+            .topics()
+            .values()
+            .filter(|topic| session.caller.topics().shows(topic));
+        let mut topics: Vec<Topic> = shown.cloned().collect();
         topics.sort_by(|a, b| a.name.cmp(&b.name));
         let found = topics
             .into_iter()
@@ -119,6 +123,9 @@ pub(crate) async fn handle(
         let response = respond(session, &image, version, &requested, found, &restarting);
         encode(&response, version)
     };
+    if !session.caller.may_do_everything() {
+        return Ok(Body::encoded(encode_all()));
+    }
     let all_topics = &session.shared.all_topics;
     Ok(Body::encoded(
         all_topics.response(&image, variant, encode_all),
@@ -149,8 +156,9 @@ fn respond(
                     .with_topic_id(asked.id.map(uuid).unwrap_or_default())
             }
         };
+        let name = topic.name.as_ref().map_or("", |name| name.as_str());
         topic.topic_authorized_operations = if requested.topic_operations {
-            TOPIC_OPERATIONS
+            session.caller.operations_on(Resource::topic(name))
         } else {
             NOT_ASKED
         };
@@ -163,7 +171,7 @@ fn respond(
         .with_controller_id(BrokerId(node_number(Some(session.gateway().me()))))
         .with_cluster_id(image.cluster_id().map(|id| text(&id.to_string())));
     response.cluster_authorized_operations = if requested.cluster_operations {
-        CLUSTER_OPERATIONS
+        session.caller.operations_on(Resource::CLUSTER)
     } else {
         NOT_ASKED
     };

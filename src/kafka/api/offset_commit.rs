@@ -6,6 +6,7 @@ use kafka_protocol::messages::OffsetCommitResponse;
 use kafka_protocol::messages::offset_commit_response::{
     OffsetCommitResponsePartition, OffsetCommitResponseTopic,
 };
+use quorate_auth::Operation;
 use quorate_gateway::{NamedOffset, TopicKey};
 use quorate_metadata::Committer;
 use quorate_types::{
@@ -122,6 +123,11 @@ async fn commit(
             })
         }
     };
+    session
+        .caller
+        .groups()
+        .authorize(Operation::Read, request.group)
+        .await?;
     if request.instance.is_some() && has_successor(session, &group, request) {
         let why = "another member has joined with this instance id".to_owned();
         return Err(invalid(ErrorCode::FencedInstanceId, why));

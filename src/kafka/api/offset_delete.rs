@@ -6,6 +6,7 @@ use kafka_protocol::messages::OffsetDeleteResponse;
 use kafka_protocol::messages::offset_delete_response::{
     OffsetDeleteResponsePartition, OffsetDeleteResponseTopic,
 };
+use quorate_auth::Operation;
 use quorate_gateway::{NamedOffset, TopicKey};
 use quorate_group::topics_of_all;
 use quorate_metadata::Committer;
@@ -62,6 +63,8 @@ async fn delete(
     id: &GroupId,
     places: &[(&str, &i32)],
 ) -> Result<Refused, RequestError> {
+    let groups = session.caller.groups();
+    groups.authorize(Operation::Delete, id.as_str()).await?;
     // Without a quorum, nobody knows whether the group exists (R18), and the deletion times out.
     let image = session.caller.fresh_metadata().await;
     let lookup = image.as_ref().map(|current| current.group(id));
@@ -110,10 +113,7 @@ async fn delete(
             seq: None,
         })
     });
-    let (groups, timeout) = (
-        session.caller.groups(),
-        session.gateway().request_timeout(0),
-    );
+    let timeout = session.gateway().request_timeout(0);
     let more = groups.commit(id, by, &offsets, timeout).await?;
     for (index, code) in more {
         if matches!(

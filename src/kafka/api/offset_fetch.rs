@@ -5,6 +5,8 @@ use kafka_protocol::messages::offset_fetch_response::{
     OffsetFetchResponseTopic, OffsetFetchResponseTopics,
 };
 use kafka_protocol::messages::{GroupId as KafkaGroupId, OffsetFetchResponse};
+use quorate_auth::{Operation, Resource};
+use quorate_gateway::Caller;
 use quorate_metadata::{CommittedOffset, MetadataImage, Offsets};
 use quorate_types::{ErrorCode, GroupId, LeaderEpoch, PartitionId, TopicName, TopicPartition};
 
@@ -26,6 +28,8 @@ struct RequestedGroup<'a> {
 /// The offsets of a topic.
 struct Committed {
     topic: String,
+    /// The error of all its partitions.
+    code: i16,
     partitions: Vec<(i32, Option<CommittedOffset>)>,
 }
 
@@ -60,7 +64,9 @@ pub(crate) async fn handle(
     // The offsets are in the metadata, so any node can answer: clients get no error when a coordinator moves. That
     // matters, because some take one for "nothing was committed".
     let image = session.caller.fresh_metadata().await;
-    let mut answers = groups.iter().map(|group| fetch(image.as_deref(), group));
+    let mut answers = groups
+        .iter()
+        .map(|group| fetch(&session.caller, image.as_deref(), group));
     let response = match version {
         ..8 => one_group(version, answers.next().unwrap_or_default()),
         _ => OffsetFetchResponse::default().with_groups(answers.map(several_groups).collect()),
@@ -77,19 +83,49 @@ struct GroupOffsets<'a> {
     topics: Vec<Committed>,
 }
 
-fn fetch<'a>(image: Option<&MetadataImage>, requested: &RequestedGroup<'a>) -> GroupOffsets<'a> {
+/// The image is confirmed, so a refusal is final.
+fn check(caller: &Caller, resource: Resource<'_>) -> Result<(), ErrorCode> {
+    let allowed = caller.check(Operation::Describe, resource);
+    allowed
+        .inspect_err(|error| caller.note_refusal(error))
+        .map_err(|error| error.code)
+}
+
+fn fetch<'a>(
+    caller: &Caller,
+    image: Option<&MetadataImage>,
+    requested: &RequestedGroup<'a>,
+) -> GroupOffsets<'a> {
     let found = match (GroupId::new(requested.id), image) {
         (Err(_), _) => Err(ErrorCode::InvalidGroupId),
         // Every client asks again after this one.
         (_, None) => Err(ErrorCode::CoordinatorLoadInProgress),
-        (Ok(group), Some(current)) => Ok((current, group)),
+        (Ok(group), Some(current)) => {
+            check(caller, Resource::group(requested.id)).map(|()| (current, group))
+        }
     };
-    let topics = match (&found, &requested.topics) {
+    let mut topics = match (&found, &requested.topics) {
         (Ok((image, group)), Some(topics)) => named(image, &image.offsets(group), topics),
         (Ok((image, group)), None) => all(image, group),
         (Err(_), Some(topics)) => named(&MetadataImage::default(), &Offsets::new(), topics),
         (Err(_), None) => Vec::new(),
     };
+    if requested.topics.is_none() {
+        topics.retain(|topic| caller.may(Operation::Describe, Resource::topic(&topic.topic)));
+    }
+    for topic in &mut topics {
+        let allowed = found
+            .as_ref()
+            .map_err(|code| *code)
+            .and_then(|_| check(caller, Resource::topic(&topic.topic)));
+        if let Err(code) = allowed {
+            topic.code = code.number();
+            topic
+                .partitions
+                .iter_mut()
+                .for_each(|(_, offset)| *offset = None);
+        }
+    }
     GroupOffsets {
         id: requested.id,
         code: found.err().map_or(NONE, ErrorCode::number),
@@ -110,6 +146,7 @@ fn named(image: &MetadataImage, offsets: &Offsets, topics: &Partitions<'_>) -> V
         };
         Committed {
             topic: (*name).to_owned(),
+            code: NONE,
             partitions: numbers
                 .iter()
                 .map(|number| (*number, committed(*number)))
@@ -130,6 +167,7 @@ fn all(image: &MetadataImage, group: &GroupId) -> Vec<Committed> {
             last = Some(topic.id);
             topics.push(Committed {
                 topic: topic.name.to_string(),
+                code: NONE,
                 partitions: Vec::new(),
             });
         }
@@ -148,7 +186,7 @@ fn one_group(version: i16, group: GroupOffsets<'_>) -> OffsetFetchResponse {
         let partitions = topic.partitions.into_iter().map(|(number, offset)| {
             let base = OffsetFetchResponsePartition::default()
                 .with_partition_index(number)
-                .with_error_code(code);
+                .with_error_code(topic.code);
             let Some(committed) = offset else {
                 return base.with_committed_offset(-1).with_metadata(Some(text("")));
             };
@@ -177,7 +215,7 @@ fn several_groups(group: GroupOffsets<'_>) -> OffsetFetchResponseGroup {
         let partitions = topic.partitions.into_iter().map(|(number, offset)| {
             let described = OffsetFetchResponsePartitions::default()
                 .with_partition_index(number)
-                .with_error_code(code);
+                .with_error_code(topic.code);
             match offset {
                 Some(committed) => described
                     .with_committed_offset(committed_number(committed.offset))

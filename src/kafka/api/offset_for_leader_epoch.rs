@@ -4,6 +4,7 @@ use kafka_protocol::messages::OffsetForLeaderEpochResponse;
 use kafka_protocol::messages::offset_for_leader_epoch_response::{
     EpochEndOffset, OffsetForLeaderTopicResult,
 };
+use quorate_auth::Operation;
 use quorate_gateway::TopicKey;
 use quorate_types::{LeaderEpoch, Offset, RequestError};
 
@@ -63,7 +64,11 @@ async fn look_up(
 ) -> Result<Option<(LeaderEpoch, Offset)>, RequestError> {
     let logs = session.caller.logs();
     let partition = session
-        .find_partition(TopicKey::Name(topic), requested.partition)
+        .find_partition(
+            Operation::Describe,
+            TopicKey::Name(topic),
+            requested.partition,
+        )
         .await?;
     logs.leader(&partition)?;
     let Some(epoch) = requested.epoch else {

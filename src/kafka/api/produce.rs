@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all, ready};
+use quorate_auth::{Operation, QuotaKind};
 use quorate_broker::ProduceCall;
 use quorate_gateway::{Caller, PartitionMetadata, StartedProduce, TopicKey, batch_error};
 use quorate_record::Batch;
@@ -180,6 +181,11 @@ async fn prepare(
     records: Bytes,
 ) -> Result<(PartitionMetadata, ProduceCall), RequestError> {
     check_request(request)?;
+    // The right comes first: old formats are decompressed here.
+    let key = topic.id.map_or(TopicKey::Name(&topic.name), TopicKey::Id);
+    let found = session
+        .find_partition(Operation::Write, key, partition)
+        .await?;
     let decoded = match version {
         BATCHES_FROM.. => Batch::parse_produced(records),
         _ => {
@@ -196,8 +202,6 @@ async fn prepare(
     if let Some(tag) = &batch.header().producer {
         session.caller.check_producer(tag)?;
     }
-    let key = topic.id.map_or(TopicKey::Name(&topic.name), TopicKey::Id);
-    let found = session.find_partition(key, partition).await?;
     let timeout_ms = u32::try_from(request.timeout_ms).unwrap_or(0);
     let call = ProduceCall {
         partition: found.id,
@@ -275,7 +279,7 @@ impl PendingResponse {
             out.tags(&[]);
         }
         if version >= 1 {
-            out.i32(0);
+            out.i32(throttle_time(&self.caller, QuotaKind::ProducerByteRate));
         }
         let endpoints = node_endpoints(&self.caller, &self.listener, leaders);
         out.tags(&endpoints);
@@ -320,6 +324,11 @@ fn encode_result(out: &mut Writer, version: i16, result: PartitionResult) -> Opt
     };
     out.tags(&[(0, current_leader(leader.node, leader.epoch.to_signed()))]);
     Some(leader.node)
+}
+
+/// How long the client's next request will wait, in milliseconds (KIP-219).
+pub(crate) fn throttle_time(caller: &Caller, kind: QuotaKind) -> i32 {
+    i32::try_from(caller.delay(kind).as_millis()).unwrap_or(i32::MAX)
 }
 
 /// The content of the tagged field `CurrentLeader`.

@@ -133,6 +133,7 @@ impl Voter {
     pub(crate) async fn start(&mut self, controllers: &Controllers) {
         self.starts += 1;
         let config = QuorumConfig {
+            tls: quorate_net::tls::NodeTls::default(),
             node: self.node,
             directory: self.directory,
             incarnation: Incarnation {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use quorate_auth::Operation;
 use quorate_broker::{FetchLimits, FetchPosition, Holder, OffsetPosition};
 use quorate_gateway::{Caller, OffsetLookup, TopicKey, fetch_error};
 use quorate_proto::v1;
@@ -255,7 +256,12 @@ impl PartitionReader {
     fn with_position(&self, error: ErrorInfo) -> ErrorInfo {
         // This node's image had the topic, so it is missing only if it was deleted.
         let key = TopicKey::Both(&self.topic, self.topic_id);
-        let deleted = self.caller.topics().known(key).err();
+        let deleted = self
+            .caller
+            .topics()
+            .known(key)
+            .err()
+            .filter(|it| !it.code.is_access_refused());
         let mut reported = deleted.map_or(error, ErrorInfo::from);
         let mut add = |key: &str, value: String| {
             reported.metadata.entry(key.to_owned()).or_insert(value);
@@ -375,7 +381,8 @@ impl PartitionReader {
                     Some(_) => Holder::ReservedStream,
                     None => Holder::Stream,
                 };
-                let partition = caller.topics().find_partition(topic, number).await?;
+                let readable = caller.topics().to(Operation::Read);
+                let partition = readable.find_partition(topic, number).await?;
                 let fetch = logs.fetch(&partition, position, limits, holder);
                 let (answer, memory) = fetch.await?;
                 let is_empty = answer.bytes.is_empty();

@@ -8,6 +8,7 @@ use std::ops::Bound;
 
 use futures::StreamExt;
 use futures::stream;
+use quorate_auth::Operation;
 use quorate_gateway::Caller;
 use quorate_group::{GroupState, classic_partitions, partition_owners};
 use quorate_metadata::{
@@ -96,11 +97,13 @@ impl Edge {
             Some(last) => Bound::Excluded(last),
             None => Bound::Unbounded,
         };
+        caller.authorize_list().await?;
         let image = match from {
             Bound::Unbounded => caller.newest_metadata().await,
             _ => caller.metadata(),
         };
-        let mut groups = image.groups().range((from, Bound::Unbounded));
+        let rest = image.groups().range((from, Bound::Unbounded));
+        let mut groups = rest.filter(|(id, _)| caller.groups().shows(id));
         let entries = groups.by_ref().take(GROUPS_PER_PAGE);
         let page = entries
             .map(|(id, group)| summary(&image, id, group))
@@ -117,6 +120,10 @@ impl Edge {
         caller: &Caller,
     ) -> Result<v1::DescribeGroupResponse, ErrorInfo> {
         let id = quorate_wire::group_id(&request.group)?;
+        caller
+            .groups()
+            .authorize(Operation::Describe, id.as_str())
+            .await?;
         let is_first_page = request.after_partition.is_none() && request.after_member.is_none();
         let mut image = if is_first_page {
             caller.newest_metadata().await
@@ -181,7 +188,12 @@ async fn group_lag(
     let mut partitions: Vec<TopicPartition> = committed.keys().copied().collect();
     let owners = &partition_owners(image, group);
     partitions.extend(owners.keys().copied());
-    partitions.retain(|id| after.is_none_or(|last| *id > last));
+    let is_shown = |id: &TopicPartition| {
+        image
+            .topic(id.topic_id)
+            .is_some_and(|topic| caller.topics().shows(topic))
+    };
+    partitions.retain(|id| after.is_none_or(|last| *id > last) && is_shown(id));
     partitions.sort();
     partitions.dedup();
     let on_page = page.take(partitions.into_iter(), |id| {

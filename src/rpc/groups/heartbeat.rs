@@ -130,7 +130,7 @@ fn parse_heartbeat(
     caller: &Caller,
 ) -> Result<Heartbeat, ErrorInfo> {
     let (timing, image) = (caller.groups().timing(), caller.metadata());
-    let check = |profile| check_profile(timing, profile, &caller.client().host);
+    let check = |profile| check_profile(timing, profile, &caller.login().host.to_string());
     let profile = request.profile.as_ref().map(check);
     Ok(Heartbeat {
         group,

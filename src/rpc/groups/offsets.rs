@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
+use quorate_auth::Operation;
 use quorate_gateway::{Caller, NamedOffset, Retry, Route, TopicKey};
 use quorate_metadata::{CommittedOffset, CommittedPosition, Committer, MetadataImage};
 use quorate_proto::v1;
@@ -99,6 +100,10 @@ impl Edge {
         caller: &Caller,
     ) -> Result<v1::FetchOffsetsResponse, ErrorInfo> {
         let group = quorate_wire::group_id(&request.group)?;
+        caller
+            .groups()
+            .authorize(Operation::Describe, group.as_str())
+            .await?;
         let image = image_with_commits(caller).await?;
         let requested = requested_partitions(&request.partitions, caller)?;
         let after = request.after.as_ref().map(parse_place).transpose()?;
@@ -109,7 +114,9 @@ impl Edge {
             let is_among = |numbers: &BTreeSet<_>| {
                 numbers.is_empty() || numbers.contains(&partition.partition)
             };
-            requested.is_empty() || numbers.is_some_and(is_among)
+            let topic = image.topic(partition.topic_id);
+            let is_shown = || topic.is_some_and(|known| caller.topics().shows(known));
+            requested.is_empty() && is_shown() || numbers.is_some_and(is_among)
         };
         let offsets = committed
             .range((from, Bound::Unbounded))
@@ -148,7 +155,9 @@ fn requested_partitions(
         let bytes = Some(&requested.topic_id[..]).filter(|id| !id.is_empty());
         let id = bytes.map(quorate_wire::topic_id).transpose();
         let key = TopicKey::new(&requested.topic, id.map_err(invalid_request)?);
-        let topic = known.known(key)?;
+        let topic = known
+            .known(key)
+            .inspect_err(|error| caller.note_refusal(error))?;
         let numbers = requested.partitions.iter().map(|signed| {
             let number = PartitionId::from_signed(*signed).map_err(invalid_request)?;
             let partition = known.known_partition(topic.clone(), number)?;

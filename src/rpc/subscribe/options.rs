@@ -36,7 +36,11 @@ impl SubscribeOptions {
         let requested = join
             .profile
             .ok_or_else(|| invalid_request("join needs a profile: the topics to read"))?;
-        let profile = check_profile(caller.groups().timing(), &requested, &caller.client().host)?;
+        let profile = check_profile(
+            caller.groups().timing(),
+            &requested,
+            &caller.login().host.to_string(),
+        )?;
         let position = v1::Position::try_from(join.start);
         let start = position.map_err(|_| invalid_request("start is no position"))?;
         let granted = Credit::new(join.credit_bytes);

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use axum::body::Bytes;
-use axum::extract::{Path, State};
+use axum::extract::{Extension, Path};
 use axum::response::{IntoResponse, Redirect, Response};
+use quorate_auth::{Operation, Resource};
 use quorate_types::{NodeId, TopicName};
 use tokio::time::sleep;
 
@@ -19,12 +20,30 @@ const PAGE: &str = "/failover";
 
 async fn carry_out(console: &Console, action: &str, form: &PageAddress) -> Result<String, String> {
     let failover = console.failover();
+    // `quorate dev` acts with rights of its own. Elsewhere, whoever may write to a topic may watch the writes.
+    let right = match action {
+        "write" if !failover.controls_nodes() => (
+            Operation::Write,
+            Resource::topic(form.get("topic").unwrap_or_default()),
+        ),
+        _ => (Operation::Alter, Resource::CLUSTER),
+    };
+    let allowed = console.caller().authorize(right.0, right.1).await;
+    if allowed.is_err()
+        && !(action == "stop-writing" && failover.is_written_by(console.caller()).await)
+    {
+        allowed.map_err(|error| error.message)?;
+    }
     match action {
         "write" => {
             let name = form.get("topic").unwrap_or_default();
             let topic = TopicName::new(name).map_err(|error| error.to_string())?;
             failover
-                .start_writing(console.client(), console.insight(), topic.as_str())
+                .start_writing(
+                    (console.caller(), console.client()),
+                    console.insight(),
+                    topic.as_str(),
+                )
                 .await?;
         }
         "stop-writing" => failover.stop_writing().await?,
@@ -57,7 +76,7 @@ async fn carry_out(console: &Console, action: &str, form: &PageAddress) -> Resul
 
 /// `POST /failover/ACTION`.
 pub(crate) async fn act(
-    State(console): State<Console>,
+    Extension(console): Extension<Console>,
     Path(action): Path<String>,
     body: Bytes,
 ) -> Response {

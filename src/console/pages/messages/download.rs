@@ -6,11 +6,12 @@ use std::iter::Peekable;
 use std::vec::IntoIter;
 
 use axum::body::Body;
-use axum::extract::State;
+use axum::extract::Extension;
 use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use futures::stream;
+use quorate_auth::Operation;
 use quorate_gateway::TopicKey;
 use quorate_metadata::Topic;
 use quorate_record::record_as_json;
@@ -66,11 +67,16 @@ async fn next_lines(
 /// `GET /topics/NAME/download`, with the query of the page: the records that its search has found, whole, as
 /// `quorate consume --format json` prints them, by partition and offset. The download fails if one of them cannot be read
 /// any more.
-pub(crate) async fn download(State(console): State<Console>, uri: Uri) -> Response {
+pub(crate) async fn download(Extension(console): Extension<Console>, uri: Uri) -> Response {
     let address = PageAddress::of(&uri);
     let segments = address.segments();
     let name = segments.get(1).map(String::as_str).unwrap_or_default();
-    let topic = match console.caller().topics().known(TopicKey::Name(name)) {
+    let topic = match console
+        .caller()
+        .topics()
+        .to(Operation::Read)
+        .known(TopicKey::Name(name))
+    {
         Ok(topic) => topic,
         Err(error) => return refuse(StatusCode::NOT_FOUND, &sentence(&error.message)),
     };

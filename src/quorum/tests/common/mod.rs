@@ -97,6 +97,7 @@ impl Member {
     pub async fn try_start(&mut self, controllers: &Controllers) -> Result<(), QuorumError> {
         self.starts += 1;
         let config = QuorumConfig {
+            tls: quorate_net::tls::NodeTls::default(),
             node: self.node,
             directory: self.directory,
             incarnation: Incarnation {

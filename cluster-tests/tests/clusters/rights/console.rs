@@ -1,0 +1,172 @@
+//! Every page and form of the console, and `/metrics`.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use futures::{StreamExt, stream};
+use quorate_auth::Operation::{
+    Alter, AlterConfigs, Delete, Describe, DescribeConfigs, Read, Write,
+};
+use quorate_auth::ResourceType::{Cluster, Group, Topic};
+use quorate_types::{Endpoint, TopicId};
+
+use super::{Actor, PASSWORD, assert_none, sets_of_rights, start};
+use crate::console::answer_to_form;
+
+/// The files that name paths and actions.
+const ROUTES: &str = include_str!("../../../../src/console/lib.rs");
+const ACTIONS: &str = include_str!("../../../../src/console/actions.rs");
+const REFUSALS: [&str; 4] = [
+    "HTTP/1.1 401",
+    "HTTP/1.1 403",
+    " may not ",
+    "AUTHORIZATION_FAILED",
+];
+/// Actors at a time: the console limits the requests in progress.
+const AT_A_TIME: usize = 4;
+
+/// A request with placeholders, and whether the actor is served. Forms that delete something come last.
+#[rustfmt::skip]
+fn rows(actor: &Actor) -> Vec<(&'static str, bool)> {
+    let enters = actor.has(Cluster, Describe);
+    let topic = |operation| enters && actor.has(Topic, Describe) && actor.has(Topic, operation);
+    let group = |operation| enters && actor.has(Group, operation);
+    let mut all = vec![
+        ("GET /login", true), ("POST /logout", true), ("GET /assets/{name}", true), ("GET /healthz", true), ("GET /readyz", true),
+        ("GET /topics/{topic}", topic(Describe)),
+        ("GET /topics/{topic}/messages", topic(Read)),
+        ("GET /topics/{topic}/download?record=0-0", topic(Read)),
+        ("GET /topics/{topic}/settings", topic(DescribeConfigs)),
+        ("GET /topics/{topic}/produce", topic(Describe)),
+        ("GET /topics/{topic}/partitions", topic(Describe)),
+        ("GET /topics/{topic}/records", topic(Describe)),
+        ("GET /topics/{topic}/delete", topic(Describe)),
+        ("GET /groups/{group}", group(Describe)),
+        ("GET /groups/{group}/reset?topic={topic}", group(Describe) && topic(Describe)),
+        ("GET /groups/{group}/delete", group(Describe)),
+        ("POST /failover/resume node=1", actor.has(Cluster, Alter)),
+        ("POST /failover/write topic={topic}", actor.has(Cluster, Alter)),
+        ("POST /failover/stop-writing", actor.has(Cluster, Alter)),
+        ("POST /do/create-topic name={topic}", enters && actor.may_create()),
+        ("POST /do/produce value=a", topic(Write)),
+        ("POST /do/alter-topic setting=retention.bytes&from=-1&to=1000000000", topic(AlterConfigs)),
+        ("POST /do/reset-offsets group=rights-{topic}&to=earliest", topic(Read) && group(Read)),
+        ("POST /do/delete-records confirm={topic}&to=latest", topic(Delete)),
+        ("POST /do/add-partitions from=1&to=2", topic(Alter)),
+        ("POST /do/delete-group group={group}&confirm={group}", group(Delete)),
+        ("POST /do/delete-topic confirm={topic}", topic(Delete)),
+    ];
+    let general = [
+        "GET /", "GET /topics", "GET /groups", "GET /create-topic", "GET /nodes", "GET /nodes/{node}", "GET /events", "GET /failover",
+        "GET /security", "GET /find?q=rights", "HEAD /live", "POST /search/stop", "GET /metrics",
+    ];
+    all.splice(..0, general.map(|request| (request, enters)));
+    all
+}
+
+async fn try_all(node: &Endpoint, actor: &Actor) -> Vec<String> {
+    let login = actor.user.iter().map(|user| {
+        format!(
+            "\r\nAuthorization: Basic {}",
+            STANDARD.encode(format!("{user}:{PASSWORD}"))
+        )
+    });
+    let headers = format!(
+        "Host: {node}\r\nOrigin: http://{node}{}",
+        login.collect::<String>()
+    );
+    let id = TopicId::from_slice(&actor.topic_id).unwrap();
+    let mut wrong = Vec::new();
+    for (row, is_allowed) in rows(actor) {
+        let filled = row
+            .replace("{topic}", &actor.topic)
+            .replace("{group}", &actor.group)
+            .replace("{node}", "1");
+        let words: Vec<&str> = filled.split(' ').collect();
+        let form = words
+            .get(2)
+            .map(|fields| format!("{fields}&topic={}&id={id}", actor.topic));
+        let request = format!("{} {}\n{headers}", words[0], words[1]);
+        let answer = answer_to_form(node, &request, &form.unwrap_or_default()).await;
+        // These two quote the refusals of others, or have the same words.
+        let signs = if ["GET /security", "GET /metrics"].contains(&row) {
+            &REFUSALS[..2]
+        } else {
+            &REFUSALS
+        };
+        let refusal = signs.iter().find_map(|it| answer.find(it));
+        let shown = answer.get(refusal.unwrap_or(0)..).unwrap_or_default();
+        wrong.extend(actor.judge(row, (is_allowed, refusal.is_none()), shown));
+        assert!(
+            !answer.starts_with("HTTP/1.1 5") && !answer.contains(PASSWORD),
+            "{row}: {answer}"
+        );
+        let is_list = ["GET /topics", "GET /find?q=rights"].contains(&row);
+        assert!(
+            !is_list || actor.has(Topic, Describe) || !answer.contains(&actor.topic),
+            "{row}"
+        );
+        let is_of_topic = row.contains("/topics/") || row.contains("alter-topic");
+        assert!(
+            !is_of_topic || actor.has(Topic, DescribeConfigs) || !answer.contains("segment.bytes"),
+            "{row}"
+        );
+        assert!(
+            actor.has(Topic, Read) || !answer.contains("marked-record"),
+            "{row}"
+        );
+    }
+    wrong
+}
+
+/// Fails if the console has a path or an action without a row.
+fn assert_complete(actor: &Actor) {
+    let requests: Vec<&str> = rows(actor)
+        .into_iter()
+        .map(|(row, _)| row.split([' ', '?']).nth(1).unwrap())
+        .collect();
+    let paths = ROUTES
+        .split('"')
+        .filter(|text| text.starts_with('/') && !text.contains(char::is_whitespace));
+    let actions = ACTIONS
+        .lines()
+        .filter(|line| line.contains("(&console, &form)"))
+        .filter_map(|line| line.split('"').nth(1));
+    let all: Vec<String> = paths
+        .map(str::to_owned)
+        .chain(actions.map(|name| format!("/do/{name}")))
+        .collect();
+    assert!(all.len() > 25, "{all:?}");
+    for path in all {
+        let start = path
+            .strip_suffix("{page}")
+            .or(path.strip_suffix("{action}"));
+        let has_row = requests
+            .iter()
+            .any(|it| *it == path || start.is_some_and(|common| it.starts_with(common)));
+        assert!(has_row, "{path} has no row");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_page_and_form_of_the_console_needs_its_right() {
+    let alone = sets_of_rights();
+    let entering = alone
+        .iter()
+        .map(|set| [&set[..], &[(Cluster, Describe)]].concat());
+    let (cluster, actors) = start(1, entering.chain(alone.clone()).collect()).await;
+    assert_complete(&actors[0]);
+    let node = &cluster.addresses[0];
+    let tried = stream::iter(&actors).map(|actor| try_all(node, actor));
+    let wrong = tried.buffer_unordered(AT_A_TIME).collect().await;
+    let foreign = format!("POST /login\nHost: {node}\r\nOrigin: https://other.test");
+    assert!(
+        answer_to_form(node, &foreign, "")
+            .await
+            .starts_with("HTTP/1.1 403")
+    );
+    cluster_tests::eventually("the audit log", || async {
+        cluster.logs().find("another site").ok_or("no line")
+    })
+    .await;
+    assert_none(&cluster, wrong);
+}

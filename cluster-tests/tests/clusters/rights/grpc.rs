@@ -1,0 +1,317 @@
+//! The gRPC methods, on each of three nodes: one carries out a call, and the others pass it on (SEC-25).
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures::future::join_all;
+use futures::{StreamExt, stream};
+use prost::Message;
+use prost_types::FileDescriptorSet;
+use quorate_auth::Operation::{
+    Alter, AlterConfigs, Delete, Describe, DescribeConfigs, Read, Write,
+};
+use quorate_auth::ResourceType::{Cluster, Group, Topic};
+use quorate_client::{Channel, ProducerOptions, ProducerRecord};
+use quorate_proto::v1;
+use quorate_proto::v1::security_change::Change;
+use tokio::time::timeout;
+use tonic::client::Grpc;
+use tonic::{Request, Status};
+
+use super::{Actor, assert_none, client_of, grant, sets_of_rights, start};
+use crate::grpc_calls::RawCodec;
+
+const PATIENCE: Duration = Duration::from_secs(30);
+/// Neither a topic nor a group. The refusal does not depend on that (SEC-26).
+const MISSING: &str = "rights-missing";
+
+/// Their answers quote the refusals of other calls.
+const REPORTS: [&str; 2] = ["Cluster/DescribeNode", "Security/Describe"];
+
+struct Row {
+    method: &'static str,
+    message: Vec<u8>,
+    is_allowed: bool,
+    /// What a list shows if it is served.
+    item: Option<String>,
+}
+
+/// A row from the method, its message with some fields, and whether it is allowed.
+macro_rules! row {
+    ($method:literal, $message:ident { $($field:ident: $value:expr),* }, $is_allowed:expr) => {{
+        #[allow(clippy::needless_update, reason = "some messages have no other fields")]
+        let message = v1::$message { $($field: $value.into(),)* ..v1::$message::default() }.encode_to_vec();
+        Row { method: $method, message, is_allowed: $is_allowed, item: None }
+    }};
+}
+
+impl Row {
+    fn listing(self, name: &str) -> Self {
+        let item = Some(name.to_owned());
+        Self { item, ..self }
+    }
+}
+
+#[rustfmt::skip]
+fn rows_of_topics(actor: &Actor) -> Vec<Row> {
+    let (topic, may) = (actor.topic.as_str(), |operation| actor.has(Topic, operation));
+    let records = v1::RecordList { records: vec![v1::Record::default()] };
+    let payload = Some(v1::produce_request::Payload::Records(records));
+    let produce = v1::ProduceRequest { topic: topic.into(), payload: payload.clone(), ..Default::default() };
+    let fetch = v1::FetchRequest { topic: topic.into(), ..Default::default() };
+    let latest = v1::list_offsets_request::Position::Latest(v1::list_offsets_request::Latest {});
+    let earliest = v1::consume_request::Start::Position(v1::Position::Earliest.into());
+    vec![
+        row!("Producer/Produce", ProduceRequest { topic: topic, payload: payload }, may(Write)),
+        row!("Producer/ProduceStream", ProduceStreamRequest { request: produce }, may(Write)),
+        row!("Producer/InitProducer", InitProducerRequest {}, actor.may_get_producer_id()),
+        row!("Consumer/Fetch", FetchRequest { topic: topic }, may(Read)),
+        row!("Consumer/FetchStream", FetchStreamRequest { request: fetch }, may(Read)),
+        row!("Consumer/Consume", ConsumeRequest { topic: topic, start: earliest }, may(Read)),
+        row!("Consumer/ListOffsets", ListOffsetsRequest { topic: topic, position: latest }, may(Describe)),
+        row!("Admin/CreateTopic", CreateTopicRequest { name: topic }, actor.may_create()),
+        row!("Admin/AlterTopic", AlterTopicRequest { name: topic, unset: ["retention.ms".to_owned()] }, may(AlterConfigs)),
+        row!("Admin/AddPartitions", AddPartitionsRequest { name: topic, partitions: 1u32 }, may(Alter)),
+        row!("Admin/DeleteTopic", DeleteTopicRequest { name: MISSING }, may(Delete)),
+        row!("Admin/DeleteRecords", DeleteRecordsRequest { topic: topic, before: 0 }, may(Delete)),
+        row!("Admin/ListTopics", ListTopicsRequest {}, may(Describe)).listing(topic),
+        row!("Admin/DescribeTopic", DescribeTopicRequest { name: topic }, may(Describe)),
+        row!("Admin/DescribeTopic", DescribeTopicRequest { name: topic }, may(Describe) && may(DescribeConfigs)).listing("retention.ms"),
+        row!("Admin/DescribeTopic", DescribeTopicRequest { name: MISSING }, may(Describe)),
+        row!("Cluster/Describe", DescribeClusterRequest { topics: [topic.to_owned()] }, may(Describe)),
+        row!("Cluster/Describe", DescribeClusterRequest { all_topics: true }, may(Describe)).listing(topic),
+        row!("Cluster/DescribePartitions", DescribePartitionsRequest { topic: topic }, may(Describe)),
+        row!("Cluster/DescribeLog", DescribeLogRequest { topic: topic }, may(Describe)),
+    ]
+}
+
+#[rustfmt::skip]
+fn rows_of_groups(actor: &Actor) -> Vec<Row> {
+    let (topic, group) = (actor.topic.clone(), actor.group.as_str());
+    let (may, reads) = (|operation| actor.has(Group, operation), actor.has(Topic, Read));
+    let profile = v1::MemberProfile { topics: vec![topic.clone()], ..Default::default() };
+    let fresh = || format!("rights-{}", rand::random::<u64>());
+    let start = v1::Position::Earliest.into();
+    let join = v1::subscribe_request::Join { group: fresh(), profile: Some(profile.clone()), start, ..Default::default() };
+    let offset = v1::OffsetToCommit { topic: topic.clone(), offset: Some(0), ..Default::default() };
+    let partitions = v1::TopicPartitions { topic: topic.clone(), topic_id: actor.topic_id.clone().into(), partitions: vec![0] };
+    let sees_both = may(Describe) && actor.has(Topic, Describe);
+    let lists = may(Describe) || actor.has(Cluster, Describe);
+    vec![
+        row!("Groups/Subscribe", SubscribeRequest { message: v1::subscribe_request::Message::Join(join) }, may(Read) && reads),
+        row!("Groups/Heartbeat", HeartbeatRequest { group: fresh(), member_id: "m", member_epoch: 7u32 }, may(Read)),
+        row!("Groups/CommitOffsets", CommitOffsetsRequest { group: group, offsets: [offset] }, may(Read) && reads),
+        row!("Groups/FetchOffsets", FetchOffsetsRequest { group: group, partitions: [partitions] }, sees_both),
+        row!("Groups/FetchOffsets", FetchOffsetsRequest { group: group }, sees_both).listing(&topic),
+        row!("Groups/List", ListGroupsRequest {}, lists).listing(group),
+        row!("Groups/Describe", DescribeGroupRequest { group: group }, may(Describe)),
+        row!("Groups/Delete", DeleteGroupRequest { group: MISSING }, may(Delete)),
+    ]
+}
+
+#[rustfmt::skip]
+fn rows_of_the_cluster(actor: &Actor) -> Vec<Row> {
+    let may = |operation| actor.has(Cluster, operation);
+    let one = |change| [v1::SecurityChange { change: Some(change) }];
+    let quota = v1::Quota { user: Some("other".into()), name: "producer_byte_rate".into(), ..Default::default() };
+    let off = v1::SecurityPolicy { mode: v1::SecurityMode::Off.into(), ..Default::default() };
+    vec![
+        row!("Cluster/Describe", DescribeClusterRequest {}, true),
+        row!("Cluster/Describe", DescribeClusterRequest { state: true }, may(Describe)),
+        row!("Cluster/DescribeNode", DescribeNodeRequest { node_id: 1u32 }, may(Describe)),
+        row!("Cluster/ReadHistory", ReadHistoryRequest {}, may(Describe)),
+        row!("Cluster/ListIncidents", ListIncidentsRequest {}, may(Describe)),
+        row!("Cluster/WatchEvents", WatchEventsRequest {}, may(Describe)),
+        row!("Cluster/LogLevel", LogLevelRequest { node_id: 1u32 }, may(DescribeConfigs)),
+        row!("Cluster/LogLevel", LogLevelRequest { node_id: 1u32, level: "info".to_owned() }, may(AlterConfigs)),
+        row!("Cluster/SetFeature", SetFeatureRequest { level: 1u32 }, may(Alter)),
+        row!("Security/Describe", DescribeSecurityRequest { nodes: true }, may(Describe)),
+        row!("Security/Alter", AlterSecurityRequest { changes: one(grant("other", (Topic, Read))) }, may(Alter)),
+        row!("Security/Alter", AlterSecurityRequest { changes: one(Change::SetQuota(quota)) }, may(AlterConfigs)),
+        row!("Security/Alter", AlterSecurityRequest { changes: one(Change::SetPolicy(off)) }, false),
+        row!("Security/Alter", AlterSecurityRequest { changes: one(Change::DeleteUser("admin".into())) }, false),
+    ]
+}
+
+fn rows(actor: &Actor) -> impl Iterator<Item = Row> {
+    [rows_of_topics, rows_of_groups, rows_of_the_cluster]
+        .into_iter()
+        .flat_map(|part| part(actor))
+}
+
+/// The first message of the answer, or its error.
+async fn first_answer(channel: &Channel, row: Row) -> Result<Vec<u8>, Status> {
+    let mut client = Grpc::new(channel.clone());
+    client.ready().await.unwrap();
+    let path = format!("/quorate.v1.{}", row.method).parse().unwrap();
+    let stays_open = usize::from(row.method.ends_with("Subscribe"));
+    let messages = stream::iter([row.message]).chain(stream::pending().take(stays_open));
+    let answer = client
+        .streaming(Request::new(messages), path, RawCodec)
+        .await?;
+    Ok(answer.into_inner().message().await?.unwrap_or_default())
+}
+
+async fn try_all(channel: Channel, actor: &Actor) -> Vec<String> {
+    let mut wrong = Vec::new();
+    for row in rows(actor) {
+        let (method, is_allowed, item) = (row.method, row.is_allowed, row.item.clone());
+        let answer = timeout(PATIENCE, first_answer(&channel, row))
+            .await
+            .expect(method);
+        let is_report = answer.is_ok() && REPORTS.contains(&method);
+        let text = answer.map_or_else(
+            |status| status.to_string(),
+            |bytes| String::from_utf8_lossy(&bytes).into_owned(),
+        );
+        let is_refused = text.contains(" may not ") || text.contains("AUTHORIZATION_FAILED");
+        let is_served = (is_report || !is_refused) && item.is_none_or(|name| text.contains(&name));
+        wrong.extend(actor.judge(method, (is_allowed, is_served), &text));
+    }
+    wrong
+}
+
+/// The methods for clients.
+fn methods() -> BTreeSet<String> {
+    let files = FileDescriptorSet::decode(v1::FILE_DESCRIPTOR_SET)
+        .unwrap()
+        .file;
+    let services = files
+        .iter()
+        .filter(|file| file.package() == "quorate.v1")
+        .flat_map(|file| &file.service);
+    services
+        .flat_map(|service| {
+            service
+                .method
+                .iter()
+                .map(|method| format!("{}/{}", service.name(), method.name()))
+        })
+        .collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_grpc_method_needs_its_right() {
+    let (cluster, actors) = start(3, sets_of_rights()).await;
+    assert_eq!(
+        rows(&actors[0])
+            .map(|row| row.method.to_owned())
+            .collect::<BTreeSet<_>>(),
+        methods()
+    );
+    let calls = actors
+        .iter()
+        .flat_map(|actor| cluster.addresses.iter().map(move |node| (actor, node)));
+    let tried = calls.map(async |(actor, node)| {
+        let channel = client_of(&cluster, actor).connect(node, PATIENCE).await;
+        try_all(channel.unwrap(), actor).await
+    });
+    assert_none(&cluster, join_all(tried).await);
+}
+
+/// SEC-19, SEC-24, SEC-25.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stream_ends_with_its_right_or_its_user_and_nobody_poses_as_a_node() {
+    let (cluster, actors) = start(3, vec![vec![(Topic, Read)]; 6]).await;
+    let admin = cluster.client();
+    for (number, actor) in actors[2..].iter().enumerate() {
+        let channel = client_of(&cluster, actor)
+            .connect(&cluster.addresses[number % 3], PATIENCE)
+            .await
+            .unwrap();
+        let mut consumer = v1::consumer_client::ConsumerClient::new(channel);
+        let message = v1::ConsumeRequest {
+            topic: actor.topic.clone(),
+            start: Some(v1::consume_request::Start::Position(
+                v1::Position::Earliest.into(),
+            )),
+            ..v1::ConsumeRequest::default()
+        };
+        let mut posing = Request::new(message.clone());
+        let node = quorate_wire::forwarded_login(&quorate_auth::Login::node());
+        posing
+            .metadata_mut()
+            .insert_bin(quorate_wire::FORWARDED_LOGIN, node);
+        assert!(
+            consumer
+                .consume(posing)
+                .await
+                .unwrap_err()
+                .message()
+                .contains("only nodes")
+        );
+        let mut records = consumer.consume(message).await.unwrap().into_inner();
+        records.message().await.unwrap();
+        let user = actor.user.clone().unwrap();
+        let (change, why) = match grant(&user, (Topic, Read)) {
+            Change::AddAcl(acl) if number < 3 => (Change::RemoveAcl(acl), "may not "),
+            _ => (Change::DeleteUser(user), "has ended"),
+        };
+        admin.alter_security([change], false).await.unwrap();
+        let record = ProducerRecord::default();
+        let ended = async {
+            loop {
+                admin
+                    .produce_record(&actor.topic, None, &record)
+                    .await
+                    .unwrap();
+                if let Err(status) = records.message().await {
+                    return status;
+                }
+            }
+        };
+        let status = timeout(PATIENCE, ended).await.unwrap();
+        assert!(status.message().contains(why), "{status}");
+    }
+    assert!(cluster.logs().contains("only nodes may send"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_producer_fails_when_it_loses_its_right() {
+    let (cluster, actors) = start(1, vec![vec![(Topic, Write)]]).await;
+    let actor = &actors[2];
+    let producer = client_of(&cluster, actor).producer(ProducerOptions::default());
+    let send = async || {
+        producer
+            .send(&actor.topic, ProducerRecord::default())
+            .await?
+            .wait()
+            .await
+    };
+    send().await.unwrap();
+    let Change::AddAcl(acl) = grant(actor.user.as_ref().unwrap(), (Topic, Write)) else {
+        unreachable!("it grants a right");
+    };
+    cluster
+        .client()
+        .alter_security([Change::RemoveAcl(acl)], false)
+        .await
+        .unwrap();
+    for _ in 0..5 {
+        let error = timeout(PATIENCE, send()).await.unwrap().unwrap_err();
+        assert!(error.to_string().contains(" may not "), "{error}");
+    }
+}
+
+/// SEC-20.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn calls_without_a_login_take_few_places() {
+    let (cluster, actors) = start(1, Vec::new()).await;
+    let channel = client_of(&cluster, &actors[0])
+        .connect(&cluster.addresses[0], PATIENCE)
+        .await
+        .unwrap();
+    let without_end = (0..100).map(async |_| {
+        let mut client = Grpc::new(channel.clone());
+        client.ready().await.unwrap();
+        let path = "/quorate.v1.Cluster/Describe".parse().unwrap();
+        client
+            .streaming(Request::new(stream::pending()), path, RawCodec)
+            .await
+            .map(drop)
+    });
+    let mut calls: stream::FuturesUnordered<_> = without_end.collect();
+    let first = calls.next().await.unwrap().unwrap_err();
+    assert!(first.message().contains("without a login"), "{first}");
+    cluster.client().list_topics().await.unwrap();
+}

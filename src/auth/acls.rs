@@ -1,0 +1,217 @@
+//! All ACLs of a cluster. A decision takes a few lookups, however many rules there are.
+
+use std::net::IpAddr;
+use std::ops::Bound;
+
+use imbl::OrdMap;
+use serde::{Deserialize, Serialize};
+
+use crate::acl::{ANY_NAME, Acl, Operation, Pattern, Permission, Resource, ResourceType};
+use crate::principal::Principal;
+
+/// The rules of one principal, resource type and pattern, by the name in them. Each list is sorted.
+type ByName = OrdMap<String, Vec<Acl>>;
+
+/// A set of ACLs. Cheap to clone.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "Vec<Acl>", into = "Vec<Acl>")]
+pub struct Acls {
+    by_principal: OrdMap<Principal, OrdMap<(ResourceType, Pattern), ByName>>,
+    count: usize,
+}
+
+/// The rules whose names are a beginning of `name`, the longest first.
+fn with_prefix_of<'a>(rules: &'a ByName, name: &'a str) -> impl Iterator<Item = &'a Acl> {
+    let mut upper = Bound::Included(name);
+    let lists = std::iter::from_fn(move || {
+        loop {
+            let mut below = rules.range::<_, str>((Bound::Unbounded, upper));
+            let (prefix, list) = below.next_back()?;
+            if name.starts_with(prefix) {
+                upper = Bound::Excluded(&name[..prefix.len()]);
+                return Some(list);
+            }
+            let same = name.chars().zip(prefix.chars()).take_while(|(a, b)| a == b);
+            upper = Bound::Included(&name[..same.map(|(a, _)| a.len_utf8()).sum()]);
+        }
+    });
+    lists.flatten()
+}
+
+impl Acls {
+    /// The number of rules.
+    pub fn len(&self) -> usize {
+        self.count
+    }
+
+    /// Whether there are no rules.
+    pub fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+
+    /// All rules, in order.
+    pub fn iter(&self) -> impl Iterator<Item = &Acl> {
+        let by_name = self.by_principal.values().flat_map(OrdMap::values);
+        by_name.flat_map(OrdMap::values).flatten()
+    }
+
+    pub(crate) fn contains(&self, acl: &Acl) -> bool {
+        let kinds = self.by_principal.get(&acl.principal);
+        let names = kinds.and_then(|it| it.get(&(acl.resource_type, acl.pattern)));
+        let list = names.and_then(|it| it.get(&acl.name));
+        list.is_some_and(|it| it.binary_search(acl).is_ok())
+    }
+
+    /// Adds a rule, or removes it.
+    pub(crate) fn set(&mut self, acl: &Acl, is_present: bool) {
+        let kind = (acl.resource_type, acl.pattern);
+        let kinds = self.by_principal.entry(acl.principal.clone()).or_default();
+        let names = kinds.entry(kind).or_default();
+        let list = names.entry(acl.name.clone()).or_default();
+        match list.binary_search(acl) {
+            Err(place) if is_present => {
+                list.insert(place, acl.clone());
+                self.count += 1;
+            }
+            Ok(place) if !is_present => {
+                list.remove(place);
+                self.count -= 1;
+            }
+            _ => {}
+        }
+        if list.is_empty() {
+            names.remove(&acl.name);
+        }
+        if names.is_empty() {
+            kinds.remove(&kind);
+        }
+        if kinds.is_empty() {
+            self.by_principal.remove(&acl.principal);
+        }
+    }
+
+    /// The rules for a caller: its own, and those for everybody.
+    fn applying_to(
+        &self,
+        principal: &Principal,
+    ) -> impl Iterator<Item = &OrdMap<(ResourceType, Pattern), ByName>> {
+        let found = [principal, Principal::everybody()].map(|name| self.by_principal.get(name));
+        found.into_iter().flatten()
+    }
+
+    /// What the rules say: a denial wins. `None` if no rule applies.
+    pub(crate) fn decide(
+        &self,
+        (principal, host): (&Principal, IpAddr),
+        operation: Operation,
+        resource: Resource<'_>,
+    ) -> Option<Permission> {
+        let rules = self.applying_to(principal).flat_map(|kinds| {
+            let literal = kinds.get(&(resource.kind, Pattern::Literal)).into_iter();
+            let named = literal.flat_map(|it| [it.get(resource.name), it.get(ANY_NAME)]);
+            let prefixed = kinds.get(&(resource.kind, Pattern::Prefixed)).into_iter();
+            let begun = prefixed.flat_map(|it| with_prefix_of(it, resource.name));
+            named.flatten().flatten().chain(begun)
+        });
+        let deciding = rules.filter(|acl| acl.covers(operation) && acl.hosts.contains(host));
+        deciding.map(|acl| acl.permission).min()
+    }
+
+    /// The rules that allow a caller something. Denials may cancel them.
+    pub(crate) fn granted_to<'a>(
+        &'a self,
+        (principal, host): (&'a Principal, IpAddr),
+    ) -> impl Iterator<Item = &'a Acl> {
+        let by_name = self.applying_to(principal).flat_map(OrdMap::values);
+        let rules = by_name.flat_map(OrdMap::values).flatten();
+        rules.filter(move |acl| acl.permission == Permission::Allow && acl.hosts.contains(host))
+    }
+}
+
+impl From<Vec<Acl>> for Acls {
+    fn from(rules: Vec<Acl>) -> Self {
+        let mut acls = Self::default();
+        rules.iter().for_each(|acl| acls.set(acl, true));
+        acls
+    }
+}
+
+impl From<Acls> for Vec<Acl> {
+    fn from(acls: Acls) -> Self {
+        acls.iter().cloned().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::sample::select;
+
+    use super::*;
+
+    const NAME: &str = "[abé]{1,4}";
+
+    fn any_acl() -> impl Strategy<Value = Acl> {
+        let callers = (
+            select(&["alice", "bob", "*"][..]),
+            select(&["*", "10.0.0.1", "10.0.0.0/8", "::1"][..]),
+        );
+        let kinds = &ResourceType::ALL[..2];
+        let resources = (
+            select(kinds),
+            select(Pattern::ALL),
+            prop_oneof![9 => NAME, 1 => "[*]"],
+        );
+        let verdicts = (select(Operation::ALL), select(Permission::ALL));
+        (callers, resources, verdicts).prop_map(|(who, what, verdict)| Acl {
+            principal: Principal::in_acl(who.0).unwrap(),
+            hosts: who.1.parse().unwrap(),
+            resource_type: what.0,
+            pattern: what.1,
+            name: what.2,
+            operation: verdict.0,
+            permission: verdict.1,
+        })
+    }
+
+    /// Kafka's rules, without an index.
+    fn model(rules: &[Acl], operation: Operation, topic: &str) -> bool {
+        use Operation as O;
+        let any = |permission, operations: &[O]| {
+            rules.iter().any(|acl| {
+                acl.permission == permission
+                    && ["alice", "*"].contains(&acl.principal.as_str())
+                    && acl.hosts.to_string() != "::1"
+                    && acl.resource_type == ResourceType::Topic
+                    && acl.matches_name(topic)
+                    && (acl.operation == O::All || operations.contains(&acl.operation))
+            })
+        };
+        let allowing = match operation {
+            O::Describe => vec![O::Describe, O::Read, O::Write, O::Delete, O::Alter],
+            O::DescribeConfigs => vec![O::DescribeConfigs, O::AlterConfigs],
+            other => vec![other],
+        };
+        any(Permission::Allow, &allowing) && !any(Permission::Deny, &[operation])
+    }
+
+    proptest! {
+        #[test]
+        fn the_index_decides_as_kafka_does(
+            rules in prop::collection::vec(any_acl(), 0..120),
+            removed in prop::collection::vec(any_acl(), 0..20),
+            topic in NAME,
+        ) {
+            let mut acls = Acls::from([&rules[..], &removed].concat());
+            removed.iter().for_each(|acl| acls.set(acl, false));
+            let kept: Vec<Acl> = rules.into_iter().filter(|acl| !removed.contains(acl)).collect();
+            prop_assert_eq!(&acls, &Acls::from(kept.clone()));
+            prop_assert_eq!(acls.len(), acls.iter().count());
+            let alice = (&Principal::new("alice").unwrap(), IpAddr::from([10, 0, 0, 1]));
+            for operation in ResourceType::Topic.operations() {
+                let verdict = acls.decide(alice, *operation, Resource::topic(&topic));
+                prop_assert_eq!(verdict == Some(Permission::Allow), model(&kept, *operation, &topic));
+            }
+        }
+    }
+}

@@ -1,0 +1,39 @@
+//! Logins and rights: users, SCRAM, tokens, ACLs and quotas. The rules (SEC) are in README.md beside this
+//! file.
+//!
+//! This crate is pure: its callers pass in the time and random bytes. `quorate-metadata` stores a [`Security`], and
+//! `quorate-gateway` asks it.
+
+mod acl;
+mod acls;
+mod change;
+mod cookie;
+mod guesses;
+mod login;
+mod network;
+mod principal;
+mod quota;
+mod report;
+mod scram;
+mod scram_exchange;
+mod secret;
+mod security;
+#[cfg(test)]
+mod security_tests;
+mod token;
+
+pub use acl::{Acl, Operation, Pattern, Permission, Resource, ResourceType};
+pub use acls::Acls;
+pub use change::{SecurityChange, UserChange};
+pub use cookie::COOKIE_LIFETIME;
+pub use guesses::Guesses;
+pub use login::{CertificateRole, Fingerprint, Login, LoginMethod};
+pub use network::{Hosts, is_nearby, network_of};
+pub use principal::Principal;
+pub use quota::{Bucket, QuotaEntity, QuotaKind, QuotaName, Quotas, Rate};
+pub use report::{CertificateReport, SecurityReport, SeenClient, SeenRefusal};
+pub use scram::{ScramKeys, ScramMechanism, draw_password};
+pub use scram_exchange::{ScramChallenge, ScramRequest};
+pub use secret::Secret;
+pub use security::{Denial, Mode, Policy, Security, User};
+pub use token::{TokenError, TokenIssuer, TokenKeys};

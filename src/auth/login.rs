@@ -1,0 +1,142 @@
+//! The identity of a caller (SEC-13).
+
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+
+use aws_lc_rs::digest::{SHA256, digest};
+use quorate_types::{RaftIndex, Timestamp};
+use serde::{Deserialize, Serialize};
+
+use crate::principal::Principal;
+
+/// The SHA-256 of a certificate, in hexadecimal digits.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Fingerprint(Arc<str>);
+
+impl Fingerprint {
+    /// The fingerprint of a certificate in DER.
+    pub fn of(certificate: &[u8]) -> Self {
+        let hash = digest(&SHA256, certificate);
+        let digits = hash.as_ref().iter().map(|byte| format!("{byte:02x}"));
+        Self(digits.collect::<String>().into())
+    }
+
+    /// Parses 64 hexadecimal digits.
+    pub fn parse(text: &str) -> Option<Self> {
+        let is_valid = text.len() == 64 && text.bytes().all(|digit| digit.is_ascii_hexdigit());
+        is_valid.then(|| Self(text.to_ascii_lowercase().into()))
+    }
+}
+
+impl fmt::Display for Fingerprint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+/// What a certificate makes its holder in a cluster (SEC-10).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CertificateRole {
+    /// A node, which is also a super user.
+    Node,
+    /// A super user.
+    Admin,
+    /// A caller with the rights that ACLs give its name.
+    Client,
+}
+
+/// How a caller has shown who it is.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum LoginMethod {
+    /// It has not.
+    None,
+    /// With a user's password. The index is the [`User::version`](crate::User::version).
+    Password(RaftIndex),
+    /// With a token. The index is the entry that set the issuer.
+    Token(RaftIndex),
+    /// With a client certificate.
+    Certificate(Fingerprint),
+    /// It is this node, or has called the port for nodes.
+    Node,
+}
+
+impl fmt::Display for LoginMethod {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::None => "no login",
+            Self::Password(_) => "password",
+            Self::Token(_) => "token",
+            Self::Certificate(_) => "certificate",
+            Self::Node => "node",
+        })
+    }
+}
+
+/// A caller. It holds no secret, and nodes pass it on as JSON (SEC-25).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Login {
+    /// The caller's name.
+    pub principal: Principal,
+    /// How it has shown that.
+    pub method: LoginMethod,
+    /// Whether its certificate makes it a super user. For a password, the user's present mark counts.
+    pub has_super_certificate: bool,
+    /// The end of its token, certificate or session.
+    pub ends: Option<Timestamp>,
+    /// Its address.
+    pub host: IpAddr,
+    /// Whether it uses TLS.
+    pub is_encrypted: bool,
+    /// Whether an open cluster serves its address (SEC-5).
+    pub is_nearby: bool,
+    /// The name that the program gives itself. Nothing proves it.
+    pub client_id: Arc<str>,
+}
+
+impl Login {
+    /// A caller that has not shown who it is.
+    pub fn anonymous(host: IpAddr, is_encrypted: bool, is_nearby: bool) -> Self {
+        Self {
+            principal: Principal::anonymous(),
+            method: LoginMethod::None,
+            has_super_certificate: false,
+            ends: None,
+            host,
+            is_encrypted,
+            is_nearby,
+            client_id: Arc::default(),
+        }
+    }
+
+    /// A node that acts for itself.
+    pub fn node() -> Self {
+        let local = Self::anonymous(Ipv4Addr::LOCALHOST.into(), true, true);
+        local.named(Principal::node(), LoginMethod::Node, None)
+    }
+
+    /// The same connection after it has shown a name. What a certificate gave it before is gone.
+    #[must_use]
+    pub fn named(
+        &self,
+        principal: Principal,
+        method: LoginMethod,
+        ends: Option<Timestamp>,
+    ) -> Self {
+        Self {
+            principal,
+            method,
+            has_super_certificate: false,
+            ends,
+            ..self.clone()
+        }
+    }
+}
+
+impl fmt::Display for Login {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} ({})", self.principal, self.host)
+    }
+}

@@ -1,0 +1,106 @@
+//! The names of callers (SEC-13).
+
+use std::fmt;
+use std::sync::{Arc, LazyLock};
+
+use quorate_types::{ErrorCode, RequestError};
+use serde::{Deserialize, Serialize};
+
+/// Bytes of the longest name.
+const MAX_BYTES: usize = 255;
+const ANONYMOUS: &str = "ANONYMOUS";
+const EVERYBODY: &str = "*";
+/// The only type of principals in Kafka's ACLs.
+const TYPE: &str = "User:";
+
+/// The name of a caller: Kafka's `User:NAME` without the type. It has 1 to 255 bytes and no control characters.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Principal(Arc<str>);
+
+pub(crate) fn invalid(why: impl Into<String>) -> RequestError {
+    RequestError::new(ErrorCode::InvalidRequest, why)
+}
+
+impl Principal {
+    /// The name of a user, a certificate or a token.
+    ///
+    /// # Errors
+    /// `INVALID_REQUEST` for a name that is empty or too long, has a control character, or is `ANONYMOUS` or `*`.
+    pub fn new(name: &str) -> Result<Self, RequestError> {
+        match name {
+            ANONYMOUS => Err(invalid("ANONYMOUS is the name of callers without a login")),
+            EVERYBODY => Err(invalid("* stands for everybody in ACLs")),
+            _ => Self::in_acl(name),
+        }
+    }
+
+    /// The same in an ACL or a quota, which may also name `ANONYMOUS` and `*`.
+    ///
+    /// # Errors
+    /// `INVALID_REQUEST` for a name that is empty or too long, or has a control character.
+    pub fn in_acl(name: &str) -> Result<Self, RequestError> {
+        if name.is_empty() || name.len() > MAX_BYTES || name.contains(char::is_control) {
+            return Err(invalid(format!(
+                "a user's name has 1 to {MAX_BYTES} bytes, and no control characters"
+            )));
+        }
+        Ok(Self(name.into()))
+    }
+
+    /// Parses `User:NAME`.
+    ///
+    /// # Errors
+    /// Those of [`Self::in_acl`]; `INVALID_REQUEST` for another type.
+    pub fn from_kafka(text: &str) -> Result<Self, RequestError> {
+        let untyped = || invalid(format!("a principal is written {TYPE}NAME"));
+        Self::in_acl(text.strip_prefix(TYPE).ok_or_else(untyped)?)
+    }
+
+    /// `User:NAME`.
+    pub fn to_kafka(&self) -> String {
+        format!("{TYPE}{self}")
+    }
+
+    /// A caller without a login.
+    pub fn anonymous() -> Self {
+        static NAME: LazyLock<Principal> = LazyLock::new(|| Principal(ANONYMOUS.into()));
+        NAME.clone()
+    }
+
+    /// The nodes of the cluster, when they act for themselves.
+    pub(crate) fn node() -> Self {
+        Self("node".into())
+    }
+
+    /// In an ACL, every caller, also those without a login.
+    pub(crate) fn everybody() -> &'static Self {
+        static NAME: LazyLock<Principal> = LazyLock::new(|| Principal(EVERYBODY.into()));
+        &NAME
+    }
+
+    /// Whether this stands for callers without a login.
+    pub fn is_anonymous(&self) -> bool {
+        &*self.0 == ANONYMOUS
+    }
+
+    /// The name without its type.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Display for Principal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+/// A name as one word of a shell command.
+pub(crate) fn shell_word(name: &str) -> String {
+    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "._-@".contains(letter);
+    if name.chars().all(is_plain) {
+        return name.to_owned();
+    }
+    format!("'{}'", name.replace('\'', r"'\''"))
+}

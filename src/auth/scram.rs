@@ -1,0 +1,182 @@
+//! What the cluster keeps of a password: the keys of SCRAM (RFC 5802, RFC 7677; SEC-14).
+
+use std::fmt;
+use std::num::NonZeroU32;
+use std::ops::RangeInclusive;
+
+use aws_lc_rs::{digest, hmac, pbkdf2};
+use quorate_types::{ErrorCode, RequestError};
+use serde::{Deserialize, Serialize};
+
+use crate::secret::Secret;
+
+/// The iterations that Kafka accepts.
+const ITERATIONS: RangeInclusive<u32> = 4_096..=16_384;
+/// Bytes of a salt.
+const SALT: RangeInclusive<usize> = 1..=256;
+
+/// A hash function for SCRAM.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ScramMechanism {
+    /// SCRAM-SHA-256.
+    Sha256 = 1,
+    /// SCRAM-SHA-512.
+    Sha512 = 2,
+}
+
+impl ScramMechanism {
+    /// Both mechanisms.
+    pub const ALL: [Self; 2] = [Self::Sha256, Self::Sha512];
+
+    /// Finds a mechanism by its number in Kafka's protocol, which gRPC uses, too.
+    ///
+    /// # Errors
+    /// `UNSUPPORTED_SASL_MECHANISM`.
+    pub fn from_code(code: impl Into<i32>) -> Result<Self, RequestError> {
+        let number = code.into();
+        let found = Self::ALL.into_iter().find(|it| *it as i32 == number);
+        found.ok_or_else(|| {
+            let why = "the mechanism must be SCRAM-SHA-256 or SCRAM-SHA-512";
+            RequestError::new(ErrorCode::UnsupportedSaslMechanism, why)
+        })
+    }
+
+    /// Its name in SASL.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Sha256 => "SCRAM-SHA-256",
+            Self::Sha512 => "SCRAM-SHA-512",
+        }
+    }
+
+    fn algorithm(self) -> hmac::Algorithm {
+        match self {
+            Self::Sha256 => hmac::HMAC_SHA256,
+            Self::Sha512 => hmac::HMAC_SHA512,
+        }
+    }
+
+    fn length(self) -> usize {
+        self.algorithm().digest_algorithm().output_len()
+    }
+
+    pub(crate) fn mac(self, key: &Secret, message: &[u8]) -> Secret {
+        Secret::new(hmac::sign(
+            &hmac::Key::new(self.algorithm(), key.expose()),
+            message,
+        ))
+    }
+
+    pub(crate) fn hash(self, bytes: &[u8]) -> Secret {
+        Secret::new(digest::digest(self.algorithm().digest_algorithm(), bytes))
+    }
+
+    /// SaltedPassword. It takes some milliseconds.
+    pub(crate) fn salted(self, password: &[u8], salt: &[u8], iterations: u32) -> Secret {
+        let algorithm = match self {
+            Self::Sha256 => pbkdf2::PBKDF2_HMAC_SHA256,
+            Self::Sha512 => pbkdf2::PBKDF2_HMAC_SHA512,
+        };
+        let rounds = NonZeroU32::new(iterations).unwrap_or(NonZeroU32::MIN);
+        let mut salted = vec![0; self.length()];
+        pbkdf2::derive(algorithm, rounds, salt, password, &mut salted);
+        Secret::new(salted)
+    }
+}
+
+impl fmt::Display for ScramMechanism {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+/// What a node needs to check a password. The password cannot be read from it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ScramKeys {
+    /// The hash function.
+    pub mechanism: ScramMechanism,
+    /// 4,096 to 16,384.
+    pub iterations: u32,
+    /// 1 to 256 random bytes.
+    pub salt: Secret,
+    /// StoredKey, which checks the client's proof.
+    pub stored_key: Secret,
+    /// ServerKey, which proves the node to the client.
+    pub server_key: Secret,
+}
+
+impl ScramKeys {
+    /// The iterations of the keys that [`Self::derive`] makes.
+    const ITERATIONS: u32 = 8_192;
+
+    /// Derives the keys of a password. It takes some milliseconds.
+    pub fn derive(mechanism: ScramMechanism, password: &Secret, salt: [u8; 32]) -> Self {
+        let salted = mechanism.salted(password.expose(), &salt, Self::ITERATIONS);
+        Self::from_salted(mechanism, &salted, Secret::new(salt), Self::ITERATIONS)
+    }
+
+    /// The keys of a SaltedPassword, which Kafka's tools send (KIP-554).
+    pub fn from_salted(
+        mechanism: ScramMechanism,
+        salted: &Secret,
+        salt: Secret,
+        iterations: u32,
+    ) -> Self {
+        Self {
+            mechanism,
+            iterations,
+            salt,
+            stored_key: mechanism.hash(mechanism.mac(salted, b"Client Key").expose()),
+            server_key: mechanism.mac(salted, b"Server Key"),
+        }
+    }
+
+    /// Keys that no password fits, for a user that does not exist (SEC-20).
+    pub(crate) fn fake(mechanism: ScramMechanism, salt: Secret) -> Self {
+        Self {
+            mechanism,
+            iterations: Self::ITERATIONS,
+            salt,
+            stored_key: Secret::new(vec![0; mechanism.length()]),
+            server_key: Secret::new(vec![0; mechanism.length()]),
+        }
+    }
+
+    /// Whether these are the keys of a password. It takes some milliseconds.
+    pub fn accepts(&self, password: &Secret) -> bool {
+        let (mechanism, salt) = (self.mechanism, &self.salt);
+        let salted = mechanism.salted(password.expose(), salt.expose(), self.iterations);
+        *self == Self::from_salted(mechanism, &salted, salt.clone(), self.iterations)
+    }
+
+    pub(crate) fn check(&self) -> Result<(), RequestError> {
+        let lengths = [&self.stored_key, &self.server_key].map(|key| key.expose().len());
+        let why = if !ITERATIONS.contains(&self.iterations) {
+            format!(
+                "iterations must be from {} to {}",
+                ITERATIONS.start(),
+                ITERATIONS.end()
+            )
+        } else if !SALT.contains(&self.salt.expose().len()) {
+            format!("a salt has {} to {} bytes", SALT.start(), SALT.end())
+        } else if lengths != [self.mechanism.length(); 2] {
+            format!(
+                "the keys of {} have {} bytes",
+                self.mechanism,
+                self.mechanism.length()
+            )
+        } else {
+            return Ok(());
+        };
+        Err(RequestError::new(ErrorCode::UnacceptableCredential, why))
+    }
+}
+
+/// Makes a password of 140 bits from random bytes. It needs no quotes in any file or shell.
+pub fn draw_password(random: [u8; 28]) -> String {
+    const LETTERS: &[u8; 32] = b"abcdefghijkmnpqrstuvwxyz23456789";
+    let letter = |byte: u8| char::from(LETTERS[usize::from(byte) % LETTERS.len()]);
+    random.into_iter().map(letter).collect()
+}

@@ -1,0 +1,186 @@
+//! Logins to the console: the login page, its cookie, and the header `authorization` (SEC-16).
+
+use axum::Extension;
+use axum::body::Bytes;
+use axum::extract::RawQuery;
+use axum::http::header::{AUTHORIZATION, COOKIE, SET_COOKIE, WWW_AUTHENTICATE};
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{Html, IntoResponse, Redirect, Response};
+use maud::html;
+use quorate_auth::{COOKIE_LIFETIME, Login, LoginMethod, Secret};
+use quorate_gateway::{Caller, Gateway, Logins};
+use quorate_net::Peer;
+use quorate_types::words::sentence;
+use quorate_types::{ErrorCode, RequestError};
+
+use crate::address::PageAddress;
+use crate::console::Console;
+use crate::layout::{bare_document, heading};
+
+pub(crate) const LOGIN_PAGE: &str = "/login";
+
+/// Browsers send a cookie to every port of a host, so each cluster has its own name.
+fn cookie_name(gateway: &Gateway) -> String {
+    let cluster = gateway.caller(Login::node(), false).metadata().cluster_id();
+    format!(
+        "quorate-{}",
+        cluster.map(|id| id.to_string()).unwrap_or_default()
+    )
+}
+
+/// The sender of a request. A session that has ended counts as none.
+///
+/// # Errors
+/// The header `authorization` is wrong.
+pub(crate) async fn identify(
+    gateway: &Gateway,
+    peer: &Peer,
+    headers: &HeaderMap,
+) -> Result<Caller, RequestError> {
+    let header = headers.get(AUTHORIZATION).map(|value| value.as_bytes());
+    let shown = Logins::new(gateway, peer).by_header(peer, header).await?;
+    let name = cookie_name(gateway);
+    let lines = headers
+        .get_all(COOKIE)
+        .into_iter()
+        .filter_map(|line| line.to_str().ok());
+    let cookie = lines
+        .flat_map(|line| line.split(';'))
+        .find_map(|pair| pair.trim().strip_prefix(&name)?.strip_prefix('='));
+    let session = cookie
+        .filter(|_| header.is_none())
+        .and_then(|text| gateway.security().0.read_cookie(&shown, text));
+    if let Some(caller) = session.map(|login| gateway.caller(login, true))
+        && caller.check_login().await.is_ok()
+    {
+        return Ok(caller);
+    }
+    Ok(gateway.caller(shown, true))
+}
+
+/// The answer to a program that is refused.
+pub(crate) fn refuse_program(caller: Option<&Caller>, error: &RequestError) -> Response {
+    let (text, has_login) = (
+        format!("{}\n", error.message),
+        caller.is_some_and(|it| it.login().method != LoginMethod::None),
+    );
+    match error.code {
+        code if code.is_retriable() => (StatusCode::SERVICE_UNAVAILABLE, text).into_response(),
+        ErrorCode::ClusterAuthorizationFailed if has_login => {
+            (StatusCode::FORBIDDEN, text).into_response()
+        }
+        _ => (
+            StatusCode::UNAUTHORIZED,
+            [(WWW_AUTHENTICATE, "Basic realm=\"Quorate\"")],
+            text,
+        )
+            .into_response(),
+    }
+}
+
+/// The page to go to after the login. It is never on another site.
+fn next_page(address: &PageAddress) -> &str {
+    let is_own = |path: &&str| {
+        path.starts_with('/')
+            && !path.starts_with("//")
+            && path
+                .bytes()
+                .all(|byte| byte.is_ascii_graphic() && byte != b'\\')
+    };
+    address.get("next").filter(is_own).unwrap_or("/")
+}
+
+/// The login page. It tells nothing of the cluster.
+pub(crate) fn login_page(
+    status: StatusCode,
+    next: &str,
+    user: &str,
+    problem: Option<&str>,
+) -> Response {
+    let below = html! { "With a user from " span.m { "quorate user create" } "." };
+    let body = html! {
+        (heading(&html! { "Log in" }, &below, None))
+        section.panel {
+            form.change method="post" action=(LOGIN_PAGE) {
+                input type="hidden" name="next" value=(next);
+                label { "User" input name="user" value=(user) autocomplete="username" autocapitalize="none" required autofocus; }
+                label { "Password" input type="password" name="password" autocomplete="current-password" required; }
+                @if let Some(why) = problem { p.bad role="alert" { (sentence(why)) } }
+                button.go { "Log in" }
+            }
+        }
+    };
+    (status, Html(bare_document("Log in", &body).0)).into_response()
+}
+
+/// `GET /login?next=PATH`.
+pub(crate) async fn show(RawQuery(query): RawQuery) -> Response {
+    let address = PageAddress::parse(&format!("?{}", query.unwrap_or_default()));
+    login_page(StatusCode::OK, next_page(&address), "", None)
+}
+
+fn with_cookie(console: &Console, value: &str, seconds: u64, next: &str) -> Response {
+    let secure = if console.caller().login().is_encrypted {
+        "; Secure"
+    } else {
+        ""
+    };
+    let name = cookie_name(console.gateway());
+    let cookie =
+        format!("{name}={value}; Max-Age={seconds}; Path=/; HttpOnly; SameSite=Lax{secure}");
+    ([(SET_COOKIE, cookie)], Redirect::to(next)).into_response()
+}
+
+/// `POST /login`.
+pub(crate) async fn log_in(
+    Extension(console): Extension<Console>,
+    Extension(peer): Extension<Peer>,
+    body: Bytes,
+) -> Response {
+    let form = PageAddress::parse(&format!("?{}", String::from_utf8_lossy(&body)));
+    let [user, password] = ["user", "password"].map(|name| form.get(name).unwrap_or_default());
+    let gateway = console.gateway();
+    match Logins::new(gateway, &peer)
+        .by_password(user, Secret::new(password))
+        .await
+    {
+        Ok(login) => {
+            let cookie = gateway.security().0.cookie_for(&login, gateway.time());
+            with_cookie(
+                &console,
+                &cookie.unwrap_or_default(),
+                COOKIE_LIFETIME.as_secs(),
+                next_page(&form),
+            )
+        }
+        Err(error) => login_page(
+            StatusCode::FORBIDDEN,
+            next_page(&form),
+            user,
+            Some(&error.message),
+        ),
+    }
+}
+
+/// `POST /logout`.
+pub(crate) async fn log_out(Extension(console): Extension<Console>) -> Response {
+    with_cookie(&console, "", 0, LOGIN_PAGE)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_login_never_leads_to_another_site() {
+        for (query, next) in [
+            ("?next=/topics%3Fq%3Da", "/topics?q=a"),
+            ("?next=//evil.test", "/"),
+            ("?next=/%5Cevil.test", "/"),
+            ("?next=/%09/evil.test", "/"),
+            ("?next=https://evil.test", "/"),
+        ] {
+            assert_eq!(next_page(&PageAddress::parse(query)), next);
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! The mode of security, the nodes' certificates, who calls how, and what is or would be refused (SEC-4).
+
+use std::collections::BTreeMap;
+
+use maud::{Markup, html};
+use quorate_auth::{Mode, Security, SecurityReport};
+use quorate_insight::NodeReport;
+use quorate_types::NodeId;
+use quorate_types::words::{counted, sentence};
+
+use crate::console::Console;
+use crate::format::time;
+use crate::layout::{Mood, Page, Regions, Tab, cut, heading, node_link, state};
+
+/// Rows of each table (console U4).
+const MAX_ROWS: usize = 100;
+
+pub(crate) async fn page(console: &Console) -> Page {
+    let (security, mode) = console.gateway().security();
+    let reports = console.insight().reports().await;
+    let by_node = |report: &'_ NodeReport| (report.node, report.security.clone());
+    let nodes: Vec<_> = reports.values().map(by_node).collect();
+    let meaning = match mode {
+        Mode::Off => {
+            html! { "Everybody may do everything. " span.m { "quorate security" } " shows how to change that." }
+        }
+        Mode::Trial => {
+            html! { "Everybody may do everything. Below is what " span.m { "quorate security on" } " would refuse." }
+        }
+        Mode::On => html! { "Callers may do what an ACL allows them." },
+    };
+    let title = html! { "Security is " (security.policy) };
+    let mut regions = Regions::default();
+    let body = html! {
+        (regions.add("head", "", &heading(&title, &meaning, None)))
+        (regions.add("certificates", "panel", &certificates(&nodes)))
+        (regions.add("refusals", "panel", &refusals(&nodes)))
+        (regions.add("callers", "panel", &callers(&nodes)))
+        (regions.add("rights", "panel", &rights(&security)))
+    };
+    Page::new("Security", Tab::Security, regions, body)
+}
+
+fn table(title: &str, headings: &[&str], rows: Vec<Markup>, none: &str) -> Markup {
+    html! {
+        header { h2 { (title) } }
+        @if rows.is_empty() { p.more.q { (none) } } @else {
+            div.scroll tabindex="0" role="region" aria-label=(title) { table {
+                thead { tr { @for name in headings { th { (name) } } } }
+                tbody { @for row in rows.iter().take(MAX_ROWS) { tr { (row) } } }
+            } }
+            @if rows.len() > MAX_ROWS { p.more.q { "The first " (MAX_ROWS) ". The command line lists all." } }
+        }
+    }
+}
+
+fn certificates(nodes: &[(NodeId, SecurityReport)]) -> Markup {
+    let rows = nodes.iter().map(|(node, report)| {
+        let unreached = report.unreached.iter().map(|(other, why)| format!("no TLS to node {other}: {why}"));
+        let problems: Vec<String> = report.problems.iter().cloned().chain(unreached).collect();
+        html! {
+            td { (node_link(*node)) }
+            @match &report.certificate {
+                Some(certificate) => { td { (cut(&certificate.name)) } td { (day(certificate.ends.millis())) } }
+                None => { td.q { "none" } td {} }
+            }
+            td.wrap { @for problem in &problems { p { (state(Mood::Warning, "")) (sentence(problem)) } } }
+        }
+    });
+    table(
+        "Certificates",
+        &["Node", "Name", "Expires", "Problems"],
+        rows.collect(),
+        "No node answers.",
+    )
+}
+
+fn day(millis: i64) -> String {
+    let date = chrono::DateTime::from_timestamp_millis(millis).unwrap_or_default();
+    date.format("%Y-%m-%d").to_string()
+}
+
+fn refusals(nodes: &[(NodeId, SecurityReport)]) -> Markup {
+    let mut merged = BTreeMap::new();
+    for it in nodes.iter().flat_map(|(_, report)| &report.refusals) {
+        let last = merged
+            .entry((it.is_trial, &it.principal, &it.host, &it.why))
+            .or_insert(it.last);
+        *last = it.last.max(*last);
+    }
+    let rows = merged.into_iter().map(|((is_trial, principal, host, why), last)| {
+        let verdict = if is_trial { state(Mood::Warning, "would be") } else { state(Mood::Bad, "refused") };
+        html! { td { (verdict) } td { (cut(principal)) } td { (host) } td { (time(last)) } td.wrap { (why) } }
+    });
+    table(
+        "Refused in the last hour",
+        &["Refused", "Caller", "Address", "Last", "Reason"],
+        rows.collect(),
+        "Nothing.",
+    )
+}
+
+fn callers(nodes: &[(NodeId, SecurityReport)]) -> Markup {
+    let mut merged = BTreeMap::new();
+    for it in nodes.iter().flat_map(|(_, report)| &report.clients) {
+        merged.insert((&it.principal, &it.host, it.is_encrypted), &it.method);
+    }
+    let rows = merged.into_iter().map(|((principal, host, is_encrypted), method)| {
+        html! { td { (cut(principal)) } td { (host) } td { (method) } td { @if is_encrypted { "yes" } @else { "no" } } }
+    });
+    table(
+        "Callers of the last hour",
+        &["Caller", "Address", "Login", "TLS"],
+        rows.collect(),
+        "Nobody.",
+    )
+}
+
+fn rights(security: &Security) -> Markup {
+    let supers = security.users.iter().filter(|(_, user)| user.is_super);
+    let all = supers
+        .map(|(name, _)| format!("{name} is a super user"))
+        .chain(security.acls.iter().map(ToString::to_string));
+    let rows = all
+        .take(MAX_ROWS + 1)
+        .map(|rule| html! { td.wrap { (rule) } });
+    let users = counted(security.users.len() as u64, "user", "users");
+    let title = format!(
+        "{users}, {}",
+        counted(security.acls.len() as u64, "ACL", "ACLs")
+    );
+    table(
+        &title,
+        &["Right"],
+        rows.collect(),
+        "`quorate user create` and `quorate acl allow` add some.",
+    )
+}

@@ -1,0 +1,274 @@
+//! Recent callers and refusals, for the audit log (SEC-28), and for `quorate security` (SEC-4).
+//!
+//! Bounds: [`MAX_ENTRIES`] callers and as many refusals; one line a minute for each, and [`MAX_LINES`] for all.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use parking_lot::{Mutex, MutexGuard};
+use quorate_auth::{
+    Denial, Login, LoginMethod, Mode, Operation, Principal, Resource, ResourceType, Security,
+    SeenClient, SeenRefusal,
+};
+use quorate_types::{RaftIndex, Timestamp};
+use tracing::{info, warn};
+
+const MAX_ENTRIES: usize = 500;
+const MAX_LINES: u32 = 1_000;
+const MINUTE_MS: i64 = 60_000;
+const HOUR_MS: i64 = 60 * MINUTE_MS;
+
+/// Something that happened once or several times.
+struct AuditEntry {
+    login: Login,
+    count: u64,
+    last: Timestamp,
+    /// The time of its last line in the log, and the count at that time.
+    logged: Option<(Timestamp, u64)>,
+    /// The right that the caller would have lacked, if it was served all the same.
+    trial: Option<(Operation, ResourceType, String)>,
+}
+
+/// The entries by caller, address, and a key of their own.
+struct AuditTable<K>(BTreeMap<(Principal, IpAddr, K), AuditEntry>);
+
+impl<K> Default for AuditTable<K> {
+    fn default() -> Self {
+        Self(BTreeMap::new())
+    }
+}
+
+impl<K: Ord> AuditTable<K> {
+    fn count(&mut self, login: &Login, key: K, now: Timestamp) -> &mut AuditEntry {
+        let full_key = (login.principal.clone(), login.host, key);
+        if self.0.len() >= MAX_ENTRIES && !self.0.contains_key(&full_key) {
+            let mut times: Vec<Timestamp> = self.0.values().map(|entry| entry.last).collect();
+            let median = *times.select_nth_unstable(MAX_ENTRIES / 2).1;
+            self.0.retain(|_, entry| entry.last > median);
+        }
+        let entry = self.0.entry(full_key).or_insert_with(|| AuditEntry {
+            login: login.clone(),
+            count: 0,
+            last: now,
+            logged: None,
+            trial: None,
+        });
+        if entry.login.method != login.method {
+            entry.login = login.clone();
+        }
+        (entry.count, entry.last) = (entry.count + 1, now);
+        entry
+    }
+
+    fn recent(&self, now: Timestamp) -> impl Iterator<Item = (&K, &AuditEntry)> {
+        let all = self.0.iter().map(|((_, _, key), entry)| (key, entry));
+        all.filter(move |(_, entry)| now.millis() - entry.last.millis() < HOUR_MS)
+    }
+}
+
+/// The lines that the log has got in one minute.
+#[derive(Default)]
+struct LineBudget {
+    minute: i64,
+    used: u32,
+}
+
+impl LineBudget {
+    /// If an entry is due for a line, returns how often it has happened since its last one.
+    fn take(&mut self, entry: &mut AuditEntry) -> Option<u64> {
+        let now = entry.last;
+        if entry
+            .logged
+            .is_some_and(|(at, _)| now.millis().abs_diff(at.millis()) < MINUTE_MS.unsigned_abs())
+        {
+            return None;
+        }
+        let minute = now.millis() / MINUTE_MS;
+        self.used = if minute == self.minute {
+            self.used.saturating_add(1)
+        } else {
+            1
+        };
+        self.minute = minute;
+        if self.used == MAX_LINES {
+            warn!(target: "quorate::audit", "too many lines: the audit log pauses until the next minute");
+        }
+        let before = entry.logged.map_or(0, |(_, count)| count);
+        (self.used < MAX_LINES).then(|| {
+            entry.logged = Some((now, entry.count));
+            entry.count - before
+        })
+    }
+}
+
+#[derive(Default)]
+struct AuditState {
+    /// The entry that set the mode for which the tables were made.
+    policy_version: RaftIndex,
+    /// By whether the caller uses TLS.
+    clients: AuditTable<bool>,
+    /// By the reason.
+    refusals: AuditTable<String>,
+    lines: LineBudget,
+}
+
+#[derive(Default)]
+pub(crate) struct Audit(Mutex<AuditState>);
+
+impl Audit {
+    fn state(&self, security: &Security) -> MutexGuard<'_, AuditState> {
+        let mut state = self.0.lock();
+        if state.policy_version < security.policy_version {
+            state.policy_version = security.policy_version;
+            (state.clients, state.refusals) = Default::default();
+        }
+        state
+    }
+
+    pub(crate) fn note_client(&self, security: &Security, login: &Login) {
+        let state = &mut *self.state(security);
+        let entry = state
+            .clients
+            .count(login, login.is_encrypted, Timestamp::now());
+        // A caller that stays gets a line every hour.
+        let is_new = entry
+            .logged
+            .is_none_or(|(at, _)| entry.last.millis() - at.millis() > HOUR_MS);
+        if login.method != LoginMethod::None && is_new && state.lines.take(entry).is_some() {
+            let (principal, client_id) = (login.principal.as_str(), &*login.client_id);
+            info!(target: "quorate::audit", ?principal, host = %login.host, method = %login.method, ?client_id, "logged in");
+        }
+    }
+
+    pub(crate) fn note_refusal(&self, security: &Security, login: &Login, why: &str) {
+        metrics::counter!("quorate_access_refused_total").increment(1);
+        let state = &mut *self.state(security);
+        let entry = state
+            .refusals
+            .count(login, why.to_owned(), Timestamp::now());
+        entry.trial = None;
+        if let Some(count) = state.lines.take(entry) {
+            let (principal, client_id) = (login.principal.as_str(), &*login.client_id);
+            warn!(target: "quorate::audit", ?principal, host = %login.host, ?client_id, ?why, count, "refused");
+        }
+    }
+
+    pub(crate) fn note_trial(
+        &self,
+        security: &Security,
+        login: &Login,
+        (operation, resource): (Operation, Resource<'_>),
+        why: String,
+    ) {
+        let state = &mut *self.state(security);
+        let entry = state.refusals.count(login, why.clone(), Timestamp::now());
+        entry.trial.get_or_insert_with(|| {
+            (
+                operation,
+                resource.kind,
+                resource.name.chars().take(1_024).collect(),
+            )
+        });
+        if let Some(count) = state.lines.take(entry) {
+            let (principal, client_id) = (login.principal.as_str(), &*login.client_id);
+            info!(target: "quorate::audit", ?principal, host = %login.host, ?client_id, ?why, count, "would be refused");
+        }
+    }
+
+    /// The callers and refusals of the last hour. What `on` would refuse is judged by the present ACLs.
+    pub(crate) fn report(&self, security: &Security) -> (Vec<SeenClient>, Vec<SeenRefusal>) {
+        let (state, now) = (self.state(security), Timestamp::now());
+        let lacks_tls = |login| security.admit(Mode::On, login, || now) == Err(Denial::Unencrypted);
+        let refusal = |entry: &AuditEntry, why: String, is_trial| SeenRefusal {
+            principal: entry.login.principal.to_string(),
+            host: entry.login.host.to_string(),
+            why,
+            is_trial,
+            count: entry.count,
+            last: entry.last,
+        };
+        let standing = state.refusals.recent(now).filter(|(_, entry)| {
+            entry.trial.as_ref().is_none_or(|(operation, kind, name)| {
+                let resource = Resource { kind: *kind, name };
+                lacks_tls(&entry.login)
+                    || security
+                        .authorize(&entry.login, *operation, resource)
+                        .is_err()
+            })
+        });
+        let mut refusals: Vec<_> = standing
+            .map(|(why, entry)| refusal(entry, why.clone(), entry.trial.is_some()))
+            .collect();
+        let mut clients = Vec::new();
+        for (_, entry) in state.clients.recent(now) {
+            let login = &entry.login;
+            // With `off`, nothing is known of a caller but its login.
+            let why = match security.policy.mode {
+                Mode::Off if lacks_tls(login) => Some("it does not use TLS".to_owned()),
+                Mode::Off if !security.has_rights(login) => {
+                    Some(format!("no ACL allows {} anything", login.principal))
+                }
+                _ => None,
+            };
+            refusals.extend(why.map(|text| refusal(entry, text, true)));
+            clients.push(SeenClient {
+                principal: login.principal.to_string(),
+                host: login.host.to_string(),
+                method: login.method.to_string(),
+                is_encrypted: login.is_encrypted,
+                last: entry.last,
+            });
+        }
+        (clients, refusals)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_auth::{Acl, Policy, SecurityChange};
+
+    use super::*;
+
+    #[test]
+    fn a_trial_lists_only_what_would_still_be_refused_and_begins_anew_with_the_mode() {
+        let (audit, mut security) = (Audit::default(), Security::default());
+        let trial = SecurityChange::SetPolicy(Policy::new(Mode::Trial));
+        security.apply(&trial, RaftIndex::new(1)).unwrap();
+        let login = Login::anonymous([10, 0, 0, 7].into(), true, true);
+        for topic in ["a", "b", "b"] {
+            audit.note_trial(
+                &security,
+                &login,
+                (Operation::Read, Resource::topic(topic)),
+                topic.to_owned(),
+            );
+        }
+        let granted = Acl::allow(
+            login.principal.clone(),
+            Operation::Read,
+            Resource::topic("a"),
+        );
+        security
+            .apply(&SecurityChange::AddAcl(granted), RaftIndex::new(2))
+            .unwrap();
+        let (_, refusals) = audit.report(&security);
+        assert_eq!(
+            refusals
+                .iter()
+                .map(|it| (&*it.why, it.count))
+                .collect::<Vec<_>>(),
+            [("b", 2)]
+        );
+        security.apply(&trial, RaftIndex::new(3)).unwrap();
+        assert_eq!(audit.report(&security).1, []);
+    }
+
+    #[test]
+    fn many_refusals_take_bounded_memory() {
+        let (audit, security) = (Audit::default(), Security::default());
+        for number in 0..3 * MAX_ENTRIES {
+            audit.note_refusal(&security, &Login::node(), &number.to_string());
+        }
+        assert!(audit.report(&security).1.len() <= MAX_ENTRIES);
+    }
+}

@@ -1,0 +1,182 @@
+//! Proposes changes of the metadata for a caller, among them those of users, rights and the mode.
+
+use std::time::Duration;
+
+use quorate_auth::{
+    LoginMethod, Mode, Operation, Resource, Secret, Security, SecurityChange, SecurityReport,
+};
+use quorate_metadata::{Command, Outcome, SECURITY_LEVEL};
+use quorate_types::{ErrorCode, RaftIndex, RequestError};
+use tokio::time::{Instant, sleep};
+
+use crate::caller::Caller;
+use crate::gateway::Gateway;
+
+/// How long the quorum may take to decide a change of security.
+const DECISION_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+/// Changes in one entry of the metadata log.
+const CHANGES_PER_COMMAND: usize = 1_000;
+
+impl Gateway {
+    /// Returns when this node's image is as new as this call.
+    async fn catch_up(&self, limit: Duration) -> Result<(), RequestError> {
+        let deadline = Instant::now() + limit;
+        while self.fresh_image().await.is_none() {
+            if Instant::now() >= deadline {
+                let why = "the metadata quorum did not answer, so nothing was changed";
+                return Err(
+                    self.name_missing_nodes(RequestError::new(ErrorCode::RequestTimedOut, why))
+                );
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+        Ok(())
+    }
+
+    /// This node's callers and refusals, and what is wrong with the issuer of tokens. The rest is left empty.
+    pub fn security_report(&self) -> SecurityReport {
+        let (security, _) = self.security();
+        let (clients, refusals) = self.access().audit.report(&security);
+        let issuer = security.issuer.as_ref();
+        let problem = issuer.and_then(|(known, _)| self.access().issuer_keys.problem(known));
+        SecurityReport {
+            problems: problem.into_iter().collect(),
+            clients,
+            refusals,
+            ..SecurityReport::default()
+        }
+    }
+
+    /// Fetches the keys of the issuer of tokens if that is due. The node calls it every few seconds.
+    pub async fn refresh_issuer_keys(&self) {
+        if let Some((issuer, _)) = &self.security().0.issuer {
+            self.access().issuer_keys.refresh(issuer).await;
+        }
+    }
+}
+
+impl Caller {
+    /// Proposes a command if the caller has a right. The image that says so is as new as this call: a node that has been
+    /// away may not know that security is on.
+    pub(crate) async fn propose(
+        &self,
+        (operation, resource): (Operation, Resource<'_>),
+        command: Command,
+        timeout: Duration,
+    ) -> Result<Outcome, RequestError> {
+        let began = Instant::now();
+        self.gateway.catch_up(timeout).await?;
+        self.check(operation, resource)
+            .inspect_err(|error| self.note_refusal(error))?;
+        self.propose_by_name(command, timeout.saturating_sub(began.elapsed()))
+            .await
+    }
+
+    /// The events of the command name the caller (SEC-28).
+    async fn propose_by_name(
+        &self,
+        command: Command,
+        timeout: Duration,
+    ) -> Result<Outcome, RequestError> {
+        let is_named =
+            self.login().method != LoginMethod::None || self.gateway.security().1 == Mode::On;
+        let is_kept = is_named && self.gateway.feature_level() >= SECURITY_LEVEL;
+        let requester = is_kept.then(|| Command::RequestedBy {
+            who: self.login().to_string(),
+        });
+        self.gateway
+            .propose(requester.into_iter().chain([command]).collect(), timeout)
+            .await
+    }
+
+    /// Users, ACLs and the mode are guarded in every mode, or somebody could plant a user before the switch (SEC-14).
+    fn check_change(
+        &self,
+        security: &Security,
+        change: &SecurityChange,
+    ) -> Result<(), RequestError> {
+        let login = self.login();
+        let operation = match change {
+            SecurityChange::SetQuota(..) => {
+                return self.check(Operation::AlterConfigs, Resource::CLUSTER);
+            }
+            _ => Operation::Alter,
+        };
+        let lacks_login = login.method == LoginMethod::None && !security.has_rights(login);
+        if (security.needs_super_user(change) || lacks_login) && !security.is_super(login) {
+            let why = format!(
+                "{} may not do this, but a super user may: set --tls-dir to the folder of an administrator or of a node",
+                login.principal
+            );
+            return Err(RequestError::new(
+                ErrorCode::ClusterAuthorizationFailed,
+                why,
+            ));
+        }
+        let allowed = security.authorize(login, operation, Resource::CLUSTER);
+        allowed.map_err(|denial| denial.explain(login, operation, Resource::CLUSTER))
+    }
+
+    /// What would become of each change of security, in their order. Nothing is changed.
+    ///
+    /// # Errors
+    /// For each change those of [`Security::apply`], and `CLUSTER_AUTHORIZATION_FAILED`. For all of them
+    /// `UNSUPPORTED_VERSION` below feature level 7, `REQUEST_TIMED_OUT`, and those of [`Self::check_login`].
+    pub async fn check_security_changes(
+        &self,
+        changes: &[SecurityChange],
+    ) -> Result<Vec<Result<(), RequestError>>, RequestError> {
+        self.gateway.catch_up(DECISION_TIMEOUT).await?;
+        self.check_login().await?;
+        self.gateway.check_level("security", SECURITY_LEVEL)?;
+        let (before, _) = self.gateway.security();
+        let mut after = Security::clone(&before);
+        let outcomes = changes.iter().map(|change| {
+            self.check_change(&before, change)
+                .inspect_err(|error| self.note_refusal(error))?;
+            after.apply(change, RaftIndex::ZERO)
+        });
+        Ok(outcomes.collect())
+    }
+
+    /// Makes the changes of security that are valid and allowed, and returns the outcome of each. This node's image shows
+    /// them afterwards.
+    ///
+    /// # Errors
+    /// As for [`Self::check_security_changes`]. After `REQUEST_TIMED_OUT`, changes may have been made.
+    pub async fn alter_security(
+        &self,
+        changes: &[SecurityChange],
+    ) -> Result<Vec<Result<(), RequestError>>, RequestError> {
+        let mut outcomes = self.check_security_changes(changes).await?;
+        let valid: Vec<usize> = (0..changes.len())
+            .filter(|index| outcomes[*index].is_ok())
+            .collect();
+        for indexes in valid.chunks(CHANGES_PER_COMMAND) {
+            let mut proposed: Vec<_> = indexes
+                .iter()
+                .map(|index| changes[*index].clone())
+                .collect();
+            if !self.gateway.security().0.has_key() {
+                proposed.push(SecurityChange::InitKey(Secret::new(
+                    rand::random::<[u8; 32]>(),
+                )));
+            }
+            let command = Command::AlterSecurity { changes: proposed };
+            if let Outcome::Judged { refused } =
+                self.propose_by_name(command, DECISION_TIMEOUT).await?
+            {
+                let failed = refused
+                    .iter()
+                    .filter_map(|item| Some((*indexes.get(item.group as usize)?, item.code)));
+                for (index, code) in failed {
+                    outcomes[index] = Err(RequestError::new(code, "another change came first"));
+                }
+            }
+        }
+        // The changes are made, even if this node's image lags.
+        let _lag = self.gateway.fresh_image().await;
+        Ok(outcomes)
+    }
+}

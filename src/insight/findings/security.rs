@@ -1,0 +1,74 @@
+//! Certificates that end or cannot be used, and clusters that are open to everybody (SEC-5, SEC-8, SEC-11).
+
+use std::time::Duration;
+
+use quorate_auth::Mode;
+use quorate_metadata::SECURITY_LEVEL;
+use quorate_types::RaftIndex;
+use quorate_types::words::{duration, sentence};
+
+use super::{Evidence, Severity};
+use crate::incidents::Subject;
+
+/// A certificate is a finding this long before it expires.
+const NOTICE: Duration = Duration::from_secs(30 * 86_400);
+const RENEW: &str =
+    "Run `quorate cert create` again, and copy the node's folder to it. It needs no restart.";
+
+impl Evidence<'_> {
+    pub(super) fn check_security(&mut self) {
+        let (reports, now) = (self.reports, self.insight.state.broker.time());
+        for (node, report) in reports {
+            let (subject, security) = (Subject::Node(*node), &report.security);
+            for problem in &security.problems {
+                let what = (format!("Node {node} has a problem with security"), None);
+                self.add(
+                    Severity::Warning,
+                    subject.clone(),
+                    what,
+                    sentence(problem),
+                    "",
+                );
+            }
+            let Some(certificate) = &security.certificate else {
+                continue;
+            };
+            match u64::try_from(certificate.ends.millis() - now.millis()).map(Duration::from_millis)
+            {
+                Ok(left) if left > NOTICE => {}
+                Ok(left) => {
+                    let what = (
+                        format!(
+                            "The certificate of node {node} expires in {}",
+                            duration(left)
+                        ),
+                        None,
+                    );
+                    let why = "Clients will refuse the node then.".to_owned();
+                    self.add(Severity::Warning, subject, what, why, RENEW);
+                }
+                Err(_) => {
+                    let what = (
+                        format!("The certificate of node {node} has expired"),
+                        Some(certificate.ends),
+                    );
+                    let why =
+                        "Clients refuse the node. Other nodes accept it for 30 days.".to_owned();
+                    self.add(Severity::Critical, subject, what, why, RENEW);
+                }
+            }
+        }
+        let security = self.image.security();
+        let is_undecided = security.policy_version == RaftIndex::ZERO
+            && self.image.feature_level() >= SECURITY_LEVEL;
+        if is_undecided && security.policy.mode == Mode::Off {
+            let what = (
+                "The cluster serves every address without a login".to_owned(),
+                None,
+            );
+            let why = "Whoever reaches a port can read, write and delete everything.".to_owned();
+            let advice = "`quorate security` shows how to secure it.";
+            self.add(Severity::Warning, Subject::Cluster, what, why, advice);
+        }
+    }
+}

@@ -1,0 +1,192 @@
+//! SaslHandshake and SaslAuthenticate: logins on a connection, in every mode (SEC-15, KIP-368).
+
+use bytes::Bytes;
+use kafka_protocol::messages::{SaslAuthenticateResponse, SaslHandshakeResponse};
+use quorate_auth::{Login, LoginMethod, ScramMechanism, Secret};
+use quorate_types::{ErrorCode, RequestError};
+
+use crate::api::text;
+use crate::errors::NONE;
+use crate::reader::{Decoded, Reader};
+use crate::response::Body;
+use crate::session::{SaslState, Session};
+
+const PLAIN: &str = "PLAIN";
+const OAUTHBEARER: &str = "OAUTHBEARER";
+const OTHER_ID: &str = "the authorization id must be empty or the user's name";
+
+pub(crate) fn handshake(
+    session: &mut Session,
+    version: i16,
+    mut request: Reader<'_>,
+) -> Decoded<Body> {
+    let wanted = request.string()?;
+    let mut offered = ScramMechanism::ALL.map(ScramMechanism::name).to_vec();
+    if session.logins.takes_plain_secrets() {
+        offered.extend([PLAIN, OAUTHBEARER]);
+    }
+    let scram = ScramMechanism::ALL
+        .into_iter()
+        .find(|it| it.name() == wanted);
+    let code = if !matches!(session.sasl, SaslState::Idle) {
+        ErrorCode::IllegalSaslState.number()
+    } else if offered.contains(&wanted) {
+        session.has_bare_sasl = version == 0;
+        session.sasl = match scram {
+            Some(mechanism) => SaslState::ScramFirst(mechanism),
+            None if wanted == PLAIN => SaslState::Plain,
+            None => SaslState::Bearer,
+        };
+        NONE
+    } else {
+        let why = match wanted {
+            PLAIN | OAUTHBEARER => format!("{wanted} needs TLS: set security.protocol=SASL_SSL"),
+            _ => format!("the SASL mechanism must be one of {}", offered.join(", ")),
+        };
+        session.logins.refuse(None, why);
+        ErrorCode::UnsupportedSaslMechanism.number()
+    };
+    let response = SaslHandshakeResponse::default().with_error_code(code);
+    Ok(Body::of(
+        &response.with_mechanisms(offered.into_iter().map(text).collect()),
+        version,
+    ))
+}
+
+pub(crate) async fn authenticate(
+    session: &mut Session,
+    version: i16,
+    mut request: Reader<'_>,
+) -> Decoded<Body> {
+    let message = request.bytes()?;
+    request.tags()?;
+    let base = SaslAuthenticateResponse::default();
+    let response = match step(session, message).await {
+        Ok(answer) => {
+            let login = session.caller.login();
+            let has_token = matches!(
+                (&session.sasl, &login.method),
+                (SaslState::Idle, LoginMethod::Token(_))
+            );
+            let left = login
+                .ends
+                .map(|end| (end.millis() - session.gateway().time().millis()).max(1));
+            let lifetime = left.filter(|_| has_token && version >= 1).unwrap_or(0);
+            base.with_error_message(None)
+                .with_auth_bytes(answer)
+                .with_session_lifetime_ms(lifetime)
+        }
+        // Clients give up after any error here, but connect again after a closed connection (SEC-18).
+        Err(error) if error.code.is_retriable() => return Ok(Body::closing()),
+        Err(error) => base
+            .with_error_code(error.code.number())
+            .with_error_message(Some(text(&error.message))),
+    };
+    Ok(Body::of(&response, version))
+}
+
+/// Takes the client's next message, and returns the answer. After an error the connection serves nothing more.
+pub(crate) async fn step(session: &mut Session, message: &[u8]) -> Result<Bytes, RequestError> {
+    let logins = &session.logins;
+    let (login, answer) = match std::mem::replace(&mut session.sasl, SaslState::Failed) {
+        SaslState::Idle | SaslState::Failed => {
+            return Err(RequestError::new(
+                ErrorCode::IllegalSaslState,
+                "a login begins with SaslHandshake",
+            ));
+        }
+        SaslState::ScramFirst(mechanism) => {
+            let (begun, answer) = logins.begin_scram(mechanism, message).await?;
+            session.sasl = SaslState::ScramFinal(Box::new(begun));
+            return Ok(answer.into());
+        }
+        SaslState::ScramFinal(begun) => logins.finish_scram(*begun, message).await?,
+        SaslState::Plain => {
+            let (user, password) = parse_plain(message).map_err(|why| logins.refuse(None, why))?;
+            (logins.by_password(user, password).await?, String::new())
+        }
+        SaslState::Bearer => {
+            let malformed = || logins.refuse(None, "the OAUTHBEARER message is malformed");
+            let (acts_as, token) = parse_bearer(message).ok_or_else(malformed)?;
+            let login = logins.by_token(&token).await?;
+            if !acts_as.is_empty() && acts_as != login.principal.as_str() {
+                return Err(logins.refuse(Some(&login.principal), OTHER_ID));
+            }
+            (login, String::new())
+        }
+    };
+    log_in(session, login).await?;
+    session.sasl = SaslState::Idle;
+    Ok(answer.into())
+}
+
+async fn log_in(session: &mut Session, login: Login) -> Result<(), RequestError> {
+    let before = session.caller.login();
+    let is_again = matches!(
+        before.method,
+        LoginMethod::Password(_) | LoginMethod::Token(_)
+    );
+    if is_again && before.principal != login.principal {
+        return Err(session
+            .logins
+            .refuse(Some(&login.principal), "a connection keeps its user"));
+    }
+    let client_id = before.client_id.clone();
+    session.caller = session
+        .gateway()
+        .caller(Login { client_id, ..login }, false);
+    session.caller.check_login().await?;
+    session.caller.arrive(&session.peer);
+    session.open.on_request();
+    Ok(())
+}
+
+/// The user and the password (RFC 4616).
+fn parse_plain(message: &[u8]) -> Result<(&str, Secret), &'static str> {
+    let parts: Vec<&str> = str::from_utf8(message)
+        .unwrap_or_default()
+        .split('\0')
+        .collect();
+    match parts[..] {
+        [acts_as, user, password] if acts_as.is_empty() || acts_as == user => {
+            Ok((user, Secret::new(password)))
+        }
+        [_, _, _] => Err(OTHER_ID),
+        _ => Err("the PLAIN message is malformed"),
+    }
+}
+
+/// The authorization id and the token (RFC 7628).
+fn parse_bearer(message: &[u8]) -> Option<(&str, Secret)> {
+    let (header, pairs) = str::from_utf8(message).ok()?.split_once('\x01')?;
+    let acts_as = header.strip_prefix("n,")?.strip_suffix(',')?;
+    let value = pairs
+        .split('\x01')
+        .find_map(|pair| pair.strip_prefix("auth="))?;
+    let (_, token) = value
+        .split_once(' ')
+        .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))?;
+    Some((
+        acts_as.strip_prefix("a=").unwrap_or(acts_as),
+        Secret::new(token.trim()),
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nobody_names_somebody_else_as_authorization_id() {
+        let secret = Secret::new("s");
+        assert_eq!(parse_plain(b"\0a\0s"), Ok(("a", secret.clone())));
+        assert_eq!(parse_plain(b"a\0a\0s"), Ok(("a", secret.clone())));
+        assert_eq!(parse_plain(b"root\0a\0s"), Err(OTHER_ID));
+        assert!(parse_plain(b"a\0s").is_err() && parse_plain(b"\0a\0\xff").is_err());
+        assert_eq!(
+            parse_bearer(b"n,a=root,\x01x=1\x01auth=Bearer s\x01\x01"),
+            Some(("root", secret))
+        );
+        assert_eq!(parse_bearer(b"n,,\x01auth=Basic s\x01\x01"), None);
+    }
+}

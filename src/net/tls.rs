@@ -1,0 +1,17 @@
+//! TLS for both ends of every connection (SEC-1, SEC-6 to SEC-11).
+
+mod authority;
+mod certificate;
+mod client;
+mod folder;
+mod node;
+#[cfg(test)]
+mod tests;
+mod verifiers;
+
+pub use self::authority::{Authority, CertificateRequest, IssuedCertificate};
+pub use self::certificate::{Certificate, NODE_GRACE};
+pub use self::client::ClientFolder;
+pub use self::folder::{CA_FILE, CERTIFICATE_FILE, FolderError, KEY_FILE, LOGIN_FILE, TOKEN_FILE};
+pub use self::node::{FailedHandshake, NodeTls, TlsPolicy};
+pub(crate) use self::verifiers::{explain, web_client};

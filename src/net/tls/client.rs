@@ -1,0 +1,116 @@
+//! The folder of a client: whom it trusts, and who it is. It is read again when it changes (SEC-1).
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use parking_lot::Mutex;
+use rustls::ClientConfig;
+use tonic::metadata::AsciiMetadataValue;
+
+use crate::tls::folder::{
+    CA_FILE, CERTIFICATE_FILE, Files, FolderError, KEY_FILE, LOGIN_FILE, TOKEN_FILE,
+};
+use crate::tls::verifiers::{system_roots, web_client};
+
+const NAMES: [&str; 5] = [CA_FILE, CERTIFICATE_FILE, KEY_FILE, LOGIN_FILE, TOKEN_FILE];
+/// The files are compared at most this often.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A client's folder. Without `ca.crt` the client trusts the system's CAs. Cheap to clone.
+#[derive(Clone)]
+pub struct ClientFolder {
+    path: PathBuf,
+    loaded: Arc<Mutex<LoadedFolder>>,
+}
+
+struct LoadedFolder {
+    files: Files,
+    checked: Instant,
+    config: Arc<ClientConfig>,
+    authorization: Option<AsciiMetadataValue>,
+}
+
+impl LoadedFolder {
+    fn parse(files: Files) -> Result<Self, FolderError> {
+        let roots = files.roots()?.unwrap_or_else(system_roots);
+        let identity = files.identity([CERTIFICATE_FILE, KEY_FILE])?;
+        let line = |name| {
+            files
+                .get(name)
+                .map(|bytes| String::from_utf8_lossy(bytes.trim_ascii()))
+        };
+        let header = match (line(LOGIN_FILE), line(TOKEN_FILE)) {
+            (Some(login), _) if login.contains(':') => {
+                Some(format!("Basic {}", STANDARD.encode(&*login)))
+            }
+            (Some(_), _) => {
+                return Err(files.error(LOGIN_FILE, "it must have one line, USER:PASSWORD"));
+            }
+            (None, token) => token.map(|text| format!("Bearer {text}")),
+        };
+        let parsed = header.map(AsciiMetadataValue::try_from).transpose();
+        let mut authorization =
+            parsed.map_err(|_| files.error(TOKEN_FILE, "it must have one line, the token"))?;
+        authorization
+            .iter_mut()
+            .for_each(|value| value.set_sensitive(true));
+        Ok(Self {
+            checked: Instant::now(),
+            config: web_client(roots, identity, b"h2"),
+            authorization,
+            files,
+        })
+    }
+}
+
+impl ClientFolder {
+    /// Reads a folder.
+    ///
+    /// # Errors
+    /// There is no such folder, or one of its files cannot be used.
+    pub fn open(path: &Path) -> Result<Self, FolderError> {
+        if !path.is_dir() {
+            return Err(FolderError::new(path, "there is no such folder"));
+        }
+        let loaded = LoadedFolder::parse(Files::read(path, &NAMES)?)?;
+        Ok(Self {
+            path: path.to_owned(),
+            loaded: Arc::new(Mutex::new(loaded)),
+        })
+    }
+
+    /// Looks at the last set of files that was usable. A folder that is being replaced may be incomplete for a moment.
+    fn current<T>(&self, look: impl FnOnce(&LoadedFolder) -> T) -> T {
+        let mut loaded = self.loaded.lock();
+        if loaded.checked.elapsed() >= CHECK_INTERVAL {
+            loaded.checked = Instant::now();
+            if let Ok(files) = Files::read(&self.path, &NAMES)
+                && files != loaded.files
+                && !files.is_empty()
+                && let Ok(newer) = LoadedFolder::parse(files)
+            {
+                *loaded = newer;
+            }
+        }
+        look(&loaded)
+    }
+
+    pub(crate) fn config(&self) -> Arc<ClientConfig> {
+        self.current(|loaded| Arc::clone(&loaded.config))
+    }
+
+    /// The value of the header `authorization`, if the folder has a login or a token.
+    pub fn authorization(&self) -> Option<AsciiMetadataValue> {
+        self.current(|loaded| loaded.authorization.clone())
+    }
+}
+
+impl fmt::Debug for ClientFolder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.path.fmt(f)
+    }
+}

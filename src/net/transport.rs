@@ -1,0 +1,198 @@
+//! How a process opens its connections: with TLS or without.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt, Empty, Limited};
+use hyper_util::rt::TokioIo;
+use quorate_auth::Mode;
+use quorate_types::Endpoint;
+use rustls::ClientConfig;
+use rustls::pki_types::ServerName;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+
+use crate::conn::{Conn, dial};
+use crate::tls::{Certificate, ClientFolder, NodeTls, explain, web_client};
+
+/// How long a handshake may take. A busy node lets clients wait for their turn.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long [`NodeTls::probe`] and [`NodeTls::get`] take at most.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+const GET_TIMEOUT: Duration = Duration::from_secs(4);
+/// Bytes of a document that [`NodeTls::get`] reads.
+const MAX_DOCUMENT: usize = 1 << 20;
+
+/// How connections are opened. Cheap to clone.
+#[derive(Debug, Clone, Default)]
+pub enum Transport {
+    /// Never with TLS.
+    #[default]
+    Plaintext,
+    /// Always with TLS, to a node whose certificate has the name that is called.
+    Client(ClientFolder),
+    /// From node to node: with TLS if both have a certificate (SEC-10).
+    Node(NodeTls),
+}
+
+async fn encrypt(
+    stream: TcpStream,
+    to: &Endpoint,
+    config: Arc<ClientConfig>,
+) -> io::Result<TlsStream<TcpStream>> {
+    let name = ServerName::try_from(to.host.clone()).map_err(io::Error::other)?;
+    let shaken = timeout(
+        HANDSHAKE_TIMEOUT,
+        TlsConnector::from(config).connect(name, stream),
+    )
+    .await?;
+    shaken.map_err(|error| match error.kind() {
+        io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => io::Error::new(
+            error.kind(),
+            "TLS: the other end closed the connection; it may have no certificate",
+        ),
+        _ => explain(error),
+    })
+}
+
+impl Transport {
+    /// Connects. `limit` is for TCP alone.
+    pub(crate) async fn open(&self, to: &Endpoint, limit: Duration) -> io::Result<Conn> {
+        let stream = timeout(limit, dial(to)).await??;
+        match self {
+            Self::Plaintext => Ok(Conn::plain(stream)),
+            Self::Client(folder) => encrypt(stream, to, folder.config())
+                .await
+                .map(Conn::encrypted),
+            Self::Node(tls) if !tls.has_certificate() => tls.without_tls(stream, to),
+            // In TLS 1.3 the handshake succeeds here before the other end has judged our certificate. So while plaintext
+            // is allowed, only a probe shows that TLS works.
+            Self::Node(tls) if tls.may_fall_back(to) => {
+                if tls.probe_on(stream, to).await.is_err() && tls.may_fall_back(to) {
+                    return tls.without_tls(timeout(limit, dial(to)).await??, to);
+                }
+                tls.with_tls(timeout(limit, dial(to)).await??, to).await
+            }
+            Self::Node(tls) => tls.with_tls(stream, to).await,
+        }
+    }
+}
+
+impl NodeTls {
+    fn without_tls(&self, stream: TcpStream, to: &Endpoint) -> io::Result<Conn> {
+        if self.mode() == Mode::On {
+            return Err(io::Error::other(
+                "security is on, and this node has no certificate in its `tls-dir`",
+            ));
+        }
+        let mut conn = Conn::plain(stream);
+        conn.end_when(
+            self.plaintext_ends(Some(to.clone())),
+            "nodes use TLS from now on",
+        );
+        Ok(conn)
+    }
+
+    async fn with_tls(&self, stream: TcpStream, to: &Endpoint) -> io::Result<Conn> {
+        let identity = self
+            .identity()
+            .ok_or_else(|| io::Error::other("this node has no certificate"))?;
+        let encrypted = encrypt(stream, to, Arc::clone(&identity.dialing)).await?;
+        let chain = encrypted
+            .get_ref()
+            .1
+            .peer_certificates()
+            .unwrap_or_default();
+        let shown = chain.first().and_then(Certificate::parse);
+        let mut conn = Conn::encrypted(encrypted);
+        if let Some(certificate) = shown {
+            conn.end_when(
+                self.revocation(certificate.fingerprint),
+                "the certificate is revoked",
+            );
+        }
+        Ok(conn)
+    }
+
+    /// Checks that this node and another one accept each other's certificates. If they do, plaintext connections to that
+    /// node end, and are opened again with TLS.
+    ///
+    /// # Errors
+    /// Why they do not, or that the node does not answer within 2 s.
+    pub async fn probe(&self, node: &Endpoint) -> io::Result<()> {
+        self.probe_on(timeout(PROBE_TIMEOUT, dial(node)).await??, node)
+            .await
+    }
+
+    async fn probe_on(&self, stream: TcpStream, node: &Endpoint) -> io::Result<()> {
+        let exchange = async {
+            let mut conn = self.with_tls(stream, node).await?;
+            // An HTTP/2 server answers this preface with its settings.
+            conn.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await?;
+            conn.flush().await?;
+            conn.read_u8().await.map(drop)
+        };
+        let outcome = timeout(PROBE_TIMEOUT, exchange)
+            .await
+            .unwrap_or_else(|late| Err(late.into()));
+        self.set_reached(node, outcome.is_ok());
+        outcome
+    }
+
+    /// Fetches a document of up to 1 MiB over https, within 4 s. It trusts the CAs of the system and of the node's folder,
+    /// and follows no redirect.
+    ///
+    /// # Errors
+    /// The address is not https, the server cannot be reached or trusted, or its status is not 200.
+    pub async fn get(&self, url: &str) -> io::Result<Bytes> {
+        let uri: http::Uri = url.parse().map_err(io::Error::other)?;
+        let (Some("https"), Some(authority)) = (uri.scheme_str(), uri.authority()) else {
+            return Err(io::Error::other("the address must begin with https://"));
+        };
+        let server = Endpoint {
+            host: authority.host().trim_matches(['[', ']']).to_owned(),
+            port: authority.port_u16().unwrap_or(443),
+        };
+        let request = http::Request::get(uri.path_and_query().map_or("/", |path| path.as_str()))
+            .header(http::header::HOST, authority.as_str())
+            .header(http::header::USER_AGENT, "quorate")
+            .body(Empty::<Bytes>::new())
+            .map_err(io::Error::other)?;
+        let tls = self.clone();
+        let roots = tokio::task::spawn_blocking(move || tls.web_roots()).await?;
+        let exchange = async {
+            let stream = encrypt(
+                dial(&server).await?,
+                &server,
+                web_client(roots, None, b"http/1.1"),
+            )
+            .await?;
+            let opened =
+                hyper::client::conn::http1::handshake(TokioIo::new(Conn::encrypted(stream))).await;
+            let (mut sender, connection) = opened.map_err(io::Error::other)?;
+            let answer = async move {
+                let response = sender
+                    .send_request(request)
+                    .await
+                    .map_err(io::Error::other)?;
+                if response.status() != http::StatusCode::OK {
+                    return Err(io::Error::other(format!(
+                        "the answer is {}",
+                        response.status()
+                    )));
+                }
+                let body = Limited::new(response.into_body(), MAX_DOCUMENT)
+                    .collect()
+                    .await;
+                Ok(body.map_err(io::Error::other)?.to_bytes())
+            };
+            tokio::join!(answer, connection).0
+        };
+        timeout(GET_TIMEOUT, exchange).await?
+    }
+}

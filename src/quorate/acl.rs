@@ -1,0 +1,204 @@
+//! `quorate acl` and `quorate quota`: what callers may do, and how much of it.
+
+use quorate_auth::{
+    Acl, Operation, Pattern, Permission, Principal, QuotaKind, Resource, ResourceType,
+};
+use quorate_proto::v1;
+use quorate_proto::v1::security_change::Change;
+use quorate_wire::{acl_to_proto, quota_entity};
+use serde_json::json;
+
+use crate::client::client;
+use crate::failure::{Failure, Outcome};
+use crate::global_args::{Global, OutputFormat};
+use crate::output::{self, Column};
+use crate::security::{alter, describe};
+use crate::security_args::{AclArgs, AclCommand, QuotaCommand, QuotaEntityArgs};
+
+/// The ACLs that the flags stand for: each operation on each resource that has it.
+fn acls(args: &AclArgs, permission: Permission) -> Result<Vec<Acl>, String> {
+    let name = args.user.strip_prefix("User:").unwrap_or(&args.user);
+    let principal = Principal::in_acl(name).map_err(|error| error.message)?;
+    let hosts = args
+        .host
+        .parse()
+        .map_err(|error: quorate_types::RequestError| error.message)?;
+    let flags = [
+        (args.all, Operation::All),
+        (args.read, Operation::Read),
+        (args.write, Operation::Write),
+        (args.create, Operation::Create),
+        (args.delete, Operation::Delete),
+        (args.alter, Operation::Alter),
+        (args.describe, Operation::Describe),
+        (args.describe_configs, Operation::DescribeConfigs),
+        (args.alter_configs, Operation::AlterConfigs),
+        (args.idempotent_write, Operation::IdempotentWrite),
+    ];
+    let operations: Vec<Operation> = flags
+        .into_iter()
+        .filter_map(|(is_set, it)| is_set.then_some(it))
+        .collect();
+    let lists = [
+        (ResourceType::Topic, &args.topic),
+        (ResourceType::Group, &args.group),
+        (ResourceType::TransactionalId, &args.transactional_id),
+    ];
+    let named = lists
+        .into_iter()
+        .flat_map(|(kind, names)| names.iter().map(move |it| Resource { kind, name: it }));
+    let cluster = (args.cluster.as_deref() == Some("")).then_some(Resource::CLUSTER);
+    let mut all = Vec::new();
+    for resource in named.chain(cluster) {
+        let has =
+            |it: &&Operation| **it == Operation::All || resource.kind.operations().contains(it);
+        if !operations.iter().any(|it| has(&it)) {
+            return Err(format!(
+                "a {} has none of these operations, only {}",
+                resource.kind,
+                output::list(resource.kind.operations())
+            ));
+        }
+        let is_prefix = args.prefix && resource != Resource::CLUSTER;
+        all.extend(operations.iter().filter(has).map(|operation| Acl {
+            pattern: if is_prefix {
+                Pattern::Prefixed
+            } else {
+                Pattern::Literal
+            },
+            hosts,
+            permission,
+            ..Acl::allow(principal.clone(), *operation, resource)
+        }));
+    }
+    match operations
+        .iter()
+        .find(|it| all.iter().all(|acl| acl.operation != **it))
+    {
+        Some(unused) => Err(format!("none of the resources has the operation {unused}")),
+        None => Ok(all),
+    }
+}
+
+async fn existing(global: &Global) -> Result<Vec<Acl>, Failure> {
+    let described = describe(&client(global)?, false).await?;
+    Ok(described
+        .acls
+        .iter()
+        .filter_map(|acl| quorate_wire::acl(acl).ok())
+        .collect())
+}
+
+pub(crate) async fn run(global: &Global, command: AclCommand) -> Outcome {
+    let parse = |args, permission| {
+        acls(args, permission).map_err(|why| Failure::usage("nothing was changed", why))
+    };
+    let (rules, change, verb): (_, fn(v1::Acl) -> Change, _) = match &command {
+        AclCommand::Allow(args) => (parse(args, Permission::Allow)?, Change::AddAcl, "added"),
+        AclCommand::Deny(args) => (parse(args, Permission::Deny)?, Change::AddAcl, "added"),
+        AclCommand::Remove(args) => {
+            let named = [
+                parse(args, Permission::Allow)?,
+                parse(args, Permission::Deny)?,
+            ]
+            .concat();
+            let mut found = existing(global).await?;
+            found.retain(|acl| named.contains(acl));
+            if found.is_empty() {
+                let hint =
+                    "`quorate acl list` shows them; --prefix and --host must be as they were";
+                return Err(Failure::new("nothing was removed", "there is no such ACL").hint(hint));
+            }
+            (found, Change::RemoveAcl, "removed")
+        }
+        AclCommand::List { user } => return list(global, user.as_deref()).await,
+    };
+    let lines: Vec<String> = rules.iter().map(|acl| format!("{verb}: {acl}")).collect();
+    alter(
+        global,
+        rules.iter().map(acl_to_proto).map(change),
+        false,
+        &lines.join("\n"),
+    )
+    .await
+}
+
+async fn list(global: &Global, user: Option<&str>) -> Outcome {
+    let mut rules = existing(global).await?;
+    rules.retain(|acl| user.is_none_or(|name| [name, "*"].contains(&acl.principal.as_str())));
+    if global.output == OutputFormat::Json {
+        let row = |acl: &Acl| {
+            json!({
+                "principal": acl.principal, "permission": acl.permission, "operation": acl.operation,
+                "resource_type": acl.resource_type, "pattern": acl.pattern, "name": acl.name, "host": acl.hosts.to_string(),
+            })
+        };
+        return output::json(&rules.iter().map(row).collect::<Vec<_>>());
+    }
+    let columns: [Column<Acl>; 7] = [
+        Column::name("USER", |acl| acl.principal.to_string()),
+        Column::words("PERMISSION", |acl| acl.permission.to_string()),
+        Column::words("OPERATION", |acl| acl.operation.to_string()),
+        Column::words("RESOURCE", |acl| acl.resource_type.to_string()),
+        Column::words("PATTERN", |acl| acl.pattern.to_string()),
+        Column::name("NAME", |acl| acl.name.clone()),
+        Column::words("HOST", |acl| acl.hosts.to_string()),
+    ];
+    output::line(output::table(&columns, &rules))
+}
+
+pub(crate) async fn run_quota(global: &Global, command: QuotaCommand) -> Outcome {
+    let quota = |entity: &QuotaEntityArgs, kind: QuotaKind, value| v1::Quota {
+        user: entity.user.clone(),
+        client_id: entity.client_id.clone(),
+        name: kind.name().to_owned(),
+        value,
+    };
+    let (quotas, verb): (Vec<_>, _) = match command {
+        QuotaCommand::Set {
+            entity,
+            producer_byte_rate,
+            consumer_byte_rate,
+            request_percentage,
+        } => {
+            let [produced, consumed] =
+                [producer_byte_rate, consumer_byte_rate].map(|it| it.map(|bytes| bytes as f64));
+            let all = QuotaKind::ALL
+                .into_iter()
+                .zip([produced, consumed, request_percentage]);
+            (
+                all.filter(|(_, value)| value.is_some())
+                    .map(|(kind, value)| quota(&entity, kind, value))
+                    .collect(),
+                "set",
+            )
+        }
+        QuotaCommand::Remove(entity) => (
+            QuotaKind::ALL.map(|kind| quota(&entity, kind, None)).into(),
+            "removed",
+        ),
+        QuotaCommand::List => return list_quotas(global).await,
+    };
+    let done = format!("the quotas of {} are {verb}", quota_entity(&quotas[0]));
+    alter(
+        global,
+        quotas.into_iter().map(Change::SetQuota),
+        false,
+        &done,
+    )
+    .await
+}
+
+async fn list_quotas(global: &Global) -> Outcome {
+    let quotas = describe(&client(global)?, false).await?.quotas;
+    if global.output == OutputFormat::Json {
+        let row = |it: &v1::Quota| json!({ "user": it.user, "client_id": it.client_id, "name": it.name, "value": it.value });
+        return output::json(&quotas.iter().map(row).collect::<Vec<_>>());
+    }
+    let columns: [Column<v1::Quota>; 3] = [
+        Column::name("FOR", |it| quota_entity(it).to_string()),
+        Column::words("QUOTA", |it| it.name.clone()),
+        Column::number("PER NODE", |it| it.value().to_string()),
+    ];
+    output::line(output::table(&columns, &quotas))
+}

@@ -1,0 +1,324 @@
+//! `quorate cert`: makes, shows and revokes certificates (SEC-2, SEC-11).
+
+use std::collections::BTreeSet;
+use std::error::Error;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use quorate_auth::{CertificateRole, Principal};
+use quorate_net::tls::{
+    Authority, CA_FILE, CERTIFICATE_FILE, Certificate, CertificateRequest, KEY_FILE,
+};
+use quorate_proto::v1;
+use quorate_proto::v1::security_change::Change;
+use quorate_types::Timestamp;
+use serde_json::json;
+
+use crate::client_files::{write_file, write_kafka_settings};
+use crate::failure::{Failure, Outcome};
+use crate::global_args::{Global, OutputFormat};
+use crate::output::{self, Column};
+use crate::security::{alter, day};
+use crate::security_args::{CertCommand, CertCreateArgs};
+
+/// A certificate that ends sooner is made anew, in milliseconds.
+const RENEW_BEFORE_MS: i64 = 60 * 86_400_000;
+/// The folder of the CA, and its files besides `ca.crt`.
+const AUTHORITY: &str = "ca";
+const AUTHORITY_KEY: &str = "ca.key";
+const DOMAIN_FILE: &str = "domain";
+const PEM_BEGIN: &str = "-----BEGIN CERTIFICATE-----";
+
+pub(crate) async fn run(global: &Global, command: CertCommand) -> Outcome {
+    match command {
+        CertCommand::Create(args) => print_folders(global, &create(&args)?),
+        CertCommand::Show { path } => show(global, &path),
+        CertCommand::Revoke { path, force } => {
+            let file = if path.is_dir() {
+                path.join(CERTIFICATE_FILE)
+            } else {
+                path
+            };
+            let what = "the certificate was not revoked";
+            let own = Certificate::read_all(&file)
+                .map_err(|error| Failure::new(what, error))?
+                .remove(0);
+            if own.is_authority {
+                return Err(
+                    Failure::usage(what, "it is a CA").hint("take it out of ca.crt of every node")
+                );
+            }
+            let done = format!("certificate {} is revoked", own.name);
+            let (fingerprint, name) = (own.fingerprint.to_string(), own.name);
+            alter(
+                global,
+                [Change::Revoke(v1::RevokedCertificate { fingerprint, name })],
+                force,
+                &done,
+            )
+            .await
+        }
+    }
+}
+
+/// The owner of a folder.
+struct Holder {
+    name: String,
+    hosts: Vec<String>,
+    role: CertificateRole,
+}
+
+/// What became of a folder.
+pub(crate) struct FolderState {
+    folder: PathBuf,
+    role: CertificateRole,
+    is_new: bool,
+    ends: Timestamp,
+}
+
+fn role_name(role: CertificateRole) -> &'static str {
+    match role {
+        CertificateRole::Node => "node",
+        CertificateRole::Admin => "super user",
+        CertificateRole::Client => "client",
+    }
+}
+
+fn holders(args: &CertCreateArgs) -> Result<Vec<Holder>, String> {
+    let nodes = args.node.iter().map(|list| {
+        let hosts: Vec<String> = list.split(',').map(|host| host.trim().to_owned()).collect();
+        let (name, role) = (hosts[0].clone(), CertificateRole::Node);
+        Holder { name, hosts, role }
+    });
+    let others = [
+        (&args.admin, CertificateRole::Admin),
+        (&args.client, CertificateRole::Client),
+    ];
+    let callers = others.into_iter().flat_map(|(names, role)| {
+        names.iter().cloned().map(move |name| Holder {
+            name,
+            hosts: Vec::new(),
+            role,
+        })
+    });
+    let all: Vec<Holder> = nodes.chain(callers).collect();
+    let mut folders = BTreeSet::from([AUTHORITY]);
+    for holder in &all {
+        let is_host = |host: &&String| {
+            let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-._*".contains(letter);
+            host.parse::<std::net::IpAddr>().is_ok()
+                || !host.is_empty() && host.chars().all(is_plain)
+        };
+        if let Some(host) = holder.hosts.iter().find(|host| !is_host(host)) {
+            return Err(format!(
+                "{host:?} is neither a host name nor an address; leave out any port"
+            ));
+        }
+        let name = &holder.name;
+        Principal::new(name).map_err(|error| error.message)?;
+        if name.contains('/') || name.starts_with('.') || !folders.insert(name) {
+            return Err(format!(
+                "{name:?} cannot name a folder: it is used twice, has a /, or begins with a dot"
+            ));
+        }
+    }
+    Ok(all)
+}
+
+/// The CA of a directory.
+struct Signer {
+    authority: Authority,
+    /// The content of every `ca.crt`. The CA that signs is the last one.
+    trusted: String,
+    /// The names of those CAs.
+    names: Vec<String>,
+    domain: String,
+}
+
+impl Signer {
+    fn open(args: &CertCreateArgs) -> Result<Self, Box<dyn Error>> {
+        let folder = args.directory.join(AUTHORITY);
+        let (certificate, key) = (folder.join(CA_FILE), folder.join(AUTHORITY_KEY));
+        let mut trusted = String::new();
+        if certificate.exists() {
+            trusted = fs::read_to_string(&certificate)?;
+        }
+        if trusted.is_empty() || args.new_ca {
+            let (_, new) = Authority::generate(Timestamp::now())?;
+            trusted += &new.certificate;
+            write_file(&folder, CA_FILE, trusted.as_bytes())?;
+            write_file(&folder, AUTHORITY_KEY, new.key.expose())?;
+        }
+        let authority = Authority::read(&certificate, &key)?;
+        if args.drop_old_ca {
+            trusted.drain(..trusted.rfind(PEM_BEGIN).unwrap_or(0));
+            write_file(&folder, CA_FILE, trusted.as_bytes())?;
+        }
+        if !folder.join(DOMAIN_FILE).exists() {
+            write_file(
+                &folder,
+                DOMAIN_FILE,
+                format!("quorate-{:016x}\n", rand::random::<u64>()).as_bytes(),
+            )?;
+        }
+        Ok(Self {
+            authority,
+            trusted,
+            names: Certificate::read_all(&certificate)?
+                .into_iter()
+                .map(|it| it.name)
+                .collect(),
+            domain: fs::read_to_string(folder.join(DOMAIN_FILE))?
+                .trim()
+                .to_owned(),
+        })
+    }
+
+    fn fill(&self, args: &CertCreateArgs, holder: &Holder) -> Result<FolderState, Box<dyn Error>> {
+        let (folder, now) = (args.directory.join(&holder.name), Timestamp::now());
+        let read =
+            || Certificate::read_all(&folder.join(CERTIFICATE_FILE)).map(|mut all| all.remove(0));
+        let is_good = |old: Certificate| {
+            // Nobody trusts a new CA yet.
+            let lasts = args.new_ca || old.ends.millis() - now.millis() > RENEW_BEFORE_MS;
+            let is_same =
+                old.role == holder.role && holder.hosts.iter().all(|host| old.is_for(host));
+            lasts && is_same && self.names.contains(&old.issuer) && folder.join(KEY_FILE).exists()
+        };
+        write_file(&folder, CA_FILE, self.trusted.as_bytes())?;
+        let is_new = args.renew || !read().is_ok_and(is_good);
+        if is_new {
+            let issued = self.authority.issue(&CertificateRequest {
+                name: &holder.name,
+                hosts: &holder.hosts,
+                role: holder.role,
+                domain: &self.domain,
+                now,
+            })?;
+            write_file(&folder, KEY_FILE, issued.key.expose())?;
+            write_file(&folder, CERTIFICATE_FILE, issued.certificate.as_bytes())?;
+        }
+        if holder.role != CertificateRole::Node {
+            write_kafka_settings(&folder)?;
+        }
+        let (role, ends) = (holder.role, read()?.ends);
+        Ok(FolderState {
+            folder,
+            role,
+            is_new,
+            ends,
+        })
+    }
+}
+
+/// Makes what is missing or ends soon.
+pub(crate) fn create(args: &CertCreateArgs) -> Result<Vec<FolderState>, Failure> {
+    let what = format!("cannot make certificates in {}", args.directory.display());
+    let all = holders(args).map_err(|why| Failure::usage(&what, why))?;
+    if all.is_empty() {
+        return Err(Failure::usage(what, "nobody is named")
+            .hint("add --node NAME, --admin NAME or --client NAME"));
+    }
+    let made = Signer::open(args)
+        .and_then(|signer| all.iter().map(|holder| signer.fill(args, holder)).collect());
+    made.map_err(|error| Failure::new(what, error))
+}
+
+fn print_folders(global: &Global, folders: &[FolderState]) -> Outcome {
+    if global.output == OutputFormat::Json {
+        let row = |it: &FolderState| json!({ "folder": it.folder, "role": role_name(it.role), "new": it.is_new, "ends_ms": it.ends.millis() });
+        return output::json(&folders.iter().map(row).collect::<Vec<_>>());
+    }
+    let columns: [Column<FolderState>; 4] = [
+        Column::words("FOLDER", |it| it.folder.display().to_string()),
+        Column::words("FOR", |it| role_name(it.role).to_owned()),
+        Column::words("CERTIFICATE", |it| {
+            if it.is_new { "new" } else { "kept" }.to_owned()
+        }),
+        Column::words("EXPIRES", |it| day(it.ends.millis())),
+    ];
+    output::line(output::table(&columns, folders))
+}
+
+fn show(global: &Global, path: &Path) -> Outcome {
+    let inside = [CERTIFICATE_FILE, "public.crt", CA_FILE].map(|name| path.join(name));
+    let mut files: Vec<PathBuf> = inside.into_iter().filter(|file| file.exists()).collect();
+    if files.is_empty() {
+        files.push(path.to_owned());
+    }
+    let mut rows = Vec::new();
+    for file in files {
+        let all = Certificate::read_all(&file)
+            .map_err(|error| Failure::new("cannot show the certificate", error))?;
+        for it in all {
+            let role = if it.is_authority {
+                "CA"
+            } else {
+                role_name(it.role)
+            };
+            rows.push(json!({
+                "file": file, "name": it.name, "role": role, "hosts": it.hosts, "domain": it.domain, "issuer": it.issuer,
+                "begins_ms": it.begins.millis(), "ends_ms": it.ends.millis(), "fingerprint": it.fingerprint,
+            }));
+            if global.output == OutputFormat::Text {
+                let (begins, ends) = (day(it.begins.millis()), day(it.ends.millis()));
+                output::line(format!(
+                    "{}: {role} {}\n  hosts:      {}\n  valid:      {begins} to {ends}\n  signed by:  {}\n  SHA-256:    {}",
+                    file.display(),
+                    it.name,
+                    output::list(&it.hosts),
+                    it.issuer,
+                    it.fingerprint
+                ))?;
+            }
+        }
+    }
+    match global.output {
+        OutputFormat::Json => output::json(&rows),
+        OutputFormat::Text => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_second_run_makes_only_what_has_changed_and_a_ca_is_replaced_in_three_steps() {
+        let directory = tempfile::tempdir().unwrap();
+        let run = |node: &str, step: fn(&mut CertCreateArgs)| {
+            let mut args = CertCreateArgs {
+                directory: directory.path().to_owned(),
+                node: vec![node.to_owned()],
+                admin: vec!["root".to_owned()],
+                ..CertCreateArgs::default()
+            };
+            step(&mut args);
+            let new: Vec<bool> = create(&args).ok()?.iter().map(|it| it.is_new).collect();
+            let folder = directory.path().join("a");
+            assert_eq!(quorate_net::tls::NodeTls::new(&folder).reload(), Ok(true));
+            Some((
+                new,
+                Certificate::read_all(&folder.join(CA_FILE)).unwrap().len(),
+            ))
+        };
+        assert_eq!(run("a", |_| {}), Some((vec![true, true], 1)));
+        assert_eq!(run("a", |_| {}), Some((vec![false, false], 1)));
+        assert_eq!(run("a,10.0.0.1", |_| {}), Some((vec![true, false], 1)));
+        assert_eq!(
+            run("a", |args| args.new_ca = true),
+            Some((vec![false, false], 2))
+        );
+        assert_eq!(
+            run("a", |args| args.renew = true),
+            Some((vec![true, true], 2))
+        );
+        assert_eq!(
+            run("a", |args| args.drop_old_ca = true),
+            Some((vec![false, false], 1))
+        );
+        for wrong in ["a:7070", "root", "ca", "../a", "a,"] {
+            assert_eq!(run(wrong, |_| {}), None, "{wrong}");
+        }
+    }
+}

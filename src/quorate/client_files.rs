@@ -1,0 +1,105 @@
+//! Writes the folders of nodes and clients, with settings for Java and librdkafka beside them (SEC-1).
+
+use std::fs::{self, DirBuilder, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::Path;
+
+use quorate_net::tls::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, LOGIN_FILE};
+
+const JAVA_FILE: &str = "client.properties";
+const LIBRDKAFKA_FILE: &str = "librdkafka.conf";
+
+/// Creates a folder that only its owner can enter.
+pub(crate) fn create_folder(folder: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(folder)
+}
+
+/// Replaces a file at once, unless it has this content. Only certificates can be read by others.
+pub(crate) fn write_file(folder: &Path, name: &str, content: &[u8]) -> io::Result<()> {
+    let (file, temporary) = (folder.join(name), folder.join(format!(".{name}.new")));
+    if fs::read(&file).is_ok_and(|old| old == content) {
+        return Ok(());
+    }
+    create_folder(folder)?;
+    let mode = if name.ends_with(".crt") { 0o644 } else { 0o600 };
+    let mut open = OpenOptions::new()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(mode)
+        .open(&temporary)?;
+    open.write_all(content)?;
+    open.sync_all()?;
+    fs::rename(temporary, file)
+}
+
+/// A value in a Java properties file.
+fn property(text: &str) -> String {
+    let each = text.encode_utf16().map(|unit| match u8::try_from(unit) {
+        Ok(b'\n') => "\\n".to_owned(),
+        Ok(b'\\') => "\\\\".to_owned(),
+        Ok(plain @ b' '..=b'~') => char::from(plain).to_string(),
+        _ => format!("\\u{unit:04x}"),
+    });
+    each.collect()
+}
+
+/// Writes the settings with which Kafka's clients use the files of a folder. Java's have everything in them, so they work
+/// wherever they are copied.
+pub(crate) fn write_kafka_settings(folder: &Path) -> io::Result<()> {
+    let read = |name| fs::read_to_string(folder.join(name)).ok();
+    let whole = std::path::absolute(folder)?;
+    let path = |name| whole.join(name).display().to_string();
+    let login = read(LOGIN_FILE);
+    let protocol = format!(
+        "security.protocol={}",
+        if login.is_some() { "SASL_SSL" } else { "SSL" }
+    );
+    let (mut java, mut librdkafka) = (vec![protocol.clone()], vec![protocol]);
+    if let Some(authorities) = read(CA_FILE) {
+        java.push("ssl.truststore.type=PEM".to_owned());
+        java.push(format!(
+            "ssl.truststore.certificates={}",
+            property(&authorities)
+        ));
+        librdkafka.push(format!("ssl.ca.location={}", path(CA_FILE)));
+    }
+    if let Some((chain, key)) = read(CERTIFICATE_FILE).zip(read(KEY_FILE)) {
+        java.push("ssl.keystore.type=PEM".to_owned());
+        java.push(format!(
+            "ssl.keystore.certificate.chain={}",
+            property(&chain)
+        ));
+        java.push(format!("ssl.keystore.key={}", property(&key)));
+        librdkafka.push(format!(
+            "ssl.certificate.location={}",
+            path(CERTIFICATE_FILE)
+        ));
+        librdkafka.push(format!("ssl.key.location={}", path(KEY_FILE)));
+    }
+    if let Some((user, password)) = login
+        .as_deref()
+        .and_then(|line| line.trim().split_once(':'))
+    {
+        let quoted = |text: &str| property(&text.replace('\\', "\\\\").replace('"', "\\\""));
+        let module = "org.apache.kafka.common.security.scram.ScramLoginModule";
+        java.push("sasl.mechanism=SCRAM-SHA-512".to_owned());
+        java.push(format!(
+            "sasl.jaas.config={module} required username=\"{}\" password=\"{}\";",
+            quoted(user),
+            quoted(password)
+        ));
+        librdkafka.push("sasl.mechanism=SCRAM-SHA-512".to_owned());
+        librdkafka.extend([
+            format!("sasl.username={user}"),
+            format!("sasl.password={password}"),
+        ]);
+    }
+    write_file(folder, JAVA_FILE, (java.join("\n") + "\n").as_bytes())?;
+    write_file(
+        folder,
+        LIBRDKAFKA_FILE,
+        (librdkafka.join("\n") + "\n").as_bytes(),
+    )
+}

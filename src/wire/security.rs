@@ -1,0 +1,294 @@
+//! Users, rights and quotas in the protocol's form, and back.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD_NO_PAD;
+use quorate_auth::{
+    Acl, CertificateReport, Fingerprint, Login, Mode, Operation, Pattern, Permission, Policy,
+    Principal, QuotaEntity, QuotaKind, QuotaName, Rate, ResourceType, ScramKeys, ScramMechanism,
+    Secret, Security, SecurityChange, SecurityReport, SeenClient, SeenRefusal, TokenIssuer,
+    UserChange,
+};
+use quorate_proto::v1;
+use quorate_types::{ErrorCode, NodeId, RequestError, Timestamp};
+use tonic::metadata::BinaryMetadataValue;
+
+fn required<T>(value: Option<T>, field: &str) -> Result<T, RequestError> {
+    value.ok_or_else(|| {
+        RequestError::new(
+            ErrorCode::InvalidRequest,
+            format!("`{field}` is missing or not valid"),
+        )
+    })
+}
+
+/// # Errors
+/// `INVALID_REQUEST` without a mode.
+pub fn policy(policy: &v1::SecurityPolicy) -> Result<Policy, RequestError> {
+    let mode = match policy.mode() {
+        v1::SecurityMode::Unspecified => None,
+        v1::SecurityMode::Off => Some(Mode::Off),
+        v1::SecurityMode::Trial => Some(Mode::Trial),
+        v1::SecurityMode::On => Some(Mode::On),
+    };
+    Ok(Policy {
+        mode: required(mode, "mode")?,
+        is_tls_optional: policy.tls_optional,
+        is_public: policy.public,
+    })
+}
+
+/// The reverse of [`policy`].
+pub fn policy_to_proto(policy: Policy) -> v1::SecurityPolicy {
+    let mode = match policy.mode {
+        Mode::Off => v1::SecurityMode::Off,
+        Mode::Trial => v1::SecurityMode::Trial,
+        Mode::On => v1::SecurityMode::On,
+    };
+    v1::SecurityPolicy {
+        mode: mode.into(),
+        tls_optional: policy.is_tls_optional,
+        public: policy.is_public,
+    }
+}
+
+/// # Errors
+/// `INVALID_REQUEST` for a field that is missing or not valid.
+pub fn acl(acl: &v1::Acl) -> Result<Acl, RequestError> {
+    Ok(Acl {
+        principal: Principal::in_acl(&acl.principal)?,
+        resource_type: required(ResourceType::from_code(acl.resource_type), "resource_type")?,
+        pattern: required(Pattern::from_code(acl.pattern), "pattern")?,
+        name: acl.name.clone(),
+        hosts: acl.host.parse()?,
+        operation: required(Operation::from_code(acl.operation), "operation")?,
+        permission: required(Permission::from_code(acl.permission), "permission")?,
+    })
+}
+
+/// The reverse of [`acl`].
+pub fn acl_to_proto(acl: &Acl) -> v1::Acl {
+    v1::Acl {
+        principal: acl.principal.to_string(),
+        resource_type: acl.resource_type as i32,
+        pattern: acl.pattern as i32,
+        name: acl.name.clone(),
+        host: acl.hosts.to_string(),
+        operation: acl.operation as i32,
+        permission: acl.permission as i32,
+    }
+}
+
+fn keys(user: &v1::UserPassword) -> Result<Vec<ScramKeys>, RequestError> {
+    let parse = |keys: &v1::ScramKeys| {
+        Ok(ScramKeys {
+            mechanism: ScramMechanism::from_code(keys.mechanism)?,
+            iterations: keys.iterations,
+            salt: Secret::new(&keys.salt),
+            stored_key: Secret::new(&keys.stored_key),
+            server_key: Secret::new(&keys.server_key),
+        })
+    };
+    user.keys.iter().map(parse).collect()
+}
+
+/// The keys of a password, for a request.
+pub fn keys_to_proto(keys: &ScramKeys) -> v1::ScramKeys {
+    v1::ScramKeys {
+        mechanism: keys.mechanism as i32,
+        iterations: keys.iterations,
+        salt: keys.salt.expose().to_vec().into(),
+        stored_key: keys.stored_key.expose().to_vec().into(),
+        server_key: keys.server_key.expose().to_vec().into(),
+    }
+}
+
+/// Those whom a quota limits.
+pub fn quota_entity(quota: &v1::Quota) -> QuotaEntity {
+    let [user, client_id] = [&quota.user, &quota.client_id].map(|name| match name.as_deref() {
+        None => QuotaName::Absent,
+        Some("") => QuotaName::Default,
+        Some(text) => QuotaName::Named(text.into()),
+    });
+    QuotaEntity { user, client_id }
+}
+
+fn quota_to_proto(entity: &QuotaEntity, kind: QuotaKind, rate: Rate) -> v1::Quota {
+    let [user, client_id] = [&entity.user, &entity.client_id].map(|name| match name {
+        QuotaName::Absent => None,
+        QuotaName::Default => Some(String::new()),
+        QuotaName::Named(text) => Some(text.to_string()),
+    });
+    v1::Quota {
+        user,
+        client_id,
+        name: kind.name().to_owned(),
+        value: Some(rate.get()),
+    }
+}
+
+/// # Errors
+/// `INVALID_REQUEST` for a field that is missing or not valid; `UNSUPPORTED_SASL_MECHANISM`.
+pub fn security_change(change: v1::SecurityChange) -> Result<SecurityChange, RequestError> {
+    use v1::security_change::Change;
+    let user = |name: &str, what| Principal::new(name).map(|it| SecurityChange::User(it, what));
+    Ok(match required(change.change, "change")? {
+        Change::SetPolicy(new) => SecurityChange::SetPolicy(policy(&new)?),
+        Change::CreateUser(new) => {
+            let (keys, is_super) = (keys(&new)?, new.is_super);
+            user(&new.name, UserChange::Create { keys, is_super })?
+        }
+        Change::SetPassword(new) => user(&new.name, UserChange::SetPassword(keys(&new)?))?,
+        Change::DeleteUser(name) => user(&name, UserChange::Delete)?,
+        Change::AddAcl(rule) => SecurityChange::AddAcl(acl(&rule)?),
+        Change::RemoveAcl(rule) => SecurityChange::RemoveAcl(acl(&rule)?),
+        Change::SetQuota(quota) => {
+            let rate = quota.value.map(Rate::new).transpose()?;
+            SecurityChange::SetQuota(quota_entity(&quota), quota.name.parse()?, rate)
+        }
+        Change::SetIssuer(v1::TokenIssuer {
+            url,
+            audience,
+            claim,
+        }) => SecurityChange::SetIssuer((!url.is_empty()).then_some(TokenIssuer {
+            url,
+            audience,
+            claim,
+        })),
+        Change::Revoke(certificate) => {
+            let fingerprint =
+                required(Fingerprint::parse(&certificate.fingerprint), "fingerprint")?;
+            SecurityChange::Revoke(fingerprint, certificate.name)
+        }
+    })
+}
+
+/// What the cluster stores, without any key.
+pub fn security_to_proto(security: &Security) -> v1::DescribeSecurityResponse {
+    let users = security.users.iter().map(|(name, user)| v1::User {
+        name: name.to_string(),
+        is_super: user.is_super,
+        mechanisms: user.keys.iter().map(|keys| keys.mechanism as i32).collect(),
+    });
+    let entities = security.quotas.all().iter();
+    let quotas = entities.flat_map(|(entity, rates)| {
+        rates
+            .iter()
+            .map(|(kind, rate)| quota_to_proto(entity, *kind, *rate))
+    });
+    let revoked = security
+        .revoked
+        .iter()
+        .map(|(fingerprint, name)| v1::RevokedCertificate {
+            fingerprint: fingerprint.to_string(),
+            name: name.clone(),
+        });
+    let issuer = security.issuer.clone();
+    v1::DescribeSecurityResponse {
+        policy: Some(policy_to_proto(security.policy)),
+        users: users.collect(),
+        acls: security.acls.iter().map(acl_to_proto).collect(),
+        quotas: quotas.collect(),
+        issuer: issuer.map(
+            |(
+                TokenIssuer {
+                    url,
+                    audience,
+                    claim,
+                },
+                _,
+            )| v1::TokenIssuer {
+                url,
+                audience,
+                claim,
+            },
+        ),
+        revoked: revoked.collect(),
+        ..v1::DescribeSecurityResponse::default()
+    }
+}
+
+/// What a node reports of its security.
+pub fn security_report_to_proto(node: NodeId, report: SecurityReport) -> v1::NodeSecurity {
+    let clients = report.clients.into_iter().map(|it| v1::SeenClient {
+        principal: it.principal,
+        host: it.host,
+        method: it.method,
+        tls: it.is_encrypted,
+        last_ms: it.last.millis(),
+    });
+    let refusals = report.refusals.into_iter().map(|it| v1::SeenRefusal {
+        principal: it.principal,
+        host: it.host,
+        why: it.why,
+        trial: it.is_trial,
+        count: it.count,
+        last_ms: it.last.millis(),
+    });
+    v1::NodeSecurity {
+        node_id: node.get(),
+        certificate: report.certificate.map(|it| v1::NodeCertificate {
+            name: it.name,
+            ends_ms: it.ends.millis(),
+            fingerprint: it.fingerprint,
+        }),
+        problems: report.problems,
+        unreached: report
+            .unreached
+            .into_iter()
+            .map(|(other, why)| (other.get(), why))
+            .collect(),
+        clients: clients.collect(),
+        refusals: refusals.collect(),
+    }
+}
+
+/// The reverse of [`security_report_to_proto`].
+pub fn security_report(report: v1::NodeSecurity) -> SecurityReport {
+    let clients = report.clients.into_iter().map(|it| SeenClient {
+        principal: it.principal,
+        host: it.host,
+        method: it.method,
+        is_encrypted: it.tls,
+        last: Timestamp::from_millis(it.last_ms),
+    });
+    let refusals = report.refusals.into_iter().map(|it| SeenRefusal {
+        principal: it.principal,
+        host: it.host,
+        why: it.why,
+        is_trial: it.trial,
+        count: it.count,
+        last: Timestamp::from_millis(it.last_ms),
+    });
+    let mut unreached: Vec<_> = report
+        .unreached
+        .into_iter()
+        .map(|(other, why)| (NodeId::new(other), why))
+        .collect();
+    unreached.sort();
+    SecurityReport {
+        certificate: report.certificate.map(|it| CertificateReport {
+            name: it.name,
+            ends: Timestamp::from_millis(it.ends_ms),
+            fingerprint: it.fingerprint,
+        }),
+        problems: report.problems,
+        unreached,
+        clients: clients.collect(),
+        refusals: refusals.collect(),
+    }
+}
+
+/// A login as the value of [`FORWARDED_LOGIN`](crate::FORWARDED_LOGIN).
+pub fn forwarded_login(login: &Login) -> BinaryMetadataValue {
+    // Without its login a call is refused.
+    BinaryMetadataValue::from_bytes(&serde_json::to_vec(login).unwrap_or_default())
+}
+
+/// The reverse of [`forwarded_login`], from the value of the HTTP header.
+///
+/// # Errors
+/// `INVALID_REQUEST`.
+pub fn parse_forwarded_login(header: &[u8]) -> Result<Login, RequestError> {
+    let json = STANDARD_NO_PAD.decode(header).unwrap_or_default();
+    required(serde_json::from_slice(&json).ok(), crate::FORWARDED_LOGIN)
+}
