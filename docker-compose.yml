@@ -17,8 +17,8 @@
 #   QUORATE_KAFKA_PORT_1, …   the nodes' ports for Kafka clients on the host (9092, 9093, 9094)
 #   QUORATE_ADVERTISE_HOST    the name at which clients reach this host (127.0.0.1)
 #   QUORATE_PUBLISH           the host's address at which the ports are open (127.0.0.1, for this host
-#                             only, because there is neither TLS nor authentication yet). To serve
-#                             other machines, use 0.0.0.0 and set QUORATE_ADVERTISE_HOST.
+#                             only). To serve other machines, add deploy/secure.yml, use 0.0.0.0 and
+#                             set QUORATE_ADVERTISE_HOST.
 #   QUORATE_IMAGE             the image to build or use (quorate:local)
 
 x-node: &node

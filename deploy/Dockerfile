@@ -27,11 +27,12 @@ LABEL org.opencontainers.image.title="quorate" \
       org.opencontainers.image.revision="${REVISION}"
 
 # A fixed number: orchestrators can see that the user is not root, and the data keeps its owner when the image
-# is rebuilt.
+# is rebuilt. The volumes of deploy/secure.yml take their owner from the directories in /certs.
 RUN groupadd --system --gid 10001 quorate \
     && useradd --system --uid 10001 --gid 10001 --no-create-home \
         --home-dir /var/lib/quorate --shell /usr/sbin/nologin quorate \
-    && install --directory --owner 10001 --group 10001 --mode 0750 /var/lib/quorate
+    && install --directory --owner 10001 --group 10001 --mode 0750 /var/lib/quorate \
+        /certs/ca /certs/quorate /certs/admin
 COPY --from=binary /quorate /usr/local/bin/quorate
 
 USER 10001:10001

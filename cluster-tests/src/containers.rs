@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 
 use nix::fcntl::Flock;
-use quorate_client::{Client, ClientOptions};
+use quorate_client::{Client, ClientOptions, Credentials};
 use quorate_types::{Endpoint, NodeId};
 use tokio::process::{Child, Command};
 
@@ -37,6 +37,18 @@ impl Project {
             .envs(self.environment.iter().cloned())
             .stdin(Stdio::null());
         command
+    }
+
+    /// Those of the administrator, whose folder it copies to the host.
+    async fn credentials(&self, directory: Option<&Path>) -> Credentials {
+        let Some(folder) = directory.map(|it| it.join("admin")) else {
+            return Credentials::default();
+        };
+        let id = output(self.compose(&["ps", "--all", "--quiet", "certs"])).await;
+        assert_eq!(docker(&["wait", id.trim()]).await, "0");
+        let from = format!("{}:/certs/admin", id.trim());
+        docker(&["cp", &from, &folder.to_string_lossy()]).await;
+        Credentials::from_folder(&folder).expect("the folder is complete")
     }
 }
 
@@ -85,6 +97,15 @@ async fn docker(arguments: &[&str]) -> String {
 impl Containers {
     /// Brings the containers up and waits until they are healthy.
     pub async fn start() -> Self {
+        Self::start_with(None).await
+    }
+
+    /// Like [`start`](Self::start), with `deploy/secure.yml`. The administrator's folder is copied into `directory`.
+    pub async fn start_secure(directory: &Path) -> Self {
+        Self::start_with(Some(directory)).await
+    }
+
+    async fn start_with(secure: Option<&Path>) -> Self {
         let image = std::env::var("QUORATE_IMAGE")
             .expect("QUORATE_IMAGE names the image: run the test with `.ci/containers`");
         let machine_lock = wait_for_machine().await;
@@ -104,6 +125,8 @@ impl Containers {
             ("QUORATE_PUBLISH".to_owned(), HOST.to_owned()),
             ("QUORATE_ADVERTISE_HOST".to_owned(), HOST.to_owned()),
         ];
+        let files = "docker-compose.yml:deploy/secure.yml";
+        environment.extend(secure.map(|_| ("COMPOSE_FILE".to_owned(), files.to_owned())));
         for (name, ports) in [("PORT", &ports), ("KAFKA_PORT", &kafka_ports)] {
             for (number, port) in (1..).zip(ports) {
                 environment.push((format!("QUORATE_{name}_{number}"), port.to_string()));
@@ -130,7 +153,9 @@ impl Containers {
             port,
         };
         let addresses = ports.into_iter().map(endpoint).collect();
-        let client = Client::new(addresses, ClientOptions::default()).expect("there are addresses");
+        let credentials = project.credentials(secure).await;
+        let made = Client::with_credentials(addresses, ClientOptions::default(), credentials);
+        let client = made.expect("there are addresses");
         let cluster = Self {
             view: View { client, nodes: 3 },
             ids,

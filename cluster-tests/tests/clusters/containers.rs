@@ -241,3 +241,23 @@ async fn the_gap_after_the_kill_of_a_leaders_container_is_short() {
     nothing_is_lost(&cluster, writer).await;
     assert!(longest <= BOUND, "{longest:?}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a container engine"]
+async fn the_secure_cluster_serves_the_host_and_the_network() {
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = Containers::start_secure(directory.path()).await;
+    assert!(cluster.cli(&["security"]).await.contains("security     on"));
+    let writer = cluster.view.write_to(HOST_TOPIC).await;
+    cluster.kill(NodeId::new(2)).await;
+    acknowledged_after(&writer, Instant::now(), "writes after the kill").await;
+    let history = writer.finish().await.unwrap();
+    let read = [
+        "consume",
+        HOST_TOPIC,
+        "--from",
+        "beginning",
+        "--exit-at-end",
+    ];
+    assert_eq!(cluster.cli(&read).await.lines().count(), history.len());
+}
