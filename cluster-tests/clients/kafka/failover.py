@@ -23,9 +23,10 @@ LONGEST_GAP = float(os.environ.get("LONGEST_GAP", "5"))
 class Writer(threading.Thread):
     """Writes numbered records to all partitions, and notes where and when each is acknowledged."""
 
-    def __init__(self, at):
+    def __init__(self, at, settings=()):
         super().__init__(daemon=True)
         self.at = at
+        self.settings = settings or {}
         self.stop = threading.Event()
         self.lock = threading.Lock()
         self.acknowledged = {}
@@ -49,7 +50,8 @@ class Writer(threading.Thread):
 
 class Confluent(Writer):
     def run(self):
-        producer = confluent_kafka.Producer({"bootstrap.servers": self.at, "enable.idempotence": True, "linger.ms": 1})
+        settings = {"bootstrap.servers": self.at, "enable.idempotence": True, "linger.ms": 1}
+        producer = confluent_kafka.Producer(settings | self.settings)
 
         def acknowledged(error, message):
             if error:
@@ -87,7 +89,7 @@ class AioKafka(Writer):
         asyncio.run(self.write())
 
     async def write(self):
-        async with aiokafka.AIOKafkaProducer(bootstrap_servers=self.at, enable_idempotence=True) as producer:
+        async with aiokafka.AIOKafkaProducer(bootstrap_servers=self.at, enable_idempotence=True, **self.settings) as producer:
             number = 0
             pending = set()
             while not self.stop.is_set():
