@@ -88,4 +88,6 @@ pub(super) fn level_seven(life: &mut Life) {
         Command::AlterSecurity { changes: changes() },
         alter,
     ]);
+    let on = vec![SecurityChange::SetPolicy(Policy::new(Mode::On))];
+    life.run(Command::AlterSecurity { changes: on });
 }
