@@ -62,9 +62,10 @@ async fn stop_in_turn(
         let others = longest(&gaps, |partition| !led.contains(partition));
         figures.add("its own partitions", own, None);
         // Once its limit has grown, a node leaves the ISRs as a silent follower after 1 s. That takes a controller.
-        let (kind, millis) = match is_controller {
-            true => ("the others' partitions, the controller is stopped", 2_000),
-            false => ("the others' partitions", 1_500),
+        let (kind, millis) = if is_controller {
+            ("the others' partitions, the controller is stopped", 2_000)
+        } else {
+            ("the others' partitions", 1_500)
         };
         figures.add(kind, others, Some(Duration::from_millis(millis)));
         stops.entry(node).or_default().push(is_fenced);
