@@ -68,6 +68,8 @@ fn changes() -> Vec<SecurityChange> {
 }
 
 pub(super) fn level_seven(life: &mut Life) {
+    let early = "nobody".to_owned();
+    life.run(Command::RequestedBy { who: early });
     life.run(Command::AlterSecurity { changes: changes() });
     for (id, directory) in [(1, 1), (2, 12), (3, 3)] {
         life.start(RegisterBroker {
