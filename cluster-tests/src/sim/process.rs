@@ -50,7 +50,9 @@ impl World {
         if self.is_blocked_for_good(node) {
             self.block_plane(node);
         }
-        let election = self.quorum.election;
+        // Leader restore is off: a new process never leads in the term of the old one.
+        let mut election = self.quorum.election;
+        election.leader.take_if(|leader| *leader == node);
         let delay = self.delay();
         self.after(
             delay,
