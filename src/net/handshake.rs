@@ -144,7 +144,7 @@ impl Handshakes {
             self.wait_for_turn().await;
             &identity.for_clients
         };
-        open.on_progress();
+        open.on_handshake();
         let stream = timeout(STEP_TIMEOUT, hello.into_stream(Arc::clone(config)))
             .await?
             .map_err(explain)?;

@@ -5,12 +5,14 @@
 //! another address. It cannot win the place back, so nobody takes places from each other in turn.
 //!
 //! While security is on, a connection counts as one without a request until its login, and such connections may take a
-//! quarter of the places (SEC-20).
+//! quarter of the places (SEC-20). Those that have had their turn for a TLS handshake form a queue of their own, and the
+//! longer queue makes room. In a single queue, the retries of a crowd would displace each login before it is complete.
 
+use std::cmp::max_by_key;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -36,8 +38,10 @@ pub struct ConnectionQuota {
 struct OpenConnections {
     next: u64,
     by_address: BTreeMap<IpAddr, BTreeMap<u64, oneshot::Sender<()>>>,
-    /// Those without a request.
-    silent: BTreeMap<u64, IpAddr>,
+    /// Those without a request whose handshake has not begun, or that have none.
+    waiting: BTreeMap<u64, IpAddr>,
+    /// Those without a request whose handshake has begun.
+    advanced: BTreeMap<u64, IpAddr>,
     /// The last address that had more than half of the connections.
     largest: Option<IpAddr>,
 }
@@ -45,7 +49,7 @@ struct OpenConnections {
 /// Counts an open connection for as long as it exists.
 pub struct OpenConnection {
     quota: Arc<ConnectionQuota>,
-    number: AtomicU64,
+    number: u64,
     peer: Peer,
     is_silent: AtomicBool,
     _gauge: OpenGauge,
@@ -89,7 +93,7 @@ impl ConnectionQuota {
         let (end, displaced) = oneshot::channel();
         let open = OpenConnection {
             quota: Arc::clone(self),
-            number: self.open.lock().add(address, end, self.limit).into(),
+            number: self.open.lock().add(address, end, self.limit),
             peer: peer.clone(),
             is_silent: AtomicBool::new(true),
             _gauge: OpenGauge::connection(self.port),
@@ -103,7 +107,7 @@ impl OpenConnections {
     fn add(&mut self, address: IpAddr, end: oneshot::Sender<()>, limit: usize) -> u64 {
         let number = self.next;
         self.next += 1;
-        self.silent.insert(number, address);
+        self.waiting.insert(number, address);
         let same = self.by_address.entry(address).or_default();
         same.insert(number, end);
         if same.len() > limit / 2 {
@@ -112,40 +116,48 @@ impl OpenConnections {
         number
     }
 
-    /// The connection ends when the result is dropped.
-    fn remove(&mut self, number: u64, address: IpAddr) -> Option<oneshot::Sender<()>> {
-        self.silent.remove(&number);
-        let same = self.by_address.get_mut(&address)?;
-        let end = same.remove(&number);
-        if same.is_empty() {
-            self.by_address.remove(&address);
+    /// Ends a connection, if it is still open.
+    fn remove(&mut self, number: u64, address: IpAddr) {
+        self.remove_silent(number);
+        if let Some(same) = self.by_address.get_mut(&address) {
+            same.remove(&number);
+            if same.is_empty() {
+                self.by_address.remove(&address);
+            }
         }
-        end
     }
 
-    /// Ends the oldest connection without a request if there are `most` of them. Returns whether it did.
+    fn remove_silent(&mut self, number: u64) {
+        self.waiting.remove(&number);
+        self.advanced.remove(&number);
+    }
+
+    /// The connection without a request that is the next to make room.
+    fn next_silent(&self) -> Option<(u64, IpAddr)> {
+        let longer = max_by_key(&self.advanced, &self.waiting, |queue| queue.len());
+        let oldest = longer.first_key_value();
+        oldest.map(|(number, address)| (*number, *address))
+    }
+
+    /// Ends a connection without a request if there are `most` of them. Returns whether it did.
     fn limit_silent(&mut self, most: usize) -> bool {
-        let oldest = self
-            .silent
-            .first_key_value()
-            .filter(|_| self.silent.len() >= most);
-        let found = oldest.map(|(number, address)| (*number, *address));
-        found.is_some_and(|(number, address)| self.remove(number, address).is_some())
+        let is_full = self.waiting.len() + self.advanced.len() >= most;
+        let Some((number, address)) = self.next_silent().filter(|_| is_full) else {
+            return false;
+        };
+        self.remove(number, address);
+        true
     }
 
     /// Ends a connection in favour of a new one from `address`. `false` if none has to make room.
     fn make_room(&mut self, address: IpAddr, limit: usize) -> bool {
-        let silent = self
-            .silent
-            .first_key_value()
-            .map(|(number, address)| (*number, *address));
         let of_largest = || {
             let largest = self.largest.filter(|largest| *largest != address)?;
             let same = self.by_address.get(&largest)?;
             let oldest = same.first_key_value().filter(|_| same.len() > limit / 2);
             oldest.map(|(number, _)| (*number, largest))
         };
-        let Some((number, address)) = silent.or_else(of_largest) else {
+        let Some((number, address)) = self.next_silent().or_else(of_largest) else {
             return false;
         };
         self.remove(number, address);
@@ -158,62 +170,83 @@ impl OpenConnection {
     pub fn on_request(&self) {
         if self.is_silent.load(Ordering::Relaxed) && !self.peer.is_pending() {
             self.is_silent.store(false, Ordering::Relaxed);
-            let number = self.number.load(Ordering::Relaxed);
-            self.quota.open.lock().silent.remove(&number);
+            self.quota.open.lock().remove_silent(self.number);
         }
     }
 
-    /// The handshake begins, and the connection counts as the newest. Otherwise, in a rush, each would make room for another
-    /// just when its turn has come.
-    pub(crate) fn on_progress(&self) {
-        let (mut open, address) = (self.quota.open.lock(), self.peer.address.ip());
-        if let Some(end) = open.remove(self.number.load(Ordering::Relaxed), address) {
-            let number = open.add(address, end, self.quota.limit);
-            self.number.store(number, Ordering::Relaxed);
+    /// The connection has its turn for a TLS handshake.
+    pub(crate) fn on_handshake(&self) {
+        let mut open = self.quota.open.lock();
+        if let Some(address) = open.waiting.remove(&self.number) {
+            open.advanced.insert(self.number, address);
         }
     }
 }
 
 impl Drop for OpenConnection {
     fn drop(&mut self) {
-        let number = *self.number.get_mut();
-        self.quota
-            .open
-            .lock()
-            .remove(number, self.peer.address.ip());
+        let mut open = self.quota.open.lock();
+        open.remove(self.number, self.peer.address.ip());
     }
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 mod tests {
+    use tokio::sync::oneshot::error::TryRecvError;
+
     use super::*;
 
     fn peer(address: IpAddr) -> Peer {
         Peer::new((address, 1).into(), address, false)
     }
 
-    #[tokio::test]
-    async fn connections_without_a_login_take_a_quarter_of_the_places() {
-        let (quota, address) = (ConnectionQuota::new("test", 8), IpAddr::from([10, 0, 0, 1]));
+    /// Opens connections that need a login to a port with 16 places, calls `step` for each, and lists those that stay.
+    async fn staying(count: usize, step: impl Fn(usize, &OpenConnection)) -> Vec<usize> {
+        let (quota, address) = (
+            ConnectionQuota::new("test", 16),
+            IpAddr::from([10, 0, 0, 1]),
+        );
         let mut all = Vec::new();
-        for number in 0..5 {
+        for number in 0..count {
             let caller = Peer::new((address, 1).into(), address, true);
             let (open, displaced) = quota.admit(&caller).await.unwrap();
-            if number == 0 {
-                caller.admit();
-            }
+            step(number, &open);
             open.on_request();
             all.push((open, displaced));
-            all.get(1).inspect(|(second, _)| second.on_progress());
         }
-        let stays = |(_, displaced): &mut (_, Displaced)| {
-            displaced.try_recv() == Err(oneshot::error::TryRecvError::Empty)
+        let stays = |number: &usize| all[*number].1.try_recv() == Err(TryRecvError::Empty);
+        (0..count).filter(stays).collect()
+    }
+
+    #[tokio::test]
+    async fn connections_without_a_login_take_a_quarter_of_the_places() {
+        let first_logs_in = |number, open: &OpenConnection| {
+            if number == 0 {
+                open.peer.admit();
+            }
         };
-        assert_eq!(
-            all.iter_mut().map(stays).collect::<Vec<_>>(),
-            [true, true, false, false, true]
-        );
+        assert_eq!(staying(7, first_logs_in).await, [0, 3, 4, 5, 6]);
+    }
+
+    #[tokio::test]
+    async fn a_crowd_that_waits_displaces_no_login() {
+        let two_begin = |number, open: &OpenConnection| {
+            if number < 2 {
+                open.on_handshake();
+            }
+        };
+        assert_eq!(staying(12, two_begin).await, [0, 1, 10, 11]);
+    }
+
+    #[tokio::test]
+    async fn handshakes_without_a_login_displace_nobody_who_waits() {
+        let others_begin = |number, open: &OpenConnection| {
+            if number != 5 {
+                open.on_handshake();
+            }
+        };
+        assert_eq!(staying(12, others_begin).await, [5, 9, 10, 11]);
     }
 
     /// Opens connections from an address as a client that sends a request on each.
@@ -257,7 +290,7 @@ mod tests {
             newer
                 .1
                 .try_recv()
-                .is_err_and(|error| error == oneshot::error::TryRecvError::Empty)
+                .is_err_and(|error| error == TryRecvError::Empty)
         );
         newer.0.on_request();
         newest.on_request();
