@@ -26,7 +26,7 @@ pub struct Applied {
 }
 
 /// The commands of one envelope while they are applied.
-pub(crate) struct Transaction<'a> {
+pub(crate) struct PendingImage<'a> {
     /// A copy of the image. It replaces the image only if no command is refused.
     pub(crate) image: &'a mut MetadataImage,
     pub(crate) at: LogId,
@@ -39,7 +39,7 @@ pub(crate) struct Transaction<'a> {
     pub(crate) fault: Option<Fault>,
 }
 
-impl Transaction<'_> {
+impl PendingImage<'_> {
     /// Reports an event, and adds it to the history of its partition, topic or broker.
     pub(crate) fn emit(
         &mut self,
@@ -153,7 +153,7 @@ impl MetadataImage {
     /// What a command would do now. Changes nothing.
     pub fn preview(&self, command: &Command) -> Outcome {
         let mut image = self.clone();
-        let mut transaction = Transaction {
+        let mut pending = PendingImage {
             image: &mut image,
             at: self.applied,
             time: Timestamp::default(),
@@ -162,7 +162,7 @@ impl MetadataImage {
             request: Reason::Asked,
             fault: None,
         };
-        transaction.run(command)
+        pending.run(command)
     }
 
     /// `entry` is the encoded envelope, if the caller has it.
@@ -273,7 +273,7 @@ impl MetadataImage {
 
     fn apply_commands(&mut self, envelope: &Envelope, at: LogId, fault: Option<Fault>) -> Applied {
         let mut image = self.clone();
-        let mut transaction = Transaction {
+        let mut pending = PendingImage {
             image: &mut image,
             at,
             time: envelope.time,
@@ -284,9 +284,9 @@ impl MetadataImage {
         };
         let mut outcomes = Vec::with_capacity(envelope.commands.len());
         for command in &envelope.commands {
-            outcomes.push(transaction.run(command));
+            outcomes.push(pending.run(command));
         }
-        let events = transaction.events;
+        let events = pending.events;
         let first_refused = outcomes
             .iter()
             .find(|outcome| matches!(outcome, Outcome::Refused(_)));

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use quorate_types::{BrokerEpoch, ErrorCode, Fault, NodeId, RaftIndex, TopicPartition};
 
-use crate::apply::Transaction;
+use crate::apply::PendingImage;
 use crate::broker::{Broker, BrokerState, DiskState};
 use crate::cause::{self, Cause, Reason, truncated};
 use crate::command::{Outcome, RegisterBroker};
@@ -32,7 +32,7 @@ fn disk_of(known: Option<&Broker>, register: &RegisterBroker) -> DiskState {
     same.map_or(DiskState::default(), |broker| broker.disk)
 }
 
-impl Transaction<'_> {
+impl PendingImage<'_> {
     pub(crate) fn register(&mut self, register: &RegisterBroker) -> Outcome {
         let node = register.node;
         let level = self.image.feature_level;

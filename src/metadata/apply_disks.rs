@@ -2,7 +2,7 @@
 
 use quorate_types::{BrokerEpoch, NodeId};
 
-use crate::apply::Transaction;
+use crate::apply::PendingImage;
 use crate::broker::DiskState;
 use crate::cause::{Cause, Reason};
 use crate::command::{DiskReport, Outcome};
@@ -10,7 +10,7 @@ use crate::election::Unclean;
 use crate::event::EventKind;
 use crate::partition::Registration;
 
-impl Transaction<'_> {
+impl PendingImage<'_> {
     pub(crate) fn report_disk(
         &mut self,
         node: NodeId,

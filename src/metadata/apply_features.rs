@@ -3,12 +3,12 @@
 use quorate_config::TopicSettings;
 use quorate_types::ErrorCode;
 
-use crate::apply::Transaction;
+use crate::apply::PendingImage;
 use crate::command::Outcome;
 use crate::event::{EventKind, EventSubject};
 use crate::topic::Topic;
 
-impl Transaction<'_> {
+impl PendingImage<'_> {
     pub(crate) fn set_feature(&mut self, level: u32) -> Outcome {
         let now = self.image.feature_level;
         if level == now {

@@ -9,7 +9,7 @@ use quorate_types::{
     PartitionId, TopicId, TopicPartition,
 };
 
-use crate::apply::Transaction;
+use crate::apply::PendingImage;
 use crate::broker::BrokerState;
 use crate::classic_members::ClassicChange;
 use crate::command::Outcome;
@@ -25,7 +25,7 @@ use crate::group_command::{
 /// this limit, half of all epochs, does not count, or it would leave too few epochs to new groups.
 const INHERITED_EPOCH_LIMIT: GroupEpoch = GroupEpoch::new(1 << 31);
 
-impl Transaction<'_> {
+impl PendingImage<'_> {
     /// Assigns every shard to an active broker. Runs whenever a broker changes its state. A shard
     /// whose coordinator changes gets a new epoch. So does one whose coordinator restarts, because
     /// it is fenced in between.

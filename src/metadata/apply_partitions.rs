@@ -7,7 +7,7 @@ use quorate_types::{
     BrokerEpoch, Durability, ErrorCode, Fault, LeaderEpoch, NodeId, Offset, TopicPartition,
 };
 
-use crate::apply::Transaction;
+use crate::apply::PendingImage;
 use crate::broker::BrokerState;
 use crate::cause::{self, Cause, Reason, truncated};
 use crate::command::{AlterPartition, Outcome, Refusal, ReportDataLoss};
@@ -19,7 +19,7 @@ use crate::partition::{DataLoss, Registration};
 /// The number of unclean elections of one partition whose data loss is kept.
 const LOSSES_MAX: usize = 16;
 
-impl Transaction<'_> {
+impl PendingImage<'_> {
     fn registration(&self, id: TopicPartition) -> Result<Arc<Registration>, Outcome> {
         self.image.partition(&id).cloned().ok_or_else(|| {
             let message = format!("there is no partition {id}");

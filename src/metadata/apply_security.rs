@@ -3,14 +3,14 @@
 use quorate_auth::SecurityChange;
 use quorate_types::ErrorCode;
 
-use crate::apply::Transaction;
+use crate::apply::PendingImage;
 use crate::cause::{Reason, truncated};
 use crate::command::Outcome;
 use crate::event::{EventKind, EventSubject};
 use crate::features::SECURITY_LEVEL;
 use crate::group_command::RefusedItem;
 
-impl Transaction<'_> {
+impl PendingImage<'_> {
     fn check_security_level(&self) -> Option<Outcome> {
         let message = format!("security needs feature level {SECURITY_LEVEL}");
         (self.image.feature_level < SECURITY_LEVEL)

@@ -8,7 +8,7 @@ use quorate_types::{
     ProducerEpoch, ProducerId, TopicId, TopicPartition,
 };
 
-use crate::apply::Transaction;
+use crate::apply::PendingImage;
 use crate::broker::BrokerState;
 use crate::cause::Reason;
 use crate::command::{AddPartitions, AlterTopic, CreateTopic, Outcome};
@@ -24,7 +24,7 @@ const PARTITIONS_MAX: u32 = 10_000;
 /// The maximum number of producer ids in one block.
 const PRODUCER_IDS_MAX: u32 = 10_000;
 
-impl Transaction<'_> {
+impl PendingImage<'_> {
     pub(crate) fn create_topic(&mut self, create: &CreateTopic) -> Outcome {
         if self.image.topic_ids.contains_key(&create.name) {
             let message = format!("topic {} exists", create.name);

@@ -3,7 +3,7 @@
 use quorate_config::TopicSettings;
 use quorate_types::{NodeId, Offset, TopicPartition};
 
-use crate::apply::Transaction;
+use crate::apply::PendingImage;
 use crate::broker::Broker;
 use crate::cause::Cause;
 use crate::event::{EventKind, EventSubject};
@@ -122,7 +122,7 @@ fn in_order(registration: &Registration, nodes: &[NodeId]) -> Vec<NodeId> {
     replicas.filter(|node| nodes.contains(node)).collect()
 }
 
-impl Transaction<'_> {
+impl PendingImage<'_> {
     /// R7: elects a leader among the active brokers except `leaving`. The leader epoch rises even
     /// if none can lead.
     pub(crate) fn elect(
