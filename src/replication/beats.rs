@@ -57,7 +57,7 @@ impl PeerState {
 pub struct DueBeats {
     /// Beats to send to followers.
     pub beats: Vec<(StreamId, Beat)>,
-    /// Partitions whose stream has fallen silent. Each needs an [`Event::Tick`](crate::Event::Tick).
+    /// Partitions whose stream has fallen silent or is heard again. Each needs an [`Event::Tick`](crate::Event::Tick).
     pub silent: Vec<TopicPartition>,
 }
 
@@ -129,7 +129,8 @@ impl Beats {
             }
             let heard = state.confirmed_at.unwrap_or_default();
             let is_silent = now.saturating_sub(heard) > silence;
-            if is_silent && !state.is_silent {
+            // A follower that has left the ISR of a quiet partition must be noticed when it is back.
+            if is_silent != state.is_silent {
                 due.silent.extend(state.subscriptions.keys());
             }
             state.is_silent = is_silent;

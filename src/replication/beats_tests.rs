@@ -73,7 +73,7 @@ fn a_stream_with_other_subscriptions_at_its_ends_is_not_confirmed() {
 }
 
 #[test]
-fn the_replicas_of_a_silent_stream_are_named_once() {
+fn the_replicas_of_a_stream_are_named_when_it_falls_silent_and_when_it_is_back() {
     let (mut leader, mut follower) = opened();
     subscribe([&mut leader, &mut follower], 0, [1, 1]);
     exchange(&mut leader, &mut follower, INTERVAL);
@@ -84,6 +84,6 @@ fn the_replicas_of_a_silent_stream_are_named_once() {
     assert_eq!(silent, [partition(0)]);
     // It works again, and falls silent again.
     exchange(&mut leader, &mut follower, INTERVAL * 12);
-    assert_eq!(leader.due(INTERVAL * 13).silent, []);
+    assert_eq!(leader.due(INTERVAL * 13).silent, [partition(0)]);
     assert_eq!(leader.due(INTERVAL * 20).silent, [partition(0)]);
 }
