@@ -2,7 +2,7 @@
 
 use cluster_tests::sim::{
     first_failure, seeds_with_compaction, seeds_with_compaction_and_losses, seeds_with_groups,
-    seeds_with_pulses,
+    seeds_with_pulses, seeds_with_transactions,
 };
 use quorate_types::Fault;
 
@@ -87,6 +87,22 @@ mutants! {
     }
     seeds_with_compaction_and_losses() => {
         a_compacted_log_that_is_kept_after_a_cut: KeepCompacted,
+    }
+    seeds_with_transactions() => {
+        a_committed_reader_of_open_transactions: LsoIsHw,
+        a_batch_that_joins_the_transaction_of_an_old_image: StampByOldImage,
+        a_late_request_on_a_connection_that_was_given_up: AnyConnection,
+        a_sequence_that_counts_from_before_an_init: SequenceFromBeforeInit,
+        outcomes_that_are_forgotten_before_all_leaders_have_settled: ForgetEarly,
+        a_new_leader_that_writes_no_markers: NoMarkerAtTakeover,
+        a_forgotten_outcome_that_is_guessed: GuessOutcome,
+        a_producer_that_is_forgotten_with_its_open_transaction: EvictOpenProducer,
+        offsets_of_an_aborted_transaction_that_count: StagedOffsetsCount,
+        a_transaction_of_a_partitions_former_owner: OffsetsOfOldOwner,
+        an_end_of_an_earlier_transaction_that_decides_the_open_one: EndAnyEpoch,
+        an_aborted_record_that_replaces_a_committed_one: AbortedRecordIsLast,
+        a_compacted_batch_that_still_needs_its_marker: KeepFlag,
+        a_number_of_a_writer_that_commits_twice: AnyNumber,
     }
     seeds_with_groups() => {
         a_former_coordinators_proposal_that_is_taken: AnyCoordinatorEpoch,

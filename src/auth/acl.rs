@@ -112,6 +112,12 @@ impl<'a> Resource<'a> {
         let kind = ResourceType::Group;
         Self { kind, name }
     }
+
+    /// The transactional id with this name.
+    pub fn transactional_id(name: &'a str) -> Self {
+        let kind = ResourceType::TransactionalId;
+        Self { kind, name }
+    }
 }
 
 impl ResourceType {

@@ -8,6 +8,7 @@ mod lease;
 mod life;
 mod produce;
 mod start;
+mod transactions;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -22,7 +23,8 @@ use quorate_log::{DataDirectory, Space, TailBudget};
 use quorate_quorum::QuorumHandle;
 use quorate_replication::{StreamId, Timing, ToLeader};
 use quorate_types::{
-    BrokerEpoch, Endpoint, Incarnation, LeaderEpoch, NodeId, Offset, Timestamp, TopicPartition,
+    BrokerEpoch, Endpoint, Incarnation, Isolation, LeaderEpoch, NodeId, Offset, Timestamp,
+    TopicPartition,
 };
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinHandle;
@@ -43,6 +45,7 @@ use crate::progress::Progress;
 use crate::scrubber::ScrubConfig;
 use crate::stream::{MessagesToFollower, follower_stream};
 use crate::totals::{TotalCounters, Totals};
+use crate::transaction_changes::TransactionChanges;
 
 pub use fetch_set::FetchSet;
 pub use produce::PendingProduce;
@@ -101,6 +104,7 @@ struct BrokerInner {
     totals: Arc<TotalCounters>,
     fetch_budget: FetchBudget,
     groups: Groups,
+    transaction_changes: Arc<TransactionChanges>,
     tails: Arc<TailBudget>,
     timestamp_lookups: Semaphore,
     recompressions: Semaphore,
@@ -155,6 +159,7 @@ impl Broker {
         &self,
         partition: TopicPartition,
         position: OffsetPosition,
+        isolation: Isolation,
         current_epoch: Option<LeaderEpoch>,
     ) -> Result<ListedOffset, FetchError> {
         let hosted = self.hosted_replica(&partition)?;
@@ -163,7 +168,7 @@ impl Broker {
         let found = match position {
             OffsetPosition::Earliest | OffsetPosition::Latest => None,
             OffsetPosition::Timestamp(_) | OffsetPosition::MaxTimestamp => {
-                let (reader, up_to) = (hosted.reader.clone(), state.high_watermark);
+                let (reader, up_to) = (hosted.reader.clone(), state.end_for(isolation));
                 let look_up = move || match position {
                     OffsetPosition::Timestamp(at) => reader.offset_for_timestamp(at, up_to),
                     _ => reader.offset_of_max_timestamp(up_to),
@@ -173,7 +178,7 @@ impl Broker {
                 blocking(look_up).await?
             }
         };
-        state.listed(position, found)
+        state.listed(position, isolation, found)
     }
 
     /// Where the records of a leader epoch end: the largest epoch of the log that is not above `epoch`, and its end

@@ -5,8 +5,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_record::Batch;
-use quorate_types::{Acks, LeaderEpoch, Offset, Timestamp, TopicPartition};
+use quorate_record::{AbortedTransaction, Batch};
+use quorate_types::{Acks, LeaderEpoch, Offset, Timestamp, TopicPartition, TransactionKey};
 use tokio::sync::OwnedSemaphorePermit;
 
 pub use quorate_replication::{FetchError, FetchPosition, ListedOffset, OffsetPosition};
@@ -75,6 +75,10 @@ pub struct Fetched {
     pub last_epoch: Option<LeaderEpoch>,
     /// Records below it are committed and may be read.
     pub high_watermark: Offset,
+    /// Every transaction with records below it has ended (TX-6).
+    pub last_stable: Offset,
+    /// For a committed reader: the aborted transactions that `bytes` may have batches of. `None` if the log has no markers.
+    pub aborted: Option<Vec<AbortedTransaction>>,
     /// First offset of the log.
     pub log_start: Offset,
     /// The leader's epoch.
@@ -82,6 +86,21 @@ pub struct Fetched {
     /// Set, with empty `bytes`, if the caller has read records that this log does not have: the last
     /// epoch that both have, and its end offset here (KIP-320).
     pub diverging: Option<(LeaderEpoch, Offset)>,
+}
+
+/// An open transaction in one partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PartitionTransaction {
+    /// The partition.
+    pub partition: TopicPartition,
+    /// The transaction.
+    pub key: TransactionKey,
+    /// The offset of its first record.
+    pub first_offset: Offset,
+    /// The number of offsets from there to the high watermark. Committed readers wait for them.
+    pub held_back: u64,
+    /// For how long the leader has known it.
+    pub age: Duration,
 }
 
 /// The answer of a fetch set.

@@ -200,6 +200,8 @@ impl DiskWork {
                 controller_contact: contact.last(),
                 cluster_time: contact.cluster_time(now),
                 streams: &NoStreams,
+                // Only produces and settling look at them.
+                transactions: &Default::default(),
             };
             let mut actions = Vec::new();
             slot.replica.handle(&cx, event, &mut actions);

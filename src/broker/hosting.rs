@@ -9,7 +9,7 @@ use quorate_log::{
     DataDirectory, FoundPartition, LogError, PartitionLog, RecoveryReport, clear_damage_mark,
 };
 use quorate_metadata::DamagedReplica;
-use quorate_replication::{Hosting, HostingAction, OpenFailure, Replica};
+use quorate_replication::{Event, Hosting, HostingAction, OpenFailure, Replica};
 use quorate_types::{TopicName, TopicPartition};
 use tracing::{error, info, warn};
 
@@ -147,14 +147,15 @@ impl Plane {
         &mut self,
         decide: impl FnOnce(&mut Hosting, Duration, &mut Vec<HostingAction>),
     ) {
-        let mut actions = Vec::new();
-        decide(&mut self.hosting, self.clock.now(), &mut actions);
-        let mut views = Vec::new();
+        let (mut actions, began) = (Vec::new(), self.clock.now());
+        decide(&mut self.hosting, began, &mut actions);
+        let (mut views, mut producers) = (Vec::new(), Vec::new());
         for action in actions {
             match action {
                 HostingAction::Open(logs) => self.open_logs(logs),
                 HostingAction::Delete(ids, why) => self.remove_replicas(ids, why),
                 HostingAction::View(id) => views.push(id),
+                HostingAction::ProducerChanged(partition, id) => producers.push((partition, id)),
                 HostingAction::Propose {
                     partition,
                     id,
@@ -163,6 +164,15 @@ impl Plane {
             }
         }
         self.on_new_views(views);
+        let markers = producers.len();
+        for (partition, id) in producers {
+            self.feed(partition, Event::ProducerChanged(id));
+        }
+        if markers > 0 {
+            let took = self.clock.now().saturating_sub(began);
+            ::metrics::histogram!("quorate_transaction_marker_duration_seconds")
+                .record_many(took, markers);
+        }
     }
 
     /// Opens new logs on other threads: thousands take seconds.

@@ -35,6 +35,7 @@ mod metrics;
 mod offset_commits;
 mod plane;
 mod plane_streams;
+mod plane_transactions;
 mod progress;
 mod proposals;
 mod repairs;
@@ -43,12 +44,13 @@ mod slot;
 mod stream;
 mod stream_states;
 mod totals;
+mod transaction_changes;
 mod transport;
 
 pub use broker::{Broker, BrokerConfig, FetchSet, PendingProduce};
 pub use calls::{
     AccountedBy, FetchError, FetchLimits, FetchPosition, Fetched, FetchedSet, Holder, ListedOffset,
-    LogDescription, MIN_STREAMED_PRODUCE, OffsetPosition, ProduceCall,
+    LogDescription, MIN_STREAMED_PRODUCE, OffsetPosition, PartitionTransaction, ProduceCall,
 };
 pub use error::BrokerError;
 pub use fetch_budget::FetchBudget;

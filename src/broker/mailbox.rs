@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use quorate_log::{Damage, FlushDone, LogError, LogStart, PartitionLog, RecoveryReport, Repaired};
 use quorate_metadata::MetadataImage;
+use quorate_record::ProducerState;
 use quorate_replication::{
     LeaderMessage, ProduceError, Produced, ProposalId, ProposalResult, ReadDone, StreamId,
     ToFollower, ToLeader,
@@ -14,7 +15,7 @@ use quorate_types::{BrokerEpoch, LeaderEpoch, NodeId, TopicPartition};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
 use crate::Disk;
-use crate::calls::ProduceCall;
+use crate::calls::{PartitionTransaction, ProduceCall};
 use crate::follower_queue::FollowerQueue;
 use crate::slot::ReturnedReplica;
 
@@ -55,6 +56,14 @@ pub(crate) enum DiskWorkDone {
     Step(TopicPartition, Box<ReturnedReplica>),
     /// The thread panicked with this value.
     Panicked(Box<dyn Any + Send>),
+}
+
+/// A question about transactions, with the channel for its answer.
+#[derive(Debug)]
+pub(crate) enum Inspection {
+    OpenTransactions(oneshot::Sender<Option<Vec<PartitionTransaction>>>),
+    /// The answer is `None` unless this node leads the partition.
+    Producers(TopicPartition, oneshot::Sender<Option<Vec<ProducerState>>>),
 }
 
 /// A message to the plane.
@@ -127,6 +136,7 @@ pub(crate) enum Mail {
     DiskWorkDone(DiskWorkDone),
     /// The quorum has decided on proposals of replicas, or did not answer in time.
     ProposalsEnded(EndedProposals),
+    Inspect(Inspection),
     /// Flush and close every log, then answer whether all of them closed without an error.
     Stop(oneshot::Sender<bool>),
 }

@@ -57,6 +57,7 @@ pub fn describe() {
         "Reads for consumers, from memory and from disk"
     );
     describe_disk_work();
+    describe_transactions();
     describe_counter!(
         "quorate_group_heartbeats_total",
         "Heartbeats from members of the groups that this node coordinates"
@@ -80,6 +81,27 @@ pub fn describe() {
     describe_gauge!(
         "quorate_groups_coordinated",
         "Groups with members that this node coordinates"
+    );
+}
+
+fn describe_transactions() {
+    describe_counter!(
+        "quorate_transactions_total",
+        "Transactions that this node has ended, by outcome"
+    );
+    describe_gauge!(
+        "quorate_transactions_open",
+        "Transactions that are open in the partitions that this node leads"
+    );
+    describe_gauge!(
+        "quorate_transaction_oldest_age_seconds",
+        Unit::Seconds,
+        "Age of the oldest of these transactions"
+    );
+    describe_histogram!(
+        "quorate_transaction_marker_duration_seconds",
+        Unit::Seconds,
+        "Time from when the broker takes the decision of a transaction until a partition has its marker"
     );
 }
 

@@ -16,7 +16,7 @@ use quorate_metadata::DamagedReplica;
 use quorate_quorum::QuorumHandle;
 use quorate_replication::{
     Action, BeatAnswer, Context, DueBeats, Event, Hosting, Peer, Produce, ProduceError, Produced,
-    RequestId, Timing, ToFollower, ToLeader,
+    RequestId, Settlement, Timing, ToFollower, ToLeader,
 };
 use quorate_types::{NodeId, TopicPartition};
 use tokio::runtime::Handle;
@@ -39,6 +39,7 @@ use crate::repairs::Repairer;
 use crate::slot::{Absence, Slot};
 use crate::stream_states::PlaneStreams;
 use crate::totals::TotalCounters;
+use crate::transaction_changes::TransactionChanges;
 
 /// Requests and stream messages handled in one turn, before changes are published.
 const MAIL_PER_TURN: usize = 512;
@@ -80,6 +81,7 @@ pub(crate) struct PlaneParts {
     pub(crate) clock: Clock,
     pub(crate) contact: ControllerContact,
     pub(crate) progress: Progress,
+    pub(crate) transaction_changes: Arc<TransactionChanges>,
 }
 
 pub(crate) struct Plane {
@@ -125,6 +127,11 @@ pub(crate) struct Plane {
     /// Replicas that another thread has, or whose logs it opens or deletes.
     pub(crate) absent: BTreeMap<TopicPartition, Absence>,
     pub(crate) mailbox: Mailbox,
+    quorum: QuorumHandle,
+    transaction_changes: Arc<TransactionChanges>,
+    /// What the node is about to report as settled (TX-11), and since when.
+    pub(crate) settlement: Option<Settlement>,
+    pub(crate) settled_at: Duration,
 }
 
 impl Plane {
@@ -161,7 +168,7 @@ impl Plane {
             progress: parts.progress,
             hosting: Hosting::new(parts.me, OPEN_RETRY),
             slots: BTreeMap::new(),
-            streams: PlaneStreams::new(&parts.timing, parts.quorum, parts.clock.now()),
+            streams: PlaneStreams::new(&parts.timing, parts.quorum.clone(), parts.clock.now()),
             beat_answers: Vec::new(),
             deadlines: BinaryHeap::new(),
             unanswered: BTreeMap::new(),
@@ -179,6 +186,10 @@ impl Plane {
             late: LateEvents::default(),
             absent: BTreeMap::new(),
             mailbox: parts.mailbox,
+            quorum: parts.quorum,
+            transaction_changes: parts.transaction_changes,
+            settlement: None,
+            settled_at: Duration::ZERO,
         };
         let damaged = plane.open_existing()?;
         Ok((plane, damaged))
@@ -247,9 +258,8 @@ impl Plane {
 
     fn on_mail(&mut self, mail: Mail) {
         match mail {
-            Mail::Image(image) => {
-                self.change_hosting(|hosting, now, out| hosting.on_image(image, now, out));
-            }
+            Mail::Image(image) => self.on_image(image),
+            Mail::Inspect(inspection) => self.inspect(inspection),
             Mail::Registered(epoch) => {
                 self.on_damage_reported();
                 self.change_hosting(|hosting, now, out| hosting.on_registered(epoch, now, out));
@@ -351,6 +361,9 @@ impl Plane {
         deadline: Duration,
         unanswered: UnansweredProduce,
     ) {
+        if call.batch.header().is_transactional {
+            self.on_image(self.quorum.image());
+        }
         let partition = call.partition;
         self.next_request += 1;
         let id = RequestId(self.next_request);
@@ -421,6 +434,7 @@ impl Plane {
             controller_contact: self.contact.last(),
             cluster_time: self.contact.cluster_time(now),
             streams: &self.streams,
+            transactions: self.hosting.image().transactions(),
         };
         if let Some(event) = ready {
             slot.replica.handle(&cx, event, &mut self.actions);
@@ -476,6 +490,8 @@ impl Plane {
             Action::Repair { ticket, sources } => {
                 self.disk_work.repair(partition, ticket, sources);
             }
+            Action::WatchProducer(id) => self.hosting.watch(partition, id),
+            Action::AbortTransaction(key) => self.transaction_changes.abort(key),
             Action::PublishHistory => {
                 if let Some(slot) = self.slots.get(&partition) {
                     *slot.hosted.history.write() = slot.replica.read_history();
@@ -524,6 +540,7 @@ impl Plane {
             self.step(partition, Event::Tick);
         }
         self.change_hosting(Hosting::tick);
+        self.settle_outcomes(now);
     }
 
     pub(crate) fn publish(&mut self) {

@@ -110,6 +110,13 @@ impl Proposals {
         });
     }
 
+    /// Proposes a report that the plane makes again anyway.
+    pub(crate) fn report(&self, command: Command) {
+        let quorum = self.quorum.clone();
+        self.runtime
+            .spawn(async move { quorum.propose(vec![command], TIMEOUT).await });
+    }
+
     /// Proposes the changes of ISRs that have gathered, unless enough proposals are in flight.
     pub(crate) fn send_isr_changes(&mut self) {
         while let Some(gathered) = self.isr_changes.next_batch(|_| true) {

@@ -519,6 +519,7 @@ impl Client {
             topic_id: id.map(|known| Bytes::copy_from_slice(known.as_bytes())),
             partition: partition.to_signed(),
             position: Some(position),
+            isolation: self.isolation(),
             ..v1::ListOffsetsRequest::default()
         };
         let listed = self

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use parking_lot::Mutex;
 use quorate_net::Connector;
-use quorate_types::{Endpoint, ErrorCode};
+use quorate_types::{Endpoint, ErrorCode, Isolation};
 use quorate_wire::{ErrorInfo, NO_FORWARD, was_not_sent};
 use tokio::time::{Instant, sleep};
 use tonic::{Request, Status};
@@ -59,6 +59,7 @@ struct ClientInner {
 #[derive(Clone)]
 pub struct Client {
     inner: Arc<ClientInner>,
+    isolation: Isolation,
 }
 
 /// A request for a partition's leader or a group's coordinator. On the direct route it is marked so
@@ -168,6 +169,7 @@ impl Client {
             ));
         }
         Ok(Self {
+            isolation: Isolation::Committed,
             inner: Arc::new(ClientInner {
                 bootstrap,
                 options,
@@ -179,6 +181,20 @@ impl Client {
                 wait_reasons: Arc::default(),
             }),
         })
+    }
+
+    /// A clone whose consumers, group members and offset lookups have this isolation level. By default they see only the
+    /// records of committed transactions, and the log ends for them where an open transaction begins.
+    pub fn with_isolation(&self, isolation: Isolation) -> Self {
+        Self {
+            isolation,
+            ..self.clone()
+        }
+    }
+
+    /// The isolation level as requests name it.
+    pub(crate) fn isolation(&self) -> i32 {
+        quorate_wire::isolation_to_proto(self.isolation)
     }
 
     pub(crate) fn options(&self) -> &ClientOptions {

@@ -91,7 +91,7 @@ pub struct ConsumerRecords {
     /// The leader epoch of the last record, if one was read. Commit it together with `next`
     /// (KIP-320).
     pub leader_epoch: Option<LeaderEpoch>,
-    /// The high watermark: consumers read up to here.
+    /// The end of the log for this consumer: the last stable offset, or the high watermark if it reads uncommitted records.
     pub high_watermark: Offset,
     /// How long the fetch took from request to answer. If there were no records, this includes the
     /// wait for them.

@@ -243,6 +243,7 @@ impl Fetcher {
             offset: self.offset.to_signed(),
             max_bytes: self.options.fetch_bytes.min(share),
             min_bytes: 1,
+            isolation: self.client.isolation(),
             current_leader_epoch: Some(leader_epoch),
             last_fetched_epoch: self.epochs.last_fetched_epoch,
             seen_leader_epoch: self.epochs.seen_leader_epoch,

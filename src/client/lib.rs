@@ -8,6 +8,7 @@
 //! | type or calls | made by | |
 //! | --- | --- | --- |
 //! | [`Producer`] | [`Client::producer`] | sends records |
+//! | [`TransactionalProducer`] | [`Client::transactional_producer`] | writes records and commits offsets, all of them or none |
 //! | [`Consumer`] | [`Client::consumer`] | reads the partitions that you assign, from the offsets that you choose |
 //! | [`GroupConsumer`] | [`Client::group`] | member of a consumer group: shares the partitions of its topics with the other members, and starts at the committed offsets |
 //! | topics | [`Client::create_topic`], [`Client::alter_topic`], [`Client::describe_topic`], [`Client::delete_topic`] | |
@@ -73,7 +74,7 @@
 //! returned again to the partition's next owner. Two members never own a partition at the same
 //! time: a member that loses the cluster stops reading before its session times out. To avoid
 //! processing records twice while nothing fails, use auto commit or commit on
-//! [`GroupEvent::Revoked`].
+//! [`GroupEvent::Revoked`]. To process them exactly once, commit in a [`Transaction`].
 //!
 //! The client retries through failovers of leaders and coordinators. A [`ClientError`] means that
 //! retrying cannot help, or that the timeout has passed.
@@ -101,6 +102,7 @@ mod producer_types;
 mod refresh;
 mod security;
 mod sender;
+mod transaction;
 mod waiting;
 
 pub use client::{Client, ClientOptions};
@@ -113,9 +115,10 @@ pub use group::{GroupConsumer, GroupEvent, GroupOptions, OffsetToCommit, StartPo
 pub use metadata::{Metadata, PartitionInfo, TopicInfo};
 pub use producer::Producer;
 pub use producer_types::{ProducerOptions, ProducerRecord};
+pub use transaction::{Transaction, TransactionOptions, TransactionalProducer};
 
 pub use quorate_proto::v1;
 pub use quorate_record::{Compression, Record, RecordHeader};
 pub use quorate_types::{
-    Acks, Assignor, Endpoint, ErrorCode, LeaderEpoch, Offset, PartitionId, Timestamp,
+    Acks, Assignor, Endpoint, ErrorCode, Isolation, LeaderEpoch, Offset, PartitionId, Timestamp,
 };

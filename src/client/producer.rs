@@ -24,9 +24,6 @@ use crate::producer_ids::ProducerIds;
 use crate::producer_types::{ProducerOptions, ProducerRecord};
 use crate::sender::PartitionSender;
 
-/// The bytes that a record takes in the buffer beside its key, value and headers.
-const RECORD_OVERHEAD: usize = 32;
-
 /// The longest delivery timeout. After a longer retry the cluster may have forgotten the producer
 /// (`producer-id-expiration`, a day by default) and could not recognise a duplicate.
 const DELIVERY_MAX: Duration = Duration::from_secs(24 * 3_600);
@@ -107,14 +104,7 @@ impl Producer {
         if !self.is_current(topic) {
             self.start_senders(topic).await?;
         }
-        let size = record.key.map_or(0, <[u8]>::len)
-            + record.value.map_or(0, <[u8]>::len)
-            + record
-                .headers
-                .iter()
-                .map(|h| h.key.len() + h.value.as_ref().map_or(0, |v| v.len()))
-                .sum::<usize>()
-            + RECORD_OVERHEAD;
+        let size = record.size();
         if size > inner.options.buffer_bytes {
             let limit = inner.options.buffer_bytes;
             return Err(ClientError::Invalid(format!(

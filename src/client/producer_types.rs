@@ -58,3 +58,17 @@ pub struct ProducerRecord<'a> {
     /// without one fill a batch of one partition, then a batch of the next.
     pub partition: Option<PartitionId>,
 }
+
+impl ProducerRecord<'_> {
+    /// The bytes that the record takes in a buffer: its key, value and headers, and 32 more.
+    pub(crate) fn size(&self) -> usize {
+        let headers = self
+            .headers
+            .iter()
+            .map(|header| header.key.len() + header.value.as_ref().map_or(0, |value| value.len()));
+        self.key.map_or(0, <[u8]>::len)
+            + self.value.map_or(0, <[u8]>::len)
+            + headers.sum::<usize>()
+            + 32
+    }
+}

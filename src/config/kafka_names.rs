@@ -1,7 +1,7 @@
 //! Kafka's names for settings, for people who try them.
 
 /// Kafka's names, and ours.
-const NAMES: [(&str, &str); 42] = [
+const NAMES: [(&str, &str); 43] = [
     ("advertised.listeners", "kafka-listen"),
     ("auto.create.topics.enable", "auto-create-topics"),
     ("broker.heartbeat.interval.ms", "broker-session-timeout"),
@@ -50,6 +50,7 @@ const NAMES: [(&str, &str); 42] = [
     ("num.partitions", "num-partitions"),
     ("offsets.retention.minutes", "offsets-retention"),
     ("producer.id.expiration.ms", "producer-id-expiration"),
+    ("transaction.max.timeout.ms", "transaction-timeout-max"),
     ("queued.max.requests", "max-requests"),
     ("replica.lag.time.max.ms", "replica-lag-time-max"),
     ("zookeeper.session.timeout.ms", "broker-session-timeout"),

@@ -133,6 +133,8 @@ settings! {
     /// Format of the log
     log_format: String = key("log-format", Kind::Word(&["text", "json"]), Some("text"));
     // Those below are hidden.
+    /// The longest timeout that a producer may choose for its transactions. An open transaction holds up committed readers
+    transaction_timeout_max: Duration = hidden("transaction-timeout-max", Kind::Duration(SECOND..=24 * HOUR), Some("15m"));
     /// Remove a follower from the ISR if it has not caught up for this long
     replica_lag_time_max: Duration = hidden("replica-lag-time-max", Kind::Duration(100..=HOUR), Some("10s"));
     /// Read at most this many bytes a second for these checks

@@ -15,7 +15,7 @@ use quorate_gateway::{NewTopic, TopicKey};
 use quorate_metadata::Topic;
 use quorate_record::RecordHeader;
 use quorate_types::words::sentence;
-use quorate_types::{ErrorCode, GroupId, PartitionId};
+use quorate_types::{ErrorCode, GroupId, PartitionId, ProducerEpoch, ProducerId, TransactionKey};
 
 use crate::address::{PageAddress, segment};
 use crate::console::Console;
@@ -184,6 +184,23 @@ async fn delete_group(console: &Console, form: &PageAddress) -> Result<String, R
     Ok("/groups".to_owned())
 }
 
+async fn abort_transaction(console: &Console, form: &PageAddress) -> Result<(), Refused> {
+    let id = form
+        .get("producer")
+        .and_then(|text| text.parse().ok())
+        .map(ProducerId::new);
+    let epoch = form
+        .get("epoch")
+        .and_then(|text| text.parse().ok())
+        .map(ProducerEpoch::new);
+    let (producer, at) = id.zip(epoch).ok_or("the form names no transaction")?;
+    Ok(console
+        .caller()
+        .transactions()
+        .abort(TransactionKey::new(producer, at))
+        .await?)
+}
+
 /// A page that says why something was not done.
 pub(crate) fn refusal(console: &Console, why: &str, back: &str) -> Response {
     let below = html! { (sentence(why)) " " a href=(back) { "Back" } };
@@ -238,6 +255,10 @@ pub(crate) async fn act(
         "delete-records" => offsets::delete_records(&console, &form).await,
         "reset-offsets" => offsets::reset_offsets(&console, &form).await,
         "delete-group" => delete_group(&console, &form).await,
+        "abort-transaction" => match abort_transaction(&console, &form).await {
+            Ok(()) => Ok("/".to_owned()),
+            Err(refused) => return refusal(&console, &refused.why, "/"),
+        },
         _ => Err("there is no such action".into()),
     };
     let refused = match done {

@@ -6,14 +6,17 @@ use std::time::Duration;
 use quorate_broker::{FetchLimits, FetchPosition, Holder};
 use quorate_gateway::{Caller, PartitionMetadata};
 use quorate_record::{Batch, Record};
-use quorate_types::Offset;
+use quorate_types::{Isolation, Offset};
 
 /// Bytes of one fetch.
 const FETCH_BYTES: usize = 1 << 20;
 /// Bytes of a decompressed batch.
 pub(crate) const MAX_DECOMPRESSED: usize = 64 << 20;
 
-/// Reads the batches at an offset, at least one. Also returns the offset to read next.
+/// Batches, each with whether its transaction was aborted.
+pub(crate) type Batches = Vec<(Batch, bool)>;
+
+/// Reads the batches at an offset, up to the last stable offset. Also returns the offset to read next.
 ///
 /// # Errors
 /// Why that is not possible.
@@ -21,9 +24,37 @@ pub(crate) async fn fetch(
     caller: &Caller,
     partition: &PartitionMetadata,
     offset: Offset,
+    with_aborted: bool,
+) -> Result<(Batches, Offset), String> {
+    let (committed, end) = fetch_as(caller, partition, offset, Isolation::Committed).await?;
+    if !with_aborted {
+        return Ok((
+            committed.into_iter().map(|batch| (batch, false)).collect(),
+            end,
+        ));
+    }
+    let (all, next) = fetch_as(caller, partition, offset, Isolation::Uncommitted).await?;
+    let decided = all
+        .into_iter()
+        .filter(|batch| batch.base_offset() < end)
+        .map(|batch| {
+            let is_aborted = committed
+                .binary_search_by_key(&batch.base_offset(), Batch::base_offset)
+                .is_err();
+            (batch, is_aborted)
+        });
+    Ok((decided.collect(), next.min(end)))
+}
+
+async fn fetch_as(
+    caller: &Caller,
+    partition: &PartitionMetadata,
+    offset: Offset,
+    isolation: Isolation,
 ) -> Result<(Vec<Batch>, Offset), String> {
     let position = FetchPosition {
         offset,
+        isolation,
         max_bytes: FETCH_BYTES,
         ..FetchPosition::default()
     };

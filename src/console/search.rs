@@ -15,12 +15,12 @@ use parking_lot::Mutex;
 use quorate_gateway::{Caller, PartitionMetadata};
 use quorate_metadata::Topic;
 use quorate_record::Filter;
-use quorate_record::{Batch, Record};
+use quorate_record::Record;
 use quorate_types::{Offset, PartitionId, Timestamp};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
-use crate::records::{MAX_DECOMPRESSED, fetch};
+use crate::records::{Batches, MAX_DECOMPRESSED, fetch};
 
 /// Searches that run at a time, and pages that follow a topic.
 const MAX_RUNNING: usize = 2;
@@ -66,6 +66,8 @@ pub(crate) struct Wanted {
     pub(crate) before: Option<Timestamp>,
     /// Paths in the JSON value that are shown as columns, besides those of the filter.
     pub(crate) columns: Vec<String>,
+    /// Also the records of aborted transactions.
+    pub(crate) with_aborted: bool,
 }
 
 impl Wanted {
@@ -101,6 +103,7 @@ pub(crate) struct Found {
     pub(crate) value: Option<String>,
     /// What the record has at the paths that are shown as columns.
     pub(crate) columns: Vec<String>,
+    pub(crate) is_aborted: bool,
 }
 
 /// How far a search has come.
@@ -249,7 +252,7 @@ struct Scanned {
 }
 
 impl Found {
-    fn new(partition: PartitionId, record: &Record, columns: &[String]) -> Self {
+    fn new(partition: PartitionId, record: &Record, columns: &[String], is_aborted: bool) -> Self {
         let key = record.key.as_deref().map(|key| preview(key, MAX_KEY));
         Self {
             partition,
@@ -261,6 +264,7 @@ impl Found {
                 .as_deref()
                 .map(|value| preview(value, MAX_VALUE)),
             columns: Filter::values_at(columns, record),
+            is_aborted,
         }
     }
 }
@@ -435,7 +439,8 @@ impl Search {
     ) -> Result<Option<Timestamp>, String> {
         let (mut at, mut first, mut last) = (from, None, None);
         while at < until && !self.running.must_end() {
-            let (batches, next) = fetch(&self.caller, partition, at).await?;
+            let (batches, next) =
+                fetch(&self.caller, partition, at, self.wanted.with_aborted).await?;
             let scanned = self
                 .scan(batches, partition.id.partition, at..until)
                 .await?;
@@ -458,14 +463,14 @@ impl Search {
     /// thread of its own does it.
     async fn scan(
         &self,
-        batches: Vec<Batch>,
+        batches: Batches,
         partition: PartitionId,
         offsets: Range<Offset>,
     ) -> Result<Scanned, String> {
         let (filter, columns) = (Arc::clone(&self.filter), Arc::clone(&self.columns));
         let scanning = tokio::task::spawn_blocking(move || {
             let mut scanned = Scanned::default();
-            for batch in batches {
+            for (batch, is_aborted) in batches {
                 let records = batch
                     .iter(MAX_DECOMPRESSED)
                     .map_err(|error| error.to_string())?;
@@ -478,7 +483,9 @@ impl Search {
                     scanned.first.get_or_insert(record.timestamp);
                     scanned.last = Some(record.timestamp);
                     if filter.matches(partition, &record) {
-                        scanned.found.push(Found::new(partition, &record, &columns));
+                        scanned
+                            .found
+                            .push(Found::new(partition, &record, &columns, is_aborted));
                     }
                 }
             }
@@ -513,7 +520,13 @@ impl Search {
         while !self.running.must_end() {
             for range in &mut remaining {
                 let number = range.partition.id.partition;
-                let fetched = fetch(&self.caller, &range.partition, range.until).await;
+                let fetched = fetch(
+                    &self.caller,
+                    &range.partition,
+                    range.until,
+                    self.wanted.with_aborted,
+                )
+                .await;
                 let Ok((batches, next)) = fetched else {
                     // Another node may lead in a moment.
                     let again = self

@@ -38,6 +38,13 @@ pub struct Groups<'a> {
     pub(crate) gateway: &'a Gateway,
 }
 
+/// The cluster's transactions, as one caller makes and sees them.
+#[derive(Clone, Copy)]
+pub struct Transactions<'a> {
+    pub(crate) caller: &'a Caller,
+    pub(crate) gateway: &'a Gateway,
+}
+
 impl Gateway {
     /// The sender of a request. `may_forward` says whether the request may be passed on to another node. A client that looks up leaders itself wants to be refused
     /// instead, and a request that was passed on once is not passed on again.
@@ -103,6 +110,14 @@ impl Caller {
     /// The records of partitions.
     pub fn logs(&self) -> Logs<'_> {
         Logs {
+            caller: self,
+            gateway: &self.gateway,
+        }
+    }
+
+    /// Transactions.
+    pub fn transactions(&self) -> Transactions<'_> {
+        Transactions {
             caller: self,
             gateway: &self.gateway,
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use quorate_broker::OffsetPosition;
 use quorate_metadata::{CommittedPosition, Registration, Topic};
 use quorate_types::{
-    Endpoint, ErrorCode, LeaderEpoch, PartitionId, RequestError, TopicId, TopicPartition,
+    Endpoint, ErrorCode, Isolation, LeaderEpoch, PartitionId, RequestError, TopicId, TopicPartition,
 };
 
 /// Where a request has to go.
@@ -51,6 +51,8 @@ pub struct PartitionMetadata {
 pub struct OffsetLookup {
     /// Which one.
     pub position: OffsetPosition,
+    /// Whether the log ends at the last stable offset or at the high watermark.
+    pub isolation: Isolation,
     /// The leader epoch that the client knows; another one is refused.
     pub current_epoch: Option<LeaderEpoch>,
     /// Whether a quorum has to confirm the leadership. A client that starts to read at the offset, and may
@@ -59,10 +61,11 @@ pub struct OffsetLookup {
 }
 
 impl OffsetLookup {
-    /// Looks up an offset to read from, at any leader epoch.
+    /// Looks up an offset to read committed records from, at any leader epoch.
     pub fn of(position: OffsetPosition) -> Self {
         Self {
             position,
+            isolation: Isolation::Committed,
             current_epoch: None,
             is_confirmed: true,
         }

@@ -3,7 +3,9 @@
 
 use async_trait::async_trait;
 use quorate_auth::Login;
-use quorate_broker::{FetchLimits, FetchPosition, Fetched, ListedOffset, LogDescription};
+use quorate_broker::{
+    FetchLimits, FetchPosition, Fetched, ListedOffset, LogDescription, PartitionTransaction,
+};
 use quorate_quorum::QuorumDescription;
 use quorate_types::{Endpoint, ErrorCode, NodeId, RequestError};
 
@@ -38,6 +40,12 @@ pub trait Forward: Send + Sync {
         partition: &PartitionMetadata,
         client: &Login,
     ) -> Result<LogDescription, ForwardError>;
+
+    /// Asks a node for the open transactions of the partitions that it leads, with the rights of a node.
+    async fn open_transactions(
+        &self,
+        to: &Endpoint,
+    ) -> Result<Vec<PartitionTransaction>, ForwardError>;
 
     /// Asks the leader of the metadata quorum for its members' progress.
     async fn describe_quorum(

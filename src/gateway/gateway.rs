@@ -13,12 +13,14 @@ use quorate_broker::Broker;
 use quorate_metadata::{Command, MetadataImage, Outcome};
 use quorate_net::tls::NodeTls;
 use quorate_quorum::QuorumHandle;
+use quorate_replication::KeptEpochs;
 use quorate_types::{ErrorCode, NodeId, PartitionId, RaftIndex, RequestError, Timestamp};
 use tokio::sync::Semaphore;
 
 use crate::audit::Audit;
 use crate::forward::Forward;
 use crate::issuer_keys::IssuerKeys;
+use crate::producer_pool::ProducerPool;
 
 /// Timeouts of requests, and defaults of new topics.
 #[derive(Debug, Clone)]
@@ -27,6 +29,8 @@ pub struct GatewayConfig {
     pub default_timeout: Duration,
     /// The longest timeout of a request. Longer ones are reduced to it.
     pub max_timeout: Duration,
+    /// `transaction-timeout-max`: the longest timeout that a producer may choose for its transactions.
+    pub max_transaction_timeout: Duration,
     /// `num-partitions`: partitions of a new topic for which no number is requested.
     pub partitions: u32,
     /// `default-replication-factor`: replicas of its partitions, if there are enough brokers.
@@ -47,6 +51,7 @@ impl Default for GatewayConfig {
         Self {
             default_timeout: Duration::from_secs(30),
             max_timeout: Duration::from_secs(300),
+            max_transaction_timeout: Duration::from_secs(900),
             partitions: 1,
             replication_factor: 3,
             topic_defaults: BTreeMap::new(),
@@ -82,6 +87,8 @@ struct GatewayState {
 pub(crate) struct AccessState {
     /// When the last confirmation of rights began, and whether it succeeded.
     pub(crate) last_confirmation: tokio::sync::Mutex<Option<(tokio::time::Instant, bool)>>,
+    pub(crate) kept_epochs: Mutex<KeptEpochs>,
+    pub(crate) producers: ProducerPool,
     pub(crate) passwords: Mutex<PasswordChecks>,
     /// Held while a password is hashed, so that passwords take one core at most.
     pub(crate) hashing: Arc<tokio::sync::Mutex<()>>,
@@ -127,6 +134,8 @@ impl Gateway {
                 polls: (polls(), polls()),
                 access: AccessState {
                     last_confirmation: tokio::sync::Mutex::default(),
+                    kept_epochs: Mutex::default(),
+                    producers: ProducerPool::default(),
                     passwords: Mutex::default(),
                     hashing: Arc::default(),
                     password_queues: std::array::from_fn(|_| Semaphore::new(PASSWORD_QUEUE)),

@@ -17,14 +17,18 @@ mod issuer_keys;
 mod leaders;
 mod logins;
 mod logs;
+mod node_producers;
 mod offsets;
+mod open_transactions;
 mod produce;
+mod producer_pool;
 mod producers;
 mod quotas;
 mod topics;
+mod transactions;
 
 pub use admin::NewTopic;
-pub use caller::{Caller, Groups, Logs, Topics};
+pub use caller::{Caller, Groups, Logs, Topics, Transactions};
 pub use calls::{NamedOffset, OffsetLookup, PartitionMetadata, Route, TopicKey};
 pub use cluster::Election;
 pub use forward::{Forward, ForwardError, Retry};
@@ -32,6 +36,8 @@ pub use gateway::{Gateway, GatewayConfig};
 pub use leaders::LeadersVersion;
 pub use logins::{Logins, ScramLogin};
 pub use logs::fetch_error;
+pub use node_producers::NodeProducer;
+pub use open_transactions::{DescribedTransaction, TransactionList};
 pub use produce::{StartedProduce, batch_error};
 
 /// Describes the metrics. To be called once, when the recorder is installed.

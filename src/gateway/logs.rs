@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::time::Duration;
 
+use bytes::BytesMut;
 use futures::future::{join, join_all};
 use quorate_auth::{Operation, QuotaKind, Resource};
 use quorate_broker::{
@@ -12,10 +13,10 @@ use quorate_broker::{
 };
 use quorate_config::TopicSettings;
 use quorate_metadata::Topic;
-use quorate_record::Batch;
+use quorate_record::{AbortedBatches, Batch, BatchHeader};
 use quorate_types::{
-    Endpoint, ErrorCode, LeaderEpoch, LostRange, Offset, PartitionId, RequestError, Timestamp,
-    TopicPartition,
+    Endpoint, ErrorCode, Isolation, LeaderEpoch, LostRange, Offset, PartitionId, RequestError,
+    Timestamp, TopicPartition,
 };
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{sleep, timeout};
@@ -46,6 +47,42 @@ pub fn fetch_error(error: &FetchError) -> RequestError {
         _ => {}
     }
     told
+}
+
+/// Leaves out markers and the batches of aborted transactions. The high watermark becomes the end of what the reader may read.
+fn only_records(mut fetched: Fetched, isolation: Isolation) -> Fetched {
+    fetched.high_watermark = match isolation {
+        Isolation::Committed => fetched.last_stable,
+        Isolation::Uncommitted => fetched.high_watermark,
+    };
+    let Some(aborted) = fetched.aborted.take().as_deref().map(AbortedBatches::new) else {
+        return fetched;
+    };
+    let (all, mut kept, mut at) = (&fetched.bytes, Vec::<Range<usize>>::new(), 0);
+    let mut last_epoch = None;
+    while let Some(header) = all.get(at..).and_then(|rest| BatchHeader::read(rest).ok()) {
+        let is_hidden = header.is_control || aborted.contains(&header);
+        last_epoch = is_hidden.then_some(header.leader_epoch);
+        let end = at + header.size;
+        match kept.last_mut() {
+            _ if is_hidden => {}
+            Some(last) if last.end == at => last.end = end,
+            _ => kept.push(at..end),
+        }
+        at = end;
+    }
+    fetched.last_epoch = fetched.last_epoch.or(last_epoch);
+    fetched.bytes = match &kept[..] {
+        [only] => all.slice(only.clone()),
+        several => {
+            let mut joined = BytesMut::with_capacity(several.iter().map(Range::len).sum());
+            several
+                .iter()
+                .for_each(|part| joined.extend_from_slice(&all[part.clone()]));
+            joined.freeze()
+        }
+    };
+    fetched
 }
 
 impl<'a> Logs<'a> {
@@ -118,7 +155,7 @@ impl<'a> Logs<'a> {
         self.gateway.broker().fetch_memory()
     }
 
-    /// Fetches from a partition's leader. Also returns the memory reserved for the records. A fetch from another
+    /// Fetches from a partition's leader, without markers, and without aborted batches for a committed reader (TX-7). Also returns the memory reserved for the records. A fetch from another
     /// node returns at most 512 KiB, or one larger batch. If many long polls of streams already wait at other
     /// nodes, another one returns early and may have no records.
     ///
@@ -139,7 +176,7 @@ impl<'a> Logs<'a> {
                 .broker()
                 .fetch(partition.id, position, limits, holder);
             let (result, memory) = match call.await {
-                Ok((fetched, memory)) => (Ok(fetched), memory),
+                Ok((fetched, memory)) => (Ok(only_records(fetched, position.isolation)), memory),
                 Err(error) => (Err(error), None),
             };
             return Ok((self.check_fetched(partition, result).await?, memory));
@@ -268,6 +305,7 @@ impl<'a> Logs<'a> {
         let position = FetchPosition {
             offset,
             max_bytes: 1,
+            isolation: Isolation::Uncommitted,
             ..FetchPosition::default()
         };
         let limits = FetchLimits {
@@ -318,10 +356,12 @@ impl<'a> Logs<'a> {
                     .list_offset(&leader, partition, lookup, self.caller.login());
             return listed.await.map_err(|error| error.of_leader(Retry::Safe));
         }
-        let call =
-            self.gateway
-                .broker()
-                .list_offset(partition.id, lookup.position, lookup.current_epoch);
+        let call = self.gateway.broker().list_offset(
+            partition.id,
+            lookup.position,
+            lookup.isolation,
+            lookup.current_epoch,
+        );
         let listed = call
             .await
             .map_err(|error| self.gateway.name_leader(fetch_error(&error), &partition.id))?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_auth::Operation;
 use quorate_broker::{CommitCall, RefusedOffsets};
-use quorate_metadata::{CommittedPosition, Committer, OffsetToCommit};
+use quorate_metadata::{CommittedPosition, Committer, OffsetToCommit, TransactionOffsets};
 use quorate_types::{ErrorCode, GroupId, RequestError, TopicPartition};
 
 use crate::caller::Groups;
@@ -100,6 +100,42 @@ impl Groups<'_> {
             });
         }
         Ok(commit)
+    }
+
+    /// Checks offsets for a transaction. Returns those that it may have, and the refused ones by their index in `offsets`.
+    /// Any node can do this: the quorum checks the member when the transaction ends (TX-2).
+    ///
+    /// # Errors
+    /// `INVALID_REQUEST`, `INVALID_TOPIC_EXCEPTION` or `OFFSET_METADATA_TOO_LARGE` refuse all offsets; those of
+    /// [`Self::authorize`].
+    pub async fn check_for_transaction(
+        self,
+        group: GroupId,
+        by: Option<Committer>,
+        offsets: &[NamedOffset<'_>],
+    ) -> Result<(TransactionOffsets, RefusedOffsets), RequestError> {
+        self.authorize(Operation::Read, group.as_str()).await?;
+        if offsets.iter().any(|named| named.offset.is_none()) {
+            return Err(RequestError::new(
+                ErrorCode::InvalidRequest,
+                "a transaction cannot delete offsets",
+            ));
+        }
+        let mut commit = self.check_commit(&group, by.as_ref(), offsets, false)?;
+        if !commit.refused.is_empty() {
+            // The image that led to the refusals may be old.
+            let unavailable = || self.error(&group, ErrorCode::CoordinatorNotAvailable);
+            self.gateway.fresh_image().await.ok_or_else(unavailable)?;
+            commit = self.check_commit(&group, by.as_ref(), offsets, true)?;
+        }
+        Ok((
+            TransactionOffsets {
+                group,
+                by,
+                offsets: commit.offsets,
+            },
+            commit.refused,
+        ))
     }
 
     /// Commits offsets of a group that this node coordinates. Returns the refused ones by their index in `offsets`; all others

@@ -95,7 +95,7 @@ impl Logs<'_> {
         call: ProduceCall,
         accounted_by: AccountedBy,
     ) -> Result<StartedProduce, RequestError> {
-        self.authorize(Operation::Write, &partition).await?;
+        self.admit(&partition, &call).await?;
         let (began, size) = (Instant::now(), call.batch.size());
         let reserved = reserved_bytes(&call, accounted_by);
         let memory = self
@@ -112,8 +112,8 @@ impl Logs<'_> {
         mut batches: Vec<Result<(PartitionMetadata, ProduceCall), RequestError>>,
     ) -> Vec<Result<StartedProduce, RequestError>> {
         for batch in &mut batches {
-            if let Ok((partition, _)) = batch
-                && let Err(refusal) = self.authorize(Operation::Write, partition).await
+            if let Ok((partition, call)) = batch
+                && let Err(refusal) = self.admit(partition, call).await
             {
                 *batch = Err(refusal);
             }
@@ -141,6 +141,26 @@ impl Logs<'_> {
             });
         }
         started
+    }
+
+    /// Checks the caller's rights. For a transactional batch, it also waits until the image has the transaction (TX-4).
+    async fn admit(
+        self,
+        partition: &PartitionMetadata,
+        call: &ProduceCall,
+    ) -> Result<(), RequestError> {
+        self.authorize(Operation::Write, partition).await?;
+        // The leader refuses other ids.
+        let transaction = call.batch.header().transaction();
+        let Some(key) = transaction.filter(|it| it.id.transactional_number().is_some()) else {
+            return Ok(());
+        };
+        match Box::pin(self.caller.transactions().producer(None, key)).await {
+            Err(error) if error.code == ErrorCode::CoordinatorNotAvailable => Err(
+                RequestError::new(ErrorCode::NotEnoughReplicas, error.message),
+            ),
+            found => found.map(drop),
+        }
     }
 
     async fn submit(

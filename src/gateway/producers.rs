@@ -13,21 +13,12 @@ use crate::produce::produce_error;
 const BLOCK: u32 = 1_000;
 
 impl Caller {
-    /// A producer needs Write on some topic, or IdempotentWrite on the cluster (KIP-679).
-    async fn authorize_producer(&self) -> Result<(), RequestError> {
-        let check = || match self.gateway.security().0.writable_topic(self.login()) {
-            Some(topic) => self.check(Operation::Write, Resource::topic(topic)),
-            None => self.check(Operation::IdempotentWrite, Resource::CLUSTER),
-        };
-        self.confirm_refusal(check).await
-    }
-
     /// A producer id that no other producer has.
     ///
     /// # Errors
     /// `REQUEST_TIMED_OUT` if the quorum does not decide in time; those of [`Self::authorize`].
     pub async fn allocate_producer_id(&self) -> Result<ProducerId, RequestError> {
-        self.authorize_producer().await?;
+        authorize_producer(self).await?;
         if let Some(id) = self.gateway.unused_producer_ids().lock().next() {
             return Ok(ProducerId::new(id));
         }
@@ -58,7 +49,7 @@ impl Caller {
         id: ProducerId,
         epoch: ProducerEpoch,
     ) -> Result<(ProducerId, ProducerEpoch), RequestError> {
-        self.authorize_producer().await?;
+        authorize_producer(self).await?;
         let command = Command::BumpProducerEpoch { id, epoch };
         match self
             .gateway
@@ -88,4 +79,13 @@ impl Caller {
 fn unexpected(outcome: &Outcome) -> RequestError {
     let message = format!("unexpected outcome {outcome:?}");
     RequestError::new(ErrorCode::UnknownServerError, message)
+}
+
+/// A producer needs Write on some topic, or IdempotentWrite on the cluster (KIP-679).
+async fn authorize_producer(caller: &Caller) -> Result<(), RequestError> {
+    let check = || match caller.gateway.security().0.writable_topic(caller.login()) {
+        Some(topic) => caller.check(Operation::Write, Resource::topic(topic)),
+        None => caller.check(Operation::IdempotentWrite, Resource::CLUSTER),
+    };
+    caller.confirm_refusal(check).await
 }

@@ -3,7 +3,7 @@
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
-use quorate_auth::{Bucket, QuotaEntity, QuotaKind, QuotaName, Rate};
+use quorate_auth::{Bucket, LoginMethod, QuotaEntity, QuotaKind, QuotaName, Rate};
 
 use crate::caller::Caller;
 
@@ -17,6 +17,10 @@ impl Caller {
         kind: QuotaKind,
         look: impl FnOnce(&mut Bucket, Rate, Instant) -> T,
     ) -> Option<T> {
+        // What a node writes for a client is charged to that client (TX-14).
+        if self.login().method == LoginMethod::Node {
+            return None;
+        }
         let (sharing, rate) = self.metadata().security().quotas.find(self.login(), kind)?;
         let (mut key, now) = ((sharing, kind), Instant::now());
         let (buckets, swept) = &mut *self.gateway.access().buckets.lock();

@@ -4,6 +4,7 @@
 mod disks;
 mod pulses;
 mod security;
+mod transactions;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use quorate_quorum::{MissingNodes, QuorumDescription};
 use quorate_types::words::{
     counted, duration, grouped, nodes, plain, sentence, topics as topics_in_words,
 };
-use quorate_types::{GroupId, NodeId, Timestamp};
+use quorate_types::{GroupId, NodeId, Timestamp, TransactionKey};
 
 use crate::counts::{ClusterCounts, is_up};
 use crate::history::{HistorySpan, Quantity, current};
@@ -51,6 +52,8 @@ pub struct Finding {
     pub subject: Subject,
     /// Other nodes that it concerns: they share a disk with the subject.
     pub also: Vec<NodeId>,
+    /// The transaction whose abort ends the problem.
+    pub transaction: Option<TransactionKey>,
     /// The problem, as a short sentence without a full stop.
     pub what: String,
     /// Since when, if that is known.
@@ -86,6 +89,7 @@ impl Evidence<'_> {
             severity,
             subject,
             also: Vec::new(),
+            transaction: None,
             what,
             since,
             why,
@@ -208,6 +212,7 @@ impl Evidence<'_> {
                 severity: Severity::Critical,
                 subject: Subject::Topic(topic),
                 also: Vec::new(),
+                transaction: None,
                 what,
                 since,
                 why,
@@ -471,6 +476,7 @@ impl Insight {
                 advice: "Start another member, or find out why its members are slow.".to_owned(),
                 subject: Subject::Group(group),
                 also: Vec::new(),
+                transaction: None,
             })
         });
         findings.take(MAX_LATE).collect()
@@ -479,7 +485,7 @@ impl Insight {
     /// The cluster's problems, the worst first.
     pub async fn findings(&self, image: &MetadataImage) -> Vec<Finding> {
         let late = self.groups_falling_behind().await;
-        let reports = self.reports().await;
+        let (reports, transactions) = tokio::join!(self.reports(), self.long_transactions(image));
         let mut evidence = Evidence {
             insight: self,
             image,
@@ -501,7 +507,7 @@ impl Insight {
         evidence.check_disks();
         evidence.check_groups();
         evidence.check_losses(&self.incidents().lock());
-        evidence.found.extend(late);
+        evidence.found.extend(transactions.into_iter().chain(late));
         let mut found = evidence.found;
         found.sort_by_key(|finding| finding.severity);
         found

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use quorate_auth::SecurityReport;
-use quorate_broker::Broker;
+use quorate_broker::{Broker, PartitionTransaction};
 use quorate_config::Setting;
 use quorate_metadata::MetadataImage;
 use quorate_quorum::QuorumHandle;
@@ -24,6 +24,9 @@ use crate::reports::{CachedReports, NodeReport};
 pub trait OtherNodes: Send + Sync {
     /// Asks a node about itself.
     async fn describe_node(&self, node: NodeId, at: &Endpoint) -> Result<NodeReport, RequestError>;
+
+    /// Asks a node for the open transactions of the partitions that it leads.
+    async fn open_transactions(&self, at: &Endpoint) -> Option<Vec<PartitionTransaction>>;
 
     /// Asks a node what it remembers.
     async fn read_history(

@@ -73,6 +73,7 @@ impl Insight {
             let now = Timestamp::now().millis() / 1_000;
             self.note_disk(now / 60);
             self.note_outage();
+            self.measure_transactions().await;
             let ended = now / TOPICS_EVERY - 1;
             if ended != before.ended {
                 let samples = self.sample_topics(&mut before).await;
@@ -151,7 +152,11 @@ impl Insight {
         let read = broker.fetch(partition, position, limits, Holder::Response);
         let (fetched, _memory) = read.await.ok()?;
         let batches = Batch::split(fetched.bytes).ok()?;
-        let written = batches.first()?.header().base_timestamp;
+        // A consumer that has read a transaction's last record stands before its marker.
+        let first = batches
+            .first()
+            .filter(|it| !it.header().is_control || it.end_offset() < fetched.last_stable)?;
+        let written = first.header().base_timestamp;
         let age = broker.time().millis() - written.millis();
         Some(Duration::from_millis(
             u64::try_from(age).unwrap_or_default(),

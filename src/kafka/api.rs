@@ -15,6 +15,7 @@ mod describe_configs;
 mod describe_log_dirs;
 mod describe_quorum;
 mod describe_topic_partitions;
+mod describe_transactions;
 mod elect_leaders;
 mod fetch;
 mod find_coordinator;
@@ -31,6 +32,7 @@ mod offset_for_leader_epoch;
 pub(crate) mod produce;
 pub(crate) mod sasl;
 mod scram_users;
+mod transactions;
 
 use std::collections::BTreeSet;
 
@@ -38,7 +40,9 @@ use futures::future::join_all;
 use kafka_protocol::messages::TopicName;
 use kafka_protocol::protocol::StrBytes;
 use quorate_metadata::CommittedPosition;
-use quorate_types::{ErrorCode, GroupId, LeaderEpoch, NodeId, Offset, RequestError, TopicId};
+use quorate_types::{
+    ErrorCode, GroupId, Isolation, LeaderEpoch, NodeId, Offset, RequestError, TopicId,
+};
 
 use crate::errors::{self, ErrorsOf};
 use crate::reader::{Decoded, Malformed, Reader};
@@ -84,6 +88,20 @@ pub(crate) async fn answer(
         ApiKey::OffsetForLeaderEpoch => {
             offset_for_leader_epoch::handle(session, version, request).await
         }
+        ApiKey::AddPartitionsToTxn => transactions::add_partitions(session, version, request).await,
+        ApiKey::AddOffsetsToTxn => transactions::add_offsets(session, version, request).await,
+        ApiKey::EndTxn => transactions::end(session, version, request).await,
+        ApiKey::TxnOffsetCommit => offset_commit::in_transaction(session, version, request).await,
+        ApiKey::WriteTxnMarkers => {
+            describe_transactions::write_markers(session, version, request).await
+        }
+        ApiKey::DescribeProducers => {
+            describe_transactions::describe_producers(session, version, request).await
+        }
+        ApiKey::DescribeTransactions => {
+            describe_transactions::describe(session, version, request).await
+        }
+        ApiKey::ListTransactions => describe_transactions::list(session, version, request).await,
         ApiKey::DescribeAcls => acls::describe(session, version, request).await,
         ApiKey::CreateAcls => acls::create(session, version, request).await,
         ApiKey::DeleteAcls => acls::delete(session, version, request).await,
@@ -230,6 +248,14 @@ fn committed_number(position: CommittedPosition) -> i64 {
         CommittedPosition::Offset(offset) => offset.to_signed(),
         CommittedPosition::Earliest => EARLIEST,
         CommittedPosition::Latest => LATEST,
+    }
+}
+
+/// The isolation level that a client sends.
+fn isolation(number: i8) -> Isolation {
+    match number {
+        1 => Isolation::Committed,
+        _ => Isolation::Uncommitted,
     }
 }
 

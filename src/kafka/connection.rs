@@ -221,6 +221,8 @@ async fn admit(session: &mut Session, key: ApiKey) -> Result<(), RequestError> {
         | K::SyncGroup
         | K::LeaveGroup
         | K::OffsetCommit
+        | K::TxnOffsetCommit
+        | K::EndTxn
         | K::FindCoordinator => return Ok(()),
         _ => QuotaKind::RequestPercentage,
     };

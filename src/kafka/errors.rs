@@ -21,6 +21,11 @@ pub(crate) enum ErrorsOf {
     OffsetCommit,
     /// JoinGroup, SyncGroup, Heartbeat and LeaveGroup.
     Group,
+    /// InitProducerId, AddPartitionsToTxn, AddOffsetsToTxn and EndTxn. Older versions have no `PRODUCER_FENCED`.
+    Transaction {
+        knows_fenced: bool,
+    },
+    TxnOffsetCommit,
     /// Everything that changes or describes topics, settings and the cluster.
     Admin,
 }
@@ -48,6 +53,7 @@ const PRODUCE: &[E] = &[
     E::InvalidProducerEpoch,
     E::UnknownProducerId,
     E::TransactionalIdAuthorizationFailed,
+    E::InvalidProducerIdMapping,
 ];
 const FETCH: &[E] = &[
     E::TopicAuthorizationFailed,
@@ -137,6 +143,13 @@ pub(crate) fn code(api: ErrorsOf, code: ErrorCode) -> ErrorCode {
         // Clients take this one only from a commit.
         ErrorsOf::Group if code == E::RequestTimedOut => E::CoordinatorNotAvailable,
         ErrorsOf::Group => of_coordinator(code),
+        ErrorsOf::Transaction { knows_fenced } => of_transaction(code, knows_fenced),
+        ErrorsOf::TxnOffsetCommit => match code {
+            E::PartitionNotOwned | E::StaleMemberEpoch | E::FencedMemberEpoch => {
+                E::IllegalGeneration
+            }
+            _ => of_transaction(code, false),
+        },
         ErrorsOf::Admin => match code {
             E::ThrottlingQuotaExceeded | E::LeaderNotAvailable => E::RequestTimedOut,
             _ => code,
@@ -159,6 +172,8 @@ fn codes_of(api: ErrorsOf) -> Option<&'static [ErrorCode]> {
         ErrorsOf::Group => Some(GROUP),
         // `code` names those of Metadata. The tools of Apache Kafka show every code with its message.
         ErrorsOf::Metadata | ErrorsOf::Admin => None,
+        // Clients end the transaction after any code that they do not retry.
+        ErrorsOf::Transaction { .. } | ErrorsOf::TxnOffsetCommit => None,
     }
 }
 
@@ -173,6 +188,8 @@ fn at_leader(api: ErrorsOf, code: ErrorCode) -> ErrorCode {
         E::SaslAuthenticationFailed => E::NotLeaderOrFollower,
         E::ThrottlingQuotaExceeded => E::RequestTimedOut,
         E::DataLoss => E::OffsetOutOfRange,
+        E::ProducerFenced => E::InvalidProducerEpoch,
+        E::CoordinatorNotAvailable => E::NotEnoughReplicas,
         E::InconsistentTopicId => E::UnknownTopicId,
         // No topic can have such a name.
         E::InvalidTopic if !matches!(api, ErrorsOf::Produce(_)) => E::UnknownTopicOrPartition,
@@ -193,6 +210,15 @@ fn of_coordinator(code: ErrorCode) -> ErrorCode {
         E::GroupIdNotFound => E::UnknownMemberId,
         E::UnknownTopicId | E::InconsistentTopicId | E::InvalidTopic => E::UnknownTopicOrPartition,
         _ => code,
+    }
+}
+
+fn of_transaction(code: ErrorCode, knows_fenced: bool) -> ErrorCode {
+    match of_coordinator(code) {
+        // All clients try again after this one. After others, some look for a coordinator although they need none.
+        E::RequestTimedOut | E::CoordinatorNotAvailable => E::CoordinatorLoadInProgress,
+        E::ProducerFenced if !knows_fenced => E::InvalidProducerEpoch,
+        other => other,
     }
 }
 

@@ -210,6 +210,7 @@ impl Connections {
         let caller = self.gateway.caller(logins.by_connection(), false);
         let session = Session {
             fetching: caller.logs().fetch_set(),
+            connection: caller.transactions().open_connection(),
             shared: Arc::clone(&self.shared),
             caller,
             listener,

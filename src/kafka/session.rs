@@ -8,6 +8,7 @@ use quorate_broker::FetchSet;
 use quorate_gateway::{Caller, Gateway, Logins, PartitionMetadata, ScramLogin, TopicKey};
 use quorate_metadata::{Broker, BrokerState, MetadataImage};
 use quorate_net::{OpenConnection, Peer};
+use quorate_replication::ClientConnection;
 use quorate_types::{Endpoint, ErrorCode, NodeId, PartitionId, RequestError};
 
 use crate::all_topics::AllTopics;
@@ -71,6 +72,8 @@ pub(crate) struct Session {
     pub(crate) is_established: bool,
     /// Present if the client is built on librdkafka.
     pub(crate) refresh: Option<RefreshPrompt>,
+    /// Orders the client's connections (TX-13).
+    pub(crate) connection: ClientConnection,
     /// The partitions that the client reads.
     pub(crate) fetching: FetchSet,
     /// The connection's place among all open ones.

@@ -26,6 +26,11 @@ pub(crate) enum ApiKey {
     DeleteRecords = 21,
     InitProducerId = 22,
     OffsetForLeaderEpoch = 23,
+    AddPartitionsToTxn = 24,
+    AddOffsetsToTxn = 25,
+    EndTxn = 26,
+    WriteTxnMarkers = 27,
+    TxnOffsetCommit = 28,
     DescribeAcls = 29,
     CreateAcls = 30,
     DeleteAcls = 31,
@@ -45,6 +50,9 @@ pub(crate) enum ApiKey {
     AlterUserScramCredentials = 51,
     DescribeQuorum = 55,
     DescribeCluster = 60,
+    DescribeProducers = 61,
+    DescribeTransactions = 65,
+    ListTransactions = 66,
     ListConfigResources = 74,
     DescribeTopicPartitions = 75,
 }
@@ -66,7 +74,7 @@ const fn api(key: ApiKey, versions: RangeInclusive<i16>, flexible_from: i16) -> 
 }
 
 /// Every API, by number. Clients use whatever is listed here.
-pub(crate) static APIS: [Api; 41] = [
+pub(crate) static APIS: [Api; 49] = [
     api(ApiKey::Produce, 0..=13, 9),
     api(ApiKey::Fetch, 0..=18, 12),
     api(ApiKey::ListOffsets, 0..=10, 6),
@@ -87,6 +95,11 @@ pub(crate) static APIS: [Api; 41] = [
     api(ApiKey::DeleteRecords, 0..=2, 2),
     api(ApiKey::InitProducerId, 0..=5, 2),
     api(ApiKey::OffsetForLeaderEpoch, 2..=4, 4),
+    api(ApiKey::AddPartitionsToTxn, 0..=3, 3),
+    api(ApiKey::AddOffsetsToTxn, 0..=4, 3),
+    api(ApiKey::EndTxn, 0..=5, 3),
+    api(ApiKey::WriteTxnMarkers, 1..=1, 1),
+    api(ApiKey::TxnOffsetCommit, 0..=5, 3),
     api(ApiKey::DescribeAcls, 1..=3, 2),
     api(ApiKey::CreateAcls, 1..=3, 2),
     api(ApiKey::DeleteAcls, 1..=3, 2),
@@ -106,6 +119,9 @@ pub(crate) static APIS: [Api; 41] = [
     api(ApiKey::AlterUserScramCredentials, 0..=0, 0),
     api(ApiKey::DescribeQuorum, 0..=2, 0),
     api(ApiKey::DescribeCluster, 0..=2, 0),
+    api(ApiKey::DescribeProducers, 0..=0, 0),
+    api(ApiKey::DescribeTransactions, 0..=0, 0),
+    api(ApiKey::ListTransactions, 0..=2, 0),
     api(ApiKey::ListConfigResources, 0..=1, 0),
     api(ApiKey::DescribeTopicPartitions, 0..=0, 0),
 ];

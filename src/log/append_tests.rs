@@ -87,7 +87,7 @@ proptest! {
             let tag = last.header().producer.unwrap();
             let (base, end) = (last.base_offset(), last.end_offset());
             prop_assert_eq!(
-                log.producers().check(&tag, last.header().record_count),
+                log.producers().check(&tag, last.header().record_count, tag.key()),
                 Ok(SequenceCheck::Duplicate { base, end })
             );
         }

@@ -4,12 +4,15 @@
 //! An opening derives leader epochs and producers from the batches, and after a power loss also the end of each segment.
 //! So the first batch of each epoch stays, the last batches of each producer, and the last batch of each segment, even if
 //! they have no records any more.
+//!
+//! Below the clean end no batch belongs to a transaction: aborted records are gone, and committed ones are ordinary records.
+//! So markers can go like tombstones (TX-10).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use quorate_record::{Batch, Record};
+use quorate_record::{AbortedBatches, Batch, BatchHeader, Record};
 use quorate_types::{Fault, Faults, Offset};
 use tracing::debug;
 
@@ -69,7 +72,7 @@ impl<D: Dir> PartitionLog<D> {
         noted.map(drop).map_err(|error| self.fail(error))
     }
 
-    /// The end of the closed segments that are committed and on disk. Only these are compacted. What is below the tombstone
+    /// The end of the closed segments that are committed and on disk, with the markers of their transactions. Only these are compacted. What is below the tombstone
     /// `horizon` is committed, even if this replica does not know its high watermark yet. `None` while the log start is not on
     /// disk: a power loss may still bring back what was deleted, and compaction must not touch that.
     pub fn compactable_end(&self, horizon: Offset) -> Option<Offset> {
@@ -78,7 +81,8 @@ impl<D: Dir> PartitionLog<D> {
             committed = self.log_end();
         }
         self.shared.durable_first_batch()?;
-        Some(committed.min(self.flushed_end).min(self.active.base))
+        let closed = committed.min(self.flushed_end).min(self.active.base);
+        Some(closed.min(self.settled_end(horizon)))
     }
 
     /// Closes the active segment, so that its records can be compacted.
@@ -213,19 +217,8 @@ impl<D: Dir> CompactionTicket<D> {
         let (mut next, dirty) = (0, below.min(closed));
         while next < dirty {
             let mut tombstones = 0;
-            let stays = |record: &Record| {
-                let Some(key) = &record.key else {
-                    return record.offset >= clean_end;
-                };
-                if map.last(key).is_some_and(|last| record.offset < last) {
-                    return false;
-                }
-                let is_tombstone = record.value.is_none() && record.offset < clean_end;
-                let is_kept =
-                    record.offset >= self.horizon && !D::Faults::has(Fault::DropTombstones);
-                let stays = !is_tombstone || is_kept;
-                tombstones += u64::from(is_tombstone && stays);
-                stays
+            let reduce = |batch: &Batch, is_aborted| {
+                self.reduce(batch, is_aborted, (map, clean_end), &mut tombstones)
             };
             // Above the clean end, a longer pass that did not finish may have left headers that are still needed.
             let is_needed = |base: Offset| {
@@ -234,7 +227,7 @@ impl<D: Dir> CompactionTicket<D> {
                     || self.epoch_starts.contains(&base)
             };
             let candidates = &segments[next..=dirty];
-            let (count, rewritten) = self.rewrite(candidates, is_needed, stays, goes_on)?;
+            let (count, rewritten) = self.rewrite(candidates, is_needed, reduce, goes_on)?;
             let old = &candidates[..count];
             next += count;
             done.tombstones += tombstones;
@@ -252,6 +245,46 @@ impl<D: Dir> CompactionTicket<D> {
             }
         }
         Ok(true)
+    }
+
+    /// What stays of a batch in a pass up to `clean_end`; `None` if it stays as it is. Counts the tombstones and markers that
+    /// a later pass has to remove.
+    fn reduce(
+        &self,
+        batch: &Batch,
+        is_aborted: bool,
+        (map, clean_end): (&OffsetMap, Offset),
+        tombstones: &mut u64,
+    ) -> Option<Batch> {
+        let header = batch.header();
+        let is_clean = header.base_offset < clean_end;
+        if header.is_control && header.base_offset >= self.horizon {
+            *tombstones += u64::from(is_clean);
+            return None;
+        }
+        let stays = |record: &Record| {
+            let Some(key) = &record.key else {
+                return !is_clean;
+            };
+            let is_replaced = map.last(key).is_some_and(|last| record.offset < last);
+            if is_replaced || header.is_control || is_aborted && is_clean {
+                return false;
+            }
+            let is_tombstone = record.value.is_none() && is_clean;
+            let is_kept = record.offset >= self.horizon && !D::Faults::has(Fault::DropTombstones);
+            *tombstones += u64::from(is_tombstone && is_kept);
+            !is_tombstone || is_kept
+        };
+        let reduced = batch.retain(stays).unwrap_or_default();
+        let keeps_flag = D::Faults::has(Fault::KeepFlag) && !header.is_control;
+        if !header.is_transactional || !is_clean || keeps_flag {
+            return reduced;
+        }
+        Some(
+            reduced
+                .unwrap_or_else(|| batch.clone())
+                .without_transaction(),
+        )
     }
 
     /// The last batch of each producer below `end`. Producers are derived from them.
@@ -292,7 +325,12 @@ impl<D: Dir> CompactionTicket<D> {
             if !goes_on() {
                 return Ok(None);
             }
-            for batch in split(read.bytes)? {
+            let aborted = AbortedBatches::new(&reader.aborted(read.from..read.to));
+            let is_void = |header: &BatchHeader| {
+                header.is_control
+                    || aborted.contains(header) && !D::Faults::has(Fault::AbortedRecordIsLast)
+            };
+            for batch in split(read.bytes)?.iter().filter(|it| !is_void(it.header())) {
                 if !map.has_room(batch.header().record_count as usize, batch.end_offset()) {
                     return Ok(Some(batch.base_offset()));
                 }
@@ -314,7 +352,7 @@ impl<D: Dir> CompactionTicket<D> {
         &self,
         segments: &[Arc<Segment<D>>],
         is_needed: impl Fn(Offset) -> bool,
-        mut stays: impl FnMut(&Record) -> bool,
+        mut reduce: impl FnMut(&Batch, bool) -> Option<Batch>,
         goes_on: &mut impl FnMut() -> bool,
     ) -> Result<(usize, Rewritten<'_, D>), LogError> {
         let mut new = self.rewriter.begin(&segments[0])?;
@@ -330,12 +368,8 @@ impl<D: Dir> CompactionTicket<D> {
                     || batch.end_offset() == end
                     || is_needed(batch.base_offset())
             };
-            let mut copy = |batch: Batch| {
-                let reduced = if batch.header().is_control {
-                    None
-                } else {
-                    batch.retain(&mut stays).unwrap_or_default()
-                };
+            let mut copy = |batch: Batch, is_aborted| {
+                let reduced = reduce(&batch, is_aborted);
                 has_changed |= reduced.is_some();
                 let left = reduced.unwrap_or(batch);
                 if is_kept(&left) {
@@ -360,12 +394,12 @@ impl<D: Dir> CompactionTicket<D> {
         Ok((count, Rewritten::New(new)))
     }
 
-    /// Passes on all batches of a segment. Returns `false` if the pass ends early.
+    /// Passes on all batches of a segment, and whether they were aborted. Returns `false` if the pass ends early.
     fn read_segment(
         &self,
         segment: &Segment<D>,
         end: Offset,
-        take: &mut impl FnMut(Batch) -> Result<(), LogError>,
+        take: &mut impl FnMut(Batch, bool) -> Result<(), LogError>,
         goes_on: &mut impl FnMut() -> bool,
     ) -> Result<bool, LogError> {
         let reader = LogReader::new(Arc::clone(&self.rewriter.shared));
@@ -385,9 +419,11 @@ impl<D: Dir> CompactionTicket<D> {
             if !goes_on() {
                 return Ok(false);
             }
+            let aborted = AbortedBatches::new(&reader.aborted(read.from..read.to));
             for batch in split(read.bytes)? {
                 heads = batch.header().extend_head_checksum(heads);
-                take(batch)?;
+                let is_aborted = aborted.contains(batch.header());
+                take(batch, is_aborted)?;
             }
         }
         if is_whole && heads != segment.index.read().heads() {

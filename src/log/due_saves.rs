@@ -11,6 +11,7 @@ use crate::index::StoredIndex;
 use crate::partition_log::PartitionLog;
 use crate::save::{FileWork, RemovalTicket, SaveTicket};
 use crate::segment::Segment;
+use crate::settled_end::SettledEnd;
 
 /// An active segment with new records is saved this often, or after [`LogOptions::save_bytes`](crate::LogOptions).
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -107,6 +108,7 @@ impl<D: Dir> PartitionLog<D> {
     /// Raises the generation, so that saves and flushes that were begun before no longer count.
     pub(crate) fn next_generation(&mut self) {
         self.generation += 1;
+        self.settled = SettledEnd::default();
         if let Some(flight) = &mut self.in_flight {
             flight.start = Offset::ZERO;
         }

@@ -1,7 +1,9 @@
-//! The sparse index of a segment by offset and time, and the file that stores it.
+//! The sparse index of a segment by offset and time, its aborted transactions, and the file that stores it.
 
-use quorate_record::BatchHeader;
-use quorate_types::{LeaderEpoch, Offset, Timestamp};
+use std::ops::Range;
+
+use quorate_record::{AbortedTransaction, BatchHeader};
+use quorate_types::{LeaderEpoch, Offset, ProducerId, Timestamp};
 
 use crate::checkpoint::{frame, unframe};
 
@@ -11,6 +13,9 @@ const MAGIC: u64 = u64::from_be_bytes(*b"segindx3");
 /// The same for an index that was begun before this format. It may have too low timestamps: earlier versions believed
 /// what producers wrote, and IBM/sarama before 1.45.1 left out the highest timestamp of a batch.
 const MAGIC_LACKS_TIMES: u64 = u64::from_be_bytes(*b"segindx2");
+
+/// The same for an index with aborted transactions. They follow, and then an index in one of the other formats.
+const MAGIC_ABORTED: u64 = u64::from_be_bytes(*b"segindx4");
 
 /// The start of a batch. Positions are bytes in the segment's file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,6 +46,10 @@ pub(crate) struct Index {
     heads: u32,
     /// Timestamps may be too low ([`MAGIC_LACKS_TIMES`]).
     lacks_times: bool,
+    /// The transactions that the segment's markers abort, in the order of the markers (TX-6).
+    aborted: Vec<AbortedTransaction>,
+    /// No such marker is further from its transaction's first offset.
+    longest_aborted: u64,
 }
 
 impl Index {
@@ -60,10 +69,36 @@ impl Index {
         self.bytes_since += header.size as u64;
         self.max_timestamp = self.max_timestamp.max(Some(header.newest()));
         self.heads = header.extend_head_checksum(self.heads);
+        if let Some(aborted) = AbortedTransaction::of_marker(header) {
+            self.add_aborted(aborted);
+        }
     }
 
-    /// Takes over the entries of the first `size` bytes from another index of the segment.
-    pub(crate) fn copy_entries(&mut self, other: &Self, size: u64) {
+    fn add_aborted(&mut self, aborted: AbortedTransaction) {
+        let length = aborted.marker_offset.since(aborted.first_offset);
+        self.longest_aborted = self.longest_aborted.max(length);
+        self.aborted.push(aborted);
+    }
+
+    /// The transactions that this segment's markers abort, and that overlap a range of offsets.
+    pub(crate) fn aborted_in(
+        &self,
+        range: Range<Offset>,
+    ) -> impl Iterator<Item = &AbortedTransaction> {
+        let first = self
+            .aborted
+            .partition_point(|it| it.marker_offset < range.start);
+        let is_near = move |it: &&AbortedTransaction| {
+            it.marker_offset.since(range.end) <= self.longest_aborted
+        };
+        let near = self.aborted[first..].iter().take_while(is_near);
+        near.filter(move |it| it.first_offset < range.end)
+    }
+
+    /// Takes over from another index of the segment what it says of the first `size` bytes, which end at `end`.
+    pub(crate) fn copy_entries(&mut self, other: &Self, size: u64, end: Offset) {
+        let aborted = other.aborted.iter().take_while(|it| it.marker_offset < end);
+        (self.aborted, self.longest_aborted) = (aborted.copied().collect(), other.longest_aborted);
         let count = other
             .entries
             .partition_point(|entry| entry.position() < size);
@@ -140,6 +175,7 @@ impl Index {
             .partition_point(|entry| entry.position() <= position);
         let last = *self.entries.get(next.checked_sub(1)?)?;
         self.entries.truncate(next - 1);
+        self.aborted.retain(|it| it.marker_offset < last.offset);
         let lowest = Timestamp::from_millis(i64::MIN);
         self.max_timestamp = Some(last.max_timestamp_before).filter(|time| *time > lowest);
         self.heads = last.heads_before;
@@ -200,7 +236,19 @@ impl StoredIndex {
             let position = entry.position() << 32 | u64::from(entry.heads_before);
             [entry.offset.get(), position, before]
         });
-        let numbers = head.chain(epochs).chain(entries);
+        let aborted = &self.index.aborted;
+        let each = aborted.iter().flat_map(|it| {
+            [
+                it.producer.get(),
+                it.first_offset.get(),
+                it.marker_offset.get(),
+            ]
+        });
+        let before = [MAGIC_ABORTED, aborted.len() as u64]
+            .into_iter()
+            .chain(each)
+            .filter(|_| !aborted.is_empty());
+        let numbers = before.chain(head).chain(epochs).chain(entries);
         frame(&numbers.flat_map(u64::to_be_bytes).collect::<Vec<u8>>())
     }
 
@@ -208,7 +256,21 @@ impl StoredIndex {
     pub(crate) fn decode(file: &[u8]) -> Option<Self> {
         let body = unframe(file)?;
         let (chunks, rest) = body.as_chunks::<8>();
-        let mut numbers = chunks.iter().map(|bytes| u64::from_be_bytes(*bytes));
+        let mut numbers = chunks
+            .iter()
+            .map(|bytes| u64::from_be_bytes(*bytes))
+            .peekable();
+        let offset = |number: u64| Offset::from_signed(number as i64).ok();
+        let mut of_markers = Index::default();
+        if numbers.next_if_eq(&MAGIC_ABORTED).is_some() {
+            for _ in 0..numbers.next()? {
+                of_markers.add_aborted(AbortedTransaction {
+                    producer: ProducerId::new(numbers.next()?),
+                    first_offset: offset(numbers.next()?)?,
+                    marker_offset: offset(numbers.next()?)?,
+                });
+            }
+        }
         let lacks_times = match numbers.next()? {
             MAGIC => false,
             MAGIC_LACKS_TIMES => true,
@@ -217,7 +279,6 @@ impl StoredIndex {
         if !rest.is_empty() {
             return None;
         }
-        let offset = |number: u64| Offset::from_signed(number as i64).ok();
         let (size, end, max) = (numbers.next()?, offset(numbers.next()?)?, numbers.next()?);
         let heads = u32::try_from(numbers.next()?).ok()?;
         let mut epochs = Vec::new();
@@ -243,6 +304,7 @@ impl StoredIndex {
             max_timestamp: max_timestamp.map(Timestamp::from_millis),
             heads,
             lacks_times,
+            ..of_markers
         };
         Some(Self {
             index,

@@ -66,6 +66,7 @@ mod scrub;
 mod segment;
 mod segment_file;
 mod set_aside;
+mod settled_end;
 mod slice;
 mod space;
 mod tail;
@@ -73,6 +74,9 @@ mod tail;
 mod test_dir;
 #[cfg(test)]
 mod test_log;
+#[cfg(test)]
+mod transaction_tests;
+mod transactions;
 mod truncate;
 mod verify;
 mod verify_directory;

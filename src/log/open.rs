@@ -162,6 +162,7 @@ impl<D: Dir> PartitionLog<D> {
             high_watermark: positions.high_watermark.min(log_end),
             epochs,
             producers,
+            settled: Default::default(),
             generation: 0,
             dirty,
             dirty_folder,

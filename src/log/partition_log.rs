@@ -14,6 +14,7 @@ use crate::options::LogOptions;
 use crate::reader::{LogReader, LogShared};
 use crate::save::{SaveGate, SaveTicket};
 use crate::segment::{LogStart, Segment};
+use crate::settled_end::SettledEnd;
 use crate::space::DiskFull;
 use crate::tail::TailBudget;
 
@@ -56,6 +57,7 @@ pub struct PartitionLog<D: Dir> {
     pub(crate) high_watermark: Offset,
     pub(crate) epochs: LeaderEpochCache,
     pub(crate) producers: ProducerStates,
+    pub(crate) settled: SettledEnd,
     /// How often the log was truncated or restarted at another offset since it was opened.
     pub(crate) generation: u64,
     /// Files with unsynced content.
@@ -155,6 +157,9 @@ impl<D: Dir> PartitionLog<D> {
     /// that the log or a snapshot still mentions are then known again, and their silence counts
     /// from that moment.
     pub fn age_producers(&mut self) -> usize {
+        if D::Faults::has(Fault::EvictOpenProducer) {
+            self.producers.close_all();
+        }
         self.producers.age()
     }
 
@@ -243,6 +248,15 @@ impl<D: Dir> PartitionLog<D> {
         now: Timestamp,
     ) -> Result<(), LogError> {
         self.claim_space(batches.iter().map(|batch| batch.size() as u64).sum())?;
+        self.write_claimed(batches, now)
+    }
+
+    /// The same without a look at the free space.
+    pub(crate) fn write_claimed(
+        &mut self,
+        batches: &[Batch],
+        now: Timestamp,
+    ) -> Result<(), LogError> {
         let mut rest = batches;
         while let [first, ..] = rest {
             if self.must_roll(first, now) {

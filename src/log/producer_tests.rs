@@ -17,8 +17,8 @@ fn silence(log: &mut PartitionLog<OsDir>) {
 /// Checks the batch as if the producer sent it again.
 fn repeat(log: &PartitionLog<OsDir>, batch: &Batch) -> Result<SequenceCheck, SequenceError> {
     let header = batch.header();
-    log.producers()
-        .check(&header.producer.unwrap(), header.record_count)
+    let tag = header.producer.unwrap();
+    log.producers().check(&tag, header.record_count, tag.key())
 }
 
 fn known(batch: &Batch) -> Result<SequenceCheck, SequenceError> {

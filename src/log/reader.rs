@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
-use quorate_record::{Batch, BatchError, BatchHeader, HEADER_LEN};
+use quorate_record::{Batch, BatchError, BatchHeader, HEADER_LEN, MARKER_LEN};
 use quorate_types::{Offset, Timestamp};
 
 use crate::clean::Compacted;
@@ -36,6 +36,8 @@ pub(crate) struct LogShared<D: Dir> {
     pub(crate) rewriting: Mutex<()>,
     /// A repair waits for the end of a pass of compaction, which then ends early.
     pub(crate) repair_waits: AtomicBool,
+    /// How often segments were replaced.
+    pub(crate) rewrites: AtomicU64,
 }
 
 impl<D: Dir> LogShared<D> {
@@ -50,6 +52,7 @@ impl<D: Dir> LogShared<D> {
             has_gaps: AtomicBool::new(false),
             rewriting: Mutex::default(),
             repair_waits: AtomicBool::new(false),
+            rewrites: AtomicU64::new(0),
         }
     }
 
@@ -528,10 +531,10 @@ pub(crate) fn find_batch<D: Dir>(
     let mut last_size = 0;
     while position < size {
         let in_block = (position - block_at) as usize;
-        if block.len() < in_block + HEADER_LEN {
+        if block.len() < in_block + MARKER_LEN.min((size - position) as usize) {
             block_at = position;
             let want = if last_size > SCAN_BLOCK {
-                HEADER_LEN
+                MARKER_LEN
             } else {
                 SCAN_BLOCK
             };

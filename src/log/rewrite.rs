@@ -186,7 +186,7 @@ impl<D: Dir> Rewriter<D> {
         let mut segment = Segment::open(&*self.dir, &self.folder, old.base)?;
         segment.set_size(stored.size);
         let index = segment.index.get_mut();
-        index.copy_entries(&stored.index, stored.size);
+        index.copy_entries(&stored.index, stored.size, stored.end);
         index.copy_totals(&stored.index);
         Ok(segment)
     }
@@ -246,6 +246,7 @@ impl<D: Dir> Rewriter<D> {
         // Nobody may begin to read the old file afterwards.
         self.dir.rename(&path, &old.path).map_err(at(&path))?;
         let replaced = self.open_new(old, &stored)?;
+        self.shared.rewrites.fetch_add(1, Ordering::AcqRel);
         segments.splice(first..first + olds.len(), [Arc::new(replaced)]);
         for old in olds {
             old.is_replaced.store(true, Ordering::Release);

@@ -58,7 +58,9 @@ impl<D: Dir> SaveTicket<D> {
         let (dir, folder, segment) = (&*self.dir, &self.folder, &self.segment);
         let mut stored = self.stored.clone();
         let index = &segment.index;
-        stored.index.copy_entries(&index.read(), stored.size);
+        stored
+            .index
+            .copy_entries(&index.read(), stored.size, stored.end);
         if !segment.is_replaced.load(Ordering::Acquire) {
             write_derived(dir, folder, segment.base, &stored)?;
         }

@@ -216,6 +216,10 @@ pub(crate) fn load_producers<D: Dir>(
             break;
         }
     }
+    // Their markers may be gone, too (TX-10).
+    if states.open_count() > 0 && from <= Compacted::read(dir, folder)?.clean_end {
+        states.close_all();
+    }
     let reached = segments.partition_point(|segment| segment.base <= from);
     for segment in &segments[reached.saturating_sub(1)..] {
         let start = segment.index.read().position_of(from);

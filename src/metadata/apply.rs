@@ -115,10 +115,9 @@ impl PendingImage<'_> {
             } => self.report_disk(*node, *epoch, *report, why),
             Command::AlterSecurity { changes } => self.alter_security(changes),
             Command::RequestedBy { who } => self.note_requester(who),
-            Command::CountUptime => {
-                self.image.cluster_uptime = self.image.cluster_uptime.next();
-                Outcome::Done
-            }
+            Command::CountUptime => self.count_uptime(),
+            Command::AlterTransactions { changes } => self.alter_transactions(changes),
+            Command::NoteSettled { node, settled } => self.note_settled(*node, *settled),
         }
     }
 }

@@ -13,6 +13,7 @@ use crate::apply::PendingImage;
 use crate::broker::BrokerState;
 use crate::classic_members::ClassicChange;
 use crate::command::Outcome;
+use crate::features::TRANSACTIONS_LEVEL;
 use crate::group::{
     CommittedOffset, ConsumerMembers, GROUP_SHARDS, Group, GroupMembers, Member, Offsets, Owned,
     Shard, choose_coordinator,
@@ -20,6 +21,11 @@ use crate::group::{
 use crate::group_command::{
     AlterGroup, Committer, MemberChange, OffsetCommit, OffsetToCommit, RefusedItem,
 };
+use crate::image::MetadataImage;
+use crate::transaction_command::TransactionOffsets;
+
+/// From this many committed offsets on, those of further partitions are refused: a snapshot must stay below 1 GiB.
+const MAX_OFFSETS: usize = 5_000_000;
 
 /// New groups start above the epochs of deleted groups. A deleted group whose epoch has reached
 /// this limit, half of all epochs, does not count, or it would leave too few epochs to new groups.
@@ -98,7 +104,7 @@ impl PendingImage<'_> {
                 return Err(ErrorCode::NonEmptyGroup);
             }
             self.image.groups.remove(&alter.group);
-            self.image.offsets.remove(&alter.group);
+            self.image.set_offsets(&alter.group, Offsets::new());
             if group.epoch < INHERITED_EPOCH_LIMIT {
                 let highest = &mut self.image.highest_deleted_epoch;
                 *highest = group.epoch.max(*highest);
@@ -226,12 +232,7 @@ impl PendingImage<'_> {
                             refuse(item, code);
                         }
                     }
-                    if !offsets.is_empty() {
-                        let all = &mut self.image.offsets;
-                        all.insert(commit.group.clone(), offsets);
-                    } else {
-                        self.image.offsets.remove(&commit.group);
-                    }
+                    self.image.set_offsets(&commit.group, offsets);
                 }
             }
         }
@@ -242,52 +243,83 @@ impl PendingImage<'_> {
     /// group without members, and creates the group if there is none.
     fn committer(&mut self, commit: &OffsetCommit) -> Result<Option<Arc<Member>>, ErrorCode> {
         self.check_coordinator_epoch(&commit.group, commit.coordinator_epoch)?;
-        let known = self.image.groups.get(&commit.group);
-        let Some(by) = &commit.by else {
-            let mut group = known.map_or_else(|| self.new_group(), |group| Group::clone(group));
-            if !group.members.is_empty() {
-                return Err(ErrorCode::NonEmptyGroup);
-            }
-            // The retention of the offsets starts again. The new epoch refuses a deletion that was
-            // proposed before this commit.
-            bump_epoch(&mut group)?;
-            group.empty_since = Some(self.image.cluster_uptime);
-            let id = commit.group.clone();
-            self.image.groups.insert(id, Arc::new(group));
-            return Ok(None);
-        };
-        let group = known.ok_or(ErrorCode::GroupIdNotFound)?;
-        match &group.members {
-            GroupMembers::Classic(classic) if !classic.members.contains_key(&by.member) => {
-                Err(ErrorCode::UnknownMemberId)
-            }
-            GroupMembers::Classic(_)
-                if by.epoch != group.epoch && self.fault != Some(Fault::AnyGeneration) =>
-            {
-                Err(ErrorCode::IllegalGeneration)
-            }
-            // Only clients understand what the member owns.
-            GroupMembers::Classic(_) => Ok(None),
-            GroupMembers::Consumer(consumer) => {
-                let member = consumer
-                    .members
-                    .get(&by.member)
-                    .ok_or(ErrorCode::UnknownMemberId)?;
-                if by.epoch > member.epoch {
-                    return Err(ErrorCode::FencedMemberEpoch);
-                }
-                Ok(Some(Arc::clone(member)))
-            }
+        match &commit.by {
+            Some(by) => self.image.committing_member(&commit.group, by, self.fault),
+            None => self.renew_empty_group(&commit.group).map(|()| None),
         }
     }
 
+    /// The retention of the group's offsets starts again. The new epoch refuses a deletion that was proposed before.
+    fn renew_empty_group(&mut self, id: &GroupId) -> Result<(), ErrorCode> {
+        let known = self.image.groups.get(id);
+        let mut group = known.map_or_else(|| self.new_group(), |group| Group::clone(group));
+        if !group.members.is_empty() {
+            return Err(ErrorCode::NonEmptyGroup);
+        }
+        bump_epoch(&mut group)?;
+        group.empty_since = Some(self.image.cluster_uptime);
+        self.image.groups.insert(id.clone(), Arc::new(group));
+        Ok(())
+    }
+
+    /// Commits all offsets of a transaction, or none (TX-2). Skips those of deleted topics.
+    pub(crate) fn commit_all_offsets(
+        &mut self,
+        commits: &[&TransactionOffsets],
+    ) -> Result<(), ErrorCode> {
+        let before = (
+            self.image.groups.clone(),
+            self.image.offsets.clone(),
+            self.image.offset_count,
+        );
+        let result = commits
+            .iter()
+            .try_for_each(|commit| self.commit_in_transaction(commit));
+        if result.is_err() {
+            (
+                self.image.groups,
+                self.image.offsets,
+                self.image.offset_count,
+            ) = before;
+        }
+        result
+    }
+
+    fn commit_in_transaction(&mut self, commit: &TransactionOffsets) -> Result<(), ErrorCode> {
+        let member = self.image.transaction_committer(commit, self.fault)?;
+        if self
+            .image
+            .group(&commit.group)
+            .is_none_or(|group| group.members.is_empty())
+        {
+            self.renew_empty_group(&commit.group)?;
+        }
+        let mut offsets = self.image.offsets(&commit.group);
+        for offset in &commit.offsets {
+            match self.commit(
+                &mut offsets,
+                commit.by.as_ref().zip(member.as_deref()),
+                None,
+                offset,
+            ) {
+                Ok(true) | Err(ErrorCode::UnknownTopicOrPartition) => {}
+                // The records of the transaction were written before.
+                Ok(false) => return Err(ErrorCode::DuplicateSequenceNumber),
+                Err(code) => return Err(code),
+            }
+        }
+        self.image.set_offsets(&commit.group, offsets);
+        Ok(())
+    }
+
+    /// Returns `false` for a commit that changes nothing, because it is a repeat or was overtaken.
     fn commit(
         &self,
         offsets: &mut Offsets,
         by: Option<(&Committer, &Member)>,
         arrived: Option<(CoordinatorEpoch, u64)>,
         commit: &OffsetToCommit,
-    ) -> Result<(), ErrorCode> {
+    ) -> Result<bool, ErrorCode> {
         let partition = commit.partition;
         if self.image.partition(&partition).is_none() {
             return Err(ErrorCode::UnknownTopicOrPartition);
@@ -310,18 +342,23 @@ impl PendingImage<'_> {
             // A repeat, or a commit that a newer one has overtaken.
             let is_old = order.is_some() && order <= last;
             if is_old && self.fault != Some(Fault::AnyCommitOrder) {
-                return Ok(());
+                return Ok(false);
             }
         }
         // A commit that arrived later was applied first.
         let last = offsets.get(&partition).and_then(|known| known.arrived);
         if arrived.is_some() && arrived < last {
-            return Ok(());
+            return Ok(false);
         }
         let Some(offset) = commit.offset else {
             offsets.remove(&partition);
-            return Ok(());
+            return Ok(true);
         };
+        let is_full = self.image.offset_count >= MAX_OFFSETS
+            && self.image.feature_level >= TRANSACTIONS_LEVEL;
+        if is_full && !offsets.contains_key(&partition) {
+            return Err(ErrorCode::GroupMaxSizeReached);
+        }
         let committed = CommittedOffset {
             offset,
             leader_epoch: commit.leader_epoch,
@@ -331,7 +368,7 @@ impl PendingImage<'_> {
             arrived,
         };
         offsets.insert(partition, committed);
-        Ok(())
+        Ok(true)
     }
 
     /// Commits offset 0 in new partitions of a topic for every group that has offsets in the topic.
@@ -355,12 +392,11 @@ impl PendingImage<'_> {
             .map(|(id, _)| id.clone())
             .collect();
         for group in reading {
-            let Some(offsets) = self.image.offsets.get_mut(&group) else {
-                continue;
-            };
+            let mut offsets = self.image.offsets(&group);
             for partition in partitions.clone().map(PartitionId::new) {
                 offsets.insert(TopicPartition::new(topic, partition), first.clone());
             }
+            self.image.set_offsets(&group, offsets);
         }
     }
 
@@ -392,16 +428,72 @@ impl PendingImage<'_> {
             .filter(|(_, partitions)| !partitions.is_empty())
             .collect();
         for (id, partitions) in committed {
-            let Some(offsets) = self.image.offsets.get_mut(&id) else {
-                continue;
-            };
+            let mut offsets = self.image.offsets(&id);
             for partition in partitions {
                 offsets.remove(&partition);
             }
-            if offsets.is_empty() {
-                self.image.offsets.remove(&id);
+            self.image.set_offsets(&id, offsets);
+        }
+    }
+}
+
+impl MetadataImage {
+    /// Replaces the committed offsets of a group.
+    fn set_offsets(&mut self, id: &GroupId, offsets: Offsets) {
+        self.offset_count += offsets.len();
+        let old = if offsets.is_empty() {
+            self.offsets.remove(id)
+        } else {
+            self.offsets.insert(id.clone(), offsets)
+        };
+        self.offset_count -= old.map_or(0, |replaced| replaced.len());
+    }
+
+    /// Checks that a group has a member at this epoch. Returns the member, if it may commit only what it owns.
+    fn committing_member(
+        &self,
+        id: &GroupId,
+        by: &Committer,
+        fault: Option<Fault>,
+    ) -> Result<Option<Arc<Member>>, ErrorCode> {
+        let group = self.groups.get(id).ok_or(ErrorCode::GroupIdNotFound)?;
+        match &group.members {
+            GroupMembers::Classic(classic) if !classic.members.contains_key(&by.member) => {
+                Err(ErrorCode::UnknownMemberId)
+            }
+            GroupMembers::Classic(_)
+                if by.epoch != group.epoch && fault != Some(Fault::AnyGeneration) =>
+            {
+                Err(ErrorCode::IllegalGeneration)
+            }
+            // Only clients understand what the member owns.
+            GroupMembers::Classic(_) => Ok(None),
+            GroupMembers::Consumer(consumer) => {
+                let member = consumer
+                    .members
+                    .get(&by.member)
+                    .ok_or(ErrorCode::UnknownMemberId)?;
+                if by.epoch > member.epoch {
+                    return Err(ErrorCode::FencedMemberEpoch);
+                }
+                Ok(Some(Arc::clone(member)))
             }
         }
+    }
+
+    /// The same for the offsets of a transaction.
+    pub(crate) fn transaction_committer(
+        &self,
+        commit: &TransactionOffsets,
+        fault: Option<Fault>,
+    ) -> Result<Option<Arc<Member>>, ErrorCode> {
+        let checked = commit
+            .by
+            .as_ref()
+            .filter(|_| fault != Some(Fault::OffsetsOfOldOwner));
+        checked.map_or(Ok(None), |by| {
+            self.committing_member(&commit.group, by, fault)
+        })
     }
 }
 

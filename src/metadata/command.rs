@@ -16,6 +16,7 @@ use crate::code_by_name;
 use crate::features::{first_level, is_first_level};
 use crate::group_command::{AlterGroup, OffsetCommit, RefusedItem};
 use crate::partition::is_log_start;
+use crate::transaction_command::{TransactionChange, TransactionResult};
 
 /// The position of an entry in the metadata log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
@@ -418,6 +419,20 @@ pub enum Command {
         /// The caller and its address. It is only shown: no decision depends on it.
         who: String,
     },
+    /// Starts producers and ends transactions. A refused change does not affect the others. Needs feature level
+    /// [`crate::TRANSACTIONS_LEVEL`].
+    AlterTransactions {
+        /// The changes, in order.
+        changes: Vec<TransactionChange>,
+    },
+    /// A broker reports that the partitions that it leads have committed markers for all transactions that were decided up to
+    /// an entry (TX-11). Refused if any partition has got another leader epoch since.
+    NoteSettled {
+        /// The broker.
+        node: NodeId,
+        /// The entry.
+        settled: RaftIndex,
+    },
 }
 
 impl Command {
@@ -471,6 +486,11 @@ pub enum Outcome {
     Judged {
         /// The items that changed nothing.
         refused: Vec<RefusedItem>,
+    },
+    /// The outcome of [`Command::AlterTransactions`].
+    Transactions {
+        /// The result of each change, in order.
+        results: Vec<TransactionResult>,
     },
     /// The command changed nothing.
     Refused(Refusal),

@@ -189,6 +189,9 @@ impl PendingImage<'_> {
         let elected = before
             .as_ref()
             .is_none_or(|old| old.leader_epoch != new.leader_epoch);
+        if elected {
+            self.void_settlements();
+        }
         let kind = match new.leader {
             Some(leader) if elected && new.unclean_epoch == Some(epoch) => {
                 EventKind::UncleanLeaderElected(leader, epoch)

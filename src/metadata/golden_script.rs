@@ -2,6 +2,7 @@
 //! every command. As on a real node, the proposals depend on the image.
 
 mod security;
+mod transactions;
 
 use std::collections::BTreeMap;
 
@@ -160,6 +161,7 @@ pub(crate) fn script<'a>(apply: impl FnMut(Step, LogId) -> MetadataImage + 'a) {
     level_five(&mut life);
     level_six(&mut life);
     security::level_seven(&mut life);
+    transactions::level_eight(&mut life);
 }
 
 fn brokers_and_topics(life: &mut Life) {

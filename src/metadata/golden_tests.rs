@@ -20,7 +20,7 @@ use crate::golden_script::{Step, script};
 use crate::{Command, Envelope, LogId, MetadataImage, Outcome};
 
 /// The number of commands. Each must be in the log.
-const COMMANDS: usize = 25;
+const COMMANDS: usize = 27;
 
 fn number(command: &Command) -> usize {
     match command {
@@ -49,6 +49,8 @@ fn number(command: &Command) -> usize {
         Command::ReportDisk { .. } => 22,
         Command::AlterSecurity { .. } => 23,
         Command::RequestedBy { .. } => 24,
+        Command::AlterTransactions { .. } => 25,
+        Command::NoteSettled { .. } => 26,
     }
 }
 

@@ -25,7 +25,12 @@ pub const GROUP_SHARDS: u32 = 64;
 
 /// The shard of a group, by the hash of its id.
 pub fn group_shard(group: &GroupId) -> GroupShard {
-    let hash = xxh3_64(group.as_str().as_bytes());
+    shard_of(group.as_str())
+}
+
+/// The shard of a group id or a transactional id.
+pub fn shard_of(id: &str) -> GroupShard {
+    let hash = xxh3_64(id.as_bytes());
     GroupShard::new((hash % u64::from(GROUP_SHARDS)) as u32)
 }
 

@@ -22,6 +22,7 @@ use crate::origins::Origins;
 use crate::partition::Registration;
 use crate::producers::ProducerEpochs;
 use crate::topic::Topic;
+use crate::transactions::Transactions;
 
 /// All metadata of the cluster as of one entry of the metadata log.
 #[derive(Debug, Clone, PartialEq)]
@@ -41,11 +42,14 @@ pub struct MetadataImage {
     pub(crate) shards: OrdMap<GroupShard, Shard>,
     pub(crate) groups: OrdMap<GroupId, Arc<Group>>,
     pub(crate) offsets: OrdMap<GroupId, Offsets>,
+    /// The number of offsets of all groups.
+    pub(crate) offset_count: usize,
     /// The highest epoch of the deleted groups, except for groups that came near the last epoch.
     /// The epochs of a new group begin above it.
     pub(crate) highest_deleted_epoch: GroupEpoch,
     pub(crate) cluster_uptime: ClusterUptime,
     pub(crate) security: Arc<Security>,
+    pub(crate) transactions: Transactions,
 }
 
 impl Default for MetadataImage {
@@ -73,9 +77,11 @@ impl MetadataImage {
             shards: OrdMap::new(),
             groups: OrdMap::new(),
             offsets: OrdMap::new(),
+            offset_count: 0,
             highest_deleted_epoch: GroupEpoch::ZERO,
             cluster_uptime: ClusterUptime::default(),
             security: Arc::default(),
+            transactions: Transactions::default(),
         }
     }
 
@@ -103,6 +109,11 @@ impl MetadataImage {
     /// The users, rights and mode of security. Images share it until it changes.
     pub fn security(&self) -> &Arc<Security> {
         &self.security
+    }
+
+    /// The transactional producers, and the outcomes of their transactions.
+    pub fn transactions(&self) -> &Transactions {
+        &self.transactions
     }
 
     /// All registered brokers.

@@ -16,6 +16,7 @@ mod apply_groups;
 mod apply_partitions;
 mod apply_security;
 mod apply_topics;
+mod apply_transactions;
 mod base64_bytes;
 mod broker;
 #[cfg(test)]
@@ -62,6 +63,10 @@ mod test_cluster;
 mod topic;
 #[cfg(test)]
 mod topic_tests;
+mod transaction_command;
+#[cfg(test)]
+mod transaction_tests;
+mod transactions;
 
 pub use apply::Applied;
 pub use broker::{Broker, BrokerState, DiskState};
@@ -78,10 +83,13 @@ pub use command::{
 pub use committed_position::CommittedPosition;
 pub use delta::Delta;
 pub use event::{ClusterEvent, EventKind, EventSubject};
-pub use features::{MAX_LEVEL, MIN_LEVEL, PULSES_LEVEL, SECURITY_LEVEL, UnknownLevel, check_level};
+pub use features::{
+    MAX_LEVEL, MIN_LEVEL, PULSES_LEVEL, SECURITY_LEVEL, TRANSACTIONS_LEVEL, UnknownLevel,
+    check_level,
+};
 pub use group::{
     CommittedOffset, ConsumerMembers, GROUP_SHARDS, Group, GroupMembers, GroupVersion, Member,
-    MemberProfile, Offsets, Owned, Shard, group_shard,
+    MemberProfile, Offsets, Owned, Shard, group_shard, shard_of,
 };
 pub use group_command::{
     AlterGroup, Committer, MemberChange, OffsetCommit, OffsetToCommit, RefusedItem,
@@ -91,3 +99,7 @@ pub use image::MetadataImage;
 pub use partition::{DataLoss, Registration, ReplicaAssignment};
 pub use shared_address::SharedAddress;
 pub use topic::Topic;
+pub use transaction_command::{
+    EndTransaction, InitTransactions, TransactionChange, TransactionOffsets, TransactionResult,
+};
+pub use transactions::{TransactionStatus, TransactionalProducer, Transactions};

@@ -25,6 +25,7 @@ use crate::origins::OriginWindow;
 use crate::partition::Registration;
 use crate::producers::StoredProducerEpochs;
 use crate::topic::Topic;
+use crate::transactions::StoredTransactions;
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -55,6 +56,8 @@ pub(crate) struct StoredImage {
     uptime: ClusterUptime,
     #[serde(default, skip_serializing_if = "is_unset")]
     security: Arc<Security>,
+    #[serde(default, skip_serializing_if = "StoredTransactions::is_empty")]
+    transactions: StoredTransactions,
 }
 
 fn is_unset(security: &Security) -> bool {
@@ -117,6 +120,7 @@ impl MetadataImage {
             former_epochs: self.highest_deleted_epoch,
             uptime: self.cluster_uptime,
             security: Arc::clone(&self.security),
+            transactions: (&self.transactions).into(),
         }
     }
 
@@ -174,10 +178,16 @@ impl MetadataImage {
             history: stored.history.into(),
             shards: stored.shards.into_iter().collect(),
             groups: load_groups(stored.groups),
+            offset_count: stored
+                .offsets
+                .iter()
+                .map(|(_, of_group)| of_group.len())
+                .sum(),
             offsets: load_offsets(stored.offsets),
             highest_deleted_epoch: stored.former_epochs,
             cluster_uptime: stored.uptime,
             security: stored.security,
+            transactions: stored.transactions.into(),
         }
     }
 }

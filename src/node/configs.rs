@@ -29,6 +29,7 @@ pub(crate) fn console(gateway: &Gateway, insight: Insight, settings: &NodeSettin
 pub(crate) fn gateway_config(settings: &NodeSettings, tls: &NodeTls) -> GatewayConfig {
     GatewayConfig {
         default_timeout: settings.produce_timeout,
+        max_transaction_timeout: settings.transaction_timeout_max,
         partitions: settings.num_partitions,
         replication_factor: settings.default_replication_factor,
         topic_defaults: settings.topic_defaults.clone(),

@@ -38,6 +38,7 @@ use tokio::time::timeout;
 use crate::kafka_security_tests::{login_out_of_order, security};
 use crate::kafka_tool_tests::tools;
 use crate::kafka_topic_tests::{chosen_replicas, settings, settings_of_other_clusters};
+use crate::kafka_transaction_tests::transactions;
 use crate::old_kafka_tests::OLD_VERSIONS;
 use crate::tests::{
     DEADLINE, Running, create_of, eventually, plan, reserve_port, start_with, stop,
@@ -262,9 +263,6 @@ async fn records(client: &mut KafkaClient, id: uuid::Uuid) {
             .with_transaction_timeout_ms(1_000);
         let given = client.call(version, &request).await;
         assert_eq!((given.error_code, given.producer_epoch), (0, 0));
-        let transactional = request.with_transactional_id(Some(text("x").into()));
-        let refused = client.call(version, &transactional).await;
-        assert_ne!(refused.error_code, 0);
     }
 }
 
@@ -519,6 +517,7 @@ async fn every_listed_version_of_every_api_is_served() {
     settings_of_other_clusters(&mut client).await;
     tools(&mut client).await;
     security(&mut client).await;
+    transactions(&mut client).await;
     for version in 0..=2 {
         let mut request = DescribeClusterRequest::default();
         request.include_fenced_brokers = version == 2;
@@ -546,12 +545,8 @@ async fn every_listed_version_of_every_api_is_served() {
             .map(|feature| (&*feature.name, feature.max_version_level))
             .collect();
         // The first flexible version has room for them.
-        let expected: &[_] = if version < 3 {
-            &[]
-        } else {
-            &[("metadata.version", 30)]
-        };
-        assert_eq!(features, expected);
+        let expected = [("metadata.version", 30), ("transaction.version", 2)];
+        assert_eq!(features, expected[..(version.max(2) - 2) as usize]);
     }
     login_out_of_order(&mut client).await;
     for api in &listed.api_keys {

@@ -44,6 +44,8 @@ mod kafka_tool_tests;
 #[cfg(test)]
 mod kafka_topic_tests;
 #[cfg(test)]
+mod kafka_transaction_tests;
+#[cfg(test)]
 mod member_tests;
 #[cfg(test)]
 mod missing_records_tests;
@@ -68,6 +70,8 @@ mod subscribe_tests;
 #[cfg(test)]
 mod tests;
 mod tls;
+#[cfg(test)]
+mod transaction_tests;
 
 pub use error::NodeError;
 pub use node::{Node, NodeTools};

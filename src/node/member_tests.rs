@@ -304,6 +304,7 @@ async fn auto_commit_does_not_undo_what_the_client_has_committed() {
                     let commit = v1::subscribe_request::Commit {
                         request_id,
                         offsets,
+                        ..Default::default()
                     };
                     member.send(ClientMessage::Commit(commit)).await;
                 }

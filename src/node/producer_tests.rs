@@ -26,6 +26,7 @@ pub(crate) async fn init(at: &Endpoint, former: Option<IdAndEpoch>) -> Result<Id
     let request = v1::InitProducerRequest {
         producer_id: former.map(|(id, _)| id),
         producer_epoch: former.map(|(_, epoch)| epoch),
+        ..Default::default()
     };
     let response = client.init_producer(request).await;
     let answer = response.map_err(|status| reason(&status))?.into_inner();
@@ -125,8 +126,9 @@ async fn an_incomplete_or_impossible_producer_id_and_epoch_are_refused() {
         let request = v1::InitProducerRequest {
             producer_id,
             producer_epoch,
+            ..Default::default()
         };
-        let status = client.init_producer(request).await.unwrap_err();
+        let status = client.init_producer(request.clone()).await.unwrap_err();
         assert_eq!(
             status.code(),
             Code::InvalidArgument,

@@ -18,6 +18,7 @@ use quorate_proto::v1::consumer_server::ConsumerServer;
 use quorate_proto::v1::groups_server::GroupsServer;
 use quorate_proto::v1::producer_server::ProducerServer;
 use quorate_proto::v1::security_server::SecurityServer;
+use quorate_proto::v1::transactions_server::TransactionsServer;
 use quorate_quorum::RaftService;
 use quorate_rpc::{
     AdmissionLimits, ControllerService, Edge, ReplicationService, with_access_control,
@@ -109,6 +110,11 @@ fn client_services(edge: &Edge, port: &Port) -> Router {
         .add_service(ConsumerServer::new(edge.clone()).max_encoding_message_size(MESSAGE_BYTES))
         .add_service(AdminServer::new(edge.clone()))
         .add_service(GroupsServer::new(edge.clone()).max_encoding_message_size(MESSAGE_BYTES))
+        .add_service(
+            TransactionsServer::new(edge.clone())
+                .max_decoding_message_size(MESSAGE_BYTES)
+                .max_encoding_message_size(MESSAGE_BYTES),
+        )
         .add_service(ClusterServer::new(edge.clone()))
         .add_service(SecurityServer::new(edge.clone()).max_encoding_message_size(MESSAGE_BYTES));
     let set = || {

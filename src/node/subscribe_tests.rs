@@ -190,6 +190,7 @@ async fn a_subscription_delivers_records_commits_and_shares_with_a_second_member
     let commit = v1::subscribe_request::Commit {
         request_id: 7,
         offsets,
+        ..Default::default()
     };
     second.send(ClientMessage::Commit(commit)).await;
     while second.committed.is_empty() {
@@ -465,6 +466,7 @@ async fn only_records_sent_in_this_call_can_be_committed_and_none_of_a_deleted_t
         ClientMessage::Commit(v1::subscribe_request::Commit {
             request_id,
             offsets,
+            ..Default::default()
         })
     };
     member.send(commit(1, 4)).await;
@@ -516,6 +518,7 @@ async fn requests_sent_before_a_member_leaves_are_answered() {
             .send(ClientMessage::Commit(v1::subscribe_request::Commit {
                 request_id: 1,
                 offsets,
+                ..Default::default()
             }))
             .await;
         member

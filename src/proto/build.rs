@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use prost::Message;
 
 /// What clients speak; told to them by server reflection.
-const PUBLIC: [&str; 7] = [
+const PUBLIC: [&str; 8] = [
     "quorate/v1/common.proto",
     "quorate/v1/producer.proto",
     "quorate/v1/consumer.proto",
@@ -13,6 +13,7 @@ const PUBLIC: [&str; 7] = [
     "quorate/v1/cluster.proto",
     "quorate/v1/groups.proto",
     "quorate/v1/security.proto",
+    "quorate/v1/transactions.proto",
 ];
 
 const INTERNAL: [&str; 3] = [

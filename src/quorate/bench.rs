@@ -11,7 +11,8 @@ use quorate_workload::{ConsumeOptions, Monitor, Plan, ProduceOptions, Report};
 use serde_json::{Value, json};
 
 use crate::bench_args::{
-    BenchCommand, ConsumeBench, EndToEndBench, LengthArgs, ProduceBench, ReadArgs, WriteArgs,
+    BenchCommand, ConsumeBench, EndToEndBench, LengthArgs, ProduceBench, ReadArgs,
+    TransactionsBench, WriteArgs,
 };
 use crate::bench_failover::KilledNode;
 use crate::bench_report::{BenchResult, in_ms, load_failure};
@@ -47,6 +48,7 @@ pub(crate) async fn run(global: &Global, command: BenchCommand) -> Outcome {
         BenchCommand::Produce(args) => ("produce", &args.topic),
         BenchCommand::Consume(args) => ("consume", &args.topic),
         BenchCommand::EndToEnd(args) => ("end-to-end", &args.topic),
+        BenchCommand::Transactions(args) => ("transactions", &args.topic),
         BenchCommand::Failover(args) => ("failover", &args.topic),
     };
     let client = clients(global, 1)?.remove(0);
@@ -58,6 +60,7 @@ pub(crate) async fn run(global: &Global, command: BenchCommand) -> Outcome {
             BenchCommand::Produce(args) => produce(global, &topic, args, &monitor).await,
             BenchCommand::Consume(args) => consume(global, &topic, args, &monitor).await,
             BenchCommand::EndToEnd(args) => end_to_end(global, &topic, args, &monitor).await,
+            BenchCommand::Transactions(args) => transactions(global, &topic, args, &monitor).await,
             BenchCommand::Failover(args) => {
                 bench_failover::run(global, &client, &topic, args, &killed, &monitor).await
             }
@@ -175,6 +178,32 @@ async fn produce(
     let one = args.one_per_request;
     let options = produce_options(topic, plan, &args.write, one, &mut settings);
     let report = quorate_workload::produce(&clients, &options, monitor).await;
+    Ok((report.map_err(load_failure)?, settings))
+}
+
+async fn transactions(
+    global: &Global,
+    topic: &str,
+    args: &TransactionsBench,
+    monitor: &Arc<Monitor>,
+) -> BenchResult {
+    let clients = clients(global, 2)?;
+    let mut settings = describe_topic(&clients[0], topic).await?;
+    settings["producers"] = json!(args.producers);
+    settings["writes"] = json!(args.writes);
+    settings["record_size"] = json!(args.record_size);
+    settings["rate"] = json!(args.rate);
+    let options = ProduceOptions {
+        topic: topic.to_owned(),
+        plan: plan(&args.length, args.rate),
+        record_bytes: args.record_size as usize,
+        max_in_flight: args.producers.into(),
+        producer: ProducerOptions::default(),
+        one_per_request: true,
+    };
+    let reader = args.read.then_some(&clients[1]);
+    let report =
+        quorate_workload::transactions(&clients[0], reader, &options, args.writes, monitor).await;
     Ok((report.map_err(load_failure)?, settings))
 }
 

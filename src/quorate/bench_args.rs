@@ -30,6 +30,14 @@ pub enum BenchCommand {
     /// Measure the latency from a producer to a consumer
     #[command(after_help = "Example:\n  quorate bench end-to-end --rate 5000 --duration 20s")]
     EndToEnd(EndToEndBench),
+    /// Measure transactions a second, and the latency until one is committed
+    #[command(
+        after_help = "Each transaction writes to several partitions and commits an offset.\n\n\
+        Examples:\n  \
+        quorate bench transactions\n  \
+        quorate bench transactions --rate 1000 --read    also the time until readers have the records"
+    )]
+    Transactions(TransactionsBench),
     /// Measure how long clients wait when leaders change, and check that no acknowledged record is lost
     #[command(after_help = "Examples:\n  \
         quorate bench failover --duration 30s      only watches; kills nothing\n  \
@@ -244,6 +252,36 @@ pub struct EndToEndBench {
     pub write: WriteArgs,
     #[command(flatten)]
     pub read: ReadArgs,
+    #[command(flatten)]
+    pub topic: TopicArgs,
+}
+
+/// `quorate bench transactions`. Its records are transactions.
+#[derive(Debug, Args)]
+pub struct TransactionsBench {
+    #[command(flatten)]
+    pub length: LengthArgs,
+
+    /// Transactions per second [default: as many as possible]
+    #[arg(long, value_parser = rate, value_name = "N")]
+    pub rate: Option<f64>,
+
+    /// Transactions that may be open at the same time
+    #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=1_024))]
+    pub producers: u16,
+
+    /// Records in each transaction, each for another partition
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    pub writes: u32,
+
+    /// Size of a record's value
+    #[arg(long, value_name = "BYTES", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    pub record_size: u32,
+
+    /// Also measure the time from the answer to a commit until a committed reader has its records
+    #[arg(long)]
+    pub read: bool,
+
     #[command(flatten)]
     pub topic: TopicArgs,
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use indicatif::ProgressBar;
-use quorate_workload::{FailoverReport, LoadFailed, Monitor, Report};
+use quorate_workload::{FailoverReport, LoadFailed, Monitor, Percentiles, Report};
 use serde_json::{Value, json};
 use tokio::time::interval;
 
@@ -111,7 +111,7 @@ fn as_json(bench: &str, settings: Value, report: &Report) -> Result<Value, Failu
 }
 
 fn print_text(bench: &str, settings: &Value, report: &Report) -> Outcome {
-    let row = |name: &str, text: String| output::line(format!("{name:<12}{text}"));
+    let row = |name: &str, text: String| output::line(format!("{name:<11} {text}"));
     let early = if report.stopped_early {
         ", stopped early"
     } else {
@@ -123,35 +123,26 @@ fn print_text(bench: &str, settings: &Value, report: &Report) -> Outcome {
         0 => "no warm-up".to_owned(),
         records => format!("{} more during warm-up, not counted", grouped(records)),
     };
-    row(
-        "records",
-        format!("{} measured; {warm_up}", grouped(report.records)),
-    )?;
-    row(
-        "throughput",
-        format!(
-            "{} records/s, {:.2} MB/s, over {:.2} s",
-            grouped(report.records_per_second as u64),
-            report.mb_per_second,
-            report.seconds
-        ),
-    )?;
-    let ms = |value: Option<f64>| value.map_or("-".to_owned(), |time| format!("{time:.2}"));
-    let since = match (bench, report.behind_ms) {
-        ("consume", _) => "of a fetch",
-        (_, Some(_)) => "from the time at which each record was due",
-        (_, None) => "from the send",
+    let unit = if bench == "transactions" {
+        bench
+    } else {
+        "records"
     };
     row(
-        "latency",
-        format!(
-            "p50 {}  p99 {}  p99.9 {}  max {} ms, {since}",
-            ms(report.latency.p50_ms),
-            ms(report.latency.p99_ms),
-            ms(report.latency.p999_ms),
-            ms(report.latency.max_ms)
-        ),
+        unit,
+        format!("{} measured; {warm_up}", grouped(report.records)),
     )?;
+    let (rate, seconds) = (grouped(report.records_per_second as u64), report.seconds);
+    let bytes = if unit == bench {
+        String::new()
+    } else {
+        format!(" {:.2} MB/s,", report.mb_per_second)
+    };
+    row(
+        "throughput",
+        format!("{rate} {unit}/s,{bytes} over {seconds:.2} s"),
+    )?;
+    print_latencies(bench, report, row)?;
     if let Some(behind) = report.behind_ms {
         let waited = report.waited_for_room_ms;
         let mut said = format!("up to {behind:.1} ms behind its rate");
@@ -164,6 +155,10 @@ fn print_text(bench: &str, settings: &Value, report: &Report) -> Outcome {
         row("generator", said)?;
     }
     let cpu = |seconds: f64, per_gb: Option<f64>| match per_gb {
+        Some(_) if unit == bench => format!(
+            "{seconds:.2} s ({:.0} µs each)",
+            seconds * 1e6 / report.records as f64
+        ),
         Some(each) => format!("{seconds:.2} s ({each:.2} s/GB)"),
         None => format!("{seconds:.2} s"),
     };
@@ -179,6 +174,28 @@ fn print_text(bench: &str, settings: &Value, report: &Report) -> Outcome {
         print_failover(seen, row)?;
     }
     row("failed", grouped(report.failed))
+}
+
+fn print_latencies(bench: &str, report: &Report, row: impl Fn(&str, String) -> Outcome) -> Outcome {
+    let ms = |value: Option<f64>| value.map_or("-".to_owned(), |time| format!("{time:.2}"));
+    let since = match (bench, report.behind_ms) {
+        ("consume", _) => "of a fetch",
+        (_, Some(_)) => "from the time at which each record was due",
+        (_, None) => "from the send",
+    };
+    let spread = |times: &Percentiles| {
+        let [p50, p99, p999, max] =
+            [times.p50_ms, times.p99_ms, times.p999_ms, times.max_ms].map(ms);
+        format!("p50 {p50}  p99 {p99}  p99.9 {p999}  max {max} ms")
+    };
+    row("latency", format!("{}, {since}", spread(&report.latency)))?;
+    if let Some(readable) = &report.readable {
+        row(
+            "readable",
+            format!("{}, from the answer to the commit", spread(readable)),
+        )?;
+    }
+    Ok(())
 }
 
 fn print_failover(seen: &FailoverReport, row: impl Fn(&str, String) -> Outcome) -> Outcome {

@@ -19,6 +19,7 @@ use crate::produce_args::ProduceArgs;
 use crate::security_args::{AclCommand, CertCommand, QuotaCommand, SecurityArgs, UserCommand};
 use crate::server_args::ServerArgs;
 use crate::topic_args::{TopicCommand, topic_settings};
+use crate::transaction::TransactionCommand;
 
 /// A replicated log in one binary, with topics, partitions and consumer groups as in Kafka
 #[derive(Debug, Parser)]
@@ -68,6 +69,14 @@ pub enum Command {
             quorate group reset-offsets billing --topic orders --to-earliest"
     )]
     Group(GroupCommand),
+    /// List and abort open transactions
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  \
+            quorate transaction list\n  \
+            quorate transaction abort billing-1"
+    )]
+    Transaction(TransactionCommand),
     /// Show leaders and in-sync replicas of partitions, and explain their state
     #[command(
         subcommand,

@@ -146,7 +146,7 @@ pub(crate) async fn run(global: &Global, args: ConsumeArgs) -> Outcome {
             "nothing will be printed: reading starts at the end by default; add --from beginning",
         );
     }
-    let client = client(global)?;
+    let client = client(global)?.with_isolation(args.isolation.into());
     if let Some(group) = &args.group {
         return consume_group::run(&client, &args, group, &format).await;
     }

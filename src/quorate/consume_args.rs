@@ -1,7 +1,8 @@
 //! The flags of `quorate consume`.
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 use quorate_record::Filter;
+use quorate_types::Isolation;
 
 use crate::completion::{groups, topics};
 use crate::parse::{Start, start};
@@ -87,4 +88,28 @@ pub struct ConsumeArgs {
     /// Report records that cannot be decoded on stderr and skip them, instead of stopping
     #[arg(long)]
     pub skip_corrupt: bool,
+
+    /// Which records of transactions to read: committed, or also uncommitted ones
+    #[arg(long, value_enum, default_value_t = IsolationArg::Committed, value_name = "LEVEL", hide_possible_values = true)]
+    pub isolation: IsolationArg,
+}
+
+/// Kafka's `isolation.level`, whose names are accepted too.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum IsolationArg {
+    /// Only records of committed transactions
+    #[value(alias = "read_committed")]
+    Committed,
+    /// Also records of open and aborted transactions
+    #[value(alias = "read_uncommitted")]
+    Uncommitted,
+}
+
+impl From<IsolationArg> for Isolation {
+    fn from(arg: IsolationArg) -> Self {
+        match arg {
+            IsolationArg::Committed => Self::Committed,
+            IsolationArg::Uncommitted => Self::Uncommitted,
+        }
+    }
 }

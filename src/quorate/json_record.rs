@@ -2,6 +2,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use quorate_client::ProducerRecord;
 use quorate_record::RecordHeader;
 use quorate_types::{PartitionId, Timestamp};
 use serde_json::{Map, Value};
@@ -14,6 +15,19 @@ pub(crate) struct InputRecord {
     pub(crate) headers: Vec<RecordHeader>,
     pub(crate) timestamp: Option<Timestamp>,
     pub(crate) partition: Option<PartitionId>,
+}
+
+impl InputRecord {
+    /// The record to send. A `partition` wins over its own.
+    pub(crate) fn to_record(&self, partition: Option<PartitionId>) -> ProducerRecord<'_> {
+        ProducerRecord {
+            key: self.key.as_deref(),
+            value: self.value.as_deref(),
+            headers: &self.headers,
+            timestamp: self.timestamp,
+            partition: partition.or(self.partition),
+        }
+    }
 }
 
 /// Removes a field with bytes; none if it is missing, `Some(None)` if it is null.

@@ -63,6 +63,7 @@ mod partition_args;
 mod partition_why;
 mod produce;
 mod produce_args;
+mod produce_input;
 mod reading;
 mod record_input;
 mod security;
@@ -75,6 +76,7 @@ mod tally;
 mod top;
 mod topic;
 mod topic_args;
+mod transaction;
 mod user;
 mod waiting;
 mod watch;
@@ -180,6 +182,7 @@ async fn run(mut global: Global, command: Command) -> Outcome {
         Command::Produce(args) => produce::run(&global, args).await,
         Command::Consume(args) => consume::run(&global, args).await,
         Command::Group(action) => group::run(&global, action).await,
+        Command::Transaction(action) => transaction::run(&global, action).await,
         Command::Cluster(action) => cluster::run(&global, action).await,
         Command::Security(args) => security::run(&global, args.action).await,
         Command::Cert(action) => cert::run(&global, action).await,

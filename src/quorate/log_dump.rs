@@ -255,6 +255,11 @@ impl PartitionDump<'_> {
 
     fn header(&mut self, position: u64, header: &BatchHeader, crc_ok: bool) -> Outcome {
         let producer = header.producer;
+        let transaction = match header.marker {
+            Some(marker) if marker.commits => Some("commit marker"),
+            Some(_) => Some("abort marker"),
+            None => header.is_transactional.then_some("records"),
+        };
         let object = json!({
             "position": position,
             "base_offset": header.base_offset.get(),
@@ -264,6 +269,7 @@ impl PartitionDump<'_> {
             "producer_id": producer.map(|tag| tag.id.get()),
             "producer_epoch": producer.map(|tag| tag.epoch.get()),
             "base_sequence": producer.map(|tag| tag.base_sequence.get()),
+            "transaction": transaction,
             "compression": header.compression.name(),
             "base_timestamp_ms": header.base_timestamp.millis(),
             "max_timestamp_ms": header.max_timestamp.millis(),
@@ -281,8 +287,11 @@ impl PartitionDump<'_> {
                     )
                 },
             );
+            let part = transaction
+                .map(|what| format!(", {what} of a transaction"))
+                .unwrap_or_default();
             format!(
-                "    batch at {position}: offsets {}-{} ({}), epoch {}, {sender}, \
+                "    batch at {position}: offsets {}-{} ({}), epoch {}, {sender}{part}, \
                  compression {}, {} to {}, {} bytes, crc {:08x} {}",
                 header.base_offset,
                 header.end_offset().get() - 1,

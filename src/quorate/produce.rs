@@ -4,23 +4,24 @@
 use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
-use quorate_client::{Client, ClientError, Delivery, Producer, ProducerOptions, ProducerRecord};
+use quorate_client::{Client, ClientError, Delivery, Producer, ProducerOptions};
 use quorate_record::RecordHeader;
-use quorate_types::{ByteSize, ErrorCode, PartitionId};
-use quorate_wire::ErrorInfo;
+use quorate_types::PartitionId;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::client::{client_failure, client_with_notices};
+use crate::client::client_with_notices;
 use crate::failure::{Failure, Outcome};
 use crate::global_args::Global;
 use crate::json_record::InputRecord;
 use crate::output::{self, grouped};
 use crate::produce_args::{InputFormat, ProduceArgs};
+use crate::produce_input::{common_headers, record_name, too_large, write_failure};
 use crate::record_input::{self, InputError};
 use crate::stop::Stop;
 use crate::tally::Tally;
+use crate::transaction;
 
 /// How long to wait for acknowledgements after a signal, and after which part of that to say so.
 const FINISH: Duration = Duration::from_secs(5);
@@ -154,36 +155,12 @@ impl RecordSender<'_> {
     async fn send(&self, mut record: InputRecord) -> Option<Result<Delivery, ClientError>> {
         record.headers.extend_from_slice(&self.headers);
         let own = self.args.partition.map(PartitionId::new);
-        let sending = self.producer.send(
-            &self.args.topic,
-            ProducerRecord {
-                key: record.key.as_deref(),
-                value: record.value.as_deref(),
-                headers: &record.headers,
-                timestamp: record.timestamp,
-                partition: own.or(record.partition),
-            },
-        );
+        let sending = self.producer.send(&self.args.topic, record.to_record(own));
         tokio::select! {
             biased;
             sent = sending => Some(sent),
             () = self.end.reading.cancelled() => None,
         }
-    }
-}
-
-/// The error of a record that no topic accepts, as a leader would answer it.
-fn too_large() -> ClientError {
-    let limit = ByteSize(record_input::LARGEST as u64);
-    let why = format!("the record is larger than {limit}, and no topic accepts that");
-    ClientError::Refused(ErrorInfo::new(ErrorCode::MessageTooLarge, why))
-}
-
-/// The name of a record in messages: its line, or the file.
-fn record_name(args: &ProduceArgs, number: u64) -> String {
-    match &args.whole_file {
-        Some(path) => path.display().to_string(),
-        None => format!("line {number}"),
     }
 }
 
@@ -214,6 +191,11 @@ pub(crate) async fn run(global: &Global, args: ProduceArgs) -> Outcome {
     if record_input::is_typed(&args) {
         output::notice("type one record per line; Ctrl-D ends the input");
     }
+    if let Some(named) = args.transaction.clone() {
+        bar.finish_and_clear();
+        let id = named.unwrap_or_else(|| format!("quorate-produce-{:016x}", rand::random::<u64>()));
+        return transaction::produce(global, &client, &args, &id, stop).await;
+    }
     let producer = client.producer(ProducerOptions {
         acks: args.acks.into(),
         compression: args.compression.into(),
@@ -223,14 +205,10 @@ pub(crate) async fn run(global: &Global, args: ProduceArgs) -> Outcome {
     });
     let end = Shutdown::default();
     tokio::spawn(end.clone().on_signals(stop, bar.clone()));
-    let headers = args.headers.iter().map(|(key, value)| RecordHeader {
-        key: key.clone(),
-        value: Some(value.clone().into()),
-    });
     let sender = RecordSender {
         args: &args,
         producer: &producer,
-        headers: headers.collect(),
+        headers: common_headers(&args),
         end: &end,
     };
     let began = Instant::now();
@@ -253,29 +231,6 @@ pub(crate) async fn run(global: &Global, args: ProduceArgs) -> Outcome {
     let reported = tally.report(global, &args, began.elapsed());
     check_complete(&client, &args, &tally, read?)?;
     reported
-}
-
-/// Describes why a record was not written, with a hint if there is one.
-fn write_failure(args: &ProduceArgs, what: impl Into<String>, error: &ClientError) -> Failure {
-    let (failure, topic) = (client_failure(what, error), &args.topic);
-    match error {
-        ClientError::Refused(info) if info.code == ErrorCode::MessageTooLarge => {
-            let given = info.metadata.get("batch_bytes");
-            match given.and_then(|text| text.parse::<usize>().ok()) {
-                Some(bytes) if bytes <= record_input::LARGEST => failure.hint(format!(
-                    "raise the topic's limit: quorate topic alter {topic} --config max.message.bytes={bytes}"
-                )),
-                _ => failure,
-            }
-        }
-        ClientError::Refused(info) if info.code == ErrorCode::UnknownTopicOrPartition => {
-            failure.hint(format!("create it: quorate topic create {topic}"))
-        }
-        ClientError::Invalid(_) if args.input_format == InputFormat::Json => failure.hint(
-            "remove `partition` from the JSON records, so that their keys decide the partition",
-        ),
-        _ => failure,
-    }
 }
 
 /// Fails unless the whole input was read and acknowledged.

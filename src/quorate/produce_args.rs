@@ -89,6 +89,16 @@ pub struct ProduceArgs {
     /// Write a key or value that equals TEXT as null; a record with a null value is a tombstone
     #[arg(long, value_name = "TEXT")]
     pub null_marker: Option<String>,
+
+    /// Write the whole input or nothing, within --timeout. ID is the transactional id [default:
+    /// quorate-produce- and a random number]
+    #[arg(
+        long,
+        value_name = "ID",
+        require_equals = true,
+        conflicts_with = "acks"
+    )]
+    pub transaction: Option<Option<String>>,
 }
 
 /// What a line of `quorate produce` contains.

@@ -13,6 +13,7 @@ use crate::failure::{Failure, Outcome};
 use crate::group_args::GroupCommand;
 use crate::partition_args::PartitionCommand;
 use crate::topic_args::TopicCommand;
+use crate::transaction::TransactionCommand;
 
 /// The shortest pause.
 const SHORTEST: Duration = Duration::from_millis(100);
@@ -28,7 +29,8 @@ fn is_reading(command: &Command) -> bool {
         Command::Group(action) => {
             matches!(action, GroupCommand::List | GroupCommand::Describe { .. })
         }
-        Command::Partition(PartitionCommand::Describe { .. }) => true,
+        Command::Partition(PartitionCommand::Describe { .. })
+        | Command::Transaction(TransactionCommand::List) => true,
         Command::Cluster(action) => matches!(
             action,
             ClusterCommand::Status

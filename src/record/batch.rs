@@ -6,7 +6,7 @@ use quorate_types::{Compression, LeaderEpoch, Offset, Timestamp, TimestampType};
 use crate::compression::{compress, compress_at, decompress};
 use crate::header::{
     ATTRIBUTES_AT, BASE_OFFSET_AT, BatchError, BatchHeader, HEADER_LEN, LEADER_EPOCH_AT,
-    LOG_APPEND_TIME_BIT, MAX_TIMESTAMP_AT, ProducerTag, crc_of, crc32c, seal, write_producer,
+    LOG_APPEND_TIME_BIT, MAX_TIMESTAMP_AT, ProducerTag, crc_of, crc32c, seal,
 };
 use crate::record::Record;
 use crate::record_codec::Records;
@@ -152,15 +152,37 @@ impl Batch {
     /// got a new id or epoch before it retries the batch.
     #[must_use]
     pub fn with_producer(self, tag: ProducerTag) -> Self {
-        let mut header = self.header;
+        self.with_header(|header| header.producer = Some(tag))
+    }
+
+    /// Like [`Self::with_producer`], and makes the batch part of that producer's transaction.
+    #[must_use]
+    pub fn in_transaction(self, tag: ProducerTag) -> Self {
+        self.with_header(|header| (header.producer, header.is_transactional) = (Some(tag), true))
+    }
+
+    /// Makes an ordinary batch of one whose transaction has ended, so that it needs no marker (TX-10). Remove the record of
+    /// a marker first.
+    #[must_use]
+    pub fn without_transaction(self) -> Self {
+        self.with_header(|header| {
+            header.producer = header.producer.filter(|_| !header.is_control);
+            (header.is_control, header.is_transactional) = (false, false);
+        })
+    }
+
+    /// Changes fields of the header that the CRC covers.
+    pub(crate) fn with_header(mut self, change: impl FnOnce(&mut BatchHeader)) -> Self {
+        change(&mut self.header);
+        let mut head = Vec::with_capacity(HEADER_LEN);
+        self.header.write(&mut head);
         let mut bytes = into_mut(self.bytes);
-        header.producer = Some(tag);
-        write_producer(&mut bytes, &tag);
+        bytes[ATTRIBUTES_AT..HEADER_LEN].copy_from_slice(&head[ATTRIBUTES_AT..]);
         seal(&mut bytes);
-        header.crc = crc_of(&bytes);
         Self {
+            header: BatchHeader::read(&bytes)
+                .expect("a header that was just written is well formed"),
             bytes: bytes.freeze(),
-            header,
         }
     }
 

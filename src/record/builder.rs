@@ -120,6 +120,7 @@ impl BatchBuilder {
             crc: 0,
             compression: self.compression,
             timestamp_type: TimestampType::CreateTime,
+            marker: None,
             is_control: false,
             is_transactional: false,
             last_offset_delta: self.next_offset_delta - 1,

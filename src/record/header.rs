@@ -2,11 +2,37 @@
 
 use quorate_types::{
     Compression, ErrorCode, LeaderEpoch, Offset, ProducerEpoch, ProducerId, Sequence, Timestamp,
-    TimestampType,
+    TimestampType, TransactionKey,
 };
 
 /// The size of a batch header in bytes.
 pub const HEADER_LEN: usize = 61;
+
+/// The size of a marker in bytes. [`BatchHeader::read`] needs all of them to find [`BatchHeader::marker`].
+pub const MARKER_LEN: usize = 100;
+
+/// The low byte of the type in the record's key: 0 aborts, 1 commits.
+const TYPE_AT: usize = HEADER_LEN + 8;
+
+/// What a transaction marker says.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Marker {
+    /// Whether the transaction was committed. Otherwise it was aborted.
+    pub commits: bool,
+    /// The offset of the transaction's first record in this partition.
+    pub first_offset: Offset,
+}
+
+impl Marker {
+    /// Reads the record of a control batch of [`MARKER_LEN`] bytes. `None` if `batch` is shorter.
+    fn read(batch: &[u8]) -> Option<Self> {
+        let first = i64::from_be_bytes(*batch.get(..MARKER_LEN)?.last_chunk()?);
+        Some(Self {
+            commits: batch[TYPE_AT] == 1,
+            first_offset: Offset::from_signed(first).ok()?,
+        })
+    }
+}
 
 /// The end of the length field. The length counts the bytes after it.
 pub(crate) const LENGTH_END: usize = 12;
@@ -121,6 +147,22 @@ pub struct ProducerTag {
     pub base_sequence: Sequence,
 }
 
+impl ProducerTag {
+    /// The tag of a batch of this transaction.
+    pub fn of(key: TransactionKey, base_sequence: Sequence) -> Self {
+        Self {
+            id: key.id,
+            epoch: key.epoch,
+            base_sequence,
+        }
+    }
+
+    /// The id and the epoch.
+    pub fn key(&self) -> TransactionKey {
+        TransactionKey::new(self.id, self.epoch)
+    }
+}
+
 /// A parsed batch header.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BatchHeader {
@@ -150,6 +192,8 @@ pub struct BatchHeader {
     pub producer: Option<ProducerTag>,
     /// The number of records, at most [`Self::offset_count`]. A batch of a compacted log may have none.
     pub record_count: u32,
+    /// What the batch says, if it is a transaction marker and was read with all its [`MARKER_LEN`] bytes.
+    pub marker: Option<Marker>,
 }
 
 fn array<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
@@ -178,7 +222,7 @@ impl BatchHeader {
         }
     }
 
-    /// Parses the first [`HEADER_LEN`] bytes. Does not check the CRC.
+    /// Parses the first [`HEADER_LEN`] bytes, and the rest of a marker. Does not check the CRC.
     ///
     /// # Errors
     /// [`BatchError`] names the invalid field.
@@ -210,6 +254,8 @@ impl BatchHeader {
         {
             return Err(mismatch);
         }
+        let is_control = attributes & CONTROL_BIT != 0;
+        let is_marker = is_control && size == MARKER_LEN;
         let millis = |at| Timestamp::from_millis(i64::from_be_bytes(array(bytes, at)));
         Ok(Self {
             base_offset,
@@ -227,13 +273,14 @@ impl BatchHeader {
             } else {
                 TimestampType::CreateTime
             },
-            is_control: attributes & CONTROL_BIT != 0,
+            is_control,
             is_transactional: attributes & TRANSACTIONAL_BIT != 0,
             last_offset_delta,
             base_timestamp: millis(BASE_TIMESTAMP_AT),
             max_timestamp: millis(MAX_TIMESTAMP_AT),
-            producer: read_producer(bytes)?,
+            producer: read_producer(bytes, is_control)?,
             record_count,
+            marker: is_marker.then(|| Marker::read(bytes)).flatten(),
         })
     }
 
@@ -246,6 +293,13 @@ impl BatchHeader {
         } else {
             self.max_timestamp
         }
+    }
+
+    /// The transaction that the batch belongs to, or ends.
+    pub fn transaction(&self) -> Option<TransactionKey> {
+        self.producer
+            .filter(|_| self.is_transactional)
+            .map(|tag| tag.key())
     }
 
     /// The number of offsets that the batch covers. An idempotent producer's sequence advances by as many. The batch
@@ -295,6 +349,7 @@ impl BatchHeader {
             attributes |= TRANSACTIONAL_BIT;
         }
         let (id, epoch, sequence) = match self.producer {
+            Some(tag) if self.is_control => (tag.id.to_signed(), tag.epoch.to_signed(), -1),
             Some(tag) => (
                 tag.id.to_signed(),
                 tag.epoch.to_signed(),
@@ -318,13 +373,15 @@ impl BatchHeader {
     }
 }
 
-fn read_producer(bytes: &[u8]) -> Result<Option<ProducerTag>, BatchError> {
+/// A control batch has no sequence, and gets 0.
+fn read_producer(bytes: &[u8], is_control: bool) -> Result<Option<ProducerTag>, BatchError> {
     let id = i64::from_be_bytes(array(bytes, PRODUCER_ID_AT));
     if id < 0 {
         return Ok(None);
     }
     let epoch = i16::from_be_bytes(array(bytes, PRODUCER_EPOCH_AT));
-    let sequence = i32::from_be_bytes(array(bytes, BASE_SEQUENCE_AT));
+    let stored = i32::from_be_bytes(array(bytes, BASE_SEQUENCE_AT));
+    let sequence = if is_control { 0 } else { stored };
     Ok(Some(ProducerTag {
         id: ProducerId::new(id as u64),
         epoch: ProducerEpoch::from_signed(epoch)
@@ -332,16 +389,6 @@ fn read_producer(bytes: &[u8]) -> Result<Option<ProducerTag>, BatchError> {
         base_sequence: Sequence::from_signed(sequence)
             .map_err(|_| BatchError::Negative("base sequence"))?,
     }))
-}
-
-pub(crate) fn write_producer(batch: &mut [u8], tag: &ProducerTag) {
-    let mut put = |at: usize, bytes: &[u8]| batch[at..at + bytes.len()].copy_from_slice(bytes);
-    put(PRODUCER_ID_AT, &tag.id.to_signed().to_be_bytes());
-    put(PRODUCER_EPOCH_AT, &tag.epoch.to_signed().to_be_bytes());
-    put(
-        BASE_SEQUENCE_AT,
-        &tag.base_sequence.to_signed().to_be_bytes(),
-    );
 }
 
 /// The CRC in the batch's header.

@@ -12,6 +12,7 @@ mod decompression;
 mod epochs;
 mod filter;
 mod header;
+mod marker;
 mod message_set;
 mod partitioner;
 mod producers;
@@ -26,10 +27,13 @@ pub use builder::BatchBuilder;
 pub use check::RecordSummary;
 pub use epochs::LeaderEpochCache;
 pub use filter::{Filter, FilterError};
-pub use header::{BatchError, BatchHeader, HEADER_LEN, ProducerTag};
+pub use header::{BatchError, BatchHeader, HEADER_LEN, MARKER_LEN, Marker, ProducerTag};
+pub use marker::{AbortedBatches, AbortedTransaction};
 pub use message_set::to_message_set;
 pub use partitioner::{StickyPartitioner, murmur2, partition_for_key};
-pub use producers::{ProducerState, ProducerStates, SILENT_ROUNDS, SequenceCheck, SequenceError};
+pub use producers::{
+    OpenTransaction, ProducerState, ProducerStates, SILENT_ROUNDS, SequenceCheck, SequenceError,
+};
 pub use quorate_types::{Compression, UnknownCompression};
 pub use record::{Record, RecordHeader};
 pub use record_codec::Records;

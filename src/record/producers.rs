@@ -1,10 +1,10 @@
 //! The last batches of each idempotent producer in a partition. With them the leader recognizes
 //! duplicates and refuses gaps (R11, KIP-98, KIP-360). A producer that has appended nothing for a
-//! long time is forgotten (KIP-854).
+//! long time is forgotten (KIP-854), unless it has an open transaction (TX-8).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use quorate_types::{Offset, ProducerEpoch, ProducerId, Sequence};
+use quorate_types::{Offset, ProducerEpoch, ProducerId, Sequence, TransactionKey};
 
 use crate::header::{BatchHeader, ProducerTag};
 
@@ -30,7 +30,10 @@ struct BatchMetadata {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct ProducerEntry {
-    epoch: ProducerEpoch,
+    /// The id and the epoch of the last batch.
+    key: TransactionKey,
+    /// The first offset of the open transaction.
+    open_from: Option<Offset>,
     /// The last batches, at most [`WINDOW`], oldest first.
     batches: VecDeque<BatchMetadata>,
     /// The number of rounds that have ended since the last batch, including the one in which it was
@@ -39,9 +42,10 @@ struct ProducerEntry {
 }
 
 impl ProducerEntry {
-    fn new(epoch: ProducerEpoch) -> Self {
+    fn new(key: TransactionKey) -> Self {
         Self {
-            epoch,
+            key,
+            open_from: None,
             batches: VecDeque::with_capacity(WINDOW),
             silent_rounds: 0,
         }
@@ -58,6 +62,17 @@ impl ProducerEntry {
             batch.base_offset.plus(u64::from(batch.offset_count))
         })
     }
+}
+
+/// A transaction with records in a log, but without a marker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct OpenTransaction {
+    /// Its producer id and epoch.
+    pub key: TransactionKey,
+    /// The offset of its first record.
+    pub first_offset: Offset,
+    /// The offset after its last record.
+    pub end: Offset,
 }
 
 /// What to do with a producer's batch.
@@ -114,6 +129,8 @@ pub struct ProducerState {
     pub id: ProducerId,
     /// The epoch of its newest instance.
     pub epoch: ProducerEpoch,
+    /// The first offset of its open transaction.
+    pub open_from: Option<Offset>,
     /// The last batches, at most five, oldest first: the sequence of the first record, the number
     /// of offsets, and the first offset.
     pub last: Vec<(Sequence, u32, Offset)>,
@@ -129,13 +146,18 @@ pub struct ProducerState {
 /// from it. When such a batch is appended, every replica forgets the producer's earlier batches.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ProducerStates {
+    /// By [`ProducerId::first`].
     producers: BTreeMap<ProducerId, ProducerEntry>,
-    /// The same producers, ordered by the end offset of their last batch.
+    /// Those without an open transaction, ordered by the end offset of their last batch.
     by_end: BTreeSet<(Offset, ProducerId)>,
+    /// The others, ordered by the first offset of the transaction.
+    open: BTreeSet<(Offset, ProducerId)>,
+    markers_end: Offset,
 }
 
 impl ProducerStates {
-    /// Checks a batch of `offset_count` offsets before it is appended. Changes nothing.
+    /// Checks a batch of `offset_count` offsets before it is appended. Changes nothing. The producer began its sequence at
+    /// the id and epoch `since`. These are the batch's own, except for a client that keeps its epoch (TX-12).
     ///
     /// # Errors
     /// [`SequenceError`] if the batch must be refused.
@@ -143,9 +165,10 @@ impl ProducerStates {
         &self,
         tag: &ProducerTag,
         offset_count: u32,
+        since: TransactionKey,
     ) -> Result<SequenceCheck, SequenceError> {
         let got = tag.base_sequence;
-        let Some(producer) = self.producers.get(&tag.id) else {
+        let Some(producer) = self.producers.get(&tag.id.first()) else {
             // The producer is new, or was forgotten, or its batches were deleted. Kafka accepts any
             // sequence then, so a late duplicate of a forgotten batch gets into the log twice.
             return if got == Sequence::ZERO {
@@ -154,13 +177,13 @@ impl ProducerStates {
                 Err(SequenceError::UnknownProducer { got })
             };
         };
-        if tag.epoch < producer.epoch {
+        if tag.key() < producer.key {
             return Err(SequenceError::StaleEpoch {
-                current: producer.epoch,
+                current: producer.key.epoch,
                 got: tag.epoch,
             });
         }
-        if tag.epoch > producer.epoch {
+        if since > producer.key {
             return if got == Sequence::ZERO {
                 Ok(SequenceCheck::Append)
             } else {
@@ -198,21 +221,19 @@ impl ProducerStates {
     /// idempotent producer.
     pub fn update(&mut self, header: &BatchHeader) {
         let Some(tag) = header.producer else { return };
+        let id = tag.id.first();
         if header.is_control {
-            return;
+            self.markers_end = header.end_offset();
+            return self.close(id);
         }
-        let producer = self
-            .producers
-            .entry(tag.id)
-            .or_insert_with(|| ProducerEntry::new(tag.epoch));
-        self.by_end.remove(&(producer.last_end(), tag.id));
-        // A leader that had forgotten the producer accepted sequence 0 again at the same epoch.
-        // Drop the earlier batches: their sequences would make the next batches look like
-        // duplicates.
-        let restarted =
-            tag.base_sequence == Sequence::ZERO && producer.next_sequence() != Sequence::ZERO;
-        if producer.epoch != tag.epoch || restarted {
-            producer.epoch = tag.epoch;
+        let mut producer = self
+            .remove(id)
+            .unwrap_or_else(|| ProducerEntry::new(tag.key()));
+        // Sequence 0 begins anew under another epoch, and under the same one if the leader had forgotten the producer.
+        // The sequences of the earlier batches would make the next batches look like duplicates.
+        let is_same = producer.key == tag.key();
+        let wraps = is_same && producer.next_sequence() == Sequence::ZERO;
+        if tag.base_sequence == Sequence::ZERO && !wraps {
             producer.batches.clear();
         }
         if producer.batches.len() == WINDOW {
@@ -223,8 +244,11 @@ impl ProducerStates {
             offset_count: header.offset_count(),
             base_offset: header.base_offset,
         });
-        producer.silent_rounds = 0;
-        self.by_end.insert((producer.last_end(), tag.id));
+        // Only its marker ends a transaction. A follower may get its later batches from a leader that has compacted them.
+        let begun = producer.open_from.filter(|_| is_same);
+        producer.open_from = begun.or(header.is_transactional.then_some(header.base_offset));
+        (producer.key, producer.silent_rounds) = (tag.key(), 0);
+        self.insert(producer);
         if self.producers.len() > PRODUCERS_MAX
             && let Some((_, oldest)) = self.by_end.pop_first()
         {
@@ -232,13 +256,74 @@ impl ProducerStates {
         }
     }
 
+    fn insert(&mut self, producer: ProducerEntry) {
+        let id = producer.key.producer();
+        match producer.open_from {
+            Some(first) => self.open.insert((first, id)),
+            None => self.by_end.insert((producer.last_end(), id)),
+        };
+        self.producers.insert(id, producer);
+    }
+
+    fn remove(&mut self, id: ProducerId) -> Option<ProducerEntry> {
+        let producer = self.producers.remove(&id)?;
+        match producer.open_from {
+            Some(first) => self.open.remove(&(first, id)),
+            None => self.by_end.remove(&(producer.last_end(), id)),
+        };
+        Some(producer)
+    }
+
+    fn close(&mut self, id: ProducerId) {
+        if let Some(producer) = self.remove(id) {
+            self.insert(ProducerEntry {
+                open_from: None,
+                ..producer
+            });
+        }
+    }
+
+    /// Takes all open transactions for ended, because compaction has made ordinary batches of theirs (TX-10).
+    pub fn close_all(&mut self) {
+        for (_, id) in self.open.clone() {
+            self.close(id);
+        }
+    }
+
+    /// The open transaction of the producer with this id.
+    pub fn open_transaction(&self, id: ProducerId) -> Option<OpenTransaction> {
+        let producer = self.producers.get(&id.first())?;
+        Some(OpenTransaction {
+            key: producer.key,
+            first_offset: producer.open_from?,
+            end: producer.last_end(),
+        })
+    }
+
+    /// All open transactions, the earliest first.
+    pub fn open_transactions(&self) -> impl Iterator<Item = OpenTransaction> + '_ {
+        self.open
+            .iter()
+            .filter_map(|(_, id)| self.open_transaction(*id))
+    }
+
+    /// The number of open transactions.
+    pub fn open_count(&self) -> usize {
+        self.open.len()
+    }
+
+    /// The offset after the last marker; 0 if there was none.
+    pub fn markers_end(&self) -> Offset {
+        self.markers_end
+    }
+
     /// Ends a round. Forgets the producers that have appended nothing for [`SILENT_ROUNDS`] whole
-    /// rounds, and returns their number.
+    /// rounds and have no open transaction, and returns their number.
     pub fn age(&mut self) -> usize {
         let before = self.producers.len();
         let by_end = &mut self.by_end;
         self.producers.retain(|id, producer| {
-            producer.silent_rounds += 1;
+            producer.silent_rounds += u8::from(producer.open_from.is_none());
             // The round of the last batch is not a whole round of silence.
             let stays = producer.silent_rounds <= SILENT_ROUNDS;
             if !stays {
@@ -261,9 +346,10 @@ impl ProducerStates {
 
     /// All producers, ordered by their ids.
     pub fn iter(&self) -> impl Iterator<Item = ProducerState> + '_ {
-        self.producers.iter().map(|(id, producer)| ProducerState {
-            id: *id,
-            epoch: producer.epoch,
+        self.producers.values().map(|producer| ProducerState {
+            id: producer.key.id,
+            epoch: producer.key.epoch,
+            open_from: producer.open_from,
             last: producer
                 .batches
                 .iter()
@@ -277,15 +363,24 @@ impl ProducerStates {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         out.extend_from_slice(&(self.producers.len() as u32).to_be_bytes());
-        for (id, producer) in &self.producers {
-            out.extend_from_slice(&id.get().to_be_bytes());
-            out.extend_from_slice(&producer.epoch.get().to_be_bytes());
+        for producer in self.producers.values() {
+            out.extend_from_slice(&producer.key.id.get().to_be_bytes());
+            out.extend_from_slice(&producer.key.epoch.get().to_be_bytes());
             out.push(producer.batches.len() as u8);
             for batch in &producer.batches {
                 out.extend_from_slice(&batch.base_sequence.get().to_be_bytes());
                 out.extend_from_slice(&batch.offset_count.to_be_bytes());
                 out.extend_from_slice(&batch.base_offset.get().to_be_bytes());
             }
+        }
+        // Without transactions, versions before feature level 8 can read the snapshot.
+        if self.markers_end > Offset::ZERO || !self.open.is_empty() {
+            let open = self
+                .open
+                .iter()
+                .flat_map(|(first, id)| [first.get(), id.get()]);
+            let numbers = [self.markers_end.get()].into_iter().chain(open);
+            out.extend(numbers.flat_map(u64::to_be_bytes));
         }
         out
     }
@@ -294,7 +389,7 @@ impl ProducerStates {
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let mut rest = bytes;
         let count = u32::from_be_bytes(take(&mut rest)?);
-        let mut producers = BTreeMap::new();
+        let mut states = Self::default();
         for _ in 0..count {
             let id = ProducerId::new(u64::from_be_bytes(take(&mut rest)?));
             let epoch = ProducerEpoch::new(u16::from_be_bytes(take(&mut rest)?));
@@ -302,7 +397,7 @@ impl ProducerStates {
             if usize::from(batches) > WINDOW {
                 return None;
             }
-            let mut producer = ProducerEntry::new(epoch);
+            let mut producer = ProducerEntry::new(TransactionKey::new(id, epoch));
             for _ in 0..batches {
                 let sequence = u32::from_be_bytes(take(&mut rest)?);
                 let offset_count = u32::from_be_bytes(take(&mut rest)?);
@@ -318,13 +413,22 @@ impl ProducerStates {
                     base_offset: Offset::new(base),
                 });
             }
-            producers.insert(id, producer);
+            states.remove(id.first());
+            states.insert(producer);
         }
-        let ends = producers
-            .iter()
-            .map(|(id, producer)| (producer.last_end(), *id));
-        let by_end = ends.collect();
-        rest.is_empty().then_some(Self { producers, by_end })
+        let offset = |bytes: [u8; 8]| Offset::from_signed(i64::from_be_bytes(bytes)).ok();
+        if !rest.is_empty() {
+            states.markers_end = offset(take(&mut rest)?)?;
+        }
+        while !rest.is_empty() {
+            let open_from = Some(offset(take(&mut rest)?)?);
+            let producer = states.remove(ProducerId::new(u64::from_be_bytes(take(&mut rest)?)))?;
+            states.insert(ProducerEntry {
+                open_from,
+                ..producer
+            });
+        }
+        Some(states)
     }
 }
 
@@ -335,175 +439,4 @@ fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::{BatchBuilder, Compression};
-    use quorate_types::{LeaderEpoch, Timestamp};
-
-    fn tag(epoch: u16, sequence: u32) -> ProducerTag {
-        tag_of(7, epoch, sequence)
-    }
-
-    fn tag_of(id: u64, epoch: u16, sequence: u32) -> ProducerTag {
-        ProducerTag {
-            id: ProducerId::new(id),
-            epoch: ProducerEpoch::new(epoch),
-            base_sequence: Sequence::new(sequence),
-        }
-    }
-
-    fn append(states: &mut ProducerStates, tag: ProducerTag, count: u32, at: u64) {
-        let mut builder = BatchBuilder::new(Compression::None).producer(tag);
-        for _ in 0..count {
-            builder.push(Timestamp::from_millis(1), None, Some(b"v"), &[]);
-        }
-        let batch = builder
-            .build()
-            .stamped(Offset::new(at), LeaderEpoch::new(1));
-        states.update(batch.header());
-    }
-
-    #[test]
-    fn numbers_that_no_batch_can_have_are_rejected() {
-        let mut states = ProducerStates::default();
-        append(&mut states, tag(0, 0), 1, 5);
-        let good = states.encode();
-        assert_eq!(ProducerStates::decode(&good), Some(states));
-        let offset = good.len() - 8;
-        let sequence = offset - 8;
-        for (at, bytes) in [
-            (offset, &u64::MAX.to_be_bytes()[..]),
-            (offset, &i64::MAX.to_be_bytes()[..]),
-            (sequence, &u32::MAX.to_be_bytes()[..]),
-        ] {
-            let mut wrong = good.clone();
-            wrong[at..at + bytes.len()].copy_from_slice(bytes);
-            assert_eq!(ProducerStates::decode(&wrong), None);
-        }
-    }
-
-    #[test]
-    fn a_duplicate_within_the_window_gets_its_original_offsets() {
-        let mut states = ProducerStates::default();
-        for i in 0..6 {
-            assert_eq!(states.check(&tag(0, i * 2), 2), Ok(SequenceCheck::Append));
-            append(&mut states, tag(0, i * 2), 2, u64::from(i) * 10);
-        }
-        let duplicate = SequenceCheck::Duplicate {
-            base: Offset::new(10),
-            end: Offset::new(12),
-        };
-        assert_eq!(states.check(&tag(0, 2), 2), Ok(duplicate));
-        let old = SequenceError::Duplicate {
-            got: Sequence::ZERO,
-        };
-        assert_eq!(states.check(&tag(0, 0), 2), Err(old));
-        let gap = SequenceError::OutOfOrder {
-            expected: Sequence::new(12),
-            got: Sequence::new(14),
-        };
-        assert_eq!(states.check(&tag(0, 14), 2), Err(gap));
-    }
-
-    #[test]
-    fn a_newer_epoch_begins_at_zero_and_fences_the_older() {
-        let mut states = ProducerStates::default();
-        append(&mut states, tag(0, 0), 3, 0);
-        assert!(states.check(&tag(1, 3), 1).is_err());
-        assert_eq!(states.check(&tag(1, 0), 1), Ok(SequenceCheck::Append));
-        append(&mut states, tag(1, 0), 1, 3);
-        assert!(matches!(
-            states.check(&tag(0, 3), 1),
-            Err(SequenceError::StaleEpoch { .. })
-        ));
-    }
-
-    #[test]
-    fn a_state_is_decoded_as_it_was_encoded_and_never_from_a_part_of_it() {
-        let mut states = ProducerStates::default();
-        append(&mut states, tag(3, 0), 3, 0);
-        append(&mut states, tag(3, 3), 1, 3);
-        let bytes = states.encode();
-        assert_eq!(ProducerStates::decode(&bytes), Some(states));
-        for cut in 0..bytes.len() {
-            assert_eq!(ProducerStates::decode(&bytes[..cut]), None);
-        }
-    }
-
-    fn silence(states: &mut ProducerStates, rounds: u8) -> usize {
-        (0..rounds).map(|_| states.age()).sum()
-    }
-
-    #[test]
-    fn only_producers_that_are_silent_for_all_rounds_are_forgotten() {
-        let mut states = ProducerStates::default();
-        append(&mut states, tag_of(1, 0, 0), 1, 0);
-        append(&mut states, tag_of(2, 0, 0), 1, 1);
-        assert_eq!(silence(&mut states, SILENT_ROUNDS), 0, "23 whole rounds");
-        append(&mut states, tag_of(2, 0, 1), 1, 2);
-        assert_eq!(states.age(), 1);
-        let known: Vec<u64> = states.iter().map(|state| state.id.get()).collect();
-        assert_eq!(known, [2]);
-        let got = Sequence::new(1);
-        let unknown = Err(SequenceError::UnknownProducer { got });
-        assert_eq!(states.check(&tag_of(1, 0, 1), 1), unknown);
-        assert_eq!(
-            states.check(&tag_of(1, 1, 0), 1),
-            Ok(SequenceCheck::Append),
-            "a new instance is always accepted"
-        );
-        assert_eq!(silence(&mut states, SILENT_ROUNDS), 1);
-        assert_eq!(states, ProducerStates::default());
-    }
-
-    #[test]
-    fn a_decoded_state_starts_counting_silence_again() {
-        let mut states = ProducerStates::default();
-        append(&mut states, tag(0, 0), 1, 0);
-        silence(&mut states, SILENT_ROUNDS);
-        let mut read = ProducerStates::decode(&states.encode()).unwrap();
-        assert_eq!((states.age(), read.age()), (1, 0));
-    }
-
-    #[test]
-    fn a_repeated_first_sequence_drops_the_earlier_batches() {
-        // The leader has forgotten the producer, and the follower has not.
-        let (mut leader, mut follower) = (ProducerStates::default(), ProducerStates::default());
-        for sequence in 0..5 {
-            append(&mut follower, tag(0, sequence), 1, u64::from(sequence));
-        }
-        assert_eq!(leader.check(&tag(0, 0), 1), Ok(SequenceCheck::Append));
-        append(&mut leader, tag(0, 0), 1, 5);
-        append(&mut follower, tag(0, 0), 1, 5);
-        assert_eq!(follower, leader);
-        // This is a new batch, not a duplicate of the one at offset 1.
-        assert_eq!(follower.check(&tag(0, 1), 1), Ok(SequenceCheck::Append));
-    }
-
-    #[test]
-    fn a_sequence_that_wraps_to_zero_keeps_the_earlier_batches() {
-        let mut states = ProducerStates::default();
-        let last = i32::MAX as u32;
-        append(&mut states, tag(0, last), 1, 0);
-        append(&mut states, tag(0, 0), 1, 1);
-        let duplicate = SequenceCheck::Duplicate {
-            base: Offset::ZERO,
-            end: Offset::new(1),
-        };
-        assert_eq!(states.check(&tag(0, last), 1), Ok(duplicate));
-    }
-
-    #[test]
-    fn above_the_limit_the_producer_with_the_oldest_last_batch_is_forgotten() {
-        let mut states = ProducerStates::default();
-        let count = PRODUCERS_MAX as u64;
-        for id in 0..count {
-            append(&mut states, tag_of(id, 0, 0), 1, id);
-        }
-        append(&mut states, tag_of(0, 0, 1), 1, count);
-        append(&mut states, tag_of(count, 0, 0), 1, count + 1);
-        assert_eq!(states.len(), PRODUCERS_MAX);
-        let forgotten = |id: u64| states.check(&tag_of(id, 0, 1), 1).is_err();
-        assert!(!forgotten(0) && forgotten(1) && !forgotten(2) && !forgotten(count));
-    }
-}
+mod tests;

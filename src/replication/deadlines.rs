@@ -49,7 +49,8 @@ impl<F: Faults> ReplicaLeader<F> {
             at.max(ticked_at + RETRY)
         });
         let others = self.expires_at.into_iter().chain(retry).chain(resigns);
-        others.chain(horizon).chain(followers).min()
+        let aborts = self.transactions.next_abort;
+        others.chain(horizon).chain(aborts).chain(followers).min()
     }
 
     /// When an in-sync follower has to be proposed out of the ISR, if nothing happens until then. `None` while it has

@@ -9,11 +9,11 @@ use quorate_log::{
     CompactionTicket, Damage, Dir, FileWork, FlushDone, FlushTicket, LogError, LogReader, LogSlice,
     LogStart, ReadError, RepairTicket, Repaired,
 };
-use quorate_metadata::Command;
+use quorate_metadata::{Command, Transactions};
 use quorate_record::Batch;
 use quorate_types::{
-    Acks, ByteSize, ErrorCode, LeaderEpoch, NodeId, Offset, ProducerEpoch, Sequence,
-    SubscriptionId, Timestamp,
+    Acks, ByteSize, ErrorCode, LeaderEpoch, NodeId, Offset, ProducerEpoch, ProducerId, Sequence,
+    SubscriptionId, Timestamp, TransactionKey,
 };
 
 use crate::messages::{FollowerMessage, LeaderMessage};
@@ -123,6 +123,8 @@ pub struct Context<'a> {
     pub cluster_time: Option<Timestamp>,
     /// The streams to and from other nodes.
     pub streams: &'a dyn Streams,
+    /// The transactions in the node's newest image. It is at least as new as every [`PartitionView`].
+    pub transactions: &'a Transactions,
 }
 
 /// For a step on a thread that does not know the streams: nothing can be sent, and no peer has confirmed anything.
@@ -268,6 +270,8 @@ pub enum Event {
     Compacted(Result<bool, LogError>),
     /// A repair has ended.
     Repaired(Result<Repaired, String>),
+    /// The image shows a change of a producer that was named in [`Action::WatchProducer`].
+    ProducerChanged(ProducerId),
     /// Time has passed.
     Tick,
 }
@@ -306,6 +310,11 @@ pub enum Action<D: Dir> {
         /// The in-sync replicas.
         sources: Vec<NodeId>,
     },
+    /// Report the next change of this transactional producer in the image with [`Event::ProducerChanged`]
+    /// ([`Hosting::watch`](crate::Hosting::watch)).
+    WatchProducer(ProducerId),
+    /// Propose to abort this transaction (TX-9). Nobody waits for the outcome.
+    AbortTransaction(TransactionKey),
     /// Publish the leader epochs and the data losses to readers again: the role has changed, the log
     /// was truncated, or the image shows another loss.
     PublishHistory,
@@ -388,6 +397,21 @@ pub enum ProduceError {
     /// A newer instance of the producer exists.
     #[error("a newer instance of this producer has epoch {current}")]
     StaleProducerEpoch { current: ProducerEpoch },
+    /// The batch's transaction is not the open one of its producer (TX-4).
+    #[error(
+        "the transaction of {0} has ended, for example at its timeout or because another instance has taken over: \
+         abort it and begin a new one"
+    )]
+    TransactionEnded(TransactionKey),
+    /// A batch of a transaction was sent with `acks=0` or `acks=1`.
+    #[error("a transaction needs acks=all")]
+    TransactionNeedsAcks,
+    /// The partition has as many open transactions as allowed (TX-8).
+    #[error("the partition has {0} open transactions: try again when some have ended")]
+    TooManyTransactions(usize),
+    /// The log has another transaction of the batch's producer, which waits for its abort (TX-9).
+    #[error("the transaction of {0} is still open in the partition: try again")]
+    EarlierTransactionOpen(TransactionKey),
     /// This leader has lost contact with the controller and may have been replaced (R6).
     #[error("the leader has lost contact with the controller and accepts only acks=all")]
     ControllerSilent,
@@ -432,7 +456,9 @@ impl ProduceError {
             }
             Self::FencedEpoch { .. } => ErrorCode::FencedLeaderEpoch,
             Self::UnknownEpoch { .. } => ErrorCode::UnknownLeaderEpoch,
-            Self::NotEnoughReplicas { .. } => ErrorCode::NotEnoughReplicas,
+            Self::NotEnoughReplicas { .. }
+            | Self::TooManyTransactions(_)
+            | Self::EarlierTransactionOpen(_) => ErrorCode::NotEnoughReplicas,
             Self::TimedOut => ErrorCode::RequestTimedOut,
             Self::Throttled => ErrorCode::ThrottlingQuotaExceeded,
             Self::TooLarge { .. } => ErrorCode::MessageTooLarge,
@@ -441,7 +467,10 @@ impl ProduceError {
             Self::OutOfOrderSequence { .. } => ErrorCode::OutOfOrderSequenceNumber,
             Self::DuplicateSequence { .. } => ErrorCode::DuplicateSequenceNumber,
             Self::UnknownProducer { .. } => ErrorCode::UnknownProducerId,
-            Self::StaleProducerEpoch { .. } => ErrorCode::InvalidProducerEpoch,
+            Self::StaleProducerEpoch { .. } | Self::TransactionEnded(_) => {
+                ErrorCode::InvalidProducerEpoch
+            }
+            Self::TransactionNeedsAcks => ErrorCode::InvalidRequiredAcks,
             Self::ControllerSilent | Self::NoLease => ErrorCode::BrokerNotAvailable,
             Self::DiskFull { .. } | Self::Storage(_) => ErrorCode::KafkaStorageError,
         }

@@ -1,6 +1,6 @@
 //! What readers of a partition ask its leader for, and why it refuses.
 
-use quorate_types::{ErrorCode, LeaderEpoch, Offset, Timestamp};
+use quorate_types::{ErrorCode, Isolation, LeaderEpoch, Offset, Timestamp};
 
 /// Where to read on in a partition, and what the caller knows about it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -16,6 +16,8 @@ pub struct FetchPosition {
     /// The newest leader epoch that the caller knows. The fetch fails if later unclean elections have
     /// lost records that the caller has read or would read next (R7).
     pub seen_epoch: Option<LeaderEpoch>,
+    /// Whether the read ends at the last stable offset or at the high watermark.
+    pub isolation: Isolation,
 }
 
 /// The kind of offset that a caller looks up.
@@ -23,7 +25,7 @@ pub struct FetchPosition {
 pub enum OffsetPosition {
     /// The log start offset.
     Earliest,
-    /// The high watermark.
+    /// Where reads end: the last stable offset or the high watermark.
     Latest,
     /// The offset of the first record with this timestamp or a later one.
     Timestamp(Timestamp),

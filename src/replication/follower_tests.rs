@@ -122,6 +122,7 @@ fn context() -> Context<'static> {
         controller_contact: Duration::ZERO,
         cluster_time: None,
         streams: &NoStreams,
+        transactions: Box::leak(Box::default()),
     }
 }
 

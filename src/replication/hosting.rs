@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_metadata::{Command, Delta, MetadataImage, Registration};
-use quorate_types::{BrokerEpoch, NodeId, TopicName, TopicPartition};
+use quorate_types::{BrokerEpoch, NodeId, ProducerId, TopicName, TopicPartition};
 
 use crate::events::{ProposalId, ProposalResult};
 use crate::offline_replicas::OfflineReplicas;
@@ -21,6 +21,8 @@ pub enum HostingAction {
     Delete(BTreeSet<TopicPartition>, &'static str),
     /// Pass [`Hosting::view_of`] to the replica with [`Event::View`](crate::Event::View), before its next event.
     View(TopicPartition),
+    /// Pass [`Event::ProducerChanged`](crate::Event::ProducerChanged) to the replica.
+    ProducerChanged(TopicPartition, ProducerId),
     /// Propose a command about a replica that is not hosted, and report its outcome with
     /// [`Hosting::on_proposal_ended`].
     Propose {
@@ -63,6 +65,8 @@ pub struct Hosting {
     lost: BTreeSet<TopicPartition>,
     /// Whether the replicas that are not assigned to this node have been deleted, once per start (R14).
     strays_deleted: bool,
+    /// The partitions whose leaders wait for the next change of a transactional producer.
+    watchers: BTreeMap<ProducerId, BTreeSet<TopicPartition>>,
 }
 
 impl Hosting {
@@ -79,6 +83,7 @@ impl Hosting {
             offline: OfflineReplicas::new(retry),
             lost: BTreeSet::new(),
             strays_deleted: false,
+            watchers: BTreeMap::new(),
         }
     }
 
@@ -153,6 +158,24 @@ impl Hosting {
         }
         self.update(&changed, now, out);
         self.delete_strays(out);
+        if !self.watchers.is_empty() {
+            for id in self.image.transactions().changed_since(old.transactions()) {
+                let partitions = self.watchers.remove(&id).into_iter().flatten();
+                out.extend(
+                    partitions.map(|partition| HostingAction::ProducerChanged(partition, id)),
+                );
+            }
+        }
+    }
+
+    /// The partitions that may have open transactions.
+    pub fn watched_partitions(&self) -> BTreeSet<TopicPartition> {
+        self.watchers.values().flatten().copied().collect()
+    }
+
+    /// Carries out [`Action::WatchProducer`](crate::Action::WatchProducer).
+    pub fn watch(&mut self, partition: TopicPartition, producer: ProducerId) {
+        self.watchers.entry(producer).or_default().insert(partition);
     }
 
     /// The logs of an [`HostingAction::Open`] are open, or could not be opened.

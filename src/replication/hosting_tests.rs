@@ -26,7 +26,9 @@ fn logs(actions: Vec<HostingAction>) -> (Vec<TopicPartition>, Vec<TopicPartition
         match action {
             HostingAction::Open(logs) => open.extend(logs.into_iter().map(|(id, _)| id)),
             HostingAction::Delete(ids, _) => delete.extend(ids),
-            HostingAction::View(..) | HostingAction::Propose { .. } => {}
+            HostingAction::View(..)
+            | HostingAction::Propose { .. }
+            | HostingAction::ProducerChanged(..) => {}
         }
     }
     (open, delete)

@@ -17,6 +17,7 @@ use crate::messages::{
     Accepted, Ack, Diverged, LeaderMessage, OutOfRange, Subscribe, SubscriptionError,
 };
 use crate::view::PartitionView;
+use crate::watched_transactions::WatchedTransactions;
 
 const MINUTE: Duration = Duration::from_secs(60);
 /// A follower that was silent this often within a minute returns to the ISR later.
@@ -203,6 +204,7 @@ pub(crate) struct ReplicaLeader<F> {
     /// Below this offset, this log may have lost tombstones before the last unclean election, which has reset the tombstone
     /// horizon.
     pub(crate) unclean_horizon: Offset,
+    pub(crate) transactions: WatchedTransactions,
     _faults: PhantomData<F>,
 }
 
@@ -223,6 +225,7 @@ impl<F: Faults> ReplicaLeader<F> {
             proposed_horizon: None,
             horizon_since: Duration::ZERO,
             unclean_horizon: Offset::ZERO,
+            transactions: WatchedTransactions::default(),
             _faults: PhantomData,
         };
         leader.sync_followers(epoch_start, now);

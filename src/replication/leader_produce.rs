@@ -28,6 +28,13 @@ impl<F: Faults> ReplicaLeader<F> {
         produce: Produce,
         out: &mut Vec<Action<D>>,
     ) -> AppendOutcome {
+        let transaction = produce.batch.header().transaction();
+        // The marker of the producer's last transaction comes before the next one (TX-5).
+        if let Some(key) = transaction
+            && let Err(error) = self.close_if_decided(cx, log, key.id)
+        {
+            return AppendOutcome::Failed(error.to_string());
+        }
         match self.check(cx, log, timing, &produce) {
             Err(error) => AppendOutcome::Refused(error),
             Ok(SequenceCheck::Duplicate { base, end }) => {
@@ -69,6 +76,9 @@ impl<F: Faults> ReplicaLeader<F> {
                     }
                     Err(error) => return AppendOutcome::Failed(error.to_string()),
                 }
+                if let Some(key) = transaction {
+                    self.transactions.on_append(key);
+                }
                 let (base, end) = (batch.base_offset(), batch.end_offset());
                 self.answer_or_delay(log, id, acks, deadline, base, end, append_time, out);
                 AppendOutcome::Accepted
@@ -102,10 +112,7 @@ impl<F: Faults> ReplicaLeader<F> {
                 limit,
             });
         }
-        if header.is_control || header.is_transactional {
-            let why = "control batches and transactions are not supported";
-            return Err(ProduceError::InvalidRecord(why.to_owned()));
-        }
+        let since = Self::check_transaction(cx, log, header, produce.acks)?;
         if cx.now.saturating_sub(cx.controller_contact) > timing.session_timeout {
             if produce.acks != Acks::All {
                 return Err(ProduceError::ControllerSilent);
@@ -121,7 +128,7 @@ impl<F: Faults> ReplicaLeader<F> {
             None => SequenceCheck::Append,
             Some(tag) => log
                 .producers()
-                .check(tag, header.offset_count())
+                .check(tag, header.offset_count(), since.unwrap_or(tag.key()))
                 .map_err(|error| match error {
                     SequenceError::OutOfOrder { expected, got } => {
                         ProduceError::OutOfOrderSequence { expected, got }

@@ -29,10 +29,12 @@ mod hosting_tests;
 mod idempotence_tests;
 #[cfg(test)]
 mod isolation_tests;
+mod kept_epochs;
 mod leader;
 mod leader_isr;
 mod leader_produce;
 mod leader_push;
+mod leader_transactions;
 #[cfg(test)]
 mod loss_tests;
 mod messages;
@@ -50,10 +52,12 @@ mod replica_repair;
 mod replica_reports;
 mod replica_role;
 mod retention;
+mod settlement;
 mod tenure;
 #[cfg(test)]
 mod test_cluster;
 mod view;
+mod watched_transactions;
 
 pub use beats::{Beats, DueBeats};
 pub use events::{
@@ -62,11 +66,13 @@ pub use events::{
 };
 pub use fetch::{FetchError, FetchPosition, ListedOffset, OffsetPosition};
 pub use hosting::{Hosting, HostingAction, OpenFailure};
+pub use kept_epochs::{ClientConnection, KeptEpochError, KeptEpochs, KeptRequest};
 pub use messages::{
     Accepted, Ack, Batches, Beat, BeatAnswer, Diverged, FollowerMessage, Heartbeat, LeaderMessage,
     OutOfRange, Subscribe, SubscriptionError, ToFollower, ToLeader, Unsubscribe,
 };
 pub use reads::{ReadHistory, ReadView, Readable};
 pub use replica::Replica;
+pub use settlement::Settlement;
 pub use tenure::Tenure;
 pub use view::PartitionView;

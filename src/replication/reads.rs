@@ -9,7 +9,7 @@ use std::ops::Deref;
 use quorate_log::Dir;
 use quorate_metadata::DataLoss;
 use quorate_record::LeaderEpochCache;
-use quorate_types::{Fault, Faults, LeaderEpoch, Offset, Timestamp};
+use quorate_types::{Fault, Faults, Isolation, LeaderEpoch, Offset, Timestamp};
 
 use crate::divergence::diverges_at;
 use crate::fetch::{FetchError, FetchPosition, ListedOffset, OffsetPosition};
@@ -27,6 +27,10 @@ pub struct ReadView {
     pub settled_start: Offset,
     pub log_end: Offset,
     pub high_watermark: Offset,
+    /// Every transaction with records below it has a marker (TX-6).
+    pub last_stable: Offset,
+    /// Whether a read may meet transaction markers.
+    pub has_markers: bool,
     /// Leader epoch of the last unclean election, and the newest loss on record.
     pub unclean: Option<(LeaderEpoch, Option<DataLoss>)>,
 }
@@ -68,6 +72,12 @@ impl<D: Dir> Replica<D> {
             settled_start: self.settled_start().unwrap_or_default(),
             log_end: log.log_end(),
             high_watermark: log.high_watermark(),
+            last_stable: if D::Faults::has(Fault::LsoIsHw) {
+                log.high_watermark()
+            } else {
+                log.last_stable()
+            },
+            has_markers: log.producers().markers_end() > log.start().batch,
             unclean: registration
                 .and_then(|known| Some((known.unclean_epoch?, known.losses.last().copied()))),
         }
@@ -101,6 +111,14 @@ impl ReadView {
         }
     }
 
+    /// Where reads end.
+    pub fn end_for(&self, isolation: Isolation) -> Offset {
+        match isolation {
+            Isolation::Committed => self.last_stable,
+            Isolation::Uncommitted => self.high_watermark,
+        }
+    }
+
     /// Decides what a reader may read next. Calls `history` only if the decision depends on it.
     ///
     /// # Errors
@@ -116,7 +134,7 @@ impl ReadView {
         let mut up_to = if F::has(Fault::ReadUncommitted) {
             log_end
         } else {
-            self.high_watermark
+            self.end_for(position.isolation)
         };
         if last.is_some() || self.unclean.is_some() {
             let past = history();
@@ -163,19 +181,20 @@ impl ReadView {
         Ok(self.high_watermark)
     }
 
-    /// The answer to an offset lookup. `found` is the record that a lookup by time has found below the high watermark.
+    /// The answer to an offset lookup. `found` is the record that a lookup by time has found below the end of reads.
     ///
     /// # Errors
     /// Those of [`Self::latest`].
     pub fn listed(
         &self,
         position: OffsetPosition,
+        isolation: Isolation,
         found: Option<(Offset, Timestamp)>,
     ) -> Result<ListedOffset, FetchError> {
         let offset = match (position, found) {
             (OffsetPosition::Earliest, _) => Some(self.log_start),
             (_, Some((offset, _))) => Some(offset),
-            (OffsetPosition::Latest, None) => Some(self.latest()?),
+            (OffsetPosition::Latest, None) => Some(self.latest()?.min(self.end_for(isolation))),
             // There may be committed records above the high watermark.
             (_, None) => self.latest().map(|_| None)?,
         };

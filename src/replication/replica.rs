@@ -232,6 +232,11 @@ impl<D: Dir> Replica<D> {
             Event::DeleteBefore { epoch, start } => self.delete_before(cx, epoch, start, out),
             Event::Compacted(result) => self.on_compacted(cx, result, out),
             Event::Repaired(result) => self.on_repaired(cx, result, out),
+            Event::ProducerChanged(id) => {
+                if let Role::Leader(leader) = &mut self.role {
+                    leader.transactions.unchecked.insert(id);
+                }
+            }
             Event::Tick => self.tick(cx, out),
         }
     }
@@ -290,11 +295,17 @@ impl<D: Dir> Replica<D> {
         }
     }
 
-    /// Runs after every change. It proposes ISR changes, advances the high watermark, answers
+    /// Runs after every change. It appends transaction markers, proposes ISR changes, advances the high watermark, answers
     /// requests, sends records to followers or an ack to the leader, subscribes, and starts the
     /// next flush. It depends only on the current state, so one call can follow several events and
     /// send one message for all of them.
     pub fn settle(&mut self, cx: &Context<'_>, out: &mut Vec<Action<D>>) {
+        if let Role::Leader(leader) = &mut self.role
+            && let Err(error) = leader.settle_transactions(cx, &mut self.log, &self.timing, out)
+        {
+            self.on_disk_failure(cx, &error.to_string(), out);
+        }
+        self.log.note_committed_markers();
         self.expire_records(cx, out);
         self.compact_if_due(cx, out);
         self.repair_if_possible(cx, out);
@@ -324,7 +335,7 @@ impl<D: Dir> Replica<D> {
             }
             Role::Idle | Role::Failed(_) | Role::Damaged => {}
         }
-        self.report_unclean_start(cx.now);
+        self.report_unclean_start(cx);
         self.send_quorum_report(cx.now, out);
         self.start_flush(cx.now, out);
         if !self.log.producers().is_empty() {

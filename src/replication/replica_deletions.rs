@@ -43,7 +43,7 @@ impl<D: Dir> Replica<D> {
         let time = retention_time(cx, &self.timing);
         let segments = self.log.reader().segments(time.unwrap_or(cx.wall));
         let by_age = time.filter(|_| is_due);
-        let committed = self.log.high_watermark().min(self.log.flushed_end());
+        let committed = self.log.last_stable().min(self.log.flushed_end());
         let ends = (self.log.log_end(), committed);
         let expired = find_expired(&segments, ends, settings, by_age);
         let next = expired

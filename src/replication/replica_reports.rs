@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use quorate_log::Dir;
-use quorate_metadata::{Command, ReportDataLoss};
+use quorate_metadata::{Command, ReportDataLoss, TransactionStatus};
 use quorate_types::{BrokerEpoch, Fault, Faults};
 use tracing::warn;
 
@@ -115,8 +115,9 @@ impl<D: Dir> Replica<D> {
 
     /// R7: reports the offset at which the history chosen by an unclean election begins. Every
     /// later leader repeats the report until the image shows it, because the first leader may have
-    /// failed.
-    pub(crate) fn report_unclean_start(&mut self, now: Duration) {
+    /// failed. A transaction whose marker went with the election, and whose outcome is forgotten, is lost from its first
+    /// record on (TX-9).
+    pub(crate) fn report_unclean_start(&mut self, cx: &Context<'_>) {
         let Role::Leader(leader) = &self.role else {
             return;
         };
@@ -130,17 +131,22 @@ impl<D: Dir> Replica<D> {
             return;
         }
         let began = self.log.epochs().start_of(unclean_epoch);
+        let open = self.log.producers().open_transactions();
+        let unknown =
+            open.filter(|it| cx.transactions.status(it.key) == TransactionStatus::Unknown);
         let report = ReportDataLoss {
             partition: self.id,
             node: self.me,
             broker_epoch: view.my_epoch,
             unclean_epoch,
-            from: began.unwrap_or(leader.epoch_start),
+            from: unknown
+                .map(|it| it.first_offset)
+                .fold(began.unwrap_or(leader.epoch_start), Ord::min),
             to: None,
         };
         if self.quorum_report.is_none() {
             self.loss_reported_at = Some(view.applied);
-            self.report_loss(now, report);
+            self.report_loss(cx.now, report);
         }
     }
 

@@ -10,6 +10,7 @@ use crate::leader::ReplicaLeader;
 use crate::leader_isr::format_nodes;
 use crate::replica::{Replica, Role};
 use crate::view::PartitionView;
+use crate::watched_transactions::WatchedTransactions;
 
 impl<D: Dir> Replica<D> {
     /// Takes a newer registration and changes the role accordingly.
@@ -145,6 +146,7 @@ impl<D: Dir> Replica<D> {
         }
         let mut leader = Box::new(ReplicaLeader::new(view, epoch_start, cx.now));
         leader.note_unclean_horizon(&self.log);
+        leader.transactions = WatchedTransactions::of(&self.log);
         for (from, (stream, subscribe)) in std::mem::take(&mut self.parked) {
             if subscribe.leader_epoch == epoch {
                 leader.on_subscribe(cx, &self.log, stream, from, &subscribe, out);

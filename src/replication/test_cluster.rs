@@ -360,6 +360,7 @@ impl Cluster {
             controller_contact: self.contact,
             cluster_time: self.cluster_time,
             streams: &self.streams,
+            transactions: self.image.transactions(),
         };
         let Some(state) = self.nodes.get_mut(&id) else {
             return;
@@ -416,6 +417,9 @@ impl Cluster {
                 Action::Read(ticket) => self
                     .events
                     .push_back((id, Event::Read(ticket.run(|_| Box::new(()))))),
+                Action::WatchProducer(_) | Action::AbortTransaction(_) => {
+                    unreachable!("the simulator has the transactions")
+                }
                 Action::FileWork(work) => work.run().unwrap(),
                 Action::Compact(ticket) => {
                     let result = ticket.run(OffsetMap::new(1_000), || true);

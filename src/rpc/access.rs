@@ -51,6 +51,8 @@ fn rule_of(path: &str) -> Option<MethodRule> {
         | "Groups/Subscribe"
         | "Groups/Heartbeat"
         | "Groups/CommitOffsets"
+        | "Transactions/ProduceTransaction"
+        | "Transactions/EndTransaction"
         | "Cluster/Describe"
         | "Security/Alter" => Named(None),
         "Producer/InitProducer"
@@ -59,6 +61,8 @@ fn rule_of(path: &str) -> Option<MethodRule> {
         | "Groups/List"
         | "Groups/Describe"
         | "Groups/Delete"
+        | "Transactions/List"
+        | "Transactions/Abort"
         | "Admin/CreateTopic"
         | "Admin/AlterTopic"
         | "Admin/AddPartitions"

@@ -38,6 +38,7 @@ impl Edge {
         // The stream reads wherever the partitions are led.
         let reading = caller.forwarding();
         let starts = partition_starts(request, topic.partitions)?;
+        let isolation = quorate_wire::isolation(request.isolation).map_err(invalid_request)?;
         let max_bytes = max_fetch_bytes(request.max_bytes);
         let has_permit_each = starts.len() <= READ_PERMITS;
         let read_permits = read_permits();
@@ -51,6 +52,7 @@ impl Edge {
                 max_bytes,
                 &read_permits,
             );
+            reader.isolation = isolation;
             reader.until_end = request.until_end;
             reader.as_batches = request.batches;
             reader.response_limit = response_limit(request.receive_limit_bytes);

@@ -10,7 +10,7 @@ use quorate_gateway::{
 use quorate_proto::v1;
 use quorate_proto::v1::consumer_server::Consumer;
 use quorate_types::{ErrorCode, LeaderEpoch, Offset, PartitionId, Timestamp};
-use quorate_wire::ErrorInfo;
+use quorate_wire::{ErrorInfo, isolation};
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -86,6 +86,7 @@ impl Edge {
             current_epoch: leader_epoch(request.current_leader_epoch)?,
             last_fetched_epoch: leader_epoch(request.last_fetched_epoch)?,
             seen_epoch: leader_epoch(request.seen_leader_epoch)?,
+            isolation: isolation(request.isolation).map_err(invalid_request)?,
         };
         let limits = FetchLimits {
             min_bytes: request.min_bytes as usize,
@@ -141,6 +142,7 @@ impl Edge {
             position,
             current_epoch: leader_epoch(request.current_leader_epoch)?,
             is_confirmed: !request.unconfirmed,
+            isolation: isolation(request.isolation).map_err(invalid_request)?,
         };
         let listed = caller.logs().list_offset(&partition, lookup).await?;
         Ok(v1::ListOffsetsResponse {

@@ -9,6 +9,7 @@ use quorate_types::NodeId;
 use tokio::sync::Semaphore;
 
 use crate::peers::Peers;
+use crate::produce_forwarding::ProduceForwarder;
 use crate::subscriptions::Subscriptions;
 
 /// Batches that are decompressed at a time for `Consume` and `Subscribe`. Each may use 64 MiB.
@@ -58,6 +59,7 @@ struct EdgeState {
     streamed_fetches: Semaphore,
     subscriptions: Subscriptions,
     decompressions: Semaphore,
+    transaction_writes: ProduceForwarder,
 }
 
 impl Edge {
@@ -72,6 +74,7 @@ impl Edge {
                 streamed_fetches: Semaphore::new(MAX_STREAMED_FETCHES),
                 decompressions: Semaphore::new(MAX_DECOMPRESSIONS),
                 subscriptions: Subscriptions::default(),
+                transaction_writes: ProduceForwarder::default(),
                 config,
             }),
         }
@@ -117,6 +120,11 @@ impl Edge {
     /// Permits to decompress a batch.
     pub(crate) fn decompressions(&self) -> &Semaphore {
         &self.state.decompressions
+    }
+
+    /// One stream to each leader for all transactions that this node makes.
+    pub(crate) fn transaction_writes(&self) -> &ProduceForwarder {
+        &self.state.transaction_writes
     }
 
     pub(crate) fn config(&self) -> &EdgeConfig {

@@ -17,7 +17,8 @@ use tonic::Code;
 /// The label of all paths that are not a method of the protocol.
 const OTHER: &str = "other";
 /// The methods whose requests carry records.
-const PRODUCE_METHODS: [&str; 2] = [
+const PRODUCE_METHODS: [&str; 3] = [
+    "quorate.v1.Transactions/ProduceTransaction",
     "quorate.v1.Producer/Produce",
     "quorate.v1.Producer/ProduceStream",
 ];

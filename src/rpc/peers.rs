@@ -9,6 +9,7 @@ use prost::Message;
 use quorate_auth::Login;
 use quorate_broker::{
     FetchLimits, FetchPosition, Fetched, ListedOffset, LogDescription, OffsetPosition,
+    PartitionTransaction,
 };
 use quorate_gateway::{Forward, ForwardError, OffsetLookup, PartitionMetadata};
 use quorate_insight::{HistoryPart, HistoryQuery, NodeReport, OtherNodes};
@@ -19,7 +20,7 @@ use quorate_proto::v1;
 use quorate_proto::v1::producer_client::ProducerClient;
 use quorate_quorum::QuorumDescription;
 use quorate_types::{Endpoint, ErrorCode, LeaderEpoch, NodeId, Offset, RequestError, Timestamp};
-use quorate_wire::{FORWARDED, FORWARDED_LOGIN, was_not_sent};
+use quorate_wire::{FORWARDED, FORWARDED_LOGIN, isolation_to_proto, was_not_sent};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::client::Grpc;
@@ -30,6 +31,7 @@ use tonic_prost::ProstCodec;
 
 use crate::describe;
 use crate::history;
+use crate::open_transactions::partitions_of;
 use crate::status::from_status;
 
 /// The methods that nodes call for themselves, too.
@@ -38,6 +40,7 @@ pub(crate) const LIST_OFFSETS: &str = "/quorate.v1.Consumer/ListOffsets";
 pub(crate) const DESCRIBE_LOG: &str = "/quorate.v1.Cluster/DescribeLog";
 const DESCRIBE: &str = "/quorate.v1.Cluster/Describe";
 const DESCRIBE_NODE: &str = "/quorate.v1.Cluster/DescribeNode";
+const LIST_TRANSACTIONS: &str = "/quorate.v1.Transactions/List";
 const READ_HISTORY: &str = "/quorate.v1.Cluster/ReadHistory";
 
 /// Why a request to a node that was fenced meanwhile has no answer.
@@ -211,6 +214,7 @@ impl Forward for Peers {
             current_leader_epoch: position.current_epoch.map(LeaderEpoch::to_signed),
             last_fetched_epoch: position.last_fetched_epoch.map(LeaderEpoch::to_signed),
             seen_leader_epoch: position.seen_epoch.map(LeaderEpoch::to_signed),
+            isolation: isolation_to_proto(position.isolation),
         };
         let answer: v1::FetchResponse = self
             .call(
@@ -231,6 +235,9 @@ impl Forward for Peers {
             next: offset(answer.next_offset)?,
             last_epoch: answer.last_epoch.map(epoch).transpose()?,
             high_watermark: offset(answer.high_watermark)?,
+            // The leader has left out what this reader may not see.
+            last_stable: offset(answer.high_watermark)?,
+            aborted: None,
             log_start: offset(answer.log_start_offset)?,
             leader_epoch: epoch(answer.leader_epoch)?,
             diverging: diverging.transpose()?,
@@ -258,6 +265,7 @@ impl Forward for Peers {
             current_leader_epoch: lookup.current_epoch.map(LeaderEpoch::to_signed),
             position: Some(position),
             unconfirmed: !lookup.is_confirmed,
+            isolation: isolation_to_proto(lookup.isolation),
         };
         let answer: v1::ListOffsetsResponse = self
             .call(to, LIST_OFFSETS, message, NETWORK_TIMEOUT, client)
@@ -285,6 +293,17 @@ impl Forward for Peers {
         describe::log_from_proto(&answer.await?).map_err(malformed)
     }
 
+    async fn open_transactions(
+        &self,
+        to: &Endpoint,
+    ) -> Result<Vec<PartitionTransaction>, ForwardError> {
+        let (message, own) = (v1::ListTransactionsRequest { local: true }, &Login::node());
+        let answer: v1::ListTransactionsResponse = self
+            .call(to, LIST_TRANSACTIONS, message, NETWORK_TIMEOUT, own)
+            .await?;
+        Ok(answer.transactions.iter().flat_map(partitions_of).collect())
+    }
+
     async fn describe_quorum(
         &self,
         to: &Endpoint,
@@ -300,6 +319,10 @@ impl Forward for Peers {
 
 #[tonic::async_trait]
 impl OtherNodes for Peers {
+    async fn open_transactions(&self, at: &Endpoint) -> Option<Vec<PartitionTransaction>> {
+        Forward::open_transactions(self, at).await.ok()
+    }
+
     async fn describe_node(&self, node: NodeId, at: &Endpoint) -> Result<NodeReport, RequestError> {
         let message = v1::DescribeNodeRequest::default();
         let own = &Login::node();

@@ -136,7 +136,7 @@ impl Edge {
         }
     }
 
-    async fn start_produce(
+    pub(crate) async fn start_produce(
         &self,
         mut request: v1::ProduceRequest,
         caller: &Caller,

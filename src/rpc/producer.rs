@@ -3,19 +3,21 @@
 use quorate_gateway::Caller;
 use quorate_proto::v1;
 use quorate_proto::v1::producer_server::Producer;
-use quorate_types::{ErrorCode, ProducerEpoch, ProducerId};
-use quorate_wire::{ErrorInfo, WireError};
+use quorate_types::{ErrorCode, ProducerEpoch, ProducerId, TransactionKey};
+use quorate_wire::{ErrorInfo, transaction_key};
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::access::caller_of;
 use crate::edge::Edge;
+use crate::peers::milliseconds;
 use crate::produce_stream::{self, ProduceResponses};
 use crate::status::{invalid_request, to_status};
 
+/// As in Kafka.
+const DEFAULT_TRANSACTION_TIMEOUT_MS: u32 = 60_000;
+
 /// The producer id and epoch with which the client wrote until now; none for a new producer.
-fn previous_id(
-    request: &v1::InitProducerRequest,
-) -> Result<Option<(ProducerId, ProducerEpoch)>, ErrorInfo> {
+fn previous_id(request: &v1::InitProducerRequest) -> Result<Option<TransactionKey>, ErrorInfo> {
     let (id, epoch) = match (request.producer_id, request.producer_epoch) {
         (None, None) => return Ok(None),
         (Some(id), Some(epoch)) => (id, epoch),
@@ -24,9 +26,9 @@ fn previous_id(
             return Err(ErrorInfo::new(ErrorCode::InvalidRequest, message));
         }
     };
-    let parsed = ProducerId::from_signed(id).map_err(|_| WireError::Range("producer_id"));
-    let both = parsed.and_then(|previous| Ok((previous, quorate_wire::producer_epoch(epoch)?)));
-    both.map(Some).map_err(invalid_request)
+    transaction_key(id, epoch)
+        .map(Some)
+        .map_err(invalid_request)
 }
 
 impl Edge {
@@ -35,8 +37,21 @@ impl Edge {
         request: &v1::InitProducerRequest,
         caller: &Caller,
     ) -> Result<(ProducerId, ProducerEpoch), ErrorInfo> {
-        match previous_id(request)? {
-            Some((id, epoch)) => Ok(caller.bump_producer_epoch(id, epoch).await?),
+        let previous = previous_id(request)?;
+        if let Some(name) = &request.transactional_id {
+            let timeout_ms = match request.transaction_timeout_ms {
+                0 => milliseconds(self.gateway().config().max_transaction_timeout)
+                    .min(DEFAULT_TRANSACTION_TIMEOUT_MS),
+                chosen => chosen,
+            };
+            let key = caller
+                .transactions()
+                .init(name, timeout_ms, previous)
+                .await?;
+            return Ok((key.id, key.epoch));
+        }
+        match previous {
+            Some(key) => Ok(caller.bump_producer_epoch(key.id, key.epoch).await?),
             None => Ok((caller.allocate_producer_id().await?, ProducerEpoch::ZERO)),
         }
     }

@@ -141,7 +141,8 @@ pub(crate) fn records_to_batch(
         return Err(WireError::NoRecords);
     }
     let mut builder = BatchBuilder::new(Compression::None);
-    if let Some(tag) = producer_tag(request)? {
+    let producer = producer_tag(request)?;
+    if let Some(tag) = producer {
         builder = builder.producer(tag);
     }
     for record in records {
@@ -161,7 +162,11 @@ pub(crate) fn records_to_batch(
             &headers,
         );
     }
-    Ok(builder.build())
+    match producer {
+        _ if !request.transactional => Ok(builder.build()),
+        Some(tag) => Ok(builder.build().in_transaction(tag)),
+        None => Err(WireError::HalfProducer),
+    }
 }
 
 /// The producer that the fields of a request name.

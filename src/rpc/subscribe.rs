@@ -13,7 +13,6 @@ mod credit;
 mod heartbeats;
 mod options;
 mod readers;
-mod retry;
 
 use std::pin::Pin;
 

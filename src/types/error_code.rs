@@ -173,8 +173,24 @@ error_codes! {
     PolicyViolation = ("POLICY_VIOLATION", 44), retriable: false;
     /// These brokers cannot be the replicas of the partitions.
     InvalidReplicaAssignment = ("INVALID_REPLICA_ASSIGNMENT", 39), retriable: false;
-    /// The transactional id may not be used: there are no transactions yet.
+    /// No ACL allows the caller this operation on the transactional id.
     TransactionalIdAuthorizationFailed = ("TRANSACTIONAL_ID_AUTHORIZATION_FAILED", 53), retriable: false;
+    /// A newer instance of the producer has taken over, or the cluster has aborted the transaction.
+    ProducerFenced = ("PRODUCER_FENCED", 90), retriable: false;
+    /// The producer id is not that of the transactional id, which may have expired.
+    InvalidProducerIdMapping = ("INVALID_PRODUCER_ID_MAPPING", 49), retriable: false;
+    /// The transaction has ended with the other outcome.
+    InvalidTxnState = ("INVALID_TXN_STATE", 48), retriable: false;
+    /// The transaction timeout is out of range.
+    InvalidTransactionTimeout = ("INVALID_TRANSACTION_TIMEOUT", 50), retriable: false;
+    /// The cluster does not know the transactional id.
+    TransactionalIdNotFound = ("TRANSACTIONAL_ID_NOT_FOUND", 105), retriable: false;
+    /// A transaction has too many offsets.
+    InvalidCommitOffsetSize = ("INVALID_COMMIT_OFFSET_SIZE", 28), retriable: false;
+    /// A pattern in the request is not a regular expression.
+    InvalidRegularExpression = ("INVALID_REGULAR_EXPRESSION", 128), retriable: false;
+    /// Nothing was done, because another part of the request was refused.
+    OperationNotAttempted = ("OPERATION_NOT_ATTEMPTED", 55), retriable: false;
     /// The node does not know this fetch session.
     FetchSessionIdNotFound = ("FETCH_SESSION_ID_NOT_FOUND", 70), retriable: true;
     /// The leader has no listener of the name that the client uses.
@@ -211,6 +227,7 @@ impl ErrorCode {
             Self::TopicAuthorizationFailed
                 | Self::GroupAuthorizationFailed
                 | Self::ClusterAuthorizationFailed
+                | Self::TransactionalIdAuthorizationFailed
                 | Self::SaslAuthenticationFailed
         )
     }

@@ -124,6 +124,34 @@ pub enum Fault {
     OutliveSession,
     /// The heartbeats of a member leave out revoked partitions that it has not released (against M22).
     HideRevoked,
+    /// Committed readers read up to the high watermark (against TX-6).
+    LsoIsHw,
+    /// A batch of a client that keeps its epoch joins the transaction that an unconfirmed image shows (against TX-12).
+    StampByOldImage,
+    /// Requests on a connection that the client has given up are served (against TX-13).
+    AnyConnection,
+    /// The batches from before a producer's last init count for its sequence (against TX-12).
+    SequenceFromBeforeInit,
+    /// Outcomes are forgotten as soon as one leader has settled them (against TX-11).
+    ForgetEarly,
+    /// A new leader writes no markers for the decided transactions in its log (against TX-5).
+    NoMarkerAtTakeover,
+    /// A transaction whose outcome is forgotten counts as committed (against TX-9).
+    GuessOutcome,
+    /// A producer with an open transaction is forgotten like any other (against TX-8).
+    EvictOpenProducer,
+    /// The offsets of an aborted transaction are committed (against TX-2).
+    StagedOffsetsCount,
+    /// A transaction commits although its member has lost the partitions of its offsets (against TX-2).
+    OffsetsOfOldOwner,
+    /// An end of any epoch decides the open transaction (against TX-1).
+    EndAnyEpoch,
+    /// In compaction, an aborted record replaces the older ones of its key (against TX-10).
+    AbortedRecordIsLast,
+    /// Compaction leaves the transactional flag of committed batches (against TX-10).
+    KeepFlag,
+    /// A writer's transaction commits even if its number was committed before (against TX-14).
+    AnyNumber,
 }
 
 /// Decides which fault the code has.

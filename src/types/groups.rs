@@ -1,4 +1,4 @@
-//! Names of consumer groups and their members, and assignors.
+//! Names of consumer groups, their members and transactional producers, and assignors.
 
 use std::fmt;
 use std::sync::Arc;
@@ -85,6 +85,11 @@ name!(
     /// characters.
     InstanceId,
     "instance id"
+);
+name!(
+    /// The name that a transactional producer keeps when it restarts (KIP-98): 1–249 bytes without control characters.
+    TransactionalId,
+    "transactional id"
 );
 
 fn check(what: &'static str, name: &str) -> Result<(), InvalidName> {

@@ -15,6 +15,7 @@ mod modes;
 mod names;
 mod numbers;
 mod request_error;
+mod transactions;
 pub mod words;
 
 pub use byte_size::ByteSize;
@@ -22,7 +23,7 @@ pub use compression::{Compression, UnknownCompression};
 pub use endpoint::{Endpoint, InvalidEndpoint};
 pub use error_code::ErrorCode;
 pub use faults::{Fault, Faults, NoFaults};
-pub use groups::{Assignor, GroupId, InstanceId, InvalidName, MemberId};
+pub use groups::{Assignor, GroupId, InstanceId, InvalidName, MemberId, TransactionalId};
 pub use ids::{BootId, ClusterId, DirectoryId, Incarnation, NodeId, TopicId};
 pub use modes::{Acks, Durability, TimestampType};
 pub use names::{InvalidTopicName, TopicName};
@@ -32,6 +33,7 @@ pub use numbers::{
     SubscriptionId, Term, Timestamp,
 };
 pub use request_error::{CurrentLeader, LostRange, RequestError};
+pub use transactions::{Isolation, TransactionKey};
 
 /// A partition of a topic, by the topic's id. A topic that is deleted and created again has another
 /// id.

@@ -1,7 +1,9 @@
 //! Reads and writes single fields of protocol messages.
 
 use quorate_proto::v1;
-use quorate_types::{Acks, Endpoint, ProducerEpoch, TopicId};
+use quorate_types::{
+    Acks, Endpoint, Isolation, ProducerEpoch, ProducerId, TopicId, TransactionKey,
+};
 
 /// Why a field cannot be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -72,5 +74,32 @@ pub fn endpoint_to_proto(endpoint: &Endpoint) -> v1::Endpoint {
     v1::Endpoint {
         host: endpoint.host.clone(),
         port: u32::from(endpoint.port),
+    }
+}
+
+/// The transaction with this producer id and epoch.
+///
+/// # Errors
+/// [`WireError::Range`].
+pub fn transaction_key(id: i64, epoch: i32) -> Result<TransactionKey, WireError> {
+    let producer = ProducerId::from_signed(id).map_err(|_| WireError::Range("producer_id"))?;
+    Ok(TransactionKey::new(producer, producer_epoch(epoch)?))
+}
+
+/// # Errors
+/// [`WireError::Range`] for an unknown level.
+pub fn isolation(number: i32) -> Result<Isolation, WireError> {
+    match v1::Isolation::try_from(number) {
+        Ok(v1::Isolation::Committed) => Ok(Isolation::Committed),
+        Ok(v1::Isolation::Uncommitted) => Ok(Isolation::Uncommitted),
+        Err(_) => Err(WireError::Range("isolation")),
+    }
+}
+
+/// The number of an isolation level in a request.
+pub fn isolation_to_proto(isolation: Isolation) -> i32 {
+    match isolation {
+        Isolation::Committed => v1::Isolation::Committed.into(),
+        Isolation::Uncommitted => v1::Isolation::Uncommitted.into(),
     }
 }

@@ -61,6 +61,9 @@ pub fn grpc_code(code: ErrorCode) -> GrpcCode {
         | E::InvalidRequest
         | E::InvalidRecord
         | E::InvalidTimestamp
+        | E::InvalidTransactionTimeout
+        | E::InvalidCommitOffsetSize
+        | E::InvalidRequiredAcks
         | E::InvalidGroupId
         | E::OffsetMetadataTooLarge
         | E::UnsupportedAssignor

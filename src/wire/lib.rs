@@ -7,7 +7,10 @@ mod groups;
 mod security;
 mod unsent;
 
-pub use convert::{WireError, acks, acks_to_proto, endpoint_to_proto, producer_epoch, topic_id};
+pub use convert::{
+    WireError, acks, acks_to_proto, endpoint_to_proto, isolation, isolation_to_proto,
+    producer_epoch, topic_id, transaction_key,
+};
 pub use error::{DOMAIN, ErrorInfo, GrpcCode, grpc_code};
 pub use groups::{
     SUBSCRIPTION_TOPICS, assignor, assignor_to_proto, client_id, group_id, instance_id, member_id,

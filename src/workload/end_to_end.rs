@@ -103,7 +103,7 @@ pub async fn end_to_end(
 }
 
 /// The partitions of each consumer, starting at their present ends.
-async fn assignments(
+pub(crate) async fn assignments(
     consumers: &[Client],
     topic: &str,
     partitions: u32,

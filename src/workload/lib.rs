@@ -3,7 +3,7 @@
 //! - [`Writer`] writes numbered records with keys and records which were acknowledged, and where.
 //!   [`check`] compares this history with the log and finds records that were lost, moved,
 //!   duplicated, invented or reordered.
-//! - [`produce`], [`consume`], [`end_to_end`] and [`failover`] are benchmarks, with open or closed
+//! - [`produce`], [`consume`], [`end_to_end`], [`transactions`] and [`failover`] are benchmarks, with open or closed
 //!   loops, latency histograms and a warm-up that is not measured. Their [`Report`] shows when the
 //!   load generator itself could not keep up.
 
@@ -24,6 +24,7 @@ mod reader;
 mod report;
 mod request_sink;
 mod schedule;
+mod transaction_load;
 mod writer;
 
 pub use consume_load::{ConsumeOptions, consume};
@@ -38,4 +39,5 @@ pub use produce_load::{ProduceOptions, produce};
 pub use reader::{ReadFailed, read_all, read_from};
 pub use report::{FailoverReport, Gap, LoadFailed, Report};
 pub use schedule::Plan;
+pub use transaction_load::transactions;
 pub use writer::{LeaderChange, Writer, WriterFailed, WriterOptions};

@@ -64,7 +64,7 @@ pub async fn produce(
     run(sinks, options, processes, monitor).await
 }
 
-async fn run<S: Sink>(
+pub(crate) async fn run<S: Sink>(
     sinks: Vec<S>,
     options: &ProduceOptions,
     processes: Processes,

@@ -47,6 +47,9 @@ pub struct Report {
     pub nodes_cpu_seconds: Option<f64>,
     /// The same for each 10^9 bytes of records.
     pub nodes_cpu_seconds_per_gb: Option<f64>,
+    /// For transactions with a reader: the time from the answer to a commit until the reader has its records.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub readable: Option<Percentiles>,
     /// Additional results of a failover load.
     #[serde(flatten, skip_serializing_if = "Option::is_none")]
     pub failover: Option<FailoverReport>,

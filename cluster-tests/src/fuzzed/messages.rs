@@ -41,6 +41,8 @@ pub const DECODERS: &[super::Target] = decoders! {
         ListGroupsRequest, ListGroupsResponse, DescribeGroupRequest, DescribeGroupResponse,
         DeleteGroupRequest, DeleteGroupResponse,
         DescribeSecurityRequest, DescribeSecurityResponse, AlterSecurityRequest, AlterSecurityResponse,
+        ProduceTransactionRequest, ProduceTransactionResponse, EndTransactionRequest, EndTransactionResponse,
+        ListTransactionsRequest, ListTransactionsResponse, AbortTransactionRequest, AbortTransactionResponse,
     }
     internal {
         RaftRequest, RaftReply, SnapshotChunk, ProposeRequest, ProposeReply,

@@ -57,6 +57,7 @@ impl World {
             self.schedule_operator();
         }
         self.groups_begin();
+        self.transactions_begin();
     }
 
     fn all_active(&self) -> bool {

@@ -22,7 +22,8 @@ impl World {
             let topic = new.topic(id.topic_id);
             let compacts = topic.is_some_and(|known| known.settings.cleanup.compacts);
             let entry = self.partitions.entry(*id);
-            let monitor = entry.or_insert_with(|| PartitionMonitor::new(compacts));
+            let monitor = entry
+                .or_insert_with(|| PartitionMonitor::new(compacts, self.transactions.is_some()));
             monitor.page_cache = !registration.fsync_established;
             let may_lack_batches = monitor.may_lack_batches();
             let before = old.partition(id);
@@ -52,7 +53,7 @@ impl World {
                 }
             );
             self.check_partition(*id, None, StepEvent::None);
-            if may_lack_batches {
+            if may_lack_batches && self.transactions.is_none() {
                 self.check_replicas_values(*id);
             }
         }

@@ -38,6 +38,7 @@ impl World {
             return false;
         };
         self.read_latest_values(id, node);
+        self.read_transactions(id, node);
         self.consume(node, id)
     }
 

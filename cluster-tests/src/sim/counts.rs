@@ -35,6 +35,8 @@ pub struct Counts {
     pub final_answers: u64,
     /// Brokers fenced for silence (M28).
     pub vanished: u64,
+    /// Transactions committed.
+    pub transactions: u64,
 }
 
 impl Counts {
@@ -57,5 +59,6 @@ impl Counts {
         self.taken += other.taken;
         self.final_answers += other.final_answers;
         self.vanished += other.vanished;
+        self.transactions += other.transactions;
     }
 }

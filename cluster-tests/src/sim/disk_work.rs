@@ -56,6 +56,7 @@ impl World {
             controller_contact: process.controller_contact,
             cluster_time: None,
             streams: &NoStreams,
+            transactions: &Default::default(),
         };
         let mut actions = Vec::new();
         let Some(replica) = self.replica_mut(node, id) else {

@@ -14,6 +14,7 @@ use super::disk::SimDisk;
 use super::groups::GroupEvent;
 use super::observation::UnconfirmedAnswer;
 use super::quorum::Election;
+use super::transactions::TransactionEvent;
 
 /// An event with a `life` is for the process of that number only.
 pub(super) enum SimEvent {
@@ -249,6 +250,7 @@ pub(super) enum SimEvent {
         unconfirmed: Box<UnconfirmedAnswer>,
     },
     Group(GroupEvent),
+    Transaction(TransactionEvent),
 }
 
 struct QueuedEvent {

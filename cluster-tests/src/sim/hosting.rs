@@ -76,6 +76,8 @@ impl World {
             replicas: BTreeMap::new(),
             beats: Beats::new(self.plan.timing.heartbeat_interval),
             hosting: Hosting::new(node, OPEN_RETRY),
+            kept_epochs: Default::default(),
+            settlement: None,
             damaged: Vec::new(),
             image,
             epoch: None,
@@ -280,6 +282,9 @@ impl World {
                     if let Some(view) = hosting.and_then(|known| known.view_of(&id)) {
                         self.step_replica(node, id, Event::View(view));
                     }
+                }
+                HostingAction::ProducerChanged(id, producer) => {
+                    self.step_replica(node, id, Event::ProducerChanged(producer))
                 }
                 HostingAction::Propose {
                     partition,

@@ -52,6 +52,7 @@ mod session;
 mod streams;
 mod topics;
 mod trace;
+mod transactions;
 mod world;
 
 pub use counts::Counts;
@@ -59,4 +60,5 @@ pub use disk::SimDisk;
 pub use seeds::{
     Failure, Run, Totals, first_failure, run, seeds_from_environment, seeds_with_compaction,
     seeds_with_compaction_and_losses, seeds_with_groups, seeds_with_pulses,
+    seeds_with_transactions,
 };

@@ -26,7 +26,8 @@ pub(super) struct PartitionMonitor {
     pub(super) damaged: bool,
     /// The highest start of any replica's log; retention may have deleted all records below.
     pub(super) highest_log_start: u64,
-    /// What the logs held before they were compacted; `None` if the topic is not compacted, or after an unclean election.
+    pub(super) compacts: bool,
+    /// What the logs held before they were compacted; `None` if the topic is not compacted, with transactions, or after an unclean election.
     pub(super) originals: Option<Originals>,
     /// What a consumer has read of a compacted partition.
     pub(super) latest_values: Option<LatestValues>,
@@ -37,19 +38,26 @@ pub(super) struct PartitionMonitor {
 }
 
 impl PartitionMonitor {
-    pub(super) fn new(compacts: bool) -> Self {
+    /// The checkers of batches cannot explain what compaction makes of transactions. Their own oracle takes over there.
+    pub(super) fn new(compacts: bool, has_transactions: bool) -> Self {
+        let is_explained = compacts && !has_transactions;
         Self {
             replicas: BTreeMap::new(),
             acked: Vec::new(),
             acked_version: 0,
             unclean: None,
             doubtful: Vec::new(),
-            checkers: invariants::all(),
+            compacts,
+            checkers: if compacts == is_explained {
+                invariants::all()
+            } else {
+                Vec::new()
+            },
             page_cache: false,
             damaged: false,
             highest_log_start: 0,
-            originals: compacts.then(Originals::default),
-            latest_values: compacts.then(LatestValues::default),
+            originals: is_explained.then(Originals::default),
+            latest_values: is_explained.then(LatestValues::default),
             reader: FetchPosition::default(),
             read_positions: Vec::new(),
         }
@@ -60,7 +68,7 @@ impl PartitionMonitor {
     /// Whether replicas with the same records may hold different batches: compaction has removed some, and after an
     /// unclean election nobody can tell why.
     pub(super) fn may_lack_batches(&self) -> bool {
-        self.latest_values.is_some() && self.originals.is_none()
+        self.compacts && self.originals.is_none()
     }
 
     pub(super) fn acknowledge(&mut self, acked: AckedBatch) {

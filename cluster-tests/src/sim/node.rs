@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate_liveness::{ConnectionId, Liveness, Pulses};
 use quorate_log::DirectoryState;
 use quorate_metadata::{AlterPartition, DamagedReplica};
-use quorate_replication::{Beats, Event, Hosting, ProposalId};
+use quorate_replication::{Beats, Event, Hosting, KeptEpochs, ProposalId, RequestId, Settlement};
 use quorate_types::{
     BootId, BrokerEpoch, DirectoryId, Incarnation, NodeId, RaftIndex, Term, TopicPartition,
 };
@@ -111,6 +111,8 @@ pub(super) struct Process {
     pub(super) replicas: BTreeMap<TopicPartition, HostedReplica>,
     pub(super) beats: Beats,
     pub(super) hosting: Hosting,
+    pub(super) kept_epochs: KeptEpochs,
+    pub(super) settlement: Option<Settlement>,
     /// Replicas that recovery found damaged, until the registration that reports them is applied.
     pub(super) damaged: Vec<DamagedReplica>,
     /// Index of the metadata log that the process has applied.
@@ -144,6 +146,8 @@ pub(super) struct Process {
 
 /// The recipient of a proposal's outcome.
 pub(super) enum ProposalPurpose {
+    /// A change of a transaction, with the request that waits for it.
+    Transaction(Option<RequestId>),
     Registration,
     Replica(TopicPartition, ProposalId),
     /// Changes of ISRs that share a proposal.

@@ -32,6 +32,7 @@ impl ObservedBatch {
             producer: batch
                 .header()
                 .producer
+                .filter(|_| !batch.header().is_control)
                 .map(|tag| (tag.id.get(), tag.epoch.get(), tag.base_sequence.get())),
         }
     }

@@ -31,7 +31,14 @@ impl World {
     /// Adds producers for a new partition: three if it is `busy`, else one.
     pub(super) fn add_producers(&mut self, to: TopicPartition, busy: bool) {
         let longest_pause = self.plan.longest_pause;
-        let kinds: &[(bool, u64)] = if busy {
+        let forgets = self
+            .transactions
+            .as_ref()
+            .is_some_and(|all| all.forgets_producers);
+        let kinds: &[(bool, u64)] = if forgets {
+            // An idempotent one would retry for longer than it is remembered.
+            &[(false, longest_pause)]
+        } else if busy {
             &[
                 (true, longest_pause),
                 (true, longest_pause),
@@ -249,6 +256,9 @@ impl World {
         id: RequestId,
         result: Result<Produced, ProduceError>,
     ) {
+        if self.transaction_write_answered(id, &result) {
+            return;
+        }
         let Some(known) = self.clients.requests.get_mut(&id) else {
             return self.report_violation(Some(to), format!("request {} is not known", id.0));
         };

@@ -256,6 +256,7 @@ impl World {
         if let Command::FenceBroker { node: fenced, .. } = envelope.commands[0] {
             self.check_lease(fenced);
         }
+        self.check_transactions_of_entry(&image);
         self.publish(image);
         outcome
     }
@@ -331,6 +332,9 @@ impl World {
                 let result = ProposalResult::Applied;
                 process.hosting.on_proposal_ended(&id, number, &result);
             }
+            Some(ProposalPurpose::Transaction(request)) => {
+                self.transaction_proposal_done(request, &outcome)
+            }
             Some(ProposalPurpose::Groups(proposed)) => {
                 self.groups_proposal_done(node, proposed, Some(&outcome))
             }
@@ -347,7 +351,7 @@ impl World {
         };
         let life = process.life;
         match process.proposals.remove(&sequence) {
-            None => return false,
+            None | Some(ProposalPurpose::Transaction(_)) => return false,
             Some(ProposalPurpose::Registration) => {
                 self.after(ms(2), SimEvent::Register { node, life })
             }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quorate_metadata::TransactionChange;
 use quorate_replication::{
     Action, Context, Event, Hosting, ProposalId, ProposalResult, Status, ToFollower, ToLeader,
 };
@@ -120,6 +121,7 @@ impl World {
             controller_contact: process.controller_contact,
             cluster_time: None,
             streams: &streams,
+            transactions: process.hosting.image().transactions(),
         };
         if let Some(step) = &mut replica.disk_step {
             return step.keep(next);
@@ -235,6 +237,14 @@ impl World {
                         ticket,
                     },
                 );
+            }
+            Action::WatchProducer(producer) => {
+                if let Some(process) = self.process_mut(node) {
+                    process.hosting.watch(id, producer);
+                }
+            }
+            Action::AbortTransaction(key) => {
+                self.propose_change(node, None, TransactionChange::Abort(key))
             }
             Action::PublishHistory => self.note_status(node, id),
         }

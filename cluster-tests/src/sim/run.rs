@@ -35,6 +35,7 @@ impl World {
         if self.violation.is_none() {
             self.resume_consumers();
             self.check_latest_values();
+            self.read_all_transactions();
         }
         self.check_failover_time();
     }
@@ -105,6 +106,7 @@ impl World {
             }
             SimEvent::RequestArrives { id } => Some((self.addressee_of(*id)?, None)),
             SimEvent::Group(group_event) => self.addressee_in_groups(group_event),
+            SimEvent::Transaction(own) => Some((self.addressee_of_transaction(own)?, None)),
             _ => None,
         }
     }
@@ -296,6 +298,10 @@ impl World {
             } => {
                 self.made_progress = false;
                 self.give_final_answer(node, reached, &unconfirmed);
+            }
+            SimEvent::Transaction(own) => {
+                self.made_progress = false;
+                self.transaction_event(own);
             }
             SimEvent::Group(group_event) => {
                 self.made_progress = false;

@@ -16,6 +16,7 @@ use super::groups::GroupsPlan;
 use super::plan::Plan;
 use super::planted::Planted;
 use super::trace::{Line, excerpt, short_name};
+use super::transactions::has_transactions;
 use super::world::World;
 
 /// Steps of a run while faults strike, unless `STEPS` says otherwise.
@@ -106,8 +107,15 @@ pub fn seeds_with_groups() -> impl Iterator<Item = u64> {
     (0..).filter(|seed| GroupsPlan::has_groups(*seed))
 }
 
+/// The seeds whose runs have transactions.
+pub fn seeds_with_transactions() -> impl Iterator<Item = u64> {
+    (0..).filter(|seed| has_transactions(*seed))
+}
+
 fn seeds_with(has: fn(&Plan) -> bool) -> impl Iterator<Item = u64> {
-    (0..).filter(move |seed| has(&Plan::draw(&mut StdRng::seed_from_u64(*seed))))
+    (0..).filter(move |seed| {
+        !has_transactions(*seed) && has(&Plan::draw(&mut StdRng::seed_from_u64(*seed)))
+    })
 }
 
 /// The seeds whose runs have pulses.
@@ -196,13 +204,14 @@ impl std::fmt::Display for Totals {
             groups_deleted,
             final_answers,
             vanished,
+            transactions,
         } = self.counts;
         write!(
             f,
             "{} seeds, each: {:.0} steps with faults, {:.0} in all, {:.0} events; {:.1} faults, \
              {:.1} acknowledged, {:.2} elections, {:.3} unclean, {:.2} truncations, {:.2} starts, \
              {:.3} damaged, {:.3} repaired, {:.3} topics and {:.3} groups deleted, {:.1} commits, {:.1} partitions \
-             taken by members, {:.3} final answers, {:.3} fencings for silence",
+             taken by members, {:.3} final answers, {:.3} fencings for silence, {:.2} transactions",
             self.seeds,
             each(faulty),
             each(steps),
@@ -220,7 +229,8 @@ impl std::fmt::Display for Totals {
             each(commits),
             each(taken),
             each(final_answers),
-            each(vanished)
+            each(vanished),
+            each(transactions)
         )
     }
 }

@@ -23,6 +23,7 @@ use super::observation::StepEvent;
 use super::plan::{Plan, SimTopic};
 use super::quorum::Quorum;
 use super::trace::{Trace, note};
+use super::transactions::Transactions;
 
 pub(super) struct World {
     pub(super) rng: StdRng,
@@ -42,6 +43,8 @@ pub(super) struct World {
     pub(super) damage_marks: BTreeSet<(NodeId, TopicPartition)>,
     /// None in runs without consumer groups.
     pub(super) groups: Option<Box<Groups>>,
+    /// None in runs without transactions.
+    pub(super) transactions: Option<Box<Transactions>>,
     /// Faults are over: the cluster must converge.
     pub(super) settling: bool,
     pub(super) actions: Vec<Action<SimDisk>>,
@@ -67,6 +70,7 @@ impl World {
         if groups.is_some() {
             plan.make_room_for_groups();
         }
+        let transactions = Transactions::draw(seed, &mut plan);
         let ids = (1..=plan.nodes).map(NodeId::new);
         let each = ids.map(|id| {
             let began = ms(rng.random_range(0..100_000));
@@ -90,6 +94,7 @@ impl World {
             partitions: BTreeMap::new(),
             damage_marks: BTreeSet::new(),
             groups,
+            transactions,
             settling: false,
             actions: Vec::new(),
             actions_taken: 0,

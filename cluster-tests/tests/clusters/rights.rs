@@ -25,7 +25,7 @@ use quorate_types::{Offset, PartitionId};
 use crate::BINARY;
 
 use Operation::{Alter, AlterConfigs, Delete, Describe, DescribeConfigs, Read, Write};
-use ResourceType::{Cluster, Group, Topic};
+use ResourceType::{Cluster, Group, Topic, TransactionalId};
 
 const PASSWORD: &str = "marked-password-of-the-matrix";
 
@@ -116,10 +116,12 @@ fn sets_of_rights() -> Vec<Vec<Right>> {
         (Describe, Read),
     ];
     let both = pairs.map(|(topic, group)| vec![(Topic, topic), (Group, group)]);
-    [Topic, Group, Cluster]
+    let transactional = |rights: &[Right]| [rights, &[(TransactionalId, Write)]].concat();
+    [Topic, Group, Cluster, TransactionalId]
         .into_iter()
         .flat_map(each)
         .chain(both)
+        .chain([&[(Topic, Write)][..], &[(Topic, Read), (Group, Read)]].map(transactional))
         .chain([DescribeConfigs, AlterConfigs].map(|it| vec![(Topic, Describe), (Topic, it)]))
         .collect()
 }

@@ -16,8 +16,8 @@ fn rules(line: &str) -> Vec<String> {
     let mut previous = "";
     for word in words.filter(|word| !word.is_empty()) {
         let is_console = previous.eq_ignore_ascii_case("console");
-        if previous == "SEC" && word.bytes().all(|byte| byte.is_ascii_digit()) {
-            rules.push(format!("SEC-{word}"));
+        if ["SEC", "TX"].contains(&previous) && word.bytes().all(|byte| byte.is_ascii_digit()) {
+            rules.push(format!("{previous}-{word}"));
         }
         previous = word;
         let is_letter = |first: char| LETTERS.contains(first) || is_console && first.is_uppercase();

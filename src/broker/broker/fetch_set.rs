@@ -7,8 +7,9 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use quorate_log::LogSlice;
+use quorate_record::AbortedTransaction;
 use quorate_replication::{ReadView, Readable};
-use quorate_types::{LeaderEpoch, NoFaults, Offset, TopicPartition};
+use quorate_types::{Isolation, LeaderEpoch, NoFaults, Offset, TopicPartition};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 
@@ -55,6 +56,7 @@ struct Answer {
 struct Read {
     state: ReadView,
     pieces: Vec<Bytes>,
+    aborted: Vec<AbortedTransaction>,
     next: Offset,
     last_epoch: Option<LeaderEpoch>,
     diverging: Option<(LeaderEpoch, Offset)>,
@@ -212,12 +214,30 @@ impl FetchSet {
             let left = limits.max_bytes - answer.bytes;
             let wanted = room.min(left);
             let range = (so_far.next, up_to);
-            let read = self
+            let rewrites = hosted.reader.rewrites();
+            let mut read = self
                 .read_records(hosted, *id, range, wanted, answer)
                 .await?;
+            if position.isolation == Isolation::Committed
+                && state.has_markers
+                && !read.bytes.is_empty()
+            {
+                let aborted = hosted.reader.aborted(read.from..read.to);
+                // Markers may be gone since the batches were read, and aborted records would look committed (TX-6).
+                if hosted.state().leading != state.leading || hosted.reader.rewrites() != rewrites {
+                    (read.bytes, read.to) = (Bytes::new(), so_far.next);
+                } else {
+                    so_far.aborted.extend(aborted);
+                    // Some clients rely on this order.
+                    so_far
+                        .aborted
+                        .sort_by_key(|transaction| transaction.first_offset);
+                }
+                answer.is_complete |= !so_far.aborted.is_empty();
+            }
             // Batches are returned whole and rarely fill the limits exactly. If the log has more records,
             // the next one did not fit, and waiting would not help.
-            answer.is_complete |= read.to < state.high_watermark;
+            answer.is_complete |= read.to < state.end_for(position.isolation);
             // The partition's own limit leaves room for others.
             answer.is_full |= read.to == so_far.next && left <= room;
             if read.to > so_far.next {
@@ -327,6 +347,7 @@ impl Read {
         Self {
             state,
             pieces: Vec::new(),
+            aborted: Vec::new(),
             next,
             last_epoch: None,
             diverging: None,
@@ -350,6 +371,8 @@ impl Read {
             next: self.next,
             last_epoch: self.last_epoch,
             high_watermark: self.state.high_watermark,
+            last_stable: self.state.last_stable,
+            aborted: self.state.has_markers.then_some(self.aborted),
             log_start: self.state.log_start,
             leader_epoch: self.state.leader_epoch,
             diverging: self.diverging,

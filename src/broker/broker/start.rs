@@ -30,6 +30,7 @@ use crate::plane::{Plane, PlaneParts};
 use crate::progress::Progress;
 use crate::scrubber::Scrubber;
 use crate::totals::TotalCounters;
+use crate::transaction_changes::TransactionChanges;
 use crate::transport::{ControllerLink, ReplicationTransport};
 
 /// Batches that may be recompressed at the same time.
@@ -63,7 +64,9 @@ impl Broker {
         let links = LeaderLinks::new(transport, runtime.clone(), mailbox.clone(), cancel.clone());
         let lost_leaders = links.lost.clone();
         let totals = Arc::<TotalCounters>::default();
+        let transaction_changes = TransactionChanges::new(quorum.clone(), runtime.clone());
         let parts = PlaneParts {
+            transaction_changes: Arc::clone(&transaction_changes),
             totals: Arc::clone(&totals),
             me: config.node,
             timing: config.timing,
@@ -172,6 +175,7 @@ impl Broker {
                 tails,
                 fetch_budget: FetchBudget::new(config.fetch_bytes),
                 groups,
+                transaction_changes,
                 timestamp_lookups: Semaphore::new(MAX_TIMESTAMP_LOOKUPS),
                 recompressions: Semaphore::new(MAX_RECOMPRESSIONS),
                 disk_pressure,

@@ -1,6 +1,7 @@
 //! Offset commits. A commit is retried until the coordinator accepts or refuses it. A member
 //! numbers its commits, so that a late or repeated one changes nothing.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -114,22 +115,70 @@ pub(super) fn lost_error() -> ClientError {
     ClientError::Refused(ErrorInfo::new(ErrorCode::UnknownMemberId, why))
 }
 
+/// Names the member in a request, unless its session has ended since it had this incarnation.
+fn name_member(
+    membership: &Membership,
+    incarnation: u64,
+    request: &mut v1::CommitOffsetsRequest,
+) -> Result<(), ClientError> {
+    membership.expire();
+    let member = membership.member.lock();
+    if member.incarnation() != incarnation || member.session_end().is_none() {
+        return Err(lost_error());
+    }
+    request.member_id = Some(member.id().to_string());
+    request.member_epoch = member.epoch().get();
+    Ok(())
+}
+
+/// The offsets of the records that a member has returned, for a transaction.
+pub(crate) struct ReturnedOffsets {
+    membership: Arc<Membership>,
+    incarnation: u64,
+    offsets: PartitionOffsets,
+}
+
+impl ReturnedOffsets {
+    pub(super) fn of(membership: &Arc<Membership>) -> Result<Self, ClientError> {
+        if membership.options.auto_commit.is_some() {
+            return Err(ClientError::Invalid(
+                "a member that commits in transactions needs `auto_commit: None`".to_owned(),
+            ));
+        }
+        let member = membership.member.lock();
+        if member.has_lost_records() {
+            return Err(lost_error());
+        }
+        Ok(Self {
+            membership: Arc::clone(membership),
+            incarnation: member.incarnation(),
+            offsets: member.uncommitted_returned(),
+        })
+    }
+
+    pub(crate) fn to_request(&self) -> Result<v1::CommitOffsetsRequest, ClientError> {
+        let mut request = v1::CommitOffsetsRequest {
+            group: self.membership.options.group.clone(),
+            offsets: to_proto(&self.offsets),
+            ..v1::CommitOffsetsRequest::default()
+        };
+        name_member(&self.membership, self.incarnation, &mut request)?;
+        Ok(request)
+    }
+
+    pub(crate) fn on_committed(self) {
+        self.membership.member.lock().on_committed(&self.offsets);
+    }
+}
+
 async fn commit_as_member(
     membership: &Membership,
     offsets: Vec<v1::OffsetToCommit>,
     time_limit: Duration,
 ) -> Result<(), ClientError> {
     let incarnation = membership.member.lock().incarnation();
-    let set_member = |request: &mut v1::CommitOffsetsRequest| {
-        membership.expire();
-        let member = membership.member.lock();
-        if member.incarnation() != incarnation || member.session_end().is_none() {
-            return Err(lost_error());
-        }
-        request.member_id = Some(member.id().to_string());
-        request.member_epoch = member.epoch().get();
-        Ok(())
-    };
+    let set_member =
+        |request: &mut v1::CommitOffsetsRequest| name_member(membership, incarnation, request);
     for offsets in offsets.chunks(COMMIT_OFFSETS) {
         let mut request = v1::CommitOffsetsRequest {
             group: membership.options.group.clone(),

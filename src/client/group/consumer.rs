@@ -14,7 +14,7 @@ use quorate_types::Offset;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::commit::{self, OffsetToCommit, PartitionOffsets};
+use super::commit::{self, OffsetToCommit, PartitionOffsets, ReturnedOffsets};
 use super::coordinator::Coordinator;
 use super::options::{GroupOptions, check_topics};
 use super::partitions::TopicIdPartition;
@@ -227,6 +227,10 @@ impl GroupConsumer {
             }
         }
         Ok(())
+    }
+
+    pub(crate) fn returned_offsets(&self) -> Result<ReturnedOffsets, ClientError> {
+        ReturnedOffsets::of(&self.membership)
     }
 
     /// Continues a partition of this member at another offset.

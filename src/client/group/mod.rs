@@ -19,5 +19,6 @@ mod session;
 mod start;
 
 pub use commit::OffsetToCommit;
+pub(crate) use commit::ReturnedOffsets;
 pub use consumer::{GroupConsumer, GroupEvent};
 pub use options::{GroupOptions, StartPosition};

@@ -120,7 +120,7 @@ pub(crate) async fn page(
     let body = html! {
         (frame(console, &topic, TopicTab::Messages))
         section.panel {
-            (ask(&topic, &wanted))
+            (ask(&topic, &wanted, console.caller().metadata().transactions().are_used()))
             @if let Some(why) = &error { p.more.bad role="alert" { (sentence(why)) } }
             @if let Some(drawn) = &bars { (drawn) }
             (regions.add("found", "", &found(&wanted, &progress, visit, address)))
@@ -145,7 +145,7 @@ pub(crate) async fn page(
 }
 
 /// The form of a search.
-fn ask(topic: &Topic, wanted: &Wanted) -> Markup {
+fn ask(topic: &Topic, wanted: &Wanted, has_transactions: bool) -> Markup {
     html! {
         form.ask {
             label { "Where " input name="where" value=(wanted.filter) placeholder="status = paid and total > 400, or any text" spellcheck="false" autocomplete="off"; }
@@ -159,6 +159,9 @@ fn ask(topic: &Topic, wanted: &Wanted) -> Markup {
                 }
             } }
             label { "Columns " input name="columns" value=(wanted.columns.join(", ")) placeholder="status, total" spellcheck="false" autocomplete="off"; }
+            @if has_transactions { label { "Aborted " select name="aborted" {
+                option value="" { "hide" } option value="show" selected[wanted.with_aborted] { "show" }
+            } } }
             @if let Some(before) = wanted.before { input type="hidden" name="before" value=(before.millis()); }
             button.go { "Search" }
         }
@@ -230,6 +233,9 @@ fn command(wanted: &Wanted) -> String {
     if !wanted.filter.is_empty() {
         command += &format!(" --where '{}'", wanted.filter.replace('\'', "'\\''"));
     }
+    if wanted.with_aborted {
+        command += " --isolation uncommitted";
+    }
     command += &match wanted.from {
         From::Newest => format!(" --last {}", wanted.limit()),
         From::Oldest => " --from beginning --exit-at-end".to_owned(),
@@ -257,7 +263,7 @@ fn list(progress: &Progress, columns: &[String], address: &PageAddress) -> Marku
             } }
             tbody { @for row in progress.found.iter().take(shown) {
                 @let place = format!("{}-{}", row.partition, row.offset);
-                tr.open[selected == Some(&place)] {
+                tr.open[selected == Some(&place)].aborted[row.is_aborted] title=[row.is_aborted.then_some("Its transaction was aborted")] {
                     td.m { (time(row.time)) }
                     td.n { (row.partition) }
                     td.n.m { a href=(address.with("record", Some(&place))) { (grouped(row.offset.get())) } }

@@ -191,7 +191,7 @@ pub(crate) async fn page(
     };
     let body = html! {
         (regions.add("head", "", &head))
-        (regions.add("findings", "", &parts::list_findings(&findings)))
+        (regions.add("findings", "", &parts::list_findings(console, &findings)))
         div.half {
             (regions.add("about", "panel", &about(console, &image, broker, &reports)))
             (regions.add("recent", "panel", &history(console, &subject)))

@@ -41,7 +41,7 @@ pub(crate) async fn page(console: &Console, address: &PageAddress) -> Page {
     let mut regions = Regions::default();
     let body = html! {
         (regions.add("verdict", "", &verdict(console, &image, &findings, &actions)))
-        (regions.add("findings", "", &list_findings(&findings)))
+        (regions.add("findings", "", &list_findings(console, &findings)))
         (regions.add("figures", "panel", &figures::figures(console, &image, &history, span)))
         div.two {
             div {

@@ -40,7 +40,8 @@ pub(crate) fn short(text: &str, subject: &Subject) -> String {
 }
 
 /// Problems, each with its time, its reason and what to do.
-pub(crate) fn list_findings(findings: &[Finding]) -> Markup {
+pub(crate) fn list_findings(console: &Console, findings: &[Finding]) -> Markup {
+    let may_act = console.config().mode == ConsoleMode::On;
     html! {
         @if !findings.is_empty() {
             ul.panel.needs aria-label="Needs attention" {
@@ -54,7 +55,13 @@ pub(crate) fn list_findings(findings: &[Finding]) -> Markup {
                             b { (short(&finding.what, &finding.subject)) }
                             @if let Some(since) = finding.since { span.q { " (since " (time(since)) ")" } }
                         }
-                        @if let Some(link) = subject_link(&finding.subject) {
+                        @if let Some(key) = finding.transaction.filter(|_| may_act) {
+                            form.do method="post" action="/do/abort-transaction" {
+                                input type="hidden" name="producer" value=(key.id);
+                                input type="hidden" name="epoch" value=(key.epoch);
+                                button { "Abort" }
+                            }
+                        } @else if let Some(link) = subject_link(&finding.subject) {
                             a.btn.do href=(link) { "Open" }
                         }
                         p.q { (finding.why) " " (finding.advice) }

@@ -7,10 +7,11 @@ use std::time::Duration;
 use quorate_auth::{Operation, QuotaKind};
 use quorate_broker::{FetchLimits, FetchPosition, Fetched};
 use quorate_gateway::{Caller, PartitionMetadata, TopicKey};
-use quorate_types::{ErrorCode, NodeId, Offset, RequestError, TopicId};
+use quorate_record::AbortedTransaction;
+use quorate_types::{ErrorCode, Isolation, NodeId, Offset, RequestError, TopicId};
 
 use crate::api::produce::{current_leader, node_endpoints, throttle_time};
-use crate::api::{for_each, leader_epoch};
+use crate::api::{for_each, isolation, leader_epoch};
 use crate::errors::{self, ErrorsOf, NONE};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
@@ -60,10 +61,11 @@ fn decode<'a>(version: i16, request: &mut Reader<'a>) -> Decoded<FetchRequest<'a
             _ => OLD_MAX_BYTES,
         },
     };
-    let reads_committed = match version {
-        BATCHES_FROM.. => request.i8()? == 1,
-        _ => false,
-    };
+    let level = isolation(if version >= BATCHES_FROM {
+        request.i8()?
+    } else {
+        0
+    });
     let session = match version {
         7.. => (request.i32()?, request.i32()?).0,
         _ => 0,
@@ -73,7 +75,7 @@ fn decode<'a>(version: i16, request: &mut Reader<'a>) -> Decoded<FetchRequest<'a
             13.. => ("", topic.topic_id()?),
             _ => (topic.string()?, None),
         };
-        let partitions = topic.structs(|partition| decode_partition(version, partition))?;
+        let partitions = topic.structs(|partition| decode_partition(version, level, partition))?;
         Ok(FetchTopic {
             name,
             id,
@@ -95,13 +97,17 @@ fn decode<'a>(version: i16, request: &mut Reader<'a>) -> Decoded<FetchRequest<'a
     request.tags()?;
     Ok(FetchRequest {
         limits,
-        reads_committed,
+        reads_committed: level == Isolation::Committed,
         session,
         topics,
     })
 }
 
-fn decode_partition(version: i16, request: &mut Reader<'_>) -> Decoded<FetchPartition> {
+fn decode_partition(
+    version: i16,
+    isolation: Isolation,
+    request: &mut Reader<'_>,
+) -> Decoded<FetchPartition> {
     let number = request.i32()?;
     let current_epoch = match version {
         9.. => leader_epoch(request.i32()?),
@@ -125,6 +131,7 @@ fn decode_partition(version: i16, request: &mut Reader<'_>) -> Decoded<FetchPart
             current_epoch,
             last_fetched_epoch,
             seen_epoch: None,
+            isolation,
         },
     })
 }
@@ -267,6 +274,16 @@ impl FetchResponse<'_> {
         out
     }
 
+    /// A committed reader drops the batches of these transactions itself (TX-7).
+    fn encode_aborted(&self, out: &mut Writer, aborted: &[AbortedTransaction]) {
+        out.count(self.reads_committed.then_some(aborted.len()));
+        for transaction in aborted {
+            out.i64(transaction.producer.to_signed());
+            out.i64(transaction.first_offset.to_signed());
+            out.tags(&[]);
+        }
+    }
+
     /// Returns the leader that the client is sent to, if any (KIP-951).
     fn encode_result(
         &self,
@@ -290,8 +307,11 @@ impl FetchResponse<'_> {
         out.i16(code);
         out.i64(high_watermark);
         if version >= BATCHES_FROM {
-            // Without transactions, everything that is committed is stable.
-            out.i64(high_watermark);
+            out.i64(
+                fetched
+                    .as_ref()
+                    .map_or(-1, |answer| answer.last_stable.to_signed()),
+            );
         }
         if version >= 5 {
             out.i64(
@@ -301,7 +321,10 @@ impl FetchResponse<'_> {
             );
         }
         if version >= BATCHES_FROM {
-            out.count(self.reads_committed.then_some(0));
+            let aborted = fetched
+                .as_ref()
+                .and_then(|answer| answer.aborted.as_deref());
+            self.encode_aborted(out, aborted.unwrap_or_default());
         }
         if version >= 11 {
             out.i32(-1);

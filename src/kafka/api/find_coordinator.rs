@@ -1,8 +1,9 @@
-//! FindCoordinator: the broker that takes the commits of a group.
+//! FindCoordinator: the broker that takes the commits of a group, or orders the ends of a producer's transactions.
 
 use kafka_protocol::messages::find_coordinator_response::Coordinator;
 use kafka_protocol::messages::{BrokerId, FindCoordinatorResponse};
 use quorate_auth::Operation;
+use quorate_metadata::{group_shard, shard_of};
 use quorate_types::{Endpoint, ErrorCode, NodeId, RequestError};
 
 use crate::api::{for_each, group_id, text};
@@ -81,31 +82,47 @@ pub(crate) async fn handle(
 }
 
 async fn find(session: &Session, kind: i8, key: &str) -> Result<(NodeId, Endpoint), RequestError> {
-    match kind {
-        GROUP => {}
+    let caller = &session.caller;
+    let shard = match kind {
+        GROUP => {
+            caller.groups().authorize(Operation::Describe, key).await?;
+            group_shard(&group_id(key)?)
+        }
         TRANSACTION => {
-            let code = ErrorCode::TransactionalIdAuthorizationFailed;
-            let why = "there are no transactions yet: leave out `transactional.id`";
-            return Err(RequestError::new(code, why));
+            let allowed = caller
+                .transactions()
+                .authorize(Operation::Describe, key)
+                .await;
+            let name = allowed.map_err(|error| match error.code {
+                ErrorCode::LeaderNotAvailable => {
+                    RequestError::new(ErrorCode::CoordinatorNotAvailable, error.message)
+                }
+                // Clients try again for ever after most other errors.
+                ErrorCode::UnsupportedVersion => {
+                    RequestError::new(ErrorCode::TransactionalIdAuthorizationFailed, error.message)
+                }
+                _ => error,
+            })?;
+            shard_of(name.as_str())
         }
         other => {
             let why = format!("coordinators of kind {other} do not exist here");
             return Err(RequestError::new(ErrorCode::InvalidRequest, why));
         }
-    }
-    session
-        .caller
-        .groups()
-        .authorize(Operation::Describe, key)
-        .await?;
-    let group = group_id(key)?;
-    let image = session.caller.metadata();
-    let known = image
-        .coordinator(&group)
-        .coordinator
-        .and_then(|node| Some((node, session.active_address(&image, node)?.clone())));
+    };
+    let image = caller.metadata();
+    let coordinator = image.shard(shard).coordinator;
+    let known =
+        coordinator.and_then(|node| Some((node, session.active_address(&image, node)?.clone())));
+    let kinds = if kind == GROUP {
+        "group"
+    } else {
+        "transactional id"
+    };
     known.ok_or_else(|| {
-        let code = ErrorCode::CoordinatorNotAvailable;
-        session.caller.groups().error(&group, code)
+        RequestError::new(
+            ErrorCode::CoordinatorNotAvailable,
+            format!("no coordinator of the {kinds} {key} can be reached"),
+        )
     })
 }

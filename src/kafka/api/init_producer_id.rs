@@ -1,13 +1,17 @@
-//! InitProducerId: an id for an idempotent producer. It is always a new one; Java producers raise their epochs by
-//! themselves.
+//! InitProducerId: an id and an epoch. An idempotent producer always gets a new id; Java producers raise their epochs by
+//! themselves. A transactional producer takes over from its former instance (TX-3).
 
-use kafka_protocol::messages::{InitProducerIdResponse, ProducerId};
-use quorate_types::ErrorCode;
+use kafka_protocol::messages::InitProducerIdResponse;
+use quorate_types::{ProducerEpoch, TransactionKey};
 
+use crate::api::transactions::read_key;
 use crate::errors::{self, ErrorsOf};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
+
+/// The first version whose clients know `PRODUCER_FENCED`.
+const FENCED_FROM: i16 = 4;
 
 pub(crate) async fn handle(
     session: &Session,
@@ -15,30 +19,33 @@ pub(crate) async fn handle(
     mut request: Reader<'_>,
 ) -> Decoded<Body> {
     let transactional_id = request.nullable_string()?;
-    let _transaction_timeout = request.i32()?;
-    if version >= 3 {
-        let _previous = (request.i64()?, request.i16()?);
-    }
-    request.tags()?;
-    let base = InitProducerIdResponse::default();
-    let refuse = |code: ErrorCode| {
-        let refused = InitProducerIdResponse::default().with_error_code(code.number());
-        refused
-            .with_producer_id(ProducerId(-1))
-            .with_producer_epoch(-1)
+    let timeout_ms = u32::try_from(request.i32()?).unwrap_or(0);
+    let from = if version >= 3 {
+        read_key(&mut request)?
+    } else {
+        None
     };
-    if transactional_id.is_some() {
-        // There are no transactions yet. Clients try again after most other errors.
-        let refused = refuse(ErrorCode::TransactionalIdAuthorizationFailed);
-        return Ok(Body::of(&refused, version));
-    }
-    let response = match session.caller.allocate_producer_id().await {
-        Ok(id) => base.with_producer_id(ProducerId(id.to_signed())),
-        Err(error) => refuse(match errors::code(ErrorsOf::Admin, error.code) {
-            // All clients try again after this one. After others, some look for a transaction coordinator.
-            ErrorCode::RequestTimedOut => ErrorCode::CoordinatorLoadInProgress,
-            code => code,
-        }),
+    request.tags()?;
+    let caller = &session.caller;
+    let assigned = match transactional_id {
+        Some(name) => caller.transactions().init(name, timeout_ms, from).await,
+        None => caller
+            .allocate_producer_id()
+            .await
+            .map(|id| TransactionKey::new(id, ProducerEpoch::ZERO)),
+    };
+    let base = InitProducerIdResponse::default();
+    let response = match assigned {
+        Ok(key) => base
+            .with_producer_id(key.id.to_signed().into())
+            .with_producer_epoch(key.epoch.to_signed()),
+        Err(error) => {
+            let knows_fenced = version >= FENCED_FROM;
+            let code = errors::code(ErrorsOf::Transaction { knows_fenced }, error.code);
+            base.with_error_code(code.number())
+                .with_producer_id((-1).into())
+                .with_producer_epoch(-1)
+        }
     };
     Ok(Body::of(&response, version))
 }

@@ -7,9 +7,9 @@ use kafka_protocol::messages::list_offsets_response::{
 use quorate_auth::Operation;
 use quorate_broker::{ListedOffset, OffsetPosition};
 use quorate_gateway::{OffsetLookup, TopicKey};
-use quorate_types::{ErrorCode, LeaderEpoch, RequestError, Timestamp};
+use quorate_types::{ErrorCode, Isolation, LeaderEpoch, RequestError, Timestamp};
 
-use crate::api::{for_each, leader_epoch, topic_name, with_topics};
+use crate::api::{for_each, isolation, leader_epoch, topic_name, with_topics};
 use crate::errors::{self, ErrorsOf};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
@@ -28,10 +28,7 @@ pub(crate) async fn handle(
     mut request: Reader<'_>,
 ) -> Decoded<Body> {
     let _replica = request.i32()?;
-    if version >= 2 {
-        // Without transactions, both isolation levels end at the high watermark.
-        let _isolation = request.i8()?;
-    }
+    let level = isolation(if version >= 2 { request.i8()? } else { 0 });
     let topics = request.structs(|topic| {
         let name = topic.string()?;
         let partitions = topic.structs(|partition| {
@@ -57,9 +54,11 @@ pub(crate) async fn handle(
     }
     request.tags()?;
     let requested = with_topics(&topics);
-    let mut results = for_each(&requested, |(name, asked)| look_up(session, name, asked))
-        .await
-        .into_iter();
+    let mut results = for_each(&requested, |(name, asked)| {
+        look_up(session, name, asked, level)
+    })
+    .await
+    .into_iter();
     if version == 0 {
         return Ok(old_response(&topics, results));
     }
@@ -107,6 +106,7 @@ async fn look_up(
     session: &Session,
     topic: &str,
     requested: &RequestedOffset,
+    isolation: Isolation,
 ) -> Result<Option<ListedOffset>, RequestError> {
     let position = match requested.time {
         -1 => OffsetPosition::Latest,
@@ -130,6 +130,7 @@ async fn look_up(
         .await?;
     let lookup = OffsetLookup {
         current_epoch: requested.current_epoch,
+        isolation,
         ..OffsetLookup::of(position)
     };
     let listed = session.caller.logs().list_offset(&partition, lookup);

@@ -1,4 +1,4 @@
-//! OffsetCommit: stores where a group goes on reading.
+//! OffsetCommit stores where a group goes on reading. TxnOffsetCommit does so if its transaction commits (TX-2).
 
 use std::collections::BTreeMap;
 
@@ -9,10 +9,12 @@ use kafka_protocol::messages::offset_commit_response::{
 use quorate_auth::Operation;
 use quorate_gateway::{NamedOffset, TopicKey};
 use quorate_metadata::Committer;
+use quorate_replication::KeptRequest;
 use quorate_types::{
     ErrorCode, GroupEpoch, GroupId, MemberId, PartitionId, RequestError, TopicName,
 };
 
+use crate::api::transactions::{NEW_EPOCHS_FROM, read_key, required};
 use crate::api::{committed_position, group_id, leader_epoch, topic_name, with_topics};
 use crate::errors::{self, ErrorsOf, NONE};
 use crate::reader::{Decoded, Reader};
@@ -49,21 +51,10 @@ fn decode<'a>(version: i16, request: &mut Reader<'a>) -> Decoded<CommitRequest<'
     if (2..=4).contains(&version) {
         let _retention = request.i64()?;
     }
-    let topics = request.structs(|topic| {
-        let name = topic.string()?;
-        let offsets = topic.structs(|partition| {
-            Ok(OffsetOf {
-                partition: partition.i32()?,
-                offset: partition.i64()?,
-                leader_epoch: match version {
-                    6.. => partition.i32()?,
-                    1 => partition.i64().map(|_time| -1)?,
-                    _ => -1,
-                },
-                metadata: partition.nullable_string()?.unwrap_or_default(),
-            })
-        })?;
-        Ok((name, offsets))
+    let topics = read_offsets(request, |partition| match version {
+        6.. => partition.i32(),
+        1 => partition.i64().map(|_time| -1),
+        _ => Ok(-1),
     })?;
     request.tags()?;
     Ok(CommitRequest {
@@ -75,13 +66,119 @@ fn decode<'a>(version: i16, request: &mut Reader<'a>) -> Decoded<CommitRequest<'
     })
 }
 
+fn read_offsets<'a>(
+    request: &mut Reader<'a>,
+    leader_epoch: impl Fn(&mut Reader<'a>) -> Decoded<i32>,
+) -> Decoded<Vec<(&'a str, Vec<OffsetOf<'a>>)>> {
+    request.structs(|topic| {
+        let name = topic.string()?;
+        let offsets = topic.structs(|partition| {
+            Ok(OffsetOf {
+                partition: partition.i32()?,
+                offset: partition.i64()?,
+                leader_epoch: leader_epoch(partition)?,
+                metadata: partition.nullable_string()?.unwrap_or_default(),
+            })
+        })?;
+        Ok((name, offsets))
+    })
+}
+
+/// The refused offsets by their place in the request, or why all are refused.
+type CommitOutcome = Result<Vec<(usize, ErrorCode)>, RequestError>;
+
 pub(crate) async fn handle(
     session: &Session,
     version: i16,
     mut reader: Reader<'_>,
 ) -> Decoded<Body> {
     let request = decode(version, &mut reader)?;
-    let committed = commit(session, &request).await;
+    let committed = async {
+        let checked = check(session, &request).await?;
+        if checked.offsets.is_empty() {
+            return Ok(checked.refused);
+        }
+        let (groups, timeout) = (
+            session.caller.groups(),
+            session.gateway().request_timeout(0),
+        );
+        let more = groups
+            .commit(
+                &checked.group,
+                checked.by.clone(),
+                &checked.offsets,
+                timeout,
+            )
+            .await?;
+        Ok(checked.with_refused(more))
+    };
+    let response = respond(&request, committed.await, ErrorsOf::OffsetCommit);
+    // The first three versions have the same response.
+    Ok(Body::of(&response, version.max(2)))
+}
+
+pub(crate) async fn in_transaction(
+    session: &Session,
+    version: i16,
+    mut reader: Reader<'_>,
+) -> Decoded<Body> {
+    let (name, group, named) = (reader.string()?, reader.string()?, read_key(&mut reader)?);
+    let (epoch, member, instance) = match version {
+        3.. => (reader.i32()?, reader.string()?, reader.nullable_string()?),
+        _ => (-1, "", None),
+    };
+    let topics = read_offsets(&mut reader, |partition| {
+        if version >= 2 {
+            partition.i32()
+        } else {
+            Ok(-1)
+        }
+    })?;
+    reader.tags()?;
+    let request = CommitRequest {
+        group,
+        epoch,
+        member,
+        instance,
+        topics,
+    };
+    let staged = async {
+        let transactions = session.caller.transactions();
+        transactions.authorize(Operation::Write, name).await?;
+        let checked = check(session, &request).await?;
+        if checked.offsets.is_empty() {
+            return Ok(Some(checked.refused));
+        }
+        let (keeps_epoch, to_group) = (
+            version < NEW_EPOCHS_FROM,
+            KeptRequest::Offsets(&checked.group),
+        );
+        let open = session.open_transaction((name, required(named)?), keeps_epoch, to_group);
+        let Some(key) = open.await? else {
+            return Ok(None);
+        };
+        let checking = session.caller.groups().check_for_transaction(
+            checked.group.clone(),
+            checked.by.clone(),
+            &checked.offsets,
+        );
+        let (offsets, more) = checking.await?;
+        transactions.stage(name, key, offsets).await?;
+        Ok(Some(checked.with_refused(more)))
+    };
+    let Some(committed) = staged.await.transpose() else {
+        return Ok(Body::closing());
+    };
+    // Its response has the fields of version 3 of OffsetCommit's, and from version 3 on those of version 8.
+    let response = respond(&request, committed, ErrorsOf::TxnOffsetCommit);
+    Ok(Body::of(&response, if version < 3 { 3 } else { 8 }))
+}
+
+fn respond(
+    request: &CommitRequest<'_>,
+    committed: CommitOutcome,
+    api: ErrorsOf,
+) -> OffsetCommitResponse {
     let whole = committed.as_ref().err().map(|error| error.code);
     let refused: BTreeMap<usize, ErrorCode> = committed.unwrap_or_default().into_iter().collect();
     let mut index = 0;
@@ -89,7 +186,7 @@ pub(crate) async fn handle(
         let partitions = offsets.iter().map(|offset| {
             let refusal = whole.or(refused.get(&index).copied());
             index += 1;
-            let code = refusal.map(|code| errors::code(ErrorsOf::OffsetCommit, code));
+            let code = refusal.map(|code| errors::code(api, code));
             OffsetCommitResponsePartition::default()
                 .with_partition_index(offset.partition)
                 .with_error_code(code.map_or(NONE, ErrorCode::number))
@@ -98,16 +195,33 @@ pub(crate) async fn handle(
             .with_name(topic_name(name))
             .with_partitions(partitions.collect())
     });
-    let response = OffsetCommitResponse::default().with_topics(topics.collect());
-    // The first three versions have the same response.
-    Ok(Body::of(&response, version.max(2)))
+    OffsetCommitResponse::default().with_topics(topics.collect())
 }
 
-/// Returns the refused offsets by their place in the request.
-async fn commit(
+/// A request in the gateway's terms.
+struct CheckedRequest<'a> {
+    group: GroupId,
+    by: Option<Committer>,
+    offsets: Vec<NamedOffset<'a>>,
+    /// The place in the request of each of `offsets`.
+    indexes: Vec<usize>,
+    refused: Vec<(usize, ErrorCode)>,
+}
+
+impl CheckedRequest<'_> {
+    /// All refused offsets, with `more` by their place in `offsets`.
+    fn with_refused(mut self, more: Vec<(usize, ErrorCode)>) -> Vec<(usize, ErrorCode)> {
+        let of_request =
+            |(index, code): (usize, ErrorCode)| Some((*self.indexes.get(index)?, code));
+        self.refused.extend(more.into_iter().filter_map(of_request));
+        self.refused
+    }
+}
+
+async fn check<'a>(
     session: &Session,
-    request: &CommitRequest<'_>,
-) -> Result<Vec<(usize, ErrorCode)>, RequestError> {
+    request: &'a CommitRequest<'_>,
+) -> Result<CheckedRequest<'a>, RequestError> {
     let invalid = |code, why: String| RequestError::new(code, why);
     let group = group_id(request.group)?;
     // A consumer that assigns its partitions itself is no member.
@@ -142,18 +256,14 @@ async fn commit(
             Err(code) => refused.push((index, code)),
         }
     }
-    if valid.is_empty() {
-        return Ok(refused);
-    }
-    let (indexes, offsets): (Vec<usize>, Vec<NamedOffset<'_>>) = valid.into_values().unzip();
-    let (groups, timeout) = (
-        session.caller.groups(),
-        session.gateway().request_timeout(0),
-    );
-    let more = groups.commit(&group, by, &offsets, timeout).await?;
-    let of_request = |(index, code): (usize, ErrorCode)| Some((*indexes.get(index)?, code));
-    refused.extend(more.into_iter().filter_map(of_request));
-    Ok(refused)
+    let (indexes, offsets) = valid.into_values().unzip();
+    Ok(CheckedRequest {
+        group,
+        by,
+        offsets,
+        indexes,
+        refused,
+    })
 }
 
 /// # Errors

@@ -8,8 +8,8 @@ use futures::future::{BoxFuture, join_all, ready};
 use quorate_auth::{Operation, QuotaKind};
 use quorate_broker::ProduceCall;
 use quorate_gateway::{Caller, PartitionMetadata, StartedProduce, TopicKey, batch_error};
-use quorate_record::Batch;
-use quorate_replication::Produced;
+use quorate_record::{Batch, ProducerTag};
+use quorate_replication::{KeptRequest, Produced};
 use quorate_types::{
     Acks, Compression, Endpoint, ErrorCode, NodeId, Offset, RequestError, TopicId,
 };
@@ -28,9 +28,11 @@ use crate::writer::Writer;
 const ZSTD_FROM: i16 = 7;
 /// The first version with one batch of the current format for each partition.
 const BATCHES_FROM: i16 = 3;
+/// The first version whose clients take a new epoch for each transaction (KIP-890).
+const NEW_EPOCHS_FROM: i16 = 12;
 
 pub(crate) struct ProduceRequest {
-    is_transactional: bool,
+    transactional_id: Option<String>,
     acks: i16,
     timeout_ms: i32,
     topics: Vec<TopicRecords>,
@@ -54,7 +56,7 @@ pub(crate) async fn read<R: AsyncRead + Unpin>(
         _ => None,
     };
     let mut request = ProduceRequest {
-        is_transactional: transactional_id.is_some(),
+        transactional_id,
         acks: frames.i16().await?,
         timeout_ms: frames.i32().await?,
         topics: Vec::new(),
@@ -102,6 +104,16 @@ pub(crate) async fn begin(
         prepare(session, version, &request, topic, *number, records.clone())
     })
     .await;
+    if let Some(name) = request
+        .transactional_id
+        .as_deref()
+        .filter(|_| version < NEW_EPOCHS_FROM)
+    {
+        match Box::pin(join_open_transaction(session, name, prepared)).await {
+            Some(joined) => prepared = joined,
+            None => return ready(Answer::Close).boxed(),
+        }
+    }
     let wants_none = request.acks == 0;
     // With `acks=0` a refused batch would be lost.
     if let Some(prompt) = session.refresh.as_mut().filter(|_| !wants_none) {
@@ -153,22 +165,45 @@ fn acks(number: i16) -> Option<Acks> {
     }
 }
 
-/// Refuses what no partition of the request can do.
-fn check_request(request: &ProduceRequest) -> Result<(), RequestError> {
-    let (code, why) = if request.is_transactional {
-        (
-            ErrorCode::TransactionalIdAuthorizationFailed,
-            "there are no transactions yet: leave out `transactional.id`",
-        )
-    } else if acks(request.acks).is_none() {
-        (
-            ErrorCode::InvalidRequiredAcks,
-            "acks must be -1 (all), 0 or 1",
-        )
-    } else {
-        return Ok(());
+type Prepared = Result<(PartitionMetadata, ProduceCall), RequestError>;
+
+/// Writes the open id and epoch into the batches of a client that keeps its epoch (TX-12). `None` if the connection must be
+/// closed (TX-13).
+async fn join_open_transaction(
+    session: &Session,
+    name: &str,
+    prepared: Vec<Prepared>,
+) -> Option<Vec<Prepared>> {
+    let first = prepared
+        .iter()
+        .flatten()
+        .find_map(|(_, call)| call.batch.header().transaction());
+    let Some(named) = first else {
+        return Some(prepared);
     };
-    Err(RequestError::new(code, why))
+    let open = session
+        .open_transaction((name, named), true, KeptRequest::Produce)
+        .await
+        .transpose()?;
+    let join = |batch: Prepared| {
+        let (found, mut call) = batch?;
+        let header = call.batch.header();
+        let own = header
+            .producer
+            .filter(|_| header.transaction() == Some(named));
+        let mixed = || {
+            RequestError::new(
+                ErrorCode::InvalidRecord,
+                "the batches of a request must belong to one transaction",
+            )
+        };
+        let sequence = own.ok_or_else(mixed)?.base_sequence;
+        call.batch = call
+            .batch
+            .with_producer(ProducerTag::of(open.clone()?, sequence));
+        Ok((found, call))
+    };
+    Some(prepared.into_iter().map(join).collect())
 }
 
 /// Finds the partition, and checks the batch without its records: the broker looks into them.
@@ -179,8 +214,14 @@ async fn prepare(
     topic: &TopicRecords,
     partition: i32,
     records: Bytes,
-) -> Result<(PartitionMetadata, ProduceCall), RequestError> {
-    check_request(request)?;
+) -> Prepared {
+    let unknown = || {
+        RequestError::new(
+            ErrorCode::InvalidRequiredAcks,
+            "acks must be -1 (all), 0 or 1",
+        )
+    };
+    let required_acks = acks(request.acks).ok_or_else(unknown)?;
     // The right comes first: old formats are decompressed here.
     let key = topic.id.map_or(TopicKey::Name(&topic.name), TopicKey::Id);
     let found = session
@@ -199,6 +240,13 @@ async fn prepare(
         let code = ErrorCode::UnsupportedCompressionType;
         return Err(RequestError::new(code, why));
     }
+    if batch.header().is_transactional && request.transactional_id.is_none() {
+        let why = "a transactional batch needs a request with a transactional id";
+        return Err(RequestError::new(
+            ErrorCode::TransactionalIdAuthorizationFailed,
+            why,
+        ));
+    }
     if let Some(tag) = &batch.header().producer {
         session.caller.check_producer(tag)?;
     }
@@ -206,7 +254,7 @@ async fn prepare(
     let call = ProduceCall {
         partition: found.id,
         batch,
-        acks: acks(request.acks).unwrap_or(Acks::All),
+        acks: required_acks,
         timeout: session.gateway().request_timeout(timeout_ms),
         current_epoch: None,
     };

@@ -13,7 +13,8 @@ use quorate_broker::{FetchLimits, FetchPosition, Holder, OffsetPosition};
 use quorate_gateway::{Caller, OffsetLookup, TopicKey, fetch_error};
 use quorate_proto::v1;
 use quorate_types::{
-    ErrorCode, LeaderEpoch, Offset, PartitionId, Timestamp, TopicId, TopicName, TopicPartition,
+    ErrorCode, Isolation, LeaderEpoch, Offset, PartitionId, Timestamp, TopicId, TopicName,
+    TopicPartition,
 };
 use quorate_wire::ErrorInfo;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -106,6 +107,7 @@ pub(crate) struct PartitionReader {
     until: Option<Offset>,
     pub(super) until_end: bool,
     pub(super) as_batches: bool,
+    pub(crate) isolation: Isolation,
     /// Most bytes of records in one response.
     pub(crate) response_limit: usize,
     fetch_bytes: u32,
@@ -151,6 +153,7 @@ impl PartitionReader {
             until: None,
             until_end: false,
             as_batches: false,
+            isolation: Isolation::Committed,
             response_limit: response_limit(0),
             fetch_bytes: MIN_FETCH_BYTES.min(max_fetch_bytes),
             max_fetch_bytes,
@@ -305,6 +308,7 @@ impl PartitionReader {
             current_epoch: None,
             last_fetched_epoch: self.last_epoch,
             seen_epoch: self.seen_epoch,
+            isolation: self.isolation,
         };
         let limits = FetchLimits {
             min_bytes: usize::from(waits),
@@ -445,7 +449,11 @@ impl PartitionReader {
     async fn list_offset(&self, position: OffsetPosition) -> Result<Option<Offset>, ErrorInfo> {
         let key = TopicKey::Id(self.topic_id);
         let found = self.caller.topics().find_partition(key, self.partition);
-        let (partition, lookup) = (found.await?, OffsetLookup::of(position));
+        let lookup = OffsetLookup {
+            isolation: self.isolation,
+            ..OffsetLookup::of(position)
+        };
+        let partition = found.await?;
         let listed = self.caller.logs().list_offset(&partition, lookup);
         Ok(listed.await?.offset)
     }

@@ -7,7 +7,9 @@ use std::sync::Arc;
 
 use quorate_auth::Operation;
 use quorate_gateway::{Caller, NamedOffset, Retry, Route, TopicKey};
-use quorate_metadata::{CommittedOffset, CommittedPosition, Committer, MetadataImage};
+use quorate_metadata::{
+    CommittedOffset, CommittedPosition, Committer, MetadataImage, TransactionOffsets,
+};
 use quorate_proto::v1;
 use quorate_types::{
     CommitSeq, ErrorCode, GroupEpoch, LeaderEpoch, Offset, PartitionId, TopicId, TopicPartition,
@@ -91,6 +93,42 @@ impl Edge {
         Ok(v1::CommitOffsetsResponse {
             refused: refused.into_iter().filter_map(of_request).collect(),
         })
+    }
+
+    /// Checks the offsets of a transaction. If one is refused, all are.
+    pub(crate) async fn transaction_offsets(
+        &self,
+        given: Option<&v1::CommitOffsetsRequest>,
+        caller: &Caller,
+    ) -> Result<Option<TransactionOffsets>, ErrorInfo> {
+        let Some(request) = given else {
+            return Ok(None);
+        };
+        let (group, by) = (
+            quorate_wire::group_id(&request.group)?,
+            parse_committer(request)?,
+        );
+        let named = request
+            .offsets
+            .iter()
+            .map(parse_offset)
+            .collect::<Result<Vec<_>, _>>()?;
+        let (offsets, refused) = caller
+            .groups()
+            .check_for_transaction(group, by, &named)
+            .await?;
+        let Some((index, code)) = refused.first() else {
+            return Ok(Some(offsets));
+        };
+        let v1::OffsetToCommit {
+            topic, partition, ..
+        } = &request.offsets[*index];
+        Err(ErrorInfo::new(
+            *code,
+            format!(
+                "the offset of {topic}-{partition} cannot be committed ({code}), so nothing is written"
+            ),
+        ))
     }
 
     /// A page of a group's committed offsets. They are in the metadata, so any node can answer.

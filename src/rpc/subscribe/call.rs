@@ -22,7 +22,7 @@ use quorate_types::{TopicId, TopicPartition};
 use quorate_wire::ErrorInfo;
 use tokio::time::Instant;
 
-use super::commits::{CommitResult, PartitionOffsets};
+use super::commits::{CommitResult, PartitionOffsets, TransactionOutcome};
 use super::credit::Credit;
 use super::heartbeats::{Heartbeats, new_member_id};
 use super::options::SubscribeOptions;
@@ -55,7 +55,9 @@ struct Call {
     /// The newest id of each of these names.
     topic_ids: BTreeMap<String, TopicId>,
     /// The client's commits in flight.
-    commits: FuturesUnordered<BoxFuture<'static, CommitResult>>,
+    commits: FuturesUnordered<BoxFuture<'static, Result<CommitResult, ErrorInfo>>>,
+    /// The last of them that has writes.
+    last_transaction: Option<TransactionOutcome>,
     /// The size of their requests.
     commit_bytes: usize,
     /// The `auto_commit` commit in flight, for the member's current id: resolves to the offsets if
@@ -84,6 +86,7 @@ impl Call {
             topic_names: BTreeMap::new(),
             topic_ids: BTreeMap::new(),
             commits: FuturesUnordered::new(),
+            last_transaction: None,
             commit_bytes: 0,
             progress_commit: None,
             outbox: VecDeque::new(),

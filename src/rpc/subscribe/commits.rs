@@ -3,19 +3,21 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::FutureExt;
+use futures::future::{BoxFuture, Shared};
 use prost::Message;
 use quorate_gateway::Caller;
 use quorate_group::{Member, OffsetAndEpoch};
 use quorate_proto::v1;
-use quorate_types::{LeaderEpoch, TopicPartition};
+use quorate_types::{ErrorCode, LeaderEpoch, TopicPartition};
 use quorate_wire::ErrorInfo;
 use tokio::time::{Instant, timeout};
 
 use super::options::SubscribeOptions;
-use super::retry::with_retries;
 use crate::edge::Edge;
 use crate::groups::offsets::refused_offset;
+use crate::retry::with_retries;
+use crate::status::invalid_request;
 
 /// How often `auto_commit` commits the client's progress.
 pub(super) const AUTO_COMMIT_INTERVAL: Duration = Duration::from_secs(1);
@@ -25,6 +27,9 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
 const ATTEMPT_TIMEOUT_MS: u32 = 10_000;
 
 pub(super) type PartitionOffsets = Vec<(TopicPartition, OffsetAndEpoch)>;
+
+/// The outcome of a commit with writes. Later commits wait for it: if it fails, they would skip its input.
+pub(super) type TransactionOutcome = Shared<BoxFuture<'static, Result<(), ErrorInfo>>>;
 
 /// A commit, as far as this node can check it without the coordinator.
 pub(super) struct CheckedCommit {
@@ -42,7 +47,78 @@ pub(super) struct CommitResult {
     pub(super) committed: PartitionOffsets,
 }
 
-/// Commits offsets for a member. The sequence number makes retries safe.
+/// A member's next commit. The sequence number makes retries safe.
+fn next_commit(
+    options: &SubscribeOptions,
+    member: &mut Member<TopicPartition>,
+    offsets: Vec<v1::OffsetToCommit>,
+) -> v1::CommitOffsetsRequest {
+    v1::CommitOffsetsRequest {
+        group: options.group.clone(),
+        member_id: Some(member.id().to_string()),
+        member_epoch: member.epoch().get(),
+        commit_seq: Some(member.next_commit_seq().get()),
+        offsets,
+        timeout_ms: ATTEMPT_TIMEOUT_MS,
+    }
+}
+
+/// Writes the records of a commit and commits its offsets in one transaction (TX-14).
+///
+/// # Errors
+/// The commit cannot succeed, so the call must end.
+pub(super) fn commit_with_writes(
+    (edge, caller): (&Edge, &Caller),
+    options: &SubscribeOptions,
+    member: &mut Member<TopicPartition>,
+    (requested, checked): (v1::subscribe_request::Commit, CheckedCommit),
+    last: &mut Option<TransactionOutcome>,
+) -> Result<BoxFuture<'static, Result<CommitResult, ErrorInfo>>, ErrorInfo> {
+    if options.auto_commit {
+        return Err(invalid_request(
+            "a commit with `writes` needs a `join` without `auto_commit`",
+        ));
+    }
+    if let Some(v1::RefusedOffset {
+        topic,
+        partition,
+        reason,
+        ..
+    }) = checked.refused.first()
+    {
+        let why = format!(
+            "the offset of {topic}-{partition} cannot be committed ({reason}), so nothing is written: subscribe again"
+        );
+        return Err(ErrorInfo::new(ErrorCode::PartitionNotOwned, why));
+    }
+    let (bytes, request_id) = (requested.encoded_len(), requested.request_id);
+    let request = v1::ProduceTransactionRequest {
+        writes: requested.writes,
+        offsets: (!requested.offsets.is_empty())
+            .then(|| next_commit(options, member, requested.offsets)),
+        ..v1::ProduceTransactionRequest::default()
+    };
+    let (node, by, earlier) = (edge.clone(), caller.clone(), last.take());
+    let made = async move {
+        if let Some(before) = earlier {
+            before.await?;
+        }
+        node.produce_in_transaction(request, &by).await.map(drop)
+    };
+    let outcome = last.insert(made.boxed().shared()).clone();
+    let answer = v1::subscribe_response::Committed {
+        request_id,
+        refused: Vec::new(),
+    };
+    let result = CommitResult {
+        answer,
+        bytes,
+        committed: checked.accepted,
+    };
+    Ok(outcome.map(|done| done.map(|()| result)).boxed())
+}
+
+/// Commits offsets for a member.
 fn send_commit(
     (edge, caller): (&Edge, &Caller),
     options: &SubscribeOptions,
@@ -50,14 +126,7 @@ fn send_commit(
     offsets: Vec<v1::OffsetToCommit>,
     max_time: Duration,
 ) -> impl Future<Output = Result<v1::CommitOffsetsResponse, ErrorInfo>> + Send + 'static {
-    let request = v1::CommitOffsetsRequest {
-        group: options.group.clone(),
-        member_id: Some(member.id().to_string()),
-        member_epoch: member.epoch().get(),
-        commit_seq: Some(member.next_commit_seq().get()),
-        offsets,
-        timeout_ms: ATTEMPT_TIMEOUT_MS,
-    };
+    let request = next_commit(options, member, offsets);
     let (node, by) = (edge.clone(), caller.clone());
     let deadline = Instant::now() + max_time;
     async move { with_retries(Some(deadline), || node.commit_group_offsets(&request, &by)).await }
@@ -68,9 +137,9 @@ pub(super) fn commit_for_client(
     (edge, caller): (&Edge, &Caller),
     options: &SubscribeOptions,
     member: &mut Member<TopicPartition>,
-    requested: v1::subscribe_request::Commit,
-    checked: CheckedCommit,
-) -> BoxFuture<'static, CommitResult> {
+    (requested, checked): (v1::subscribe_request::Commit, CheckedCommit),
+    earlier: Option<TransactionOutcome>,
+) -> BoxFuture<'static, Result<CommitResult, ErrorInfo>> {
     let bytes = requested.encoded_len();
     let CheckedCommit {
         mut accepted,
@@ -79,6 +148,7 @@ pub(super) fn commit_for_client(
     let v1::subscribe_request::Commit {
         request_id,
         offsets,
+        ..
     } = requested;
     let sending = (!offsets.is_empty() || refused.is_empty()).then(|| {
         send_commit(
@@ -90,6 +160,9 @@ pub(super) fn commit_for_client(
         )
     });
     Box::pin(async move {
+        if let Some(before) = earlier {
+            before.await?;
+        }
         if let Some(response) = sending {
             let newly_refused = match response.await {
                 Ok(answer) => answer.refused,
@@ -105,11 +178,11 @@ pub(super) fn commit_for_client(
             request_id,
             refused,
         };
-        CommitResult {
+        Ok(CommitResult {
             answer,
             bytes,
             committed: accepted,
-        }
+        })
     })
 }
 
@@ -169,7 +242,7 @@ pub(super) fn commit_progress(
 
 #[cfg(test)]
 mod tests {
-    use quorate_types::{ErrorCode, Offset, PartitionId, TopicId};
+    use quorate_types::{Offset, PartitionId, TopicId};
 
     use super::*;
 

@@ -12,9 +12,9 @@ use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
 use super::options::SubscribeOptions;
-use super::retry::{MAX_BACKOFF, MIN_BACKOFF, with_retries};
 use crate::describe::by_topic;
 use crate::edge::Edge;
+use crate::retry::{MAX_BACKOFF, MIN_BACKOFF, with_retries};
 
 /// How long an answer may take, besides the time that the heartbeat may wait for a new assignment.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);

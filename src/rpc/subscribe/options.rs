@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use quorate_gateway::Caller;
 use quorate_proto::v1;
+use quorate_types::Isolation;
 use quorate_wire::ErrorInfo;
 
 use super::credit::Credit;
@@ -18,6 +19,7 @@ pub(super) struct SubscribeOptions {
     pub(super) profile: v1::MemberProfile,
     /// Where to start in partitions without a committed offset.
     pub(super) start: Start,
+    pub(super) isolation: Isolation,
     pub(super) auto_commit: bool,
     /// The call ends when the client has owed an answer for this long.
     pub(super) rebalance_timeout: Duration,
@@ -49,6 +51,7 @@ impl SubscribeOptions {
             group: join.group,
             profile: requested,
             start: Start::Position(start),
+            isolation: quorate_wire::isolation(join.isolation).map_err(invalid_request)?,
             auto_commit: join.auto_commit,
             rebalance_timeout: Duration::from_millis(profile.rebalance_timeout_ms.into()),
             max_fetch_bytes: max_fetch_bytes(join.max_bytes),

@@ -15,10 +15,10 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::options::SubscribeOptions;
-use super::retry::with_retries;
 use crate::consume::{PartitionReader, ReadyResponse, read_permits};
 use crate::edge::Edge;
 use crate::groups::offsets::image_with_commits;
+use crate::retry::with_retries;
 use crate::starts::Start;
 
 /// A partition in one of its assignments to the member.
@@ -149,6 +149,7 @@ impl PartitionReaders {
             options.max_fetch_bytes,
             read_permits,
         );
+        reader.isolation = options.isolation;
         reader.response_limit = options.response_limit;
         Some(reader)
     }

@@ -86,9 +86,16 @@ pub(crate) fn bad_batches() -> Vec<(String, v1::ProduceRequest, Expected)> {
         let refused = expected(InvalidArgument, reason, "4 (zstd)");
         add(&format!("codec {codec}"), bytes, refused);
     }
-    for (what, bit) in [("transactional", 1 << 4), ("control", 1 << 5)] {
+    for (what, bit, why) in [
+        (
+            "transactional",
+            1 << 4,
+            "needs the producer id of a transactional id",
+        ),
+        ("control", 1 << 5, "may not write control batches"),
+    ] {
         let bytes = patched(&|bytes| bytes[at::ATTRIBUTES_LOW] |= bit);
-        add(what, bytes, bad_record("are not supported"));
+        add(what, bytes, bad_record(why));
     }
     let half = |epoch: i16, sequence: i32| {
         patched(&|bytes| {

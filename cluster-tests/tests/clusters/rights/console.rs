@@ -46,6 +46,7 @@ fn rows(actor: &Actor) -> Vec<(&'static str, bool)> {
         ("POST /failover/resume node=1", actor.has(Cluster, Alter)),
         ("POST /failover/write topic={topic}", actor.has(Cluster, Alter)),
         ("POST /failover/stop-writing", actor.has(Cluster, Alter)),
+        ("POST /do/abort-transaction producer=0&epoch=0", actor.has(Cluster, Alter)),
         ("POST /do/create-topic name={topic}", enters && actor.may_create()),
         ("POST /do/produce value=a", topic(Write)),
         ("POST /do/alter-topic setting=retention.bytes&from=-1&to=1000000000", topic(AlterConfigs)),

@@ -10,7 +10,7 @@ use prost_types::FileDescriptorSet;
 use quorate_auth::Operation::{
     Alter, AlterConfigs, Delete, Describe, DescribeConfigs, Read, Write,
 };
-use quorate_auth::ResourceType::{Cluster, Group, Topic};
+use quorate_auth::ResourceType::{Cluster, Group, Topic, TransactionalId};
 use quorate_client::{Channel, ProducerOptions, ProducerRecord};
 use quorate_proto::v1;
 use quorate_proto::v1::security_change::Change;
@@ -133,10 +133,35 @@ fn rows_of_the_cluster(actor: &Actor) -> Vec<Row> {
     ]
 }
 
+#[rustfmt::skip]
+fn rows_of_transactions(actor: &Actor) -> Vec<Row> {
+    let (topic, name) = (actor.topic.clone(), actor.group.clone());
+    let (writes, owns) = (actor.has(Topic, Write), actor.has(TransactionalId, Write));
+    let payload = Some(v1::produce_request::Payload::Records(v1::RecordList { records: vec![v1::Record::default()] }));
+    let write = v1::ProduceRequest { topic: topic.clone(), payload, ..Default::default() };
+    let offsets = vec![v1::OffsetToCommit { topic, offset: Some(0), ..Default::default() }];
+    let commit = v1::CommitOffsetsRequest { group: name.clone(), offsets, ..Default::default() };
+    let reads = actor.has(Topic, Read) && actor.has(Group, Read);
+    vec![
+        row!("Producer/InitProducer", InitProducerRequest { transactional_id: name.clone() }, owns),
+        row!("Transactions/ProduceTransaction", ProduceTransactionRequest { writes: [write.clone()] }, writes),
+        row!("Transactions/ProduceTransaction", ProduceTransactionRequest { writes: [write], writer: name, number: 1u64 }, writes && owns),
+        row!("Transactions/ProduceTransaction", ProduceTransactionRequest { offsets: commit.clone() }, reads),
+        row!("Transactions/EndTransaction", EndTransactionRequest { commit: true, offsets: commit }, reads),
+        row!("Transactions/List", ListTransactionsRequest {}, actor.user.is_some()),
+        row!("Transactions/Abort", AbortTransactionRequest {}, actor.has(Cluster, Alter)),
+    ]
+}
+
 fn rows(actor: &Actor) -> impl Iterator<Item = Row> {
-    [rows_of_topics, rows_of_groups, rows_of_the_cluster]
-        .into_iter()
-        .flat_map(|part| part(actor))
+    [
+        rows_of_topics,
+        rows_of_groups,
+        rows_of_transactions,
+        rows_of_the_cluster,
+    ]
+    .into_iter()
+    .flat_map(|part| part(actor))
 }
 
 /// The first message of the answer, or its error.

@@ -10,7 +10,7 @@ use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Request, Str
 use quorate_auth::Operation::{
     Alter, AlterConfigs, Delete, Describe, DescribeConfigs, Read, Write,
 };
-use quorate_auth::ResourceType::{Cluster, Group, Topic};
+use quorate_auth::ResourceType::{Cluster, Group, Topic, TransactionalId};
 use quorate_record::Compression;
 use quorate_types::Endpoint;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -18,8 +18,8 @@ use tokio::net::TcpStream;
 
 use super::{Actor, PASSWORD, assert_none, sets_of_rights, start};
 
-/// The error codes for a topic, a group and the cluster.
-const REFUSALS: [i16; 3] = [29, 30, 31];
+/// The error codes for a topic, a group, the cluster and a transactional id.
+const REFUSALS: [i16; 4] = [29, 30, 31, 53];
 
 /// A message with some fields. Those that a version lacks must be left at their defaults.
 macro_rules! with {
@@ -204,7 +204,51 @@ impl Probe<'_> {
                 let topic = with!(m::delete_records_request::DeleteRecordsTopic { name: name(), partitions: partitions });
                 self.ask(with!(m::DeleteRecordsRequest { topics: [topic] }), may(Delete)).await;
             }
-            ApiKey::InitProducerId => self.ask(with!(m::InitProducerIdRequest { transactional_id: None }), actor.may_get_producer_id()).await,
+            _ => self.transactions(key).await,
+        }
+    }
+
+    #[rustfmt::skip]
+    async fn transactions(&mut self, key: ApiKey) {
+        let (actor, topic, group) = (self.actor, TopicName(text(&self.actor.topic)), GroupId(text(&self.actor.group)));
+        let (may, name) = (|operation| actor.has(TransactionalId, operation), || m::TransactionalId(text(&actor.group)));
+        let init = with!(m::InitProducerIdRequest { transactional_id: name(), transaction_timeout_ms: 60_000 });
+        let (mut id, mut epoch) = (m::ProducerId(0), 0);
+        if matches!(key, ApiKey::AddPartitionsToTxn | ApiKey::AddOffsetsToTxn | ApiKey::TxnOffsetCommit | ApiKey::EndTxn | ApiKey::ListTransactions) && may(Write) {
+            let mut stream = self.connected().await;
+            let given = call(&mut stream, 4, &init).await.unwrap();
+            (id, epoch, self.stream) = (given.producer_id, given.producer_epoch, Some(stream));
+        }
+        let commits = may(Write) && actor.has(Group, Read);
+        match key {
+            ApiKey::InitProducerId => {
+                self.ask(with!(m::InitProducerIdRequest { transactional_id: None }), actor.may_get_producer_id()).await;
+                self.ask(init, may(Write)).await;
+            }
+            ApiKey::AddPartitionsToTxn => {
+                let topics = [with!(m::add_partitions_to_txn_request::AddPartitionsToTxnTopic { name: topic, partitions: [0] })];
+                let request = with!(m::AddPartitionsToTxnRequest { v3_and_below_transactional_id: name(), v3_and_below_producer_id: id, v3_and_below_producer_epoch: epoch, v3_and_below_topics: topics });
+                self.ask(request, may(Write) && actor.has(Topic, Write)).await;
+            }
+            ApiKey::AddOffsetsToTxn => self.ask(with!(m::AddOffsetsToTxnRequest { transactional_id: name(), producer_id: id, producer_epoch: epoch, group_id: group }), commits).await,
+            ApiKey::TxnOffsetCommit => {
+                let partitions = [with!(m::txn_offset_commit_request::TxnOffsetCommitRequestPartition {})];
+                let topics = [with!(m::txn_offset_commit_request::TxnOffsetCommitRequestTopic { name: topic, partitions: partitions })];
+                let request = with!(m::TxnOffsetCommitRequest { transactional_id: name(), producer_id: id, producer_epoch: epoch, group_id: group, topics: topics });
+                self.ask(request, commits && actor.has(Topic, Read)).await;
+            }
+            ApiKey::EndTxn => self.ask(with!(m::EndTxnRequest { transactional_id: name(), producer_id: id, producer_epoch: epoch }), may(Write)).await,
+            ApiKey::WriteTxnMarkers => {
+                let topics = [with!(m::write_txn_markers_request::WritableTxnMarkerTopic { name: topic, partition_indexes: [0] })];
+                let marker = with!(m::write_txn_markers_request::WritableTxnMarker { topics: topics });
+                self.ask(with!(m::WriteTxnMarkersRequest { markers: [marker] }), actor.has(Cluster, Alter)).await;
+            }
+            ApiKey::DescribeProducers => {
+                let topics = [with!(m::describe_producers_request::TopicRequest { name: topic, partition_indexes: [0] })];
+                self.ask(with!(m::DescribeProducersRequest { topics: topics }), actor.has(Topic, Read)).await;
+            }
+            ApiKey::DescribeTransactions => self.ask(with!(m::DescribeTransactionsRequest { transactional_ids: [name()] }), may(Describe)).await,
+            ApiKey::ListTransactions => self.list(with!(m::ListTransactionsRequest {}), "rights-", may(Describe)).await,
             _ => self.topics(key).await,
         }
     }

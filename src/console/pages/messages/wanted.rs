@@ -28,6 +28,7 @@ pub(super) fn wanted(topic: &Topic, address: &PageAddress) -> Wanted {
         topic: topic.name.to_string(),
         filter: address.get("where").unwrap_or_default().to_owned(),
         from,
+        with_aborted: address.get("aborted") == Some("show"),
         before: before
             .map(Timestamp::from_millis)
             .filter(|_| from == From::Newest),

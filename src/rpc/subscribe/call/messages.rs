@@ -33,8 +33,18 @@ impl Call {
                 let (commit, checked) = self.check_commit(requested)?;
                 self.commit_bytes += commit.encoded_len();
                 let (edge, options) = ((&self.edge, &self.caller), &self.options);
-                let pending =
-                    commits::commit_for_client(edge, options, &mut self.member, commit, checked);
+                let (member, last) = (&mut self.member, &mut self.last_transaction);
+                let pending = if commit.writes.is_empty() {
+                    commits::commit_for_client(
+                        edge,
+                        options,
+                        member,
+                        (commit, checked),
+                        last.clone(),
+                    )
+                } else {
+                    commits::commit_with_writes(edge, options, member, (commit, checked), last)?
+                };
                 self.commits.push(pending);
             }
             ClientMessage::GiveUp(give_up) => {

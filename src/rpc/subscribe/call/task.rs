@@ -185,10 +185,7 @@ impl Call {
                 (assigned, event) = self.readers.next(&self.options, wants_records) => {
                     self.on_read(assigned, event)
                 }
-                Some(result) = self.commits.next() => {
-                    self.on_commit_result(result);
-                    Ok(())
-                }
+                Some(result) = self.commits.next() => result.map(|done| self.on_commit_result(done)),
                 Some(decided) = maybe(&mut self.progress_commit) => {
                     self.progress_commit = None;
                     self.member.on_committed(&decided);
@@ -211,7 +208,7 @@ impl Call {
     /// Answers the commits in flight and sends the queued responses to a client that sends nothing more.
     async fn finish_responses(&mut self, out: &mpsc::Sender<QueuedResponse>) {
         let finished = async {
-            while let Some(result) = self.commits.next().await {
+            while let Some(Ok(result)) = self.commits.next().await {
                 self.on_commit_result(result);
             }
             while let Some(next) = self.outbox.pop_front() {

@@ -1,4 +1,4 @@
-//! Requests of a member to its coordinator, retried while another node takes over as coordinator.
+//! Requests that this node makes for a client, retried while another node takes over as coordinator or leader.
 
 use std::time::Duration;
 
@@ -6,12 +6,12 @@ use quorate_wire::ErrorInfo;
 use tokio::time::{Instant, sleep};
 
 /// The first pause between attempts. It doubles up to `MAX_BACKOFF`.
-pub(super) const MIN_BACKOFF: Duration = Duration::from_millis(20);
-pub(super) const MAX_BACKOFF: Duration = Duration::from_millis(250);
+pub(crate) const MIN_BACKOFF: Duration = Duration::from_millis(20);
+pub(crate) const MAX_BACKOFF: Duration = Duration::from_millis(250);
 
 /// Repeats a request until it succeeds, fails with an error that is not retriable, or the deadline
 /// passes (none: no deadline).
-pub(super) async fn with_retries<T, F>(
+pub(crate) async fn with_retries<T, F>(
     deadline: Option<Instant>,
     mut attempt: impl FnMut() -> F,
 ) -> Result<T, ErrorInfo>

@@ -1,0 +1,384 @@
+//! Transactions: records in any partitions and the offsets of a group, all of them or none.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use quorate_net::MESSAGE_BYTES;
+use quorate_proto::v1;
+use quorate_proto::v1::produce_request::Payload;
+use quorate_proto::v1::producer_client::ProducerClient;
+use quorate_proto::v1::transactions_client::TransactionsClient;
+use quorate_record::{
+    BatchBuilder, Compression, ProducerTag, StickyPartitioner, partition_for_key,
+};
+use quorate_types::{Sequence, TransactionKey};
+use quorate_wire::transaction_key;
+use tokio::runtime::Handle;
+
+use crate::accumulator::now;
+use crate::client::Client;
+use crate::consumer_types::TopicPartition;
+use crate::error::ClientError;
+use crate::group::{GroupConsumer, ReturnedOffsets};
+use crate::producer_types::ProducerRecord;
+
+/// The size at which the batch of a partition is sent.
+const BATCH_BYTES: usize = 256 << 10;
+/// The most bytes of records that wait in the batches of all partitions.
+const BUFFER_BYTES: usize = 16 << 20;
+
+/// Options of a [`TransactionalProducer`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TransactionOptions {
+    /// The cluster aborts a transaction that stays open for this long (default 60 s, at most the nodes'
+    /// `transaction-timeout-max`). Committed readers of its partitions wait while it is open.
+    pub timeout: Duration,
+    /// How batches are compressed (default: not at all).
+    pub compression: Compression,
+}
+
+impl Default for TransactionOptions {
+    fn default() -> Self {
+        Self {
+            timeout: Duration::from_secs(60),
+            compression: Compression::None,
+        }
+    }
+}
+
+/// Makes one transaction after the other. Made by [`Client::transactional_producer`].
+///
+/// ```no_run
+/// # use quorate_client::{Client, ClientError, GroupEvent, GroupOptions, ProducerRecord, TransactionOptions};
+/// # async fn copy(client: Client) -> Result<(), ClientError> {
+/// let mut member = client.group(GroupOptions { auto_commit: None, ..GroupOptions::new("copiers", ["orders"]) })?;
+/// let mut producer = client.transactional_producer("copier-1", TransactionOptions::default());
+/// loop {
+///     let GroupEvent::Records(read) = member.poll().await? else { continue };
+///     let mut transaction = producer.begin().await?;
+///     for record in &read.records {
+///         let copy = ProducerRecord { value: record.value.as_deref(), ..ProducerRecord::default() };
+///         transaction.send("copies", copy).await?;
+///     }
+///     transaction.commit_offsets(&member)?;
+///     transaction.commit().await?;
+/// }
+/// # }
+/// ```
+pub struct TransactionalProducer {
+    client: Client,
+    id: String,
+    options: TransactionOptions,
+    /// The last transaction that the cluster has named; `None` before the first.
+    key: Option<TransactionKey>,
+    /// Whether `key` is known to be open and empty.
+    is_ready: bool,
+}
+
+/// An open transaction. Dropping it aborts it.
+pub struct Transaction<'a> {
+    producer: &'a mut TransactionalProducer,
+    key: TransactionKey,
+    batches: BTreeMap<TopicPartition, BatchBuilder>,
+    buffered_bytes: usize,
+    sequences: BTreeMap<TopicPartition, Sequence>,
+    sticky: BTreeMap<String, StickyPartitioner>,
+    offsets: Option<ReturnedOffsets>,
+    /// A write has failed or was cancelled, so the transaction must not commit.
+    is_incomplete: bool,
+}
+
+impl Client {
+    /// Makes a producer of transactions. `id` is its transactional id (1 to 249 bytes). Its first transaction fences any
+    /// other producer with that id, and aborts that one's open transaction.
+    pub fn transactional_producer(
+        &self,
+        id: impl Into<String>,
+        options: TransactionOptions,
+    ) -> TransactionalProducer {
+        TransactionalProducer {
+            client: self.clone(),
+            id: id.into(),
+            options,
+            key: None,
+            is_ready: false,
+        }
+    }
+
+    /// Makes a whole transaction in one call. A request with a `writer` and a `number` is retried through failovers.
+    ///
+    /// # Errors
+    /// [`ClientError::Refused`] with the reason. After [`ClientError::Connection`] or `REQUEST_TIMED_OUT` the outcome is
+    /// unknown. After any other error nothing is written.
+    pub async fn produce_transaction(
+        &self,
+        request: &v1::ProduceTransactionRequest,
+    ) -> Result<v1::ProduceTransactionResponse, ClientError> {
+        self.call(!request.writer.is_empty(), |channel| async move {
+            TransactionsClient::new(channel)
+                .produce_transaction(request.clone())
+                .await
+        })
+        .await
+    }
+
+    /// The transactions that are open in some partition, the oldest first.
+    ///
+    /// # Errors
+    /// [`ClientError::Unreachable`] or [`ClientError::Connection`] if no node answers.
+    pub async fn list_transactions(&self) -> Result<v1::ListTransactionsResponse, ClientError> {
+        self.call(true, |channel| async move {
+            let mut client =
+                TransactionsClient::new(channel).max_decoding_message_size(MESSAGE_BYTES);
+            client
+                .list(v1::ListTransactionsRequest { local: false })
+                .await
+        })
+        .await
+    }
+
+    /// Aborts a transaction that [`Self::list_transactions`] has returned.
+    ///
+    /// # Errors
+    /// [`ClientError::Refused`] with `INVALID_TXN_STATE` if it was committed meanwhile.
+    pub async fn abort_transaction(&self, open: &v1::OpenTransaction) -> Result<(), ClientError> {
+        let request = v1::AbortTransactionRequest {
+            producer_id: open.producer_id,
+            producer_epoch: open.producer_epoch,
+        };
+        let aborted = self.call(true, |channel| async move {
+            TransactionsClient::new(channel).abort(request).await
+        });
+        aborted.await.map(drop)
+    }
+
+    /// Returns the producer's next transaction.
+    async fn end_transaction(
+        &self,
+        key: TransactionKey,
+        commit: bool,
+        offsets: Option<v1::CommitOffsetsRequest>,
+    ) -> Result<TransactionKey, ClientError> {
+        let (producer_id, producer_epoch) = (key.id.to_signed(), key.epoch.to_signed().into());
+        let request = &v1::EndTransactionRequest {
+            producer_id,
+            producer_epoch,
+            commit,
+            offsets,
+        };
+        let end = |channel| async move {
+            TransactionsClient::new(channel)
+                .end_transaction(request.clone())
+                .await
+        };
+        let next = self.call(true, end).await?;
+        parse_key(next.producer_id, next.producer_epoch)
+    }
+}
+
+fn parse_key(id: i64, epoch: i32) -> Result<TransactionKey, ClientError> {
+    transaction_key(id, epoch).map_err(|error| ClientError::Protocol(error.to_string()))
+}
+
+impl TransactionalProducer {
+    /// Begins a transaction. If the outcome of the last one is unknown, that one is aborted unless it was committed.
+    ///
+    /// # Errors
+    /// [`ClientError::Refused`] with `PRODUCER_FENCED` if another producer has taken the transactional id, or with
+    /// `INVALID_TRANSACTION_TIMEOUT`.
+    pub async fn begin(&mut self) -> Result<Transaction<'_>, ClientError> {
+        let key = match self.key {
+            Some(next) if self.is_ready => next,
+            _ => self.init().await?,
+        };
+        (self.key, self.is_ready) = (Some(key), false);
+        Ok(Transaction {
+            producer: self,
+            key,
+            batches: BTreeMap::new(),
+            buffered_bytes: 0,
+            sequences: BTreeMap::new(),
+            sticky: BTreeMap::new(),
+            offsets: None,
+            is_incomplete: false,
+        })
+    }
+
+    async fn init(&self) -> Result<TransactionKey, ClientError> {
+        let request = &v1::InitProducerRequest {
+            producer_id: self.key.map(|last| last.id.to_signed()),
+            producer_epoch: self.key.map(|last| last.epoch.to_signed().into()),
+            transactional_id: Some(self.id.clone()),
+            transaction_timeout_ms: u32::try_from(self.options.timeout.as_millis())
+                .unwrap_or(u32::MAX),
+        };
+        let init = |channel| async move {
+            ProducerClient::new(channel)
+                .init_producer(request.clone())
+                .await
+        };
+        let first = self.client.call(true, init).await?;
+        parse_key(first.producer_id, first.producer_epoch)
+    }
+}
+
+impl Transaction<'_> {
+    /// Adds a record. It waits in a batch until that is full or the transaction commits.
+    ///
+    /// # Errors
+    /// [`ClientError`] if the topic or partition does not exist, or a full batch could not be written. After the latter the
+    /// transaction cannot commit.
+    pub async fn send(
+        &mut self,
+        topic: &str,
+        record: ProducerRecord<'_>,
+    ) -> Result<(), ClientError> {
+        let count = self.partition_count(topic).await?;
+        let first = || StickyPartitioner::new(self.key.epoch.get().into(), count);
+        let sticky = self.sticky.entry(topic.to_owned()).or_insert_with(first);
+        let by_key = || record.key.map(|key| partition_for_key(key, count));
+        let partition = record
+            .partition
+            .or_else(by_key)
+            .unwrap_or_else(|| sticky.current(count));
+        if partition.get() >= count {
+            return Err(ClientError::Invalid(
+                partition.missing_message(topic, count),
+            ));
+        }
+        let at = TopicPartition::new(topic, partition);
+        let size = record.size();
+        let is_full = self
+            .batches
+            .get(&at)
+            .is_some_and(|batch| batch.size_estimate() + size > BATCH_BYTES);
+        if is_full && partition == sticky.current(count) {
+            sticky.advance();
+        }
+        if is_full || self.buffered_bytes + size > BUFFER_BYTES {
+            self.flush().await?;
+        }
+        let empty = || BatchBuilder::new(self.producer.options.compression);
+        let batch = self.batches.entry(at).or_insert_with(empty);
+        batch.push(
+            record.timestamp.unwrap_or_else(now),
+            record.key,
+            record.value,
+            record.headers,
+        );
+        self.buffered_bytes += size;
+        Ok(())
+    }
+
+    async fn partition_count(&self, topic: &str) -> Result<u32, ClientError> {
+        let client = &self.producer.client;
+        let count = match client.metadata().topics.get(topic) {
+            Some(known) => known.partitions.len(),
+            None => client.topic(topic).await?.partitions.len(),
+        };
+        Ok(u32::try_from(count).unwrap_or(u32::MAX))
+    }
+
+    /// Writes the records that wait in batches. Committed readers of their partitions wait from then on until the
+    /// transaction ends.
+    ///
+    /// # Errors
+    /// [`ClientError`] of the first batch that failed. The transaction cannot commit then.
+    pub async fn flush(&mut self) -> Result<(), ClientError> {
+        if std::mem::replace(&mut self.is_incomplete, true) {
+            return Err(ClientError::Invalid(
+                "an earlier write has failed: abort the transaction".to_owned(),
+            ));
+        }
+        self.buffered_bytes = 0;
+        let client = &self.producer.client;
+        let writes = std::mem::take(&mut self.batches)
+            .into_iter()
+            .map(|(at, builder)| {
+                let sequence = self.sequences.entry(at.clone()).or_default();
+                let batch = builder
+                    .build()
+                    .in_transaction(ProducerTag::of(self.key, *sequence));
+                *sequence = sequence.plus(batch.header().offset_count());
+                let request = v1::ProduceRequest {
+                    topic: at.topic,
+                    partition: Some(at.partition.to_signed()),
+                    payload: Some(Payload::Batch(batch.bytes().clone())),
+                    ..v1::ProduceRequest::default()
+                };
+                client.call(true, move |channel| {
+                    let message = request.clone();
+                    async move { ProducerClient::new(channel).produce(message).await }
+                })
+            });
+        try_join_all(writes).await?;
+        self.is_incomplete = false;
+        Ok(())
+    }
+
+    /// Adds the offsets of all records that a member has returned so far. They count if the transaction commits. If it does
+    /// not, close the member and make a new one, which continues at the committed offsets.
+    ///
+    /// # Errors
+    /// [`ClientError::Invalid`] if the member has auto commit, [`ClientError::Refused`] if it has lost its partitions.
+    pub fn commit_offsets(&mut self, member: &GroupConsumer) -> Result<(), ClientError> {
+        self.offsets = Some(member.returned_offsets()?);
+        Ok(())
+    }
+
+    /// Writes the remaining records, and commits.
+    ///
+    /// # Errors
+    /// After [`ClientError::Connection`] or a retriable refusal the outcome is unknown. After any other error the
+    /// transaction is aborted.
+    pub async fn commit(mut self) -> Result<(), ClientError> {
+        self.flush().await?;
+        let offsets = self
+            .offsets
+            .as_ref()
+            .map(ReturnedOffsets::to_request)
+            .transpose()?;
+        self.end(true, offsets).await?;
+        self.offsets
+            .take()
+            .into_iter()
+            .for_each(ReturnedOffsets::on_committed);
+        Ok(())
+    }
+
+    /// Aborts, and waits for the cluster's answer.
+    ///
+    /// # Errors
+    /// [`ClientError`] if there is no answer. The transaction never commits, but it holds up readers until its timeout.
+    pub async fn abort(mut self) -> Result<(), ClientError> {
+        self.end(false, None).await
+    }
+
+    async fn end(
+        &mut self,
+        commit: bool,
+        offsets: Option<v1::CommitOffsetsRequest>,
+    ) -> Result<(), ClientError> {
+        let next = self
+            .producer
+            .client
+            .end_transaction(self.key, commit, offsets)
+            .await?;
+        (self.producer.key, self.producer.is_ready) = (Some(next), true);
+        Ok(())
+    }
+}
+
+impl Drop for Transaction<'_> {
+    fn drop(&mut self) {
+        if self.producer.is_ready || self.sequences.is_empty() {
+            return;
+        }
+        // If this fails, the next `begin` or the timeout aborts the transaction.
+        if let Ok(runtime) = Handle::try_current() {
+            let (client, key) = (self.producer.client.clone(), self.key);
+            runtime.spawn(async move { client.end_transaction(key, false, None).await });
+        }
+    }
+}

@@ -1,0 +1,333 @@
+//! Starts transactional producers, admits their batches and offsets, and ends their transactions (TX-1 to TX-4, TX-12). Any
+//! node does this: the quorum decides.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_auth::{Operation, Resource};
+use quorate_metadata::{
+    EndTransaction, InitTransactions, MetadataImage, TRANSACTIONS_LEVEL, TransactionChange,
+    TransactionOffsets, TransactionResult, TransactionStatus, TransactionalProducer,
+};
+use quorate_replication::{ClientConnection, KeptEpochError, KeptRequest};
+use quorate_types::words::duration;
+use quorate_types::{ErrorCode, NoFaults, RequestError, TransactionKey, TransactionalId};
+use tokio::time::timeout;
+
+use crate::caller::Transactions;
+
+/// How long a request waits for this node's image to show its transaction, before the node asks the quorum.
+const IMAGE_WAIT: Duration = Duration::from_millis(100);
+/// The transactional ids of the nodes' own producers begin with this (TX-14).
+pub(crate) const NODE_PREFIX: &str = "__node-";
+
+/// What to tell a client whose change the quorum has refused with this code.
+pub(crate) fn refusal(code: ErrorCode) -> RequestError {
+    let why = match code {
+        ErrorCode::ProducerFenced => {
+            "the transaction has timed out or was aborted, or another instance with the same transactional id has taken over: \
+             initialize the producer again"
+        }
+        ErrorCode::InvalidProducerIdMapping => {
+            "the producer id is not that of the transactional id, which may have expired: initialize the producer again"
+        }
+        ErrorCode::InvalidTxnState => "the transaction has already ended with the other outcome",
+        ErrorCode::InvalidCommitOffsetSize => {
+            "a transaction has at most 10,000 offsets, and a request 2 MiB of them"
+        }
+        ErrorCode::CoordinatorLoadInProgress => {
+            "too many transactions wait for the quorum, or for partitions without a leader: try again"
+        }
+        _ => {
+            "the group no longer has this member or has given its partitions to another one: abort and join again"
+        }
+    };
+    RequestError::new(code, why)
+}
+
+impl Transactions<'_> {
+    /// Proposes a change and waits for its result.
+    ///
+    /// # Errors
+    /// The quorum's refusal; `REQUEST_TIMED_OUT` if the outcome is unknown.
+    pub(crate) async fn change_transaction(
+        self,
+        change: TransactionChange,
+    ) -> Result<TransactionResult, RequestError> {
+        self.gateway
+            .check_level("a transaction", TRANSACTIONS_LEVEL)?;
+        match self.gateway.broker().change_transaction(change).await {
+            Some(TransactionResult::Refused(code)) => Err(refusal(code)),
+            Some(result) => Ok(result),
+            None => {
+                let why = "the metadata quorum did not decide on the transaction in time: repeat the request";
+                Err(self
+                    .gateway
+                    .name_missing_nodes(RequestError::new(ErrorCode::RequestTimedOut, why)))
+            }
+        }
+    }
+
+    /// The same for a client that needs only its next id and epoch.
+    pub(crate) async fn next_key(
+        self,
+        change: TransactionChange,
+    ) -> Result<TransactionKey, RequestError> {
+        match self.change_transaction(change).await? {
+            TransactionResult::Done(key) | TransactionResult::Repeated(key) => Ok(key),
+            TransactionResult::OffsetsRefused(code) | TransactionResult::Refused(code) => {
+                let why = format!(
+                    "the transaction was aborted, because its group has refused its offsets with {code}: join the group again"
+                );
+                Err(RequestError::new(ErrorCode::ProducerFenced, why))
+            }
+        }
+    }
+
+    async fn confirmed_image(self) -> Result<Arc<MetadataImage>, RequestError> {
+        self.gateway.fresh_image().await.ok_or_else(|| {
+            let why = format!("node {} cannot confirm the transaction, because no metadata quorum answers: try again", self.gateway.me());
+            RequestError::new(ErrorCode::CoordinatorNotAvailable, why)
+        })
+    }
+
+    /// Notes a new connection of a Kafka client (TX-13).
+    pub fn open_connection(self) -> ClientConnection {
+        self.gateway
+            .access()
+            .kept_epochs
+            .lock()
+            .open(&self.gateway.image())
+    }
+
+    /// Checks that the caller may do something with a transactional id, which need not exist.
+    ///
+    /// # Errors
+    /// `TRANSACTIONAL_ID_AUTHORIZATION_FAILED`; `INVALID_REQUEST` for a name that no producer can have; `UNSUPPORTED_VERSION`
+    /// below feature level 8; `LEADER_NOT_AVAILABLE` if no quorum confirms a refusal.
+    pub async fn authorize(
+        self,
+        operation: Operation,
+        name: &str,
+    ) -> Result<TransactionalId, RequestError> {
+        self.caller
+            .authorize(operation, Resource::transactional_id(name))
+            .await?;
+        self.gateway
+            .check_level("a transaction", TRANSACTIONS_LEVEL)?;
+        let invalid = |why: String| RequestError::new(ErrorCode::InvalidRequest, why);
+        if operation == Operation::Write && name.starts_with(NODE_PREFIX) {
+            return Err(invalid(format!(
+                "transactional ids that begin with {NODE_PREFIX} belong to the nodes"
+            )));
+        }
+        TransactionalId::new(name).map_err(|error| invalid(error.to_string()))
+    }
+
+    /// The init of a producer of this caller.
+    ///
+    /// # Errors
+    /// `INVALID_TRANSACTION_TIMEOUT` for 0 and above `transaction-timeout-max`.
+    pub(crate) fn init_of(
+        self,
+        name: TransactionalId,
+        timeout_ms: u32,
+    ) -> Result<InitTransactions, RequestError> {
+        let most = self.gateway.config().max_transaction_timeout;
+        if timeout_ms == 0 || Duration::from_millis(timeout_ms.into()) > most {
+            let why = format!(
+                "the transaction timeout is {timeout_ms} ms: choose one between 1 ms and {} (transaction-timeout-max)",
+                duration(most)
+            );
+            return Err(RequestError::new(ErrorCode::InvalidTransactionTimeout, why));
+        }
+        let login = self.caller.login();
+        let client_id: String = login
+            .client_id
+            .chars()
+            .filter(|it| !it.is_control())
+            .take(64)
+            .collect();
+        let client = format!("{client_id} ({})", login.host)
+            .trim_start()
+            .to_owned();
+        Ok(InitTransactions {
+            name,
+            timeout_ms,
+            client,
+            from: None,
+            node: None,
+        })
+    }
+
+    /// Starts a new instance of a producer, or lets the one that calls itself `from` go on after an error. Aborts the open
+    /// transaction, and returns the id and epoch of the next (TX-3).
+    ///
+    /// # Errors
+    /// Those of [`Self::authorize`]; `INVALID_TRANSACTION_TIMEOUT`; `PRODUCER_FENCED` if `from` is not the present instance;
+    /// `REQUEST_TIMED_OUT`.
+    pub async fn init(
+        self,
+        name: &str,
+        timeout_ms: u32,
+        from: Option<TransactionKey>,
+    ) -> Result<TransactionKey, RequestError> {
+        let id = self.authorize(Operation::Write, name).await?;
+        let init = InitTransactions {
+            from,
+            ..self.init_of(id, timeout_ms)?
+        };
+        self.next_key(TransactionChange::Init(init)).await
+    }
+
+    /// The producer of a key, from an image that has reached this key if any does. The caller must be allowed to write for
+    /// it. `name` is the transactional id that the request gives, if it has one.
+    ///
+    /// # Errors
+    /// Those of [`Self::authorize`]; `INVALID_PRODUCER_ID_MAPPING`; `COORDINATOR_NOT_AVAILABLE` if no quorum confirms that.
+    pub async fn producer(
+        self,
+        name: Option<&str>,
+        key: TransactionKey,
+    ) -> Result<Arc<TransactionalProducer>, RequestError> {
+        if let Some(given) = name {
+            self.authorize(Operation::Write, given).await?;
+        }
+        let has_key = |image: &Arc<MetadataImage>| {
+            image
+                .transactions()
+                .producer(key.id)
+                .is_some_and(|it| it.open >= key)
+        };
+        let mut image = self.gateway.image();
+        if !has_key(&image) {
+            let mut images = self.gateway.quorum().images();
+            let reached = timeout(IMAGE_WAIT, images.wait_for(has_key)).await.is_ok();
+            image = if reached {
+                self.gateway.image()
+            } else {
+                self.confirmed_image().await?
+            };
+        }
+        let unmapped = || refusal(ErrorCode::InvalidProducerIdMapping);
+        let producer = image.transactions().producer(key.id).ok_or_else(unmapped)?;
+        let own = producer.name.as_ref().map(TransactionalId::as_str);
+        match (own, name) {
+            (Some(known), Some(given)) if known == given => {}
+            (Some(_), None) if self.caller.may_do_everything() => {}
+            (Some(known), None) => drop(self.authorize(Operation::Write, known).await?),
+            _ => return Err(unmapped()),
+        }
+        Ok(Arc::clone(producer))
+    }
+
+    /// The open transaction of a client that keeps its epoch and calls itself `named` (TX-12). `None` if the client may have
+    /// given up the connection: close it (TX-13).
+    ///
+    /// # Errors
+    /// Those of [`Self::producer`]; `PRODUCER_FENCED`; `NOT_COORDINATOR`.
+    pub async fn resolve(
+        self,
+        (name, named): (&str, TransactionKey),
+        connection: &ClientConnection,
+        request: KeptRequest<'_>,
+    ) -> Result<Option<TransactionKey>, RequestError> {
+        self.producer(Some(name), named).await?;
+        let (me, image) = (self.gateway.me(), self.confirmed_image().await?);
+        match self
+            .gateway
+            .access()
+            .kept_epochs
+            .lock()
+            .resolve::<NoFaults>((me, &image), connection, named, request)
+        {
+            Ok(open) => Ok(Some(open)),
+            Err(KeptEpochError::Superseded) => Ok(None),
+            Err(KeptEpochError::Fenced) => Err(refusal(ErrorCode::ProducerFenced)),
+            Err(KeptEpochError::NotCoordinator) => Err(RequestError::new(
+                ErrorCode::NotCoordinator,
+                format!("node {me} is not the coordinator"),
+            )),
+        }
+    }
+
+    /// Checks that `named` is the present instance of a producer.
+    ///
+    /// # Errors
+    /// Those of [`Self::producer`]; `PRODUCER_FENCED`.
+    pub async fn check_instance(
+        self,
+        name: &str,
+        named: TransactionKey,
+    ) -> Result<(), RequestError> {
+        let is_present = self.producer(Some(name), named).await?.named == named;
+        is_present
+            .then_some(())
+            .ok_or_else(|| refusal(ErrorCode::ProducerFenced))
+    }
+
+    /// Adds offsets to an open transaction. [`Groups::check_for_transaction`](crate::Groups::check_for_transaction) makes
+    /// them.
+    ///
+    /// # Errors
+    /// Those of [`Self::producer`]; `PRODUCER_FENCED`; the group's refusal of the member; `REQUEST_TIMED_OUT`.
+    pub async fn stage(
+        self,
+        name: &str,
+        key: TransactionKey,
+        offsets: TransactionOffsets,
+    ) -> Result<(), RequestError> {
+        self.producer(Some(name), key).await?;
+        self.next_key(TransactionChange::Stage(key, offsets))
+            .await
+            .map(drop)
+    }
+
+    /// Commits or aborts a transaction, and returns the id and epoch with which the client goes on. Can be repeated.
+    ///
+    /// # Errors
+    /// Those of [`Self::producer`]; `PRODUCER_FENCED` if the cluster has aborted it; `INVALID_TXN_STATE`; `REQUEST_TIMED_OUT`.
+    pub async fn end(
+        self,
+        name: Option<&str>,
+        end: EndTransaction,
+    ) -> Result<TransactionKey, RequestError> {
+        self.producer(name, end.key).await?;
+        self.next_key(TransactionChange::End(end)).await
+    }
+
+    /// Whether the newest image shows a transaction as committed.
+    pub async fn was_committed(self, key: TransactionKey) -> bool {
+        self.caller
+            .newest_metadata()
+            .await
+            .transactions()
+            .status(key)
+            == TransactionStatus::Committed
+    }
+
+    /// Aborts a transaction for an operator (TX-9). That takes Write on its transactional id or Alter on the cluster.
+    ///
+    /// # Errors
+    /// `CLUSTER_AUTHORIZATION_FAILED`; `INVALID_PRODUCER_EPOCH` if it has not begun; `INVALID_TXN_STATE` if it was committed.
+    pub async fn abort(self, key: TransactionKey) -> Result<(), RequestError> {
+        let image = self.caller.newest_metadata().await;
+        let producer = image.transactions().producer(key.id);
+        let name = producer.and_then(|known| known.name.as_ref());
+        if !name.is_some_and(|id| {
+            self.caller
+                .may(Operation::Write, Resource::transactional_id(id.as_str()))
+        }) {
+            self.caller
+                .authorize(Operation::Alter, Resource::CLUSTER)
+                .await?;
+        }
+        if producer.is_none_or(|known| key > known.open) {
+            return Err(RequestError::new(
+                ErrorCode::InvalidProducerEpoch,
+                format!("there is no transaction of {key}"),
+            ));
+        }
+        self.next_key(TransactionChange::Abort(key)).await.map(drop)
+    }
+}

@@ -1,0 +1,106 @@
+//! Transactions that hold up committed readers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures::future::join_all;
+use metrics::gauge;
+use quorate_broker::PartitionTransaction;
+use quorate_metadata::MetadataImage;
+use quorate_types::Timestamp;
+use quorate_types::words::{counted, duration, topics};
+use tokio::time::timeout;
+
+use super::{Finding, Severity};
+use crate::incidents::Subject;
+use crate::insight::Insight;
+
+/// A transaction is a finding when it has been open for this long.
+const LONG: Duration = Duration::from_secs(10);
+/// How long a page waits for a node's transactions.
+const PATIENCE: Duration = Duration::from_millis(200);
+/// The most transactions that are reported.
+const MAX_REPORTED: usize = 10;
+
+/// `parts` are the partitions of one transaction, the oldest first.
+fn finding(image: &MetadataImage, parts: &[PartitionTransaction]) -> Option<Finding> {
+    let (key, age) = parts.first().map(|oldest| (oldest.key, oldest.age))?;
+    let producer = image.transactions().producer(key.id)?;
+    let known = parts
+        .iter()
+        .filter_map(|part| image.topic(part.partition.topic_id));
+    let names: BTreeSet<_> = known.map(|topic| topic.name.clone()).collect();
+    let held = counted(
+        parts.iter().map(|part| part.held_back).sum(),
+        "record",
+        "records",
+    );
+    let left = Duration::from_millis(producer.timeout_ms.into()).saturating_sub(age);
+    let name = producer.name.as_ref()?;
+    Some(Finding {
+        severity: Severity::Warning,
+        subject: Subject::Topic(names.first()?.clone()),
+        also: Vec::new(),
+        transaction: Some(key),
+        what: format!("Transaction {name} holds up committed readers"),
+        since: Some(Timestamp::from_millis(
+            Timestamp::now().millis() - age.as_millis() as i64,
+        )),
+        why: format!(
+            "Client {} has not ended it, and readers wait for {held} in {}. The cluster aborts it in {}.",
+            producer.client,
+            topics(names.iter()),
+            duration(left)
+        ),
+        advice: format!("If the client is gone, abort it now: quorate transaction abort {name}"),
+    })
+}
+
+impl Insight {
+    /// The transactions that have been open for long, as the leaders know them.
+    pub(super) async fn long_transactions(&self, image: &MetadataImage) -> Vec<Finding> {
+        let state = &self.state;
+        let running = image
+            .brokers()
+            .values()
+            .filter(|broker| !broker.is_gone() && image.transactions().are_used());
+        let asked = running.map(async |broker| {
+            let listed = async {
+                if broker.node == state.me {
+                    return state.broker.open_transactions().await;
+                }
+                state.others.open_transactions(&broker.internal).await
+            };
+            timeout(PATIENCE, listed).await.ok()?
+        });
+        let mut open: Vec<_> = join_all(asked)
+            .await
+            .into_iter()
+            .flatten()
+            .flatten()
+            .collect();
+        open.sort_by_key(|part| std::cmp::Reverse(part.age));
+        let mut by_key = BTreeMap::<_, Vec<_>>::new();
+        for part in open {
+            if by_key.contains_key(&part.key) || part.age >= LONG && by_key.len() < MAX_REPORTED {
+                by_key.entry(part.key).or_default().push(part);
+            }
+        }
+        by_key
+            .values()
+            .filter_map(|parts| finding(image, parts))
+            .collect()
+    }
+
+    /// Sets the gauges of the transactions in the partitions that this node leads.
+    pub(crate) async fn measure_transactions(&self) {
+        if self.state.quorum.image().transactions().are_used()
+            && let Ok(Some(open)) = timeout(PATIENCE, self.state.broker.open_transactions()).await
+        {
+            let oldest = open.first().map(|part| part.age).unwrap_or_default();
+            let keys: BTreeSet<_> = open.iter().map(|part| part.key).collect();
+            gauge!("quorate_transactions_open").set(keys.len() as f64);
+            gauge!("quorate_transaction_oldest_age_seconds").set(oldest);
+        }
+    }
+}

@@ -1,0 +1,301 @@
+//! What `kafka-transactions.sh` asks for (KIP-664): ListTransactions, DescribeTransactions, DescribeProducers, and
+//! WriteTxnMarkers to abort. The leaders say which transactions are open.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use kafka_protocol::messages::describe_producers_response::{
+    self as producers, DescribeProducersResponse,
+};
+use kafka_protocol::messages::describe_transactions_response::{
+    self as described, DescribeTransactionsResponse,
+};
+use kafka_protocol::messages::list_transactions_response::{
+    self as listed, ListTransactionsResponse,
+};
+use kafka_protocol::messages::write_txn_markers_response::{
+    self as markers, WriteTxnMarkersResponse,
+};
+use quorate_auth::Operation;
+use quorate_gateway::{DescribedTransaction, TopicKey};
+use quorate_metadata::{MetadataImage, TransactionalProducer, shard_of};
+use quorate_types::{ErrorCode, Offset, RequestError, TransactionKey};
+use regex::RegexBuilder;
+
+use crate::api::transactions::{read_key, required};
+use crate::api::{outcome, text, topic_name};
+use crate::errors::{self, ErrorsOf, NONE};
+use crate::reader::{Decoded, Reader};
+use crate::response::Body;
+use crate::session::Session;
+
+/// Kafka's states. A transaction here is decided in one step, so only the first four occur.
+const STATES: [&str; 8] = [
+    "Empty",
+    "Ongoing",
+    "CompleteCommit",
+    "CompleteAbort",
+    "PrepareCommit",
+    "PrepareAbort",
+    "Dead",
+    "PrepareEpochFence",
+];
+/// Bytes that the compiled pattern of a request may take.
+const MAX_PATTERN_BYTES: usize = 1 << 20;
+/// The most producers in one response.
+const MAX_PRODUCERS: usize = 200_000;
+
+type OpenTransactions = BTreeMap<TransactionKey, DescribedTransaction>;
+
+async fn open_transactions(
+    session: &Session,
+    is_local: bool,
+) -> Result<OpenTransactions, RequestError> {
+    let all = session
+        .caller
+        .transactions()
+        .list(is_local)
+        .await?
+        .transactions;
+    Ok(all.into_iter().map(|open| (open.key, open)).collect())
+}
+
+fn state_of(producer: &TransactionalProducer, open: &OpenTransactions) -> &'static str {
+    match producer.last_outcome() {
+        _ if open.contains_key(&producer.open) || !producer.offsets.is_empty() => "Ongoing",
+        Some(true) => "CompleteCommit",
+        Some(false) => "CompleteAbort",
+        None => "Empty",
+    }
+}
+
+/// When a transaction began, in milliseconds since 1970; −1 for none.
+fn start_time(session: &Session, open: Option<&DescribedTransaction>) -> i64 {
+    open.map_or(-1, |it| {
+        session.gateway().time().millis() - it.age.as_millis() as i64
+    })
+}
+
+fn code_of(error: &RequestError) -> i16 {
+    errors::code(
+        ErrorsOf::Transaction {
+            knows_fenced: false,
+        },
+        error.code,
+    )
+    .number()
+}
+
+/// Clients ask every broker, so each lists the transactional ids that it coordinates.
+pub(crate) async fn list(
+    session: &Session,
+    version: i16,
+    mut request: Reader<'_>,
+) -> Decoded<Body> {
+    let (states, ids) = (request.list(Reader::string)?, request.list(Reader::i64)?);
+    let min_age = if version >= 1 {
+        u64::try_from(request.i64()?)
+            .ok()
+            .map(Duration::from_millis)
+    } else {
+        None
+    };
+    let pattern = if version >= 2 {
+        request.nullable_string()?.filter(|it| !it.is_empty())
+    } else {
+        None
+    };
+    request.tags()?;
+    let base = ListTransactionsResponse::default();
+    let compiled = pattern.map(|it| {
+        RegexBuilder::new(&format!("^(?:{it})$"))
+            .size_limit(MAX_PATTERN_BYTES)
+            .build()
+    });
+    let Ok(names) = compiled.transpose() else {
+        return Ok(Body::of(
+            &base.with_error_code(ErrorCode::InvalidRegularExpression.number()),
+            version,
+        ));
+    };
+    let open = match open_transactions(session, false).await {
+        Ok(all) => all,
+        Err(error) => return Ok(Body::of(&base.with_error_code(code_of(&error)), version)),
+    };
+    let (image, me) = (session.caller.metadata(), session.gateway().me());
+    let wanted = image.transactions().iter().filter(|(name, producer)| {
+        image.shard(shard_of(name.as_str())).coordinator == Some(me)
+            && session.caller.transactions().shows(Some(name))
+            && (states.is_empty() || states.contains(&state_of(producer, &open)))
+            && (ids.is_empty() || ids.contains(&producer.open.id.to_signed()))
+            && min_age.is_none_or(|least| open.get(&producer.open).is_some_and(|it| it.age > least))
+            && names.as_ref().is_none_or(|it| it.is_match(name.as_str()))
+    });
+    let found = wanted.map(|(name, producer)| {
+        listed::TransactionState::default()
+            .with_transactional_id(text(name.as_str()).into())
+            .with_producer_id(producer.open.id.to_signed().into())
+            .with_transaction_state(text(state_of(producer, &open)))
+    });
+    let unknown = states
+        .iter()
+        .filter(|state| !STATES.contains(state))
+        .map(|state| text(state));
+    let response = base
+        .with_transaction_states(found.collect())
+        .with_unknown_state_filters(unknown.collect());
+    Ok(Body::of(&response, version))
+}
+
+pub(crate) async fn describe(
+    session: &Session,
+    version: i16,
+    mut request: Reader<'_>,
+) -> Decoded<Body> {
+    let names = request.list(Reader::string)?;
+    request.tags()?;
+    let image = session.caller.newest_metadata().await;
+    let open = open_transactions(session, false).await.unwrap_or_default();
+    let mut states = Vec::with_capacity(names.len());
+    for name in names {
+        let base = described::TransactionState::default().with_transactional_id(text(name).into());
+        let allowed = session
+            .caller
+            .transactions()
+            .authorize(Operation::Describe, name)
+            .await;
+        states.push(match allowed.map(|id| image.transactions().by_name(&id)) {
+            Ok(Some(producer)) => base
+                .with_transaction_state(text(state_of(producer, &open)))
+                .with_transaction_timeout_ms(producer.timeout_ms.cast_signed())
+                .with_transaction_start_time_ms(start_time(session, open.get(&producer.open)))
+                .with_producer_id(producer.open.id.to_signed().into())
+                .with_producer_epoch(producer.open.epoch.to_signed())
+                .with_topics(
+                    open.get(&producer.open)
+                        .map_or_else(Vec::new, |it| topics_of(it, &image)),
+                ),
+            Ok(None) => base.with_error_code(ErrorCode::TransactionalIdNotFound.number()),
+            Err(error) => base.with_error_code(code_of(&error)),
+        });
+    }
+    Ok(Body::of(
+        &DescribeTransactionsResponse::default().with_transaction_states(states),
+        version,
+    ))
+}
+
+fn topics_of(open: &DescribedTransaction, image: &MetadataImage) -> Vec<described::TopicData> {
+    let mut by_topic = BTreeMap::<_, Vec<i32>>::new();
+    for id in open.partitions.iter().map(|part| part.partition) {
+        if let Some(topic) = image.topic(id.topic_id) {
+            by_topic
+                .entry(topic.name.as_str())
+                .or_default()
+                .push(id.partition.to_signed());
+        }
+    }
+    let topic = |(name, numbers)| {
+        described::TopicData::default()
+            .with_topic(topic_name(name))
+            .with_partitions(numbers)
+    };
+    by_topic.into_iter().map(topic).collect()
+}
+
+/// A log keeps no times of its producers (R11), so only one with an open transaction has a last timestamp: when that began.
+pub(crate) async fn describe_producers(
+    session: &Session,
+    version: i16,
+    mut request: Reader<'_>,
+) -> Decoded<Body> {
+    let topics = request.structs(|topic| Ok((topic.string()?, topic.list(Reader::i32)?)))?;
+    request.tags()?;
+    let open = open_transactions(session, true).await.unwrap_or_default();
+    let (mut response, mut room) = (DescribeProducersResponse::default(), MAX_PRODUCERS);
+    for (name, numbers) in topics {
+        let mut topic = producers::TopicResponse::default().with_name(topic_name(name));
+        for number in numbers {
+            let found = async {
+                let partition = session.find_partition(Operation::Read, TopicKey::Name(name), number).await?;
+                let all = session.caller.logs().producers(&partition).await?;
+                let why = format!("the partitions have more than {MAX_PRODUCERS} producers: ask for fewer at a time");
+                room = room.checked_sub(all.len()).ok_or_else(|| RequestError::new(ErrorCode::InvalidRequest, why))?;
+                Ok::<_, RequestError>(all)
+            }
+            .await;
+            let active = found.iter().flatten().map(|it| {
+                let last = it
+                    .last
+                    .last()
+                    .map(|(first, count, _)| first.plus(count - 1).to_signed());
+                producers::ProducerState::default()
+                    .with_producer_id(it.id.to_signed().into())
+                    .with_producer_epoch(it.epoch.to_signed().into())
+                    .with_last_sequence(last.unwrap_or(-1))
+                    .with_last_timestamp(start_time(
+                        session,
+                        open.get(&TransactionKey::new(it.id, it.epoch)),
+                    ))
+                    .with_current_txn_start_offset(it.open_from.map_or(-1, Offset::to_signed))
+            });
+            let base = producers::PartitionResponse::default()
+                .with_partition_index(number)
+                .with_active_producers(active.collect());
+            let (code, message) = outcome(found.map(drop));
+            topic
+                .partitions
+                .push(base.with_error_code(code).with_error_message(message));
+        }
+        response.topics.push(topic);
+    }
+    Ok(Body::of(&response, version))
+}
+
+/// Aborts the whole transaction, whichever partitions are named. Only a transaction's producer can commit it.
+pub(crate) async fn write_markers(
+    session: &Session,
+    version: i16,
+    mut request: Reader<'_>,
+) -> Decoded<Body> {
+    let asked = request.structs(|marker| {
+        let (key, commits) = (read_key(marker)?, marker.bool()?);
+        let topics = marker.structs(|topic| Ok((topic.string()?, topic.list(Reader::i32)?)))?;
+        let _coordinator_epoch = marker.i32()?;
+        Ok((key, commits, topics))
+    })?;
+    request.tags()?;
+    let mut response = WriteTxnMarkersResponse::default();
+    for (key, commits, topics) in asked {
+        let aborted = async {
+            if commits {
+                return Err(RequestError::new(
+                    ErrorCode::InvalidRequest,
+                    "only its producer can commit a transaction",
+                ));
+            }
+            session.caller.transactions().abort(required(key)?).await
+        };
+        let code = aborted
+            .await
+            .err()
+            .map_or(NONE, |error| errors::told(ErrorsOf::Admin, error).0);
+        let results = topics.into_iter().map(|(name, numbers)| {
+            let partition = |number| {
+                markers::WritableTxnMarkerPartitionResult::default()
+                    .with_partition_index(number)
+                    .with_error_code(code)
+            };
+            markers::WritableTxnMarkerTopicResult::default()
+                .with_name(topic_name(name))
+                .with_partitions(numbers.into_iter().map(partition).collect())
+        });
+        let id = key.map_or(-1, |known| known.id.to_signed());
+        response.markers.push(
+            markers::WritableTxnMarkerResult::default()
+                .with_producer_id(id.into())
+                .with_topics(results.collect()),
+        );
+    }
+    Ok(Body::of(&response, version))
+}

@@ -1,0 +1,71 @@
+//! What came with feature level 8: transactions.
+
+use quorate_types::{RaftIndex, TransactionKey};
+
+use super::Life;
+use crate::test_cluster::{node, register};
+use crate::transaction_tests::{init, name, offsets};
+use crate::{Command, EndTransaction, InitTransactions, RegisterBroker, TransactionChange};
+
+pub(super) fn level_eight(life: &mut Life) {
+    use TransactionChange::{Abort, End, Init, Stage};
+    let alter = |changes| Command::AlterTransactions { changes };
+    let open = |life: &Life, id| -> TransactionKey {
+        life.image
+            .transactions()
+            .by_name(&name(id))
+            .expect("it is known")
+            .open
+    };
+    life.run(alter(vec![Init(init("a"))]));
+    for (id, directory) in [(1, 1), (2, 12), (3, 3)] {
+        life.start(RegisterBroker {
+            max_level: 8,
+            ..register(id, 15, directory, 1)
+        });
+    }
+    life.run(Command::SetFeature { level: 8 });
+    let of_node = InitTransactions {
+        node: Some(node(2)),
+        ..init("b")
+    };
+    life.run(alter(vec![Init(init("a")), Init(of_node)]));
+    let (a, b) = (open(life, "a"), open(life, "b"));
+    let numbered = |key| EndTransaction {
+        number: Some(1),
+        ..EndTransaction::new(key, true)
+    };
+    life.run(alter(vec![
+        Stage(a, offsets(None, 5)),
+        End(EndTransaction::new(a, true)),
+        End(EndTransaction::new(a, false)),
+        End(EndTransaction {
+            keeps_epoch: true,
+            ..EndTransaction::new(a.next(), false)
+        }),
+        End(numbered(b)),
+        End(numbered(b.next())),
+    ]));
+    for id in 1..=3 {
+        let settled = life.image.applied().index;
+        life.run(Command::NoteSettled {
+            node: node(id),
+            settled,
+        });
+    }
+    life.fence(2);
+    life.run(Command::NoteSettled {
+        node: node(1),
+        settled: RaftIndex::new(1),
+    });
+    let timed_out = open(life, "a");
+    let again = InitTransactions {
+        from: Some(timed_out.next()),
+        ..init("a")
+    };
+    life.run(alter(vec![
+        Abort(timed_out),
+        Init(again),
+        Stage(timed_out.next().next(), offsets(None, 6)),
+    ]));
+}

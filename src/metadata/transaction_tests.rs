@@ -1,0 +1,257 @@
+//! Tests of TX-1 to TX-3, TX-9, TX-11 and TX-14 in the image.
+
+use quorate_types::{ErrorCode, Offset, TransactionKey, TransactionalId};
+
+use crate::TransactionChange::{Abort, End, Init, Stage};
+use crate::TransactionResult::{Done, OffsetsRefused, Refused, Repeated};
+use crate::TransactionStatus::{Aborted, Committed, Open, Unknown};
+use crate::group_tests::{alter, commit, group, joins};
+use crate::test_cluster::{Cluster, P0, node, register};
+use crate::{
+    Command, EndTransaction, InitTransactions, Outcome, RegisterBroker, TransactionChange,
+    TransactionOffsets, TransactionResult, TransactionStatus,
+};
+
+pub(crate) fn name(id: &str) -> TransactionalId {
+    TransactionalId::new(id).expect("a legal name")
+}
+
+pub(crate) fn init(id: &str) -> InitTransactions {
+    InitTransactions {
+        name: name(id),
+        timeout_ms: 60_000,
+        client: "c (h)".to_owned(),
+        from: None,
+        node: None,
+    }
+}
+
+/// An offset of `P0`, from the member with this name and epoch.
+pub(crate) fn offsets(by: Option<(&str, u32)>, offset: u64) -> TransactionOffsets {
+    let plain = commit(
+        &Cluster::of_three().image,
+        by.map(|(member, epoch)| (member, epoch, 1)),
+        P0,
+        offset,
+    );
+    TransactionOffsets {
+        group: group(),
+        by: plain.by,
+        offsets: plain.offsets,
+    }
+}
+
+fn cluster() -> Cluster {
+    let mut cluster = Cluster::of_three();
+    for id in 1..=3 {
+        cluster.run(Command::RegisterBroker(RegisterBroker {
+            max_level: 8,
+            ..register(id, 2, id as u8, 1)
+        }));
+        cluster.unfence(id);
+    }
+    assert_eq!(cluster.run(Command::SetFeature { level: 8 }), Outcome::Done);
+    cluster
+}
+
+impl Cluster {
+    fn change(&mut self, change: TransactionChange) -> TransactionResult {
+        match self.run(Command::AlterTransactions {
+            changes: vec![change],
+        }) {
+            Outcome::Transactions { results } => results[0],
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn begin(&mut self, init: InitTransactions) -> TransactionKey {
+        match self.change(Init(init)) {
+            Done(key) => key,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn end(&mut self, key: TransactionKey, commits: bool) -> TransactionResult {
+        self.change(End(EndTransaction::new(key, commits)))
+    }
+
+    fn status(&self, key: TransactionKey) -> TransactionStatus {
+        self.image.transactions().status(key)
+    }
+
+    fn offset(&self) -> Option<u64> {
+        let committed = self.image.offsets(&group()).get(&P0).cloned()?;
+        Some(
+            committed
+                .offset
+                .next_in(&(Offset::ZERO..Offset::ZERO))
+                .get(),
+        )
+    }
+
+    fn settle(&mut self, id: u32) {
+        let settled = self.image.applied().index;
+        self.run(Command::NoteSettled {
+            node: node(id),
+            settled,
+        });
+    }
+}
+
+#[test]
+fn one_entry_decides_and_a_repeat_gets_the_same_answer() {
+    let mut cluster = cluster();
+    let key = cluster.begin(init("a"));
+    assert_eq!(
+        (cluster.status(key), cluster.status(key.next())),
+        (Open, Unknown)
+    );
+    assert_eq!(
+        cluster.end(key.next(), true),
+        Refused(ErrorCode::ProducerFenced)
+    );
+    for _ in 0..2 {
+        assert_eq!(cluster.end(key, true), Done(key.next()));
+    }
+    assert_eq!(cluster.end(key, false), Refused(ErrorCode::InvalidTxnState));
+    assert_eq!(
+        cluster.change(Abort(key)),
+        Refused(ErrorCode::InvalidTxnState)
+    );
+    assert_eq!(
+        (cluster.status(key), cluster.status(key.next())),
+        (Committed, Open)
+    );
+}
+
+#[test]
+fn a_second_instance_fences_the_first_for_good() {
+    let mut cluster = cluster();
+    let first = cluster.begin(init("a"));
+    let second = cluster.begin(init("a"));
+    assert_eq!(
+        (cluster.status(first), cluster.status(second)),
+        (Aborted, Open)
+    );
+    let fenced = Refused(ErrorCode::ProducerFenced);
+    assert_eq!(
+        [cluster.end(first, true), cluster.end(first, false)],
+        [fenced; 2]
+    );
+    assert_eq!(
+        cluster.change(Init(InitTransactions {
+            from: Some(first),
+            ..init("a")
+        })),
+        fenced
+    );
+    for _ in 0..2 {
+        assert_eq!(
+            cluster.begin(InitTransactions {
+                from: Some(second),
+                ..init("a")
+            }),
+            second.next()
+        );
+    }
+}
+
+#[test]
+fn after_a_timeout_the_client_can_abort_but_not_commit() {
+    let mut cluster = cluster();
+    let key = cluster.begin(init("a"));
+    cluster.change(Abort(key));
+    assert_eq!(cluster.end(key, true), Refused(ErrorCode::ProducerFenced));
+    assert_eq!(cluster.end(key, false), Done(key.next()));
+}
+
+#[test]
+fn offsets_count_at_the_commit_if_the_member_still_has_the_partition() {
+    let mut cluster = cluster();
+    cluster.run(Command::AlterGroups {
+        changes: vec![alter(&cluster.image, vec![joins("m", &[P0])], &[])],
+    });
+    let mut key = cluster.begin(init("a"));
+    for (offset, commits, after) in [(3, false, None), (5, true, Some(5))] {
+        assert_eq!(
+            cluster.change(Stage(key, offsets(Some(("m", 1)), offset))),
+            Done(key)
+        );
+        assert_eq!(cluster.offset(), None);
+        assert_eq!(cluster.end(key, commits), Done(key.next()));
+        assert_eq!(cluster.offset(), after);
+        key = key.next();
+    }
+    cluster.change(Stage(key, offsets(Some(("m", 1)), 9)));
+    cluster.run(Command::AlterGroups {
+        changes: vec![alter(&cluster.image, Vec::new(), &["m"])],
+    });
+    assert_eq!(
+        cluster.end(key, true),
+        OffsetsRefused(ErrorCode::UnknownMemberId)
+    );
+    assert_eq!((cluster.status(key), cluster.offset()), (Aborted, Some(5)));
+}
+
+#[test]
+fn a_number_commits_once_and_a_fencing_aborts_the_transactions_of_its_node() {
+    let mut cluster = cluster();
+    let on = |id| InitTransactions {
+        node: Some(node(id)),
+        ..init("a")
+    };
+    let numbered = |key| {
+        End(EndTransaction {
+            number: Some(7),
+            ..EndTransaction::new(key, true)
+        })
+    };
+    let first = cluster.begin(on(1));
+    assert_eq!(cluster.change(numbered(first)), Done(first.next()));
+    cluster.fence(1);
+    assert_eq!(cluster.status(first.next()), Aborted);
+    let repeat = cluster.begin(on(2));
+    assert_eq!(cluster.change(numbered(repeat)), Repeated(repeat.next()));
+    assert_eq!(
+        (cluster.status(first), cluster.status(repeat)),
+        (Committed, Aborted)
+    );
+}
+
+#[test]
+fn an_abort_is_forgotten_when_every_leader_has_settled_it_since_the_last_election() {
+    let mut cluster = cluster();
+    let key = cluster.begin(init("a"));
+    cluster.end(key, false);
+    let leader = cluster.p0().leader.expect("a leader").get();
+    let others = (1..=3).filter(|id| *id != leader);
+    others.clone().for_each(|id| cluster.settle(id));
+    cluster.fence(leader);
+    cluster.settle(leader);
+    assert_eq!(cluster.status(key), Aborted);
+    others.for_each(|id| cluster.settle(id));
+    assert_eq!(
+        (cluster.status(key), cluster.status(key.next())),
+        (Unknown, Open)
+    );
+}
+
+#[test]
+fn a_full_image_takes_offsets_only_where_it_has_some() {
+    let mut cluster = cluster();
+    let mut key = cluster.begin(init("a"));
+    let refused = OffsetsRefused(ErrorCode::GroupMaxSizeReached);
+    for (count, is_taken) in [(5_000_000, false), (4_999_999, true), (5_000_000, true)] {
+        cluster.image.offset_count = count;
+        let end = EndTransaction {
+            offsets: Some(offsets(None, 1)),
+            ..EndTransaction::new(key, true)
+        };
+        key = key.next();
+        assert_eq!(
+            cluster.change(End(end)),
+            if is_taken { Done(key) } else { refused }
+        );
+        assert_eq!(cluster.image.offset_count, 5_000_000);
+    }
+}

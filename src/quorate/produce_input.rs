@@ -1,0 +1,62 @@
+//! What `quorate produce` needs with and without a transaction: common headers, and messages about records.
+
+use quorate_client::ClientError;
+use quorate_record::RecordHeader;
+use quorate_types::{ByteSize, ErrorCode};
+use quorate_wire::ErrorInfo;
+
+use crate::client::client_failure;
+use crate::failure::Failure;
+use crate::produce_args::{InputFormat, ProduceArgs};
+use crate::record_input;
+
+/// The headers that every record gets.
+pub(crate) fn common_headers(args: &ProduceArgs) -> Vec<RecordHeader> {
+    let headers = args.headers.iter().map(|(key, value)| RecordHeader {
+        key: key.clone(),
+        value: Some(value.clone().into()),
+    });
+    headers.collect()
+}
+
+/// The error of a record that no topic accepts, as a leader would answer it.
+pub(crate) fn too_large() -> ClientError {
+    let limit = ByteSize(record_input::LARGEST as u64);
+    let why = format!("the record is larger than {limit}, and no topic accepts that");
+    ClientError::Refused(ErrorInfo::new(ErrorCode::MessageTooLarge, why))
+}
+
+/// The name of a record in messages: its line, or the file.
+pub(crate) fn record_name(args: &ProduceArgs, number: u64) -> String {
+    match &args.whole_file {
+        Some(path) => path.display().to_string(),
+        None => format!("line {number}"),
+    }
+}
+
+/// Describes why a record was not written, with a hint if there is one.
+pub(crate) fn write_failure(
+    args: &ProduceArgs,
+    what: impl Into<String>,
+    error: &ClientError,
+) -> Failure {
+    let (failure, topic) = (client_failure(what, error), &args.topic);
+    match error {
+        ClientError::Refused(info) if info.code == ErrorCode::MessageTooLarge => {
+            let given = info.metadata.get("batch_bytes");
+            match given.and_then(|text| text.parse::<usize>().ok()) {
+                Some(bytes) if bytes <= record_input::LARGEST => failure.hint(format!(
+                    "raise the topic's limit: quorate topic alter {topic} --config max.message.bytes={bytes}"
+                )),
+                _ => failure,
+            }
+        }
+        ClientError::Refused(info) if info.code == ErrorCode::UnknownTopicOrPartition => {
+            failure.hint(format!("create it: quorate topic create {topic}"))
+        }
+        ClientError::Invalid(_) if args.input_format == InputFormat::Json => failure.hint(
+            "remove `partition` from the JSON records, so that their keys decide the partition",
+        ),
+        _ => failure,
+    }
+}

@@ -1,0 +1,221 @@
+//! A whole transaction in one call: the node is the producer (TX-14).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use prost::Message;
+use quorate_gateway::{Caller, NodeProducer};
+use quorate_metadata::TransactionOffsets;
+use quorate_proto::v1;
+use quorate_record::{Batch, ProducerTag};
+use quorate_types::{Acks, ErrorCode, Sequence, TopicPartition, TransactionKey};
+use quorate_wire::ErrorInfo;
+use tokio::time::{Instant, timeout_at};
+
+use crate::edge::Edge;
+use crate::peers::milliseconds;
+use crate::retry::with_retries;
+use crate::status::invalid_request;
+
+/// The most writes in one call.
+const MAX_WRITES: usize = 10_000;
+
+/// A checked write, with its place in the call.
+struct Write {
+    index: usize,
+    /// Without records.
+    request: v1::ProduceRequest,
+    batch: Batch,
+}
+
+/// A call that has passed all checks that this node can make.
+struct CheckedCall {
+    writes: BTreeMap<TopicPartition, Vec<Write>>,
+    offsets: Option<TransactionOffsets>,
+    number: Option<u64>,
+    deadline: Instant,
+}
+
+fn timed_out(why: &str) -> ErrorInfo {
+    ErrorInfo::new(ErrorCode::RequestTimedOut, why)
+}
+
+impl Edge {
+    /// Makes a transaction for a client. It goes on if the call is cancelled, so that it holds up no reader.
+    pub(crate) async fn produce_in_transaction(
+        &self,
+        request: v1::ProduceTransactionRequest,
+        caller: &Caller,
+    ) -> Result<v1::ProduceTransactionResponse, ErrorInfo> {
+        let most = self.gateway().config().max_transaction_timeout;
+        let limit = self.gateway().request_timeout(request.timeout_ms).min(most);
+        let (name, bytes) = (request.writer.clone(), request.encoded_len());
+        let call = self.check_call(request, limit, caller).await?;
+        let writer = Some(name.as_str()).filter(|given| !given.is_empty());
+        // In whole minutes, since another timeout takes another init.
+        let minutes = Duration::from_secs(limit.as_secs() / 60 * 60 + 60).min(most);
+        let waiting = caller
+            .transactions()
+            .node_producer(writer, milliseconds(minutes), bytes);
+        let busy = |_| {
+            ErrorInfo::new(
+                ErrorCode::ThrottlingQuotaExceeded,
+                "the node makes too many transactions: try again",
+            )
+        };
+        let producer = timeout_at(call.deadline, waiting).await.map_err(busy)??;
+        let edge = self.clone();
+        let task = tokio::spawn(async move { edge.transact(&call, &producer).await });
+        task.await.map_err(|_| {
+            timed_out("the node is stopping: the transaction may have been committed")
+        })?
+    }
+
+    async fn check_call(
+        &self,
+        request: v1::ProduceTransactionRequest,
+        limit: Duration,
+        caller: &Caller,
+    ) -> Result<CheckedCall, ErrorInfo> {
+        let deadline = Instant::now() + limit;
+        if request.writer.is_empty() != (request.number == 0) {
+            return Err(invalid_request(
+                "`writer` and `number` go together, and numbers begin at 1",
+            ));
+        }
+        if request.writes.len() > MAX_WRITES
+            || request.writes.is_empty() && request.offsets.is_none()
+        {
+            return Err(invalid_request(format!(
+                "a transaction needs offsets, or 1 to {MAX_WRITES} writes"
+            )));
+        }
+        let mut writes = BTreeMap::<_, Vec<_>>::new();
+        for (index, mut write) in request.writes.into_iter().enumerate() {
+            let partition = self.choose_partition(&mut write, caller).await?;
+            let call = self.read_produce(&write, &partition, caller)?;
+            if call.acks != Acks::All
+                || call.batch.header().producer.is_some()
+                || write.transactional
+            {
+                return Err(invalid_request(
+                    "the writes of a transaction need ACKS_ALL and no producer id: the node is their producer",
+                ));
+            }
+            (write.payload, write.current_leader_epoch) = (None, None);
+            writes.entry(partition.id).or_default().push(Write {
+                index,
+                request: write,
+                batch: call.batch,
+            });
+        }
+        let offsets = self
+            .transaction_offsets(request.offsets.as_ref(), caller)
+            .await?;
+        let number = Some(request.number).filter(|given| *given > 0);
+        Ok(CheckedCall {
+            writes,
+            offsets,
+            number,
+            deadline,
+        })
+    }
+
+    async fn transact(
+        &self,
+        call: &CheckedCall,
+        producer: &NodeProducer,
+    ) -> Result<v1::ProduceTransactionResponse, ErrorInfo> {
+        let repeat = v1::ProduceTransactionResponse {
+            writes: Vec::new(),
+            repeated: true,
+        };
+        loop {
+            if call
+                .number
+                .is_some_and(|number| producer.has_written(number))
+            {
+                return Ok(repeat);
+            }
+            let key =
+                with_retries(Some(call.deadline), async || Ok(producer.begin().await?)).await?;
+            let error = match self.write_all(call, key, &producer.writer()).await {
+                Ok(writes) => {
+                    let commit = async || {
+                        Ok(producer
+                            .commit(key, call.offsets.clone(), call.number)
+                            .await?)
+                    };
+                    match with_retries(Some(call.deadline), commit).await {
+                        Ok(true) => {
+                            return Ok(v1::ProduceTransactionResponse {
+                                writes,
+                                repeated: false,
+                            });
+                        }
+                        Ok(false) => return Ok(repeat),
+                        Err(refused) => refused,
+                    }
+                }
+                Err(refused) => refused,
+            };
+            // The cluster has aborted it, because this node was fenced or another one has taken the writer.
+            let was_aborted = matches!(
+                error.code,
+                ErrorCode::ProducerFenced | ErrorCode::InvalidProducerEpoch
+            );
+            producer.abort(key).await;
+            if !producer.has_aborted(key) {
+                return Err(timed_out(&format!(
+                    "the outcome of the transaction is unknown: {}",
+                    error.message
+                )));
+            }
+            if !was_aborted || Instant::now() >= call.deadline {
+                return Err(error);
+            }
+        }
+    }
+
+    /// Writes to all partitions at the same time, and to each in order.
+    async fn write_all(
+        &self,
+        call: &CheckedCall,
+        key: TransactionKey,
+        node: &Caller,
+    ) -> Result<Vec<v1::ProduceResponse>, ErrorInfo> {
+        let each = call.writes.values().map(async |writes| {
+            let (mut sequence, mut written) = (Sequence::ZERO, Vec::with_capacity(writes.len()));
+            for write in writes {
+                let batch = write
+                    .batch
+                    .clone()
+                    .in_transaction(ProducerTag::of(key, sequence));
+                sequence = sequence.plus(batch.header().offset_count());
+                let attempt = || {
+                    let request = v1::ProduceRequest {
+                        payload: Some(v1::produce_request::Payload::Batch(batch.bytes().clone())),
+                        timeout_ms: milliseconds(
+                            call.deadline.saturating_duration_since(Instant::now()),
+                        )
+                        .max(1),
+                        ..write.request.clone()
+                    };
+                    async {
+                        self.start_produce(request, node, self.transaction_writes())
+                            .await?
+                            .await
+                    }
+                };
+                written.push((
+                    write.index,
+                    with_retries(Some(call.deadline), attempt).await?,
+                ));
+            }
+            Ok::<_, ErrorInfo>(written)
+        });
+        let by_index: BTreeMap<_, _> = try_join_all(each).await?.into_iter().flatten().collect();
+        Ok(by_index.into_values().collect())
+    }
+}

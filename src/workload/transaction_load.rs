@@ -1,0 +1,177 @@
+//! The load of `bench transactions`. Each transaction is one call, which writes to several partitions and commits an offset.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use quorate_client::{Client, ClientError, Consumer, ConsumerOptions};
+use quorate_proto::v1;
+use tokio::task::{JoinHandle, JoinSet};
+
+use crate::drive::{PendingDelivery, Sink};
+use crate::end_to_end::assignments;
+use crate::latencies::Latencies;
+use crate::monitor::Monitor;
+use crate::produce_load::{ProduceOptions, find_processes, partitions_of, run};
+use crate::report::{LoadFailed, Report};
+
+/// The most records whose commit or arrival is waited for. Further ones are not measured.
+const MAX_PENDING: usize = 1_000_000;
+
+/// Measures the time from the answer to a commit until a committed reader has its records.
+#[derive(Default)]
+struct ReadDelays {
+    /// By the record's number: when it was committed or read, whichever came first.
+    pending: HashMap<u64, Instant>,
+    latencies: Latencies,
+}
+
+impl ReadDelays {
+    fn note(&mut self, number: u64, was_read: bool) {
+        match self.pending.remove(&number) {
+            Some(committed) if was_read => self.latencies.record(committed.elapsed()),
+            Some(_) => self.latencies.record(Default::default()),
+            None if self.pending.len() < MAX_PENDING => {
+                self.pending.extend([(number, Instant::now())])
+            }
+            None => {}
+        }
+    }
+}
+
+struct TransactionSink {
+    client: Client,
+    topic: String,
+    partitions: u32,
+    /// The partitions of each transaction.
+    writes: u32,
+    in_flight: usize,
+    /// The number of the next record, which is its key.
+    next: u64,
+    delays: Option<Arc<Mutex<ReadDelays>>>,
+}
+
+impl PendingDelivery for JoinHandle<Result<(), ClientError>> {
+    async fn wait(self) -> Result<(), ClientError> {
+        self.await.unwrap_or(Err(ClientError::Closed))
+    }
+}
+
+impl Sink for TransactionSink {
+    type Delivery = JoinHandle<Result<(), ClientError>>;
+
+    // Transactions end in any order, so each one in flight has a queue of its own.
+    fn next_partition(&mut self) -> usize {
+        (self.next / u64::from(self.writes)) as usize % self.in_flight
+    }
+
+    fn partition_count(&self) -> usize {
+        self.in_flight
+    }
+
+    async fn send(&mut self, _queue: usize, value: &[u8]) -> Result<Self::Delivery, ClientError> {
+        let numbers = self.next..self.next + u64::from(self.writes);
+        self.next = numbers.end;
+        let partition_of = |number| (number % u64::from(self.partitions)) as i32;
+        let writes = numbers.clone().map(|number| {
+            let (key, content) = (
+                Bytes::copy_from_slice(&number.to_be_bytes()),
+                Bytes::copy_from_slice(value),
+            );
+            let records = vec![v1::Record {
+                key: Some(key),
+                value: Some(content),
+                ..v1::Record::default()
+            }];
+            v1::ProduceRequest {
+                topic: self.topic.clone(),
+                partition: Some(partition_of(number)),
+                payload: Some(v1::produce_request::Payload::Records(v1::RecordList {
+                    records,
+                })),
+                ..v1::ProduceRequest::default()
+            }
+        });
+        let offset = v1::OffsetToCommit {
+            topic: self.topic.clone(),
+            partition: partition_of(numbers.start),
+            offset: Some(0),
+            ..v1::OffsetToCommit::default()
+        };
+        let request = v1::ProduceTransactionRequest {
+            writes: writes.collect(),
+            offsets: Some(v1::CommitOffsetsRequest {
+                group: group_of(&self.topic),
+                offsets: vec![offset],
+                ..Default::default()
+            }),
+            ..v1::ProduceTransactionRequest::default()
+        };
+        let (client, delays) = (self.client.clone(), self.delays.clone());
+        Ok(tokio::spawn(async move {
+            client.produce_transaction(&request).await?;
+            if let Some(mut measured) = delays.as_ref().map(|shared| shared.lock()) {
+                numbers.for_each(|number| measured.note(number, false));
+            }
+            Ok(())
+        }))
+    }
+}
+
+/// The group whose offsets the load commits. Its name is that of the load's own topics, so that the same rights suffice.
+fn group_of(topic: &str) -> String {
+    format!("bench-{}", topic.trim_start_matches("bench-"))
+}
+
+async fn note_arrivals(mut consumer: Consumer, delays: Arc<Mutex<ReadDelays>>) {
+    while let Some(Ok(read)) = consumer.poll().await {
+        let keys = read
+            .records
+            .iter()
+            .filter_map(|record| record.key.as_deref()?.first_chunk());
+        let mut measured = delays.lock();
+        keys.for_each(|key| measured.note(u64::from_be_bytes(*key), true));
+    }
+}
+
+/// Makes transactions of `writes` records each, and reports: a record of the report is a transaction. With a `reader`, it
+/// also measures how soon committed records can be read.
+///
+/// # Errors
+/// [`LoadFailed`] if the load could not start or a task panicked. Transactions that fail are counted.
+pub async fn transactions(
+    client: &Client,
+    reader: Option<&Client>,
+    options: &ProduceOptions,
+    writes: u32,
+    monitor: &Arc<Monitor>,
+) -> Result<Report, LoadFailed> {
+    let clients = std::slice::from_ref(client);
+    let partitions = partitions_of(clients, &options.topic).await?;
+    let (delays, mut readers) = (reader.map(|_| Arc::default()), JoinSet::new());
+    if let Some((reading, measured)) = reader.zip(delays.clone()) {
+        let from = assignments(clients, &options.topic, partitions)
+            .await?
+            .remove(0);
+        readers.spawn(note_arrivals(
+            reading.consumer(from, ConsumerOptions::default()),
+            measured,
+        ));
+    }
+    let sink = TransactionSink {
+        client: client.clone(),
+        topic: options.topic.clone(),
+        partitions,
+        writes,
+        in_flight: options.max_in_flight,
+        next: 0,
+        delays: delays.clone(),
+    };
+    let mut report = run(vec![sink], options, find_processes(clients).await?, monitor).await?;
+    report.readable = delays.map(|measured| measured.lock().latencies.percentiles());
+    // If this fails, the group expires like any other.
+    let _ = client.delete_group(&group_of(&options.topic)).await;
+    Ok(report)
+}
