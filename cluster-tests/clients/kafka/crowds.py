@@ -1,25 +1,18 @@
 """CONNECTIONS (default 1,000) connections that never log in, and as many clients that log in again after their node is killed
 (SEC-20). Other clients go on meanwhile, memory stays within its bound, and no further broker is fenced."""
 
-import asyncio
-import asyncio.sslproto
-import base64
-import functools
-import hashlib
-import hmac
 import os
 import re
 import resource
 import socket
 import struct
+import subprocess
 import time
 
 from failover import LONGEST_GAP, PARTITIONS, TOPIC, Confluent
-from secured import Servers, librdkafka_settings, password_of, port, tls_context, until
+from secured import Servers, librdkafka_settings, port, until
 
 CONNECTIONS = int(os.environ.get("CONNECTIONS", "1000"))
-# The buffer of each connection would otherwise take 256 KiB.
-asyncio.sslproto.SSLProtocol.max_size = 4096
 
 
 def memory(cluster, node):
@@ -55,63 +48,19 @@ def flood(cluster, writer, name, sent):
     assert max(gap, newcomer) <= LONGEST_GAP and most <= bound
 
 
-@functools.cache
-def keys(password, salt, iterations):
-    client_key = hmac.digest(hashlib.pbkdf2_hmac("sha256", password.encode(), base64.b64decode(salt), iterations), b"Client Key", "sha256")
-    return client_key, hashlib.sha256(client_key).digest()
-
-
-async def log_in(node, context, password):
-    """A connection of alice, who logs in by SCRAM-SHA-256."""
-    reader, writer = await asyncio.open_connection("127.0.0.1", port(node) + 2, ssl=context)
-
-    async def call(key, version, body):
-        writer.write(struct.pack(">ihhih", len(body) + 10, key, version, 0, -1) + body)
-        response = await reader.readexactly(int.from_bytes(await reader.readexactly(4)))
-        assert response[4:6] == b"\0\0", response
-        return response[12:]
-
-    authenticate = lambda text: call(36, 0, struct.pack(">i", len(text)) + text.encode())
-    await call(17, 1, b"\0\x0dSCRAM-SHA-256")
-    first = f"n=alice,r={os.urandom(12).hex()}"
-    challenge = (await authenticate(f"n,,{first}")).decode()
-    fields = dict(field.split("=", 1) for field in challenge.split(","))
-    client_key, stored_key = keys(password, fields["s"], int(fields["i"]))
-    final = f"c=biws,r={fields['r']}"
-    signature = hmac.digest(stored_key, f"{first},{challenge},{final}".encode(), "sha256")
-    await authenticate(f"{final},p={base64.b64encode(bytes(a ^ b for a, b in zip(client_key, signature))).decode()}")
-    return reader, writer
-
-
-async def herd(cluster, folder):
-    context, password, retries = tls_context(folder), password_of(folder), [0]
-
-    async def arrive(node):
-        """Like Kafka's clients, it tries again after a second if the node closes the connection."""
-        while True:
-            try:
-                return await log_in(node, context, password)
-            except (OSError, asyncio.IncompleteReadError):
-                retries[0] += 1
-                await asyncio.sleep(1)
-
-    async def move(number, connection):
-        try:
-            await connection[0].read()
-        except OSError:
-            pass  # The node was killed.
-        connection[1].transport.abort()
-        return await arrive(1 + number % 2)
-
-    connections = await asyncio.wait_for(asyncio.gather(*(arrive(3) for _ in range(CONNECTIONS))), 120)
-    assert cluster.fencings() == 0
-    begun, retries[0] = time.monotonic(), 0
-    cluster.kill(3)
-    moved = await asyncio.wait_for(asyncio.gather(*(move(*it) for it in enumerate(connections))), 30)
-    print(f"{CONNECTIONS} clients have logged in again {time.monotonic() - begun:.1f} s after the kill, with {retries[0]} retries", flush=True)
+def herd(cluster, folder):
+    """The clients are in Go: one Python thread would need longer for so many handshakes than a node waits for a login."""
+    nodes = [f"127.0.0.1:{port(node) + 2}" for node in (3, 1, 2)]
+    command = ["timeout", "90", os.environ["FRANZ_GO_MEMBER"], "herd", folder, str(CONNECTIONS), *nodes]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as clients:
+        assert clients.stdout.readline(), "the clients have not logged in"
+        assert cluster.fencings() == 0
+        begun = time.monotonic()
+        cluster.kill(3)
+        retries, took = clients.stdout.readline().strip(), time.monotonic() - begun
+    assert retries and took <= 30, f"the clients are not back after {took:.0f} s"
+    print(f"{CONNECTIONS} clients have logged in again {took:.1f} s after the kill, with {retries} retries", flush=True)
     assert cluster.fencings() == 1
-    for _, writer in moved:
-        writer.transport.abort()
 
 
 def main():
@@ -129,7 +78,7 @@ def main():
         writer.stop.set()
         writer.join(90)
         assert not writer.errors, writer.errors[:3]
-        asyncio.run(herd(cluster, alice))
+        herd(cluster, alice)
 
 
 if __name__ == "__main__":

@@ -488,3 +488,73 @@ async fn members_in_python_survive_the_kill_of_their_node_and_of_leaders() {
     })
     .await;
 }
+
+/// `KILLS` sets how often the program is killed (default 9). After every third time, a node is killed too.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs python3 and grpcio"]
+async fn exactly_once_in_python_gives_each_input_one_output() {
+    const OUTPUT: &str = "copies";
+    let read = |path: &str| std::fs::read_to_string(root().join(path)).unwrap();
+    let source = read(&format!("{CLIENTS}/exactly_once.py"));
+    assert!(source.lines().count() <= 25 && read("proto/README.md").contains(&source));
+    let (python, mut cluster) = (Python::new().await, Cluster::start(Path::new(BINARY)).await);
+    for topic in [TOPIC, OUTPUT] {
+        cluster
+            .client
+            .create_topic(topic, PARTITIONS, 3, BTreeMap::new())
+            .await
+            .unwrap();
+    }
+    let (nodes, writer) = (cluster.processes.node_ids(), write(&cluster, 0));
+    let mut addresses: Vec<_> = cluster
+        .processes
+        .addresses()
+        .iter()
+        .map(ToString::to_string)
+        .collect();
+    let mut start = || {
+        addresses.rotate_left(1);
+        python
+            .command(
+                "exactly_once.py",
+                &[&addresses.join(","), GROUP, TOPIC, OUTPUT],
+            )
+            .spawn()
+            .unwrap()
+    };
+    let at_random = || tokio::time::sleep(Duration::from_millis(rand::random_range(300..900)));
+    for round in 1..=std::env::var("KILLS").map_or(9, |given| given.parse().unwrap()) {
+        let mut program = start();
+        at_random().await;
+        if round % 3 == 0 {
+            let node = nodes[rand::random_range(0..nodes.len())];
+            cluster.processes.kill(node).unwrap();
+            at_random().await;
+            restart(&mut cluster, node).await;
+        }
+        program.kill().await.unwrap();
+    }
+    writer.finish().await.unwrap();
+    let contents = async |topic| {
+        let all = read_all(&cluster.client, topic).await.unwrap().into_iter();
+        all.map(|record| (record.partition, record.key, record.number))
+            .collect::<Vec<_>>()
+    };
+    let (inputs, early, _last) = (contents(TOPIC).await, contents(OUTPUT).await.len(), start());
+    assert!(early > 0, "the killed programs have done some of the work");
+    eventually("every input has an output", async || {
+        let count = contents(OUTPUT).await.len();
+        (count >= inputs.len())
+            .then_some(())
+            .ok_or_else(|| format!("{count} of {}", inputs.len()))
+    })
+    .await;
+    assert!(
+        contents(OUTPUT).await == inputs,
+        "the outputs differ from the inputs"
+    );
+    println!(
+        "{} inputs with one output each, {early} of them from programs that were killed",
+        inputs.len()
+    );
+}

@@ -42,6 +42,14 @@ func security(folder string) []kgo.Opt {
 }
 
 func main() {
+	switch os.Args[1] {
+	case "transact":
+		transact(os.Args[2], os.Args[3])
+		return
+	case "herd":
+		herd(os.Args[2], os.Args[3], os.Args[4:])
+		return
+	}
 	running, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
 	defer stop()
 	client, err := kgo.NewClient(append(
