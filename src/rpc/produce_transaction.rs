@@ -19,7 +19,7 @@ use crate::retry::with_retries;
 use crate::status::invalid_request;
 
 /// The most writes in one call.
-const MAX_WRITES: usize = 10_000;
+pub(crate) const MAX_WRITES: usize = 10_000;
 
 /// A checked write, with its place in the call.
 struct Write {

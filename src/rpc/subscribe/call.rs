@@ -22,7 +22,7 @@ use quorate_types::{TopicId, TopicPartition};
 use quorate_wire::ErrorInfo;
 use tokio::time::Instant;
 
-use super::commits::{CommitResult, PartitionOffsets, TransactionOutcome};
+use super::commits::{CommitResult, MemberTransaction, PartitionOffsets};
 use super::credit::Credit;
 use super::heartbeats::{Heartbeats, new_member_id};
 use super::options::SubscribeOptions;
@@ -57,7 +57,7 @@ struct Call {
     /// The client's commits in flight.
     commits: FuturesUnordered<BoxFuture<'static, Result<CommitResult, ErrorInfo>>>,
     /// The last of them that has writes.
-    last_transaction: Option<TransactionOutcome>,
+    last_transaction: Option<MemberTransaction>,
     /// The size of their requests.
     commit_bytes: usize,
     /// The `auto_commit` commit in flight, for the member's current id: resolves to the offsets if

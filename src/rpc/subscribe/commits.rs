@@ -1,10 +1,12 @@
 //! Commits of a member: those that its client asks for, and those of `auto_commit`.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
+use parking_lot::Mutex;
 use prost::Message;
 use quorate_gateway::Caller;
 use quorate_group::{Member, OffsetAndEpoch};
@@ -16,6 +18,7 @@ use tokio::time::{Instant, timeout};
 use super::options::SubscribeOptions;
 use crate::edge::Edge;
 use crate::groups::offsets::refused_offset;
+use crate::produce_transaction::MAX_WRITES;
 use crate::retry::with_retries;
 use crate::status::invalid_request;
 
@@ -28,8 +31,43 @@ const ATTEMPT_TIMEOUT_MS: u32 = 10_000;
 
 pub(super) type PartitionOffsets = Vec<(TopicPartition, OffsetAndEpoch)>;
 
-/// The outcome of a commit with writes. Later commits wait for it: if it fails, they would skip its input.
-pub(super) type TransactionOutcome = Shared<BoxFuture<'static, Result<(), ErrorInfo>>>;
+/// The last transaction of a member. Later commits wait for it: if it fails, they would skip its input.
+#[derive(Clone)]
+pub(super) struct MemberTransaction {
+    /// Its request, until it begins. Further commits join it meanwhile.
+    waiting: Arc<Mutex<Option<v1::ProduceTransactionRequest>>>,
+    outcome: Shared<BoxFuture<'static, Result<(), ErrorInfo>>>,
+}
+
+impl MemberTransaction {
+    /// Takes over the writes and offsets of a later commit. Returns `false` if the transaction has begun, would become too
+    /// large, or is for another epoch of the member.
+    fn absorb(&self, later: &mut v1::ProduceTransactionRequest) -> bool {
+        let mut waiting = self.waiting.lock();
+        let Some(request) = waiting.as_mut() else {
+            return false;
+        };
+        let (Some(old), Some(new)) = (&mut request.offsets, &mut later.offsets) else {
+            return false;
+        };
+        if (&old.member_id, old.member_epoch) != (&new.member_id, new.member_epoch)
+            || request.writes.len() + later.writes.len() > MAX_WRITES
+        {
+            return false;
+        }
+        let replaced: BTreeSet<_> = new
+            .offsets
+            .iter()
+            .map(|it| (&it.topic, it.partition))
+            .collect();
+        old.offsets
+            .retain(|it| !replaced.contains(&(&it.topic, it.partition)));
+        old.offsets.append(&mut new.offsets);
+        old.commit_seq = new.commit_seq;
+        request.writes.append(&mut later.writes);
+        true
+    }
+}
 
 /// A commit, as far as this node can check it without the coordinator.
 pub(super) struct CheckedCommit {
@@ -72,7 +110,7 @@ pub(super) fn commit_with_writes(
     options: &SubscribeOptions,
     member: &mut Member<TopicPartition>,
     (requested, checked): (v1::subscribe_request::Commit, CheckedCommit),
-    last: &mut Option<TransactionOutcome>,
+    last: &mut Option<MemberTransaction>,
 ) -> Result<BoxFuture<'static, Result<CommitResult, ErrorInfo>>, ErrorInfo> {
     if options.auto_commit {
         return Err(invalid_request(
@@ -92,20 +130,37 @@ pub(super) fn commit_with_writes(
         return Err(ErrorInfo::new(ErrorCode::PartitionNotOwned, why));
     }
     let (bytes, request_id) = (requested.encoded_len(), requested.request_id);
-    let request = v1::ProduceTransactionRequest {
+    let mut request = v1::ProduceTransactionRequest {
         writes: requested.writes,
         offsets: (!requested.offsets.is_empty())
             .then(|| next_commit(options, member, requested.offsets)),
         ..v1::ProduceTransactionRequest::default()
     };
-    let (node, by, earlier) = (edge.clone(), caller.clone(), last.take());
-    let made = async move {
-        if let Some(before) = earlier {
-            before.await?;
+    let outcome = match last.as_ref().filter(|it| it.absorb(&mut request)) {
+        Some(joined) => joined.outcome.clone(),
+        None => {
+            let waiting = Arc::new(Mutex::new(Some(request)));
+            let (node, by, earlier, own) = (
+                edge.clone(),
+                caller.clone(),
+                last.take(),
+                Arc::clone(&waiting),
+            );
+            let made = async move {
+                if let Some(before) = earlier {
+                    before.outcome.await?;
+                }
+                let all = own.lock().take().unwrap_or_default();
+                node.produce_in_transaction(all, &by).await.map(drop)
+            };
+            last.insert(MemberTransaction {
+                waiting,
+                outcome: made.boxed().shared(),
+            })
+            .outcome
+            .clone()
         }
-        node.produce_in_transaction(request, &by).await.map(drop)
     };
-    let outcome = last.insert(made.boxed().shared()).clone();
     let answer = v1::subscribe_response::Committed {
         request_id,
         refused: Vec::new(),
@@ -138,7 +193,7 @@ pub(super) fn commit_for_client(
     options: &SubscribeOptions,
     member: &mut Member<TopicPartition>,
     (requested, checked): (v1::subscribe_request::Commit, CheckedCommit),
-    earlier: Option<TransactionOutcome>,
+    earlier: Option<MemberTransaction>,
 ) -> BoxFuture<'static, Result<CommitResult, ErrorInfo>> {
     let bytes = requested.encoded_len();
     let CheckedCommit {
@@ -161,7 +216,7 @@ pub(super) fn commit_for_client(
     });
     Box::pin(async move {
         if let Some(before) = earlier {
-            before.await?;
+            before.outcome.await?;
         }
         if let Some(response) = sending {
             let newly_refused = match response.await {
