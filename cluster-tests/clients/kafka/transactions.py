@@ -21,6 +21,7 @@ from pathlib import Path
 
 import confluent_kafka
 from cluster import JARS, Cluster, java, quorate
+from secured import until
 
 TRANSACTIONS = int(os.environ.get("TRANSACTIONS", "100"))
 SECONDS_OF_STREAMS = int(os.environ.get("SECONDS_OF_STREAMS", "10"))
@@ -180,10 +181,10 @@ def nothing_hangs(cluster):
     assert "held" not in tool("find-hanging", "--topic", "held", "--max-transaction-timeout", "0")
     assert not is_readable("first")
     tool("abort", "--topic", "held", "--partition", "0", "--start-offset", "0")
-    assert is_readable("first")
+    until("the leader's marker", lambda: is_readable("first"), 2)
     abandon("second", 300_000)
     quorate("transaction", "abort", "second")
-    assert is_readable("second")
+    until("the leader's marker", lambda: is_readable("second"), 2)
     abandon("third", 2_000)
     time.sleep(3)
     assert is_readable("third")

@@ -5,13 +5,14 @@ every fifth, it writes "aborted" to both and aborts. It ends at the first error 
 
 import asyncio
 import logging
+import os
 import sys
 
 import aiokafka
 import confluent_kafka
 import kafka
 
-logging.disable()
+logging.basicConfig(handlers=[logging.NullHandler()])
 LIBRARY, AT, NAME = sys.argv[1:]
 INPUT, OUTPUTS = f"{NAME}-in", [f"{NAME}-out", f"{NAME}-too"]
 CONSUMER = {
@@ -56,6 +57,9 @@ def librdkafka():
 
 
 def kafka_python():
+    # Version 3.0.12 drops a request if its coordinator refuses the connection, and then waits for the answer for ever.
+    lost = "Got an exception when trying to find a node"
+    logging.getLogger("kafka.producer.sender").addFilter(lambda line: lost in line.getMessage() and os._exit(1))
     producer = kafka.KafkaProducer(**PRODUCER)
     producer.init_transactions()
     consumer = kafka.KafkaConsumer(INPUT, **CONSUMER)
