@@ -321,7 +321,8 @@ impl Transaction<'_> {
     /// not, close the member and make a new one, which continues at the committed offsets.
     ///
     /// # Errors
-    /// [`ClientError::Invalid`] if the member has auto commit, [`ClientError::Refused`] if it has lost its partitions.
+    /// [`ClientError::Invalid`] if the member has auto commit, [`ClientError::Refused`] if it has lost or released
+    /// a partition whose returned records were not committed.
     pub fn commit_offsets(&mut self, member: &GroupConsumer) -> Result<(), ClientError> {
         self.offsets = Some(member.returned_offsets()?);
         Ok(())

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_auth::{Login, Operation, QuotaKind};
+use quorate_auth::{Login, Operation, QuotaKind, Resource};
 use quorate_metadata::{
     EndTransaction, InitTransactions, TransactionChange, TransactionOffsets, TransactionResult,
     TransactionStatus,
@@ -23,6 +23,22 @@ pub struct NodeProducer {
 }
 
 impl Transactions<'_> {
+    /// Whether a writer of the caller has committed this number, or a higher one. Numbers begin at 1.
+    pub async fn has_written(self, writer: &str, number: u64) -> bool {
+        let may_write = self
+            .caller
+            .may(Operation::Write, Resource::transactional_id(writer));
+        let Some(name) = TransactionalId::new(writer)
+            .ok()
+            .filter(|_| may_write && number > 0)
+        else {
+            return false;
+        };
+        let image = self.caller.newest_metadata().await;
+        let producer = image.transactions().by_name(&name);
+        producer.is_some_and(|it| it.written >= number)
+    }
+
     /// Waits for a producer that makes a transaction of `bytes` for the caller: the producer of `writer`, or one of the
     /// node's own. Its transactions time out after `timeout_ms`.
     ///
@@ -72,6 +88,13 @@ impl Transactions<'_> {
 }
 
 impl NodeProducer {
+    /// Whether this node's image shows that another node has initialized the producer since.
+    pub fn is_used_by_another_node(&self) -> bool {
+        let image = self.client.gateway.image();
+        let producer = image.transactions().by_name(&self.init.name);
+        producer.is_some_and(|it| it.node.is_some() && it.node != self.init.node)
+    }
+
     /// The node itself, which writes the batches. Check the client's rights to the topics first.
     pub fn writer(&self) -> Caller {
         self.client.gateway.caller(Login::node(), true)

@@ -132,6 +132,7 @@ impl Groups<'_> {
             TransactionOffsets {
                 group,
                 by,
+                staged_at: None,
                 offsets: commit.offsets,
             },
             commit.refused,

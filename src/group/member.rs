@@ -133,6 +133,8 @@ pub struct Member<P> {
     partitions: BTreeMap<P, OwnedPartition>,
     /// Lost partitions that the program has not been told about yet.
     lost: BTreeMap<P, OwnedPartition>,
+    /// A partition was lost or released with records in hand.
+    has_dropped_records: bool,
     auto_commit: bool,
     /// The partition whose records were returned last.
     returned: Option<P>,
@@ -161,6 +163,7 @@ impl<P: Ord + Clone> Member<P> {
             assigned: BTreeSet::new(),
             partitions: BTreeMap::new(),
             lost: BTreeMap::new(),
+            has_dropped_records: false,
             auto_commit,
             returned: None,
             silent_since: Some(now),
@@ -413,6 +416,18 @@ impl<P: Ord + Clone> Member<P> {
         }
     }
 
+    /// The offsets before `next` have no records for the program, for example because they are transaction markers.
+    pub fn on_returned_nothing(&mut self, partition: &P, next: OffsetAndEpoch) {
+        let auto_commit = self.auto_commit;
+        if let Some(owned) = self.started(partition)
+            && !auto_commit
+            && !owned.is_in_hand()
+        {
+            owned.processed = next;
+        }
+        self.on_returned(partition, next);
+    }
+
     /// The program has processed the records before `upto`. With auto commit, an earlier offset changes nothing.
     pub fn on_processed(&mut self, partition: &P, upto: OffsetAndEpoch) {
         let auto_commit = self.auto_commit;
@@ -533,8 +548,8 @@ impl<P: Ord + Clone> Member<P> {
     pub fn release(&mut self, partition: &P) -> bool {
         let is_revoked = self.is_in(partition, PartitionState::Revoked)
             || self.is_in(partition, PartitionState::Finishing);
-        if is_revoked {
-            self.partitions.remove(partition);
+        if is_revoked && let Some(owned) = self.partitions.remove(partition) {
+            self.has_dropped_records |= owned.is_in_hand();
         }
         is_revoked
     }
@@ -546,9 +561,16 @@ impl<P: Ord + Clone> Member<P> {
 
     /// The partitions that were lost since the last call, without those that the program does not know of.
     pub fn take_lost(&mut self) -> Vec<P> {
+        self.has_dropped_records |= self.has_lost_records();
         let lost = std::mem::take(&mut self.lost).into_iter();
         let known = lost.filter(|(_, owned)| owned.state != PartitionState::Starting);
         known.map(|(partition, _)| partition).collect()
+    }
+
+    /// Whether the member has ever lost or released a partition before its returned records were committed. Results of those
+    /// records must not be committed in a transaction, because the next owner reads them again (I25).
+    pub fn has_dropped_records(&self) -> bool {
+        self.has_dropped_records || self.has_lost_records()
     }
 
     /// Whether returned records of partitions that [`Self::take_lost`] would return are not committed.

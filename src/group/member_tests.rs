@@ -250,3 +250,23 @@ fn the_program_hears_of_the_lost_partitions_that_it_knows() {
     assert_eq!(member.uncommitted_returned(), []);
     assert_eq!(member.take_lost(), [0, 1]);
 }
+
+#[test]
+fn a_member_remembers_that_it_has_dropped_records_but_not_mere_markers() {
+    for is_released in [false, true] {
+        let mut member = reading(false, &[0, 1]);
+        member.on_returned_nothing(&0, at(5));
+        member.on_returned(&1, at(5));
+        member.on_returned_nothing(&1, at(6));
+        answer(&mut member, 2, &[]);
+        for (partition, has_dropped) in [(0, false), (1, true)] {
+            if is_released {
+                member.release(&partition);
+            } else {
+                member.lose(&partition);
+                member.take_lost();
+            }
+            assert_eq!(member.has_dropped_records(), has_dropped);
+        }
+    }
+}

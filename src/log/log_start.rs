@@ -2,6 +2,7 @@
 //! follower has fallen behind its leader's log start (R15).
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use quorate_record::{LeaderEpochCache, ProducerStates};
 use quorate_types::Offset;
@@ -62,8 +63,12 @@ impl<D: Dir> PartitionLog<D> {
         let mut segments = self.shared.segments.write();
         let reached = segments.partition_point(|segment| segment.base <= start);
         let below = reached.saturating_sub(1);
-        segments.drain(..below);
-        self.has_deleted |= below > 0;
+        if below > 0 {
+            // Their lists of aborted transactions go with them (TX-6).
+            self.shared.rewrites.fetch_add(1, Ordering::AcqRel);
+            segments.drain(..below);
+            self.has_deleted = true;
+        }
     }
 
     /// The first offset of the batch that covers `offset`; `offset` itself if there is no such

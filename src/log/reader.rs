@@ -36,7 +36,7 @@ pub(crate) struct LogShared<D: Dir> {
     pub(crate) rewriting: Mutex<()>,
     /// A repair waits for the end of a pass of compaction, which then ends early.
     pub(crate) repair_waits: AtomicBool,
-    /// How often segments were replaced.
+    /// How often segments were replaced or deleted.
     pub(crate) rewrites: AtomicU64,
 }
 

@@ -137,3 +137,16 @@ fn a_replica_compacts_up_to_the_horizon_although_its_last_marker_is_not_committe
     log.set_high_watermark(Offset::new(6));
     assert_eq!(log.compactable_end(Offset::new(2)), Some(Offset::new(2)));
 }
+
+#[test]
+fn a_reader_notices_that_aborted_transactions_went_with_deleted_segments() {
+    let root = TempDir::new().unwrap();
+    let mut log = mixed(&root);
+    end(&mut log, 3, 3, true);
+    (4..7).for_each(|producer| write(&mut log, producer));
+    let before = (aborted(&log, 0, 1), log.reader().rewrites());
+    delete_before(&mut log, 10);
+    flush(&mut log);
+    assert_eq!((before.0, aborted(&log, 0, 1)), (vec![0], vec![]));
+    assert_ne!(log.reader().rewrites(), before.1);
+}

@@ -81,7 +81,7 @@ impl<D: Dir> LogReader<D> {
         aborted
     }
 
-    /// Rises whenever a segment is replaced. Batches and the result of [`Self::aborted`] belong together only if it has not
+    /// Rises whenever a segment is replaced or deleted. Batches and the result of [`Self::aborted`] belong together only if it has not
     /// risen between the two reads.
     pub fn rewrites(&self) -> u64 {
         self.shared.rewrites.load(Ordering::Acquire)

@@ -287,12 +287,14 @@ impl PendingImage<'_> {
 
     fn commit_in_transaction(&mut self, commit: &TransactionOffsets) -> Result<(), ErrorCode> {
         let member = self.image.transaction_committer(commit, self.fault)?;
-        if self
-            .image
-            .group(&commit.group)
-            .is_none_or(|group| group.members.is_empty())
-        {
-            self.renew_empty_group(&commit.group)?;
+        let group = self.image.group(&commit.group);
+        match group.filter(|known| !known.members.is_empty()) {
+            None => self.renew_empty_group(&commit.group)?,
+            // Another member may have started at the offsets that these are to replace.
+            Some(changed) if commit.staged_at.is_some_and(|at| at != changed.epoch) => {
+                return Err(ErrorCode::IllegalGeneration);
+            }
+            Some(_) => {}
         }
         let mut offsets = self.image.offsets(&commit.group);
         for offset in &commit.offsets {

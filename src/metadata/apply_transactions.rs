@@ -155,7 +155,11 @@ impl PendingImage<'_> {
                 .offsets
                 .retain(|offset| !replaced.contains(&offset.partition));
         }
-        producer.offsets.push(new.clone());
+        let epoch = self.image.group(&new.group).map(|group| group.epoch);
+        producer.offsets.push(TransactionOffsets {
+            staged_at: new.by.is_none().then(|| epoch.unwrap_or_default()),
+            ..new.clone()
+        });
         producer.offsets.retain(|staged| !staged.offsets.is_empty());
         if producer
             .offsets
@@ -266,7 +270,20 @@ impl PendingImage<'_> {
     pub(crate) fn count_uptime(&mut self) -> Outcome {
         self.image.cluster_uptime = self.image.cluster_uptime.next();
         self.expire_producers(MAX_PRODUCERS);
+        self.abort_staged_offsets();
         Outcome::Done
+    }
+
+    /// Aborts the transactions whose offsets have waited for longer than their timeout. Without records, no leader does (TX-9).
+    fn abort_staged_offsets(&mut self) {
+        let now = self.image.cluster_uptime;
+        let all = self.image.transactions.iter().map(|(_, it)| it);
+        let late = all.filter(|it| {
+            !it.offsets.is_empty() && now.since(it.used).as_millis() >= it.timeout_ms.into()
+        });
+        for key in late.map(|it| it.open).collect::<Vec<_>>() {
+            let _is_open = self.abort_transaction(key);
+        }
     }
 
     /// A partition has another leader epoch. What leaders have reported so far says nothing about it (TX-11).

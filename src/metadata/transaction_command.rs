@@ -1,6 +1,6 @@
 //! Changes of transactions. A node proposes many of them in one command, and each has a result of its own.
 
-use quorate_types::{ErrorCode, GroupId, NodeId, TransactionKey, TransactionalId};
+use quorate_types::{ErrorCode, GroupEpoch, GroupId, NodeId, TransactionKey, TransactionalId};
 use serde::{Deserialize, Serialize};
 
 use crate::code_by_name;
@@ -12,9 +12,12 @@ use crate::group_command::{Committer, OffsetToCommit};
 pub struct TransactionOffsets {
     /// The group's id.
     pub group: GroupId,
-    /// The member that has read the records. `None` from a client that names none: nothing is checked then, as in Kafka.
+    /// The member that has read the records. `None` from a client that names none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub by: Option<Committer>,
+    /// The group's epoch when offsets without a member were staged. Apply sets it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub staged_at: Option<GroupEpoch>,
     /// The offsets, at most one for each partition.
     pub offsets: Vec<OffsetToCommit>,
 }

@@ -37,6 +37,7 @@ pub(crate) fn offsets(by: Option<(&str, u32)>, offset: u64) -> TransactionOffset
     TransactionOffsets {
         group: group(),
         by: plain.by,
+        staged_at: None,
         offsets: plain.offsets,
     }
 }
@@ -253,5 +254,37 @@ fn a_full_image_takes_offsets_only_where_it_has_some() {
             if is_taken { Done(key) } else { refused }
         );
         assert_eq!(cluster.image.offset_count, 5_000_000);
+    }
+}
+
+#[test]
+fn offsets_without_a_member_do_not_survive_a_rebalance() {
+    let mut cluster = cluster();
+    let join = |cluster: &mut Cluster, member| {
+        let changes = vec![alter(&cluster.image, vec![joins(member, &[])], &[])];
+        cluster.run(Command::AlterGroups { changes });
+    };
+    join(&mut cluster, "m");
+    let key = cluster.begin(init("a"));
+    cluster.change(Stage(key, offsets(None, 3)));
+    assert_eq!(cluster.end(key, true), Done(key.next()));
+    cluster.change(Stage(key.next(), offsets(None, 5)));
+    join(&mut cluster, "n");
+    let refused = OffsetsRefused(ErrorCode::IllegalGeneration);
+    assert_eq!(cluster.end(key.next(), true), refused);
+    assert_eq!(cluster.offset(), Some(3));
+}
+
+#[test]
+fn a_transaction_with_offsets_and_no_records_times_out() {
+    let mut cluster = cluster();
+    let (staged, empty) = (cluster.begin(init("a")), cluster.begin(init("b")));
+    cluster.change(Stage(staged, offsets(None, 3)));
+    for expected in [Open, Aborted] {
+        cluster.run(Command::CountUptime);
+        assert_eq!(
+            (cluster.status(staged), cluster.status(empty)),
+            (expected, Open)
+        );
     }
 }

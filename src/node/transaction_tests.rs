@@ -5,8 +5,10 @@ use quorate_client::{
     StartPosition, TopicPartitionOffset, TransactionOptions,
 };
 use quorate_proto::v1;
+use quorate_proto::v1::subscribe_request::{Commit, Message as ClientMessage};
 use quorate_types::{ErrorCode, Offset, PartitionId};
 
+use crate::subscribe_tests::{Subscribed, join};
 use crate::tests::{create_of, eventually, plan, start, stop};
 
 fn record(partition: u32, value: &str) -> ProducerRecord<'_> {
@@ -153,5 +155,52 @@ async fn committed_readers_see_whole_transactions_once() {
         &["copy", "copy"],
     )
     .await;
+    stop(running).await;
+}
+
+/// Commits only a write, and returns the error that ends the call.
+async fn failed_commit(mut member: Subscribed, write: v1::ProduceRequest) -> String {
+    let commit = Commit {
+        writes: vec![write],
+        ..Commit::default()
+    };
+    member.send(ClientMessage::Commit(commit)).await;
+    loop {
+        if let Err(status) = member.next(false).await {
+            return status.message().to_owned();
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_subscription_ends_if_its_writes_are_too_large_or_it_has_lost_their_input() {
+    let (root, plan) = (tempfile::tempdir().unwrap(), plan(1));
+    let running = start(&plan, root.path()).await;
+    let at = &plan[0].1;
+    eventually("the topic is created", || create_of(at, 1, 1)).await;
+    let client = Client::new(vec![at.clone()], ClientOptions::default()).unwrap();
+    let input = record(0, "in");
+    client.produce_record("t", None, &input).await.unwrap();
+    let subscribe = async || {
+        let mut member = Subscribed::join(at, join(false)).await;
+        while member.records.is_empty() {
+            member.next(false).await.unwrap();
+        }
+        member
+    };
+    let large = v1::ProduceRequest {
+        payload: Some(v1::produce_request::Payload::Batch(vec![0; 5 << 20].into())),
+        ..write(0, "")
+    };
+    let why = failed_commit(subscribe().await, large).await;
+    assert!(why.contains("commit fewer writes"), "{why}");
+    let mut member = subscribe().await;
+    client.delete_topic("t").await.unwrap();
+    while !member.has.is_empty() {
+        member.next(true).await.unwrap();
+    }
+    create_of(at, 1, 1).await.unwrap();
+    let why = failed_commit(member, write(0, "out")).await;
+    assert!(why.contains("has lost partitions"), "{why}");
     stop(running).await;
 }

@@ -12,6 +12,7 @@ use quorate_record::{Batch, ProducerTag};
 use quorate_types::{Acks, ErrorCode, Sequence, TopicPartition, TransactionKey};
 use quorate_wire::ErrorInfo;
 use tokio::time::{Instant, timeout_at};
+use tokio_util::sync::CancellationToken;
 
 use crate::edge::Edge;
 use crate::peers::milliseconds;
@@ -35,6 +36,16 @@ struct CheckedCall {
     offsets: Option<TransactionOffsets>,
     number: Option<u64>,
     deadline: Instant,
+    /// Set when the client no longer waits.
+    cancel: CancellationToken,
+}
+
+/// The answer to a writer whose number was committed before.
+fn repeat() -> v1::ProduceTransactionResponse {
+    v1::ProduceTransactionResponse {
+        writes: Vec::new(),
+        repeated: true,
+    }
 }
 
 fn timed_out(why: &str) -> ErrorInfo {
@@ -42,7 +53,8 @@ fn timed_out(why: &str) -> ErrorInfo {
 }
 
 impl Edge {
-    /// Makes a transaction for a client. It goes on if the call is cancelled, so that it holds up no reader.
+    /// Makes a transaction for a client. If the call is cancelled, the transaction is ended all the same, so that it holds up
+    /// no reader.
     pub(crate) async fn produce_in_transaction(
         &self,
         request: v1::ProduceTransactionRequest,
@@ -51,21 +63,26 @@ impl Edge {
         let most = self.gateway().config().max_transaction_timeout;
         let limit = self.gateway().request_timeout(request.timeout_ms).min(most);
         let (name, bytes) = (request.writer.clone(), request.encoded_len());
-        let call = self.check_call(request, limit, caller).await?;
-        let writer = Some(name.as_str()).filter(|given| !given.is_empty());
+        let (writer, number) = (Some(&*name).filter(|it| !it.is_empty()), request.number);
+        let call = match self.check_call(request, limit, caller).await {
+            // The member may have lost its partitions since the first attempt has committed.
+            Err(_) if caller.transactions().has_written(&name, number).await => return Ok(repeat()),
+            checked => checked?,
+        };
         // In whole minutes, since another timeout takes another init.
         let minutes = Duration::from_secs(limit.as_secs() / 60 * 60 + 60).min(most);
         let waiting = caller
             .transactions()
             .node_producer(writer, milliseconds(minutes), bytes);
-        let busy = |_| {
-            ErrorInfo::new(
+        let busy = |_| match writer {
+            Some(_) => timed_out("an earlier transaction of the writer has not ended: try again"),
+            None => ErrorInfo::new(
                 ErrorCode::ThrottlingQuotaExceeded,
                 "the node makes too many transactions: try again",
-            )
+            ),
         };
         let producer = timeout_at(call.deadline, waiting).await.map_err(busy)??;
-        let edge = self.clone();
+        let (edge, _cancels) = (self.clone(), call.cancel.clone().drop_guard());
         let task = tokio::spawn(async move { edge.transact(&call, &producer).await });
         task.await.map_err(|_| {
             timed_out("the node is stopping: the transaction may have been committed")
@@ -119,6 +136,7 @@ impl Edge {
             offsets,
             number,
             deadline,
+            cancel: CancellationToken::new(),
         })
     }
 
@@ -127,20 +145,19 @@ impl Edge {
         call: &CheckedCall,
         producer: &NodeProducer,
     ) -> Result<v1::ProduceTransactionResponse, ErrorInfo> {
-        let repeat = v1::ProduceTransactionResponse {
-            writes: Vec::new(),
-            repeated: true,
-        };
         loop {
             if call
                 .number
                 .is_some_and(|number| producer.has_written(number))
             {
-                return Ok(repeat);
+                return Ok(repeat());
             }
             let key =
                 with_retries(Some(call.deadline), async || Ok(producer.begin().await?)).await?;
-            let error = match self.write_all(call, key, &producer.writer()).await {
+            let node = producer.writer();
+            let writing = self.write_all(call, key, &node);
+            let written = call.cancel.run_until_cancelled(writing).await;
+            let error = match written.unwrap_or_else(|| Err(timed_out("the call was cancelled"))) {
                 Ok(writes) => {
                     let commit = async || {
                         Ok(producer
@@ -154,7 +171,7 @@ impl Edge {
                                 repeated: false,
                             });
                         }
-                        Ok(false) => return Ok(repeat),
+                        Ok(false) => return Ok(repeat()),
                         Err(refused) => refused,
                     }
                 }
@@ -174,6 +191,12 @@ impl Edge {
             }
             if !was_aborted || Instant::now() >= call.deadline {
                 return Err(error);
+            }
+            // Two nodes that both began anew would fence each other for ever.
+            if producer.is_used_by_another_node() {
+                return Err(timed_out(
+                    "another node makes a transaction of this writer: try again",
+                ));
             }
         }
     }

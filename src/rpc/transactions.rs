@@ -4,6 +4,7 @@ use quorate_gateway::Caller;
 use quorate_metadata::EndTransaction;
 use quorate_proto::v1;
 use quorate_proto::v1::transactions_server::Transactions;
+use quorate_types::ErrorCode;
 use quorate_wire::{ErrorInfo, transaction_key};
 use tonic::{Request, Response, Status};
 
@@ -30,7 +31,17 @@ impl Edge {
             offsets,
             ..EndTransaction::new(key, request.commit)
         };
-        let next = caller.transactions().end(None, end).await?;
+        let next = match caller.transactions().end(None, end).await {
+            // The answer to the commit was lost, and another instance has taken over since. It has aborted the next one.
+            Err(error)
+                if error.code == ErrorCode::ProducerFenced
+                    && request.commit
+                    && caller.transactions().was_committed(key).await =>
+            {
+                key.next()
+            }
+            ended => ended?,
+        };
         Ok(v1::EndTransactionResponse {
             producer_id: next.id.to_signed(),
             producer_epoch: next.epoch.to_signed().into(),

@@ -146,8 +146,11 @@ impl ReturnedOffsets {
             ));
         }
         let member = membership.member.lock();
-        if member.has_lost_records() {
-            return Err(lost_error());
+        if member.has_dropped_records() {
+            let why = "the member has lost a partition before its records were committed: abort the transaction, \
+                       close the member and make a new one";
+            let error = ErrorInfo::new(ErrorCode::UnknownMemberId, why);
+            return Err(ClientError::Refused(error));
         }
         Ok(Self {
             membership: Arc::clone(membership),

@@ -483,6 +483,9 @@ impl GroupConsumer {
             return None;
         }
         match &polled {
+            Ok(consumed) if consumed.records.is_empty() => {
+                member.on_returned_nothing(assigned, (consumed.next, consumed.leader_epoch));
+            }
             Ok(consumed) => member.on_returned(assigned, (consumed.next, consumed.leader_epoch)),
             Err(ClientError::Corrupt { next, .. })
                 if self.membership.options.fetch.skip_corrupt =>

@@ -22,7 +22,7 @@ use quorate_metadata::{MetadataImage, TransactionalProducer, shard_of};
 use quorate_types::{ErrorCode, Offset, RequestError, TransactionKey};
 use regex::RegexBuilder;
 
-use crate::api::transactions::{read_key, required};
+use crate::api::transactions::{self, read_key, required};
 use crate::api::{outcome, text, topic_name};
 use crate::errors::{self, ErrorsOf, NONE};
 use crate::reader::{Decoded, Reader};
@@ -76,14 +76,9 @@ fn start_time(session: &Session, open: Option<&DescribedTransaction>) -> i64 {
     })
 }
 
+/// The tools' requests have no version with `PRODUCER_FENCED`.
 fn code_of(error: &RequestError) -> i16 {
-    errors::code(
-        ErrorsOf::Transaction {
-            knows_fenced: false,
-        },
-        error.code,
-    )
-    .number()
+    transactions::code_of(error, 0)
 }
 
 /// Clients ask every broker, so each lists the transactional ids that it coordinates.

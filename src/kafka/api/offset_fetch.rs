@@ -57,7 +57,7 @@ pub(crate) async fn handle(
         })?,
     };
     if version >= 7 {
-        // Without transactions, every offset is stable.
+        // Every offset is stable: those of a transaction count from its commit (TX-2).
         let _require_stable = request.bool()?;
     }
     request.tags()?;

@@ -42,7 +42,7 @@ pub(super) fn required(key: Option<TransactionKey>) -> Result<TransactionKey, Re
     })
 }
 
-fn code_of(error: &RequestError, version: i16) -> i16 {
+pub(super) fn code_of(error: &RequestError, version: i16) -> i16 {
     let knows_fenced = version >= FENCED_FROM;
     errors::code(ErrorsOf::Transaction { knows_fenced }, error.code).number()
 }

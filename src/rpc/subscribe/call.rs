@@ -58,7 +58,12 @@ struct Call {
     commits: FuturesUnordered<BoxFuture<'static, Result<CommitResult, ErrorInfo>>>,
     /// The last of them that has writes.
     last_transaction: Option<MemberTransaction>,
-    /// The size of their requests.
+    /// The partitions that the client has given up, each with the transaction that must end first.
+    give_ups: BTreeMap<TopicPartition, MemberTransaction>,
+    /// The member has lost a partition with records that were not committed. If it gets them again, nothing tells the client's
+    /// two commits apart, so no commit may have writes any more (I25).
+    has_lost_records: bool,
+    /// The size of the requests of `commits`.
     commit_bytes: usize,
     /// The `auto_commit` commit in flight, for the member's current id: resolves to the offsets if
     /// the coordinator has decided it.
@@ -87,6 +92,8 @@ impl Call {
             topic_ids: BTreeMap::new(),
             commits: FuturesUnordered::new(),
             last_transaction: None,
+            give_ups: BTreeMap::new(),
+            has_lost_records: false,
             commit_bytes: 0,
             progress_commit: None,
             outbox: VecDeque::new(),

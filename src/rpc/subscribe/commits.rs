@@ -40,6 +40,10 @@ pub(super) struct MemberTransaction {
 }
 
 impl MemberTransaction {
+    pub(super) fn has_ended(&self) -> bool {
+        self.outcome.peek().is_some()
+    }
+
     /// Takes over the writes and offsets of a later commit. Returns `false` if the transaction has begun, would become too
     /// large, or is for another epoch of the member.
     fn absorb(&self, later: &mut v1::ProduceTransactionRequest) -> bool {
@@ -300,6 +304,37 @@ mod tests {
     use quorate_types::{Offset, PartitionId, TopicId};
 
     use super::*;
+
+    #[test]
+    fn a_waiting_transaction_takes_over_later_commits_of_the_same_epoch() {
+        let commit = |member_epoch, partition, offset| v1::ProduceTransactionRequest {
+            writes: vec![v1::ProduceRequest::default()],
+            offsets: Some(v1::CommitOffsetsRequest {
+                member_epoch,
+                commit_seq: Some(offset as u64),
+                offsets: vec![v1::OffsetToCommit {
+                    partition,
+                    offset: Some(offset),
+                    ..v1::OffsetToCommit::default()
+                }],
+                ..v1::CommitOffsetsRequest::default()
+            }),
+            ..v1::ProduceTransactionRequest::default()
+        };
+        let transaction = MemberTransaction {
+            waiting: Arc::new(Mutex::new(Some(commit(1, 0, 5)))),
+            outcome: std::future::pending().boxed().shared(),
+        };
+        assert!(transaction.absorb(&mut commit(1, 1, 6)));
+        assert!(transaction.absorb(&mut commit(1, 0, 7)));
+        assert!(!transaction.absorb(&mut commit(2, 0, 8)));
+        let begun = transaction.waiting.lock().take().unwrap();
+        let merged = begun.offsets.unwrap();
+        let offsets = merged.offsets.iter().map(|it| (it.partition, it.offset));
+        assert!(offsets.eq([(1, Some(6)), (0, Some(7))]));
+        assert_eq!((begun.writes.len(), merged.commit_seq), (3, Some(7)));
+        assert!(!transaction.absorb(&mut commit(1, 0, 9)));
+    }
 
     #[test]
     fn what_the_coordinator_refuses_is_not_committed() {

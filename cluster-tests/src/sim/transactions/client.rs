@@ -69,6 +69,7 @@ impl World {
                 seq: None,
             });
             let offsets = TransactionOffsets {
+                staged_at: None,
                 group: group(),
                 by,
                 offsets: vec![offset],

@@ -29,6 +29,11 @@ impl Call {
                     return Err(invalid_request(message));
                 }
             }
+            ClientMessage::Commit(late) if self.has_lost_records && !late.writes.is_empty() => {
+                let why = "the member has lost partitions with records that were not committed, so nothing is written: \
+                           subscribe again";
+                return Err(ErrorInfo::new(ErrorCode::PartitionNotOwned, why));
+            }
             ClientMessage::Commit(requested) => {
                 let (commit, checked) = self.check_commit(requested)?;
                 self.commit_bytes += commit.encoded_len();
@@ -50,10 +55,12 @@ impl Call {
             ClientMessage::GiveUp(give_up) => {
                 for partition in existing_partitions(&self.caller.metadata(), &give_up.partitions)?
                 {
-                    if self.options.auto_commit {
-                        self.member.abandon(&partition);
-                    } else {
-                        self.give_up(&partition);
+                    match &self.last_transaction {
+                        _ if self.options.auto_commit => self.member.abandon(&partition),
+                        Some(last) if !last.has_ended() => {
+                            self.give_ups.insert(partition, last.clone());
+                        }
+                        _ => self.give_up(&partition),
                     }
                 }
                 if self.options.auto_commit {
@@ -139,5 +146,12 @@ impl Call {
             self.on_records_committed();
         }
         self.queue(ServerMessage::Committed(result.answer));
+        for (partition, transaction) in std::mem::take(&mut self.give_ups) {
+            if transaction.has_ended() {
+                self.give_up(&partition);
+            } else {
+                self.give_ups.insert(partition, transaction);
+            }
+        }
     }
 }

@@ -84,7 +84,11 @@ impl Call {
             self.member.on_sign_of_life(self.now());
         }
         let end = (next_offset, last_epoch);
-        self.member.on_returned(&assigned.0, end);
+        if records.records.is_empty() {
+            self.member.on_returned_nothing(&assigned.0, end);
+        } else {
+            self.member.on_returned(&assigned.0, end);
+        }
         self.credit.spend(bytes, Delivery { assigned, end });
         let message = Some(ServerMessage::Records(answer::Records {
             topic: topic.name.to_string(),
@@ -100,6 +104,7 @@ impl Call {
 
     /// Tells the client which partitions the member has lost.
     pub(super) fn report_lost(&mut self) {
+        self.has_lost_records |= self.member.has_lost_records();
         let lost = self.member.take_lost();
         for partition in &lost {
             self.readers.stop(partition);

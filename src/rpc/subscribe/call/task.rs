@@ -14,7 +14,7 @@ use quorate_types::{ErrorCode, GroupEpoch};
 use quorate_wire::ErrorInfo;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
-use tonic::{Status, Streaming};
+use tonic::{Code, Status, Streaming};
 
 use super::{Call, QueuedResponse};
 use crate::edge::Edge;
@@ -98,6 +98,15 @@ pub(in crate::subscribe) async fn run(
     }
 }
 
+/// A message above the limit of 4 MiB is the client's fault. Any other error means that the client is gone.
+fn after_unreadable(status: Status) -> CallEnd {
+    if status.code() != Code::OutOfRange {
+        return CallEnd::Disconnected;
+    }
+    let why = format!("{}: commit fewer writes at a time", status.message());
+    CallEnd::Failed(to_status(&ErrorInfo::new(ErrorCode::MessageTooLarge, why)))
+}
+
 fn shutting_down() -> ErrorInfo {
     let message = "this node is shutting down: subscribe at another one";
     ErrorInfo::new(ErrorCode::BrokerNotAvailable, message)
@@ -170,7 +179,7 @@ impl Call {
                         None => Err(invalid_request("the message is empty")),
                     },
                     Ok(None) => return CallEnd::RequestsClosed,
-                    Err(_) => return CallEnd::Disconnected,
+                    Err(status) => return after_unreadable(status),
                 },
                 Some(result) = maybe(heartbeat) => self.on_heartbeat(result),
                 () = sleep_until(next_heartbeat), if !is_in_flight => {
