@@ -2,12 +2,14 @@
 
 import base64
 import json
+import os
 import re
 import shutil
 import ssl
 import subprocess
 import tempfile
 import time
+import urllib.request
 from pathlib import Path
 
 from cluster import BASE_PORT, BINARY
@@ -68,9 +70,13 @@ class Servers:
         return self
 
     def __exit__(self, failure, *_):
-        for process in self.processes.values():
-            process.kill()
-            process.wait()
+        try:
+            if not failure:
+                self.read_pages()
+        finally:
+            for process in self.processes.values():
+                process.kill()
+                process.wait()
         if failure:
             for node in NODES:
                 print(f"node {node} logged at the end:", *self.log(node).splitlines()[-25:], sep="\n")
@@ -144,7 +150,21 @@ class Servers:
     def allow_all(self, name):
         self.run("acl", "allow", name, "--read", "--write", "--topic", "*", "--group", "*")
 
+    def read_pages(self):
+        """Adds the events, and the metrics and console pages of every node, to the outputs."""
+        self.run("cluster", "events", "--all")
+        scheme, context = "https" if self.admin else "http", tls_context(self.certs / "root")
+        # A test may have let a node's certificate expire.
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        for node in (it for it in NODES if self.processes[it].poll() is None):
+            for page in ("metrics", "", "topics", "groups", "nodes", f"nodes/{node}?settings=all", "events", "security"):
+                with urllib.request.urlopen(f"{scheme}://127.0.0.1:{port(node)}/{page}", context=context, timeout=30) as answer:
+                    self.outputs.append(answer.read().decode())
+
     def check_secrets(self):
+        # `.ci/run` looks for them in its whole output.
+        with open(os.environ.get("SECRETS_FILE", os.devnull), "a") as file:
+            print(*self.secrets, sep="\n", file=file)
         settings = subprocess.run([*self.server_command(1), "--print-config"], capture_output=True, text=True, check=True)
         dump = subprocess.run([BINARY, "log", "dump", self.root / "1", "--metadata"], capture_output=True, text=True)
         assert "alter-security" in dump.stdout.replace("AlterSecurity", "alter-security"), dump
