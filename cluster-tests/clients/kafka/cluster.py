@@ -8,6 +8,7 @@ import time
 BINARY = os.environ["BINARY_UNDER_TEST"]
 JARS = os.environ["KAFKA_JARS"]
 BASE_PORT = 17570
+KAFKA_BASE_PORT = 17630
 
 
 def quorate(*arguments, stdin=None):
@@ -69,3 +70,46 @@ class Cluster:
                 return
             time.sleep(0.2)
         raise RuntimeError(f"{topic} is not in sync: {described}")
+
+
+def write_properties(path, settings):
+    with open(path, "w") as file:
+        file.writelines(f"{name}={value}\n" for name, value in settings.items())
+    return path
+
+
+class Kafka:
+    """Nodes of Apache Kafka. They are killed at the end."""
+
+    def __init__(self, directory, nodes=1):
+        # The controller's port is the next one.
+        ports = {node: KAFKA_BASE_PORT + 2 * node for node in range(1, nodes + 1)}
+        self.at = ",".join(f"127.0.0.1:{port}" for port in ports.values())
+        self.files = []
+        for node, port in ports.items():
+            settings = {
+                "process.roles": "broker,controller",
+                "node.id": node,
+                "controller.quorum.voters": ",".join(f"{voter}@127.0.0.1:{at + 1}" for voter, at in ports.items()),
+                "listeners": f"PLAINTEXT://127.0.0.1:{port},CONTROLLER://127.0.0.1:{port + 1}",
+                "controller.listener.names": "CONTROLLER",
+                "log.dirs": f"{directory}/kafka-{node}",
+                "offsets.topic.replication.factor": nodes,
+                "share.coordinator.state.topic.replication.factor": nodes,
+            }
+            self.files.append(write_properties(f"{directory}/kafka-{node}.properties", settings))
+
+    def __enter__(self):
+        for file in self.files:
+            java("kafka.tools.StorageTool", "format", "--config", file, "--cluster-id", "MkU3OEVBNTcwNTJENDM2Qg")
+        commands = (java_command("-Xmx1g", "kafka.Kafka", file) for file in self.files)
+        self.processes = [subprocess.Popen(command, stdout=subprocess.DEVNULL) for command in commands]
+        return self
+
+    def __exit__(self, *_):
+        for process in self.processes:
+            process.kill()
+            process.wait()
+
+    def tool(self, main, *arguments, stdin=None):
+        return java(main, "--bootstrap-server", self.at, *arguments, stdin=stdin)

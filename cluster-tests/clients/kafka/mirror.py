@@ -5,48 +5,10 @@ import subprocess
 import tempfile
 import time
 
-from cluster import Cluster, java, java_command, quorate
+from cluster import Cluster, Kafka, java_command, quorate, write_properties
 
-PORT, CONTROLLER_PORT = 17630, 17631
 TOPIC = "orders"
 RECORDS = 1_000
-
-
-def write_properties(path, settings):
-    with open(path, "w") as file:
-        file.writelines(f"{name}={value}\n" for name, value in settings.items())
-    return path
-
-
-class Kafka:
-    """One node of Apache Kafka. It is killed at the end."""
-
-    def __init__(self, directory):
-        settings = {
-            "process.roles": "broker,controller",
-            "node.id": 1,
-            "controller.quorum.voters": f"1@127.0.0.1:{CONTROLLER_PORT}",
-            "listeners": f"PLAINTEXT://127.0.0.1:{PORT},CONTROLLER://127.0.0.1:{CONTROLLER_PORT}",
-            "controller.listener.names": "CONTROLLER",
-            "log.dirs": f"{directory}/kafka",
-            "offsets.topic.replication.factor": 1,
-            "share.coordinator.state.topic.replication.factor": 1,
-        }
-        self.settings = write_properties(f"{directory}/kafka.properties", settings)
-        self.at = f"127.0.0.1:{PORT}"
-
-    def __enter__(self):
-        storage = ["format", "--config", self.settings, "--cluster-id", "MkU3OEVBNTcwNTJENDM2Qg"]
-        java("kafka.tools.StorageTool", *storage)
-        self.process = subprocess.Popen(java_command("kafka.Kafka", self.settings), stdout=subprocess.DEVNULL)
-        return self
-
-    def __exit__(self, *_):
-        self.process.kill()
-        self.process.wait()
-
-    def tool(self, main, *arguments, stdin=None):
-        return java(main, "--bootstrap-server", self.at, *arguments, stdin=stdin)
 
 
 def settings_of(topic):

@@ -2,7 +2,8 @@
 time, a committed reader checks that it sees each committed record once, and no other. Then the tools find and end the
 transaction of a client that was killed.
 
-TRANSACTIONS  committed transactions of each client (default 100)
+TRANSACTIONS  committed transactions of each process (default 100)
+PROCESSES  processes of each client, each with topics of its own (default 1)
 SECONDS_OF_STREAMS  how long Streams gets 1,000 records a second (default 10; 0 leaves it out)
 PAUSE  seconds between two faults (default 8)
 CLIENTS  which of them run, separated by commas (default: all)"""
@@ -24,6 +25,7 @@ from cluster import JARS, Cluster, java, quorate
 from secured import until
 
 TRANSACTIONS = int(os.environ.get("TRANSACTIONS", "100"))
+PROCESSES = int(os.environ.get("PROCESSES", "1"))
 SECONDS_OF_STREAMS = int(os.environ.get("SECONDS_OF_STREAMS", "10"))
 PAUSE = float(os.environ.get("PAUSE", "8"))
 HERE = Path(__file__).parent
@@ -193,9 +195,10 @@ def nothing_hangs(cluster):
 
 
 def main():
-    names = filter(None, os.environ.get("CLIENTS", ",".join(COMMANDS)).split(","))
+    clients = filter(None, os.environ.get("CLIENTS", ",".join(COMMANDS)).split(","))
+    names = {f"{client}-{number}": client for client in clients for number in range(PROCESSES)}
     with Cluster() as cluster, tempfile.TemporaryDirectory() as directory:
-        programs = [Copier(name, [*COMMANDS[name], cluster.kafka, name]) for name in names]
+        programs = [Copier(name, [*COMMANDS[client], cluster.kafka, name]) for name, client in names.items()]
         run_all(cluster, programs + [Streams(cluster.kafka, directory) for _ in range(SECONDS_OF_STREAMS > 0)])
         cluster.wait_in_sync(programs[0].topics[0] if programs else "lines")
         nothing_hangs(cluster)

@@ -19,6 +19,7 @@ use tonic::Code;
 use tonic::transport::{Channel, Endpoint as Address};
 
 use crate::BINARY;
+use crate::steady::variable;
 
 const TOPIC: &str = "many";
 const PARTITIONS: u32 = 40;
@@ -140,10 +141,6 @@ impl Member {
     }
 }
 
-fn variable(name: &str, default: usize) -> usize {
-    std::env::var(name).map_or(default, |given| given.parse().unwrap())
-}
-
 /// CPU seconds of all nodes since their start.
 fn cpu(cluster: &Cluster) -> f64 {
     let nodes = cluster.processes.node_ids().into_iter();
@@ -207,8 +204,8 @@ async fn at_rest(cluster: &Cluster, groups: usize) -> BTreeMap<String, NodeId> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn groups_at_rest_cost_little_and_commits_share_entries() {
-    let groups = variable("LOAD_GROUPS", 50);
-    let window = Duration::from_secs(variable("SECONDS", 6) as u64);
+    let groups: usize = variable("LOAD_GROUPS", 50);
+    let window = Duration::from_secs(variable("SECONDS", 6));
     let binary = Path::new(BINARY);
     let cluster = Cluster::start_with(binary, &["--snapshot-every-entries", "10000"]).await;
     let created = cluster

@@ -26,6 +26,7 @@ mod grpc;
 mod grpc_calls;
 mod kafka_frames;
 mod log_tool;
+mod metadata_log;
 mod no_quorum;
 mod overload;
 mod pauses;
