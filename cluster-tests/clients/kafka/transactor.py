@@ -4,6 +4,7 @@ It reads NAME-in as group NAME, and writes each record to NAME-out and NAME-too 
 every fifth, it writes "aborted" to both and aborts. It ends at the first error that the library cannot retry."""
 
 import asyncio
+import faulthandler
 import logging
 import os
 import sys
@@ -50,7 +51,10 @@ def librdkafka():
             producer.flush()
             if commits:
                 after = confluent_kafka.TopicPartition(INPUT, record.partition(), record.offset() + 1)
+                # Version 2.16 can wait here for ever, even with a timeout, after the group's coordinator was away (its issue 5511).
+                faulthandler.dump_traceback_later(30, exit=True)
                 producer.send_offsets_to_transaction([after], consumer.consumer_group_metadata())
+                faulthandler.cancel_dump_traceback_later()
                 producer.commit_transaction()
             else:
                 producer.abort_transaction()
