@@ -27,13 +27,13 @@ use crate::sled_tail::{CONF, SEGMENT, is_unfinished, small_file_fault};
 
 /// sled splits a page that has more than 16 values, and moves one above `SEGMENT / 4` to its own
 /// file.
-const CHUNK_BYTES: usize = 16 << 10;
+pub(crate) const CHUNK_BYTES: usize = 16 << 10;
 const CACHE_BYTES: u64 = 4 << 20;
 /// How long an opening waits for sled's threads to release the file.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Keys that [`Disk::remove_purged`] removes at a time.
-const PURGE_BATCH: usize = 256;
+/// Keys that [`Disk::remove_purged`] removes at a time. sled reads and rewrites their pages, and the next sync waits for that.
+pub(crate) const PURGE_BATCH: usize = 16;
 
 const VOTE: &[u8] = b"vote";
 const COMMITTED: &[u8] = b"committed";

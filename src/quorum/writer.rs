@@ -4,6 +4,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::thread;
 use std::time::{Duration, Instant};
 
 use openraft::storage::IOFlushed;
@@ -11,12 +12,18 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::disk::Disk;
+use crate::codec::entry_size;
+use crate::disk::{CHUNK_BYTES, Disk, PURGE_BATCH};
 use crate::ids::{Entry, RaftLogId, TypeConfig, Vote};
 use crate::log_state::LogState;
 
 /// Writes that share a sync.
 const MAX_GROUP: usize = 256;
+/// Time between two steps of a purge, unless appends call for more. At full speed, a purge of 64 MB on three nodes made
+/// commits take 100 ms.
+const PURGE_PAUSE: Duration = Duration::from_millis(20);
+/// How often the thread looks for writes while a purge pauses.
+const PURGE_POLL: Duration = Duration::from_millis(1);
 
 pub(crate) enum Write {
     Append(Vec<Entry>, IOFlushed<TypeConfig>),
@@ -59,6 +66,8 @@ pub(crate) fn run(disk: Arc<Disk>, state: Arc<Mutex<LogState>>, mut queue: mpsc:
         disk,
         state,
         purged: None,
+        appended_keys: 0,
+        removed_at: Instant::now(),
         failed: None,
     };
     let mut group = Vec::with_capacity(MAX_GROUP);
@@ -75,13 +84,16 @@ pub(crate) fn run(disk: Arc<Disk>, state: Arc<Mutex<LogState>>, mut queue: mpsc:
                 received => received.ok(),
             }
         };
+        if first.is_none() && !writer.is_removal_due() {
+            thread::sleep(PURGE_POLL);
+            continue;
+        }
         #[cfg(test)]
         let power = writer.disk.power.clone();
         #[cfg(test)]
         let _held_for_the_group = power.as_ref().map(|supply| supply.working());
-        let began = Instant::now();
         if let Some(write) = first {
-            writer.state.lock().writing_since = Some(began);
+            writer.state.lock().writing_since = Some(Instant::now());
             group.push(write);
             while group.len() < MAX_GROUP
                 && let Ok(next) = queue.try_recv()
@@ -91,7 +103,7 @@ pub(crate) fn run(disk: Arc<Disk>, state: Arc<Mutex<LogState>>, mut queue: mpsc:
             writer.write(&mut group);
             writer.state.lock().writing_since = (!queue.is_empty()).then(Instant::now);
         }
-        writer.remove_purged(began.elapsed());
+        writer.remove_purged();
     }
     if writer.failed.is_none()
         && let Err(error) = writer.disk.sync()
@@ -105,6 +117,9 @@ struct Writer {
     state: Arc<Mutex<LogState>>,
     /// Entries up to this index are marked as removed, and some are still there.
     purged: Option<u64>,
+    /// Keys that were appended since the last step of that removal.
+    appended_keys: usize,
+    removed_at: Instant,
     failed: Option<io::Error>,
 }
 
@@ -120,7 +135,11 @@ impl Writer {
                 self.failed = Some(error);
             }
             match write {
-                Write::Append(_, callback) => waiting.push(Waiter::Append(callback)),
+                Write::Append(entries, callback) => {
+                    let keys = |entry| entry_size(entry) / CHUNK_BYTES + 1;
+                    self.appended_keys += entries.iter().map(keys).sum::<usize>();
+                    waiting.push(Waiter::Append(callback));
+                }
                 Write::Vote(_, done) | Write::Truncate(_, done) => {
                     waiting.push(Waiter::Caller(done));
                 }
@@ -145,21 +164,25 @@ impl Writer {
         }
     }
 
-    /// Removes purged entries for as long as the last group took, so that the removal keeps up, but
-    /// at least one batch.
-    fn remove_purged(&mut self, limit: Duration) {
-        let began = Instant::now();
-        while let Some(index) = self.purged {
+    fn is_removal_due(&self) -> bool {
+        self.appended_keys * 2 >= PURGE_BATCH || self.removed_at.elapsed() >= PURGE_PAUSE
+    }
+
+    /// Removes purged entries, at least twice as fast as new ones are appended.
+    fn remove_purged(&mut self) {
+        while let Some(index) = self.purged.filter(|_| self.is_removal_due()) {
             let removed = self.disk.remove_purged(index);
+            self.appended_keys = self.appended_keys.saturating_sub(PURGE_BATCH / 2);
+            self.removed_at = Instant::now();
             if !matches!(removed, Ok(true)) {
                 self.purged = None;
             }
             if let Err(error) = removed {
                 self.failed = Some(error);
             }
-            if began.elapsed() >= limit {
-                return;
-            }
+        }
+        if self.purged.is_none() {
+            self.appended_keys = 0;
         }
     }
 }
