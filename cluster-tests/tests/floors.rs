@@ -8,7 +8,7 @@ use std::process::Command;
 use serde_json::Value;
 
 /// The floor of each room; cluster-tests stands outside.
-const FLOORS: [(&str, u32); 25] = [
+const FLOORS: [(&str, u32); 26] = [
     ("quorate-types", 0),
     ("quorate-proto", 0),
     ("quorate-record", 1),
@@ -21,6 +21,7 @@ const FLOORS: [(&str, u32); 25] = [
     ("quorate-replication", 3),
     ("quorate-group", 3),
     ("quorate-liveness", 3),
+    ("quorate-balance", 3),
     ("quorate-quorum", 4),
     ("quorate-client", 4),
     ("quorate-broker", 5),
@@ -36,7 +37,8 @@ const FLOORS: [(&str, u32); 25] = [
     ("cluster-tests", 10),
 ];
 
-const PURE: [&str; 9] = [
+const PURE: [&str; 10] = [
+    "quorate-balance",
     "quorate-auth",
     "quorate-types",
     "quorate-record",

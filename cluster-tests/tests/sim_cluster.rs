@@ -4,7 +4,7 @@
 
 use std::time::Instant;
 
-use cluster_tests::sim::{first_failure, run, seeds_from_environment};
+use cluster_tests::sim::{first_failure, run, seeds_from_environment, seeds_with_moves};
 
 /// Seeds in a normal run.
 const SEEDS: u64 = 1_000;
@@ -17,6 +17,16 @@ fn seeds_hold() {
             let each = totals.seeds as f64 / begun.elapsed().as_secs_f64();
             println!("{totals}; {each:.0} seeds/s");
         }
+        Err(failure) => panic!("{failure}"),
+    }
+}
+
+/// `MOVES` sets the number of seeds.
+#[test]
+fn seeds_with_moves_hold() {
+    let count = std::env::var("MOVES").map_or(SEEDS as usize, |given| given.parse().unwrap());
+    match first_failure(None, seeds_with_moves().take(count)) {
+        Ok(totals) => println!("{totals}"),
         Err(failure) => panic!("{failure}"),
     }
 }

@@ -1,8 +1,9 @@
 //! The simulator's checkers work: each planted fault is found within a bounded number of seeds.
 
 use cluster_tests::sim::{
-    first_failure, seeds_with_compaction, seeds_with_compaction_and_losses, seeds_with_groups,
-    seeds_with_pulses, seeds_with_transactions,
+    first_failure, seeds_with_compaction, seeds_with_compaction_and_losses,
+    seeds_with_compaction_and_moves, seeds_with_groups, seeds_with_moves, seeds_with_pulses,
+    seeds_with_transactions,
 };
 use quorate_types::Fault;
 
@@ -87,6 +88,23 @@ mutants! {
     }
     seeds_with_compaction_and_losses() => {
         a_compacted_log_that_is_kept_after_a_cut: KeepCompacted,
+    }
+    seeds_with_moves() => {
+        a_move_that_ends_before_its_copies_are_in_sync: EndMoveEarly,
+        a_move_that_ends_with_too_few_replicas: EndMoveBelowMinimum,
+        a_move_whose_copies_count_for_the_minimum: MinimumCountsCopies,
+        a_move_whose_new_target_drops_an_in_sync_replica: DropInSyncReplica,
+        a_move_that_is_cancelled_at_once: CancelAtOnce,
+        a_move_that_keeps_the_leader_epoch: KeepEpochAtRemoval,
+        a_move_whose_copy_is_elected: ElectAnyCopy,
+        a_move_whose_copy_keeps_its_turn_without_a_leader: KeepTurn,
+        a_move_that_an_old_image_undoes: DeleteByOldImage,
+        a_move_that_the_planner_forgets: ForgetMoves,
+    }
+    seeds_with_compaction_and_moves() => {
+        a_move_whose_copy_the_horizon_passes: HorizonPassesCopy,
+        a_move_whose_copy_notes_the_highest_clean_end: NoteHighestCleanEnd,
+        a_move_after_which_a_log_begins_anew_silently: BeginAnewSilently,
     }
     seeds_with_transactions() => {
         a_committed_reader_of_open_transactions: LsoIsHw,

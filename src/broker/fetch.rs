@@ -31,6 +31,7 @@ pub(crate) async fn read(
 ) -> Result<LogSlice, FetchError> {
     if let Some(slice) = hosted.reader.read_cached(from, up_to, max_bytes) {
         metrics.record_read(slice.bytes.len(), true);
+        hosted.count_read(slice.bytes.len());
         return Ok(slice);
     }
     let mut is_last = false;
@@ -59,6 +60,7 @@ pub(crate) async fn read(
         }
     };
     metrics.record_read(slice.bytes.len(), false);
+    hosted.count_read(slice.bytes.len());
     Ok(slice)
 }
 

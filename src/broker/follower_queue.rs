@@ -17,6 +17,9 @@ const QUEUE_BYTES: usize = 16 << 20;
 /// has missed must not delay the records that producers wait for: both take the same way.
 const READ_BYTES: usize = 2 << 20;
 
+/// The same for the copies that moves add. They hold back their acks, which must not delay a replica that returns (OPS-9).
+const PACED_READ_BYTES: usize = 1 << 20;
+
 /// The longest pause after a read.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
@@ -67,6 +70,7 @@ pub(crate) struct FollowerQueue {
     pub(crate) sender: mpsc::UnboundedSender<ToFollower>,
     pub(crate) level: Arc<QueueLevel>,
     reads: Arc<Semaphore>,
+    paced_reads: Arc<Semaphore>,
 }
 
 fn cost(message: &ToFollower) -> usize {
@@ -98,6 +102,7 @@ impl FollowerQueue {
             sender,
             level,
             reads: Arc::new(Semaphore::new(READ_BYTES)),
+            paced_reads: Arc::new(Semaphore::new(PACED_READ_BYTES)),
         }
     }
 
@@ -112,8 +117,17 @@ impl FollowerQueue {
     }
 
     /// Ends when this many bytes may be read from disk for the follower.
-    pub(crate) fn share_for_read(&self, bytes: usize) -> impl Future<Output = ReadShare> + use<> {
-        let permit = Arc::clone(&self.reads).acquire_many_owned(bytes.min(READ_BYTES) as u32);
+    pub(crate) fn share_for_read(
+        &self,
+        bytes: usize,
+        is_paced: bool,
+    ) -> impl Future<Output = ReadShare> + use<> {
+        let budget = if is_paced {
+            &self.paced_reads
+        } else {
+            &self.reads
+        };
+        let permit = Arc::clone(budget).acquire_many_owned(bytes.min(PACED_READ_BYTES) as u32);
         async move {
             ReadShare {
                 bytes: permit.await.ok(),

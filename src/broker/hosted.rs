@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock};
+use quorate_balance::ReplicaLoad;
 use quorate_log::LogReader;
 use quorate_replication::{ReadHistory, ReadView};
 use quorate_types::{Offset, TopicPartition};
@@ -41,12 +42,32 @@ pub(crate) struct HostedReplica {
     damage_reported: AtomicBool,
     /// A damaged segment is being repaired.
     is_repairing: AtomicBool,
+    written_bytes: AtomicU64,
+    read_bytes: AtomicU64,
 }
 
 impl HostedReplica {
     /// The state after the last step.
     pub(crate) fn state(&self) -> ReadView {
         *self.state.read()
+    }
+
+    pub(crate) fn count_written(&self, bytes: usize) {
+        self.written_bytes
+            .fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
+    pub(crate) fn count_read(&self, bytes: usize) {
+        self.read_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
+    pub(crate) fn load(&self) -> ReplicaLoad {
+        ReplicaLoad {
+            bytes: self.reader.size(),
+            log_end: self.state().log_end,
+            written: self.written_bytes.load(Ordering::Relaxed),
+            read: self.read_bytes.load(Ordering::Relaxed),
+        }
     }
 
     /// Publishes a new state. Wakes the readers if it differs.
@@ -139,6 +160,8 @@ impl HostedReplicas {
             history: RwLock::default(),
             damage_reported: AtomicBool::new(false),
             is_repairing: AtomicBool::new(false),
+            written_bytes: AtomicU64::new(0),
+            read_bytes: AtomicU64::new(0),
         });
         self.partitions.write().insert(id, Arc::clone(&hosted));
         hosted

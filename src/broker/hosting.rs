@@ -135,8 +135,7 @@ impl Plane {
     fn host(&mut self, id: TopicPartition, log: PartitionLog<Disk>) {
         log.share_tail(Arc::clone(&self.tails));
         let hosted = self.hosted.insert(id, log.reader());
-        let next_subscription_id = Arc::clone(&self.next_subscription_id);
-        let replica = Replica::new(self.me, id, log, self.timing, next_subscription_id);
+        let replica = Replica::new(self.me, id, log, self.timing, Arc::clone(&self.counters));
         self.slots
             .insert(id, Slot::new(replica, hosted, self.late.change_count()));
         self.touched.insert(id);
@@ -231,6 +230,7 @@ impl Plane {
 
     /// Gives up these replicas, then marks their logs as deleted on another thread.
     pub(crate) fn remove_replicas(&mut self, mut ids: BTreeSet<TopicPartition>, why: &'static str) {
+        let mut cancellers = Vec::new();
         ids.retain(|id| {
             self.late.written_at.remove(id);
             let Some(mut slot) = self.slots.remove(id) else {
@@ -247,6 +247,7 @@ impl Plane {
                 self.carry_out(*id, action);
             }
             slot.hosted.retire();
+            cancellers.push(slot.replica.log().ticket_canceller());
             true
         });
         if ids.is_empty() {
@@ -254,6 +255,7 @@ impl Plane {
         }
         let (directory, mailbox) = (Arc::clone(&self.directory), self.mailbox.clone());
         self.disk_work.write(move || {
+            cancellers.into_iter().for_each(|cancel| cancel());
             if let Err(error) = directory.mark_deleted(&ids) {
                 error!(%error, "could not rename the directory of a removed replica");
             }

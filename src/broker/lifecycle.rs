@@ -477,6 +477,7 @@ mod tests {
             client: endpoint.clone(),
             internal: endpoint.clone(),
             rack: None,
+            mark: quorate_metadata::BrokerMark::Stays,
             min_level: 1,
             max_level: 1,
             listeners: mine.listeners.clone(),

@@ -116,6 +116,11 @@ fn describe_disk_work() {
         "Damaged segments that were repaired with records of another replica"
     );
     describe_counter!(
+        "quorate_moved_bytes_total",
+        Unit::Bytes,
+        "Bytes that this node has received for replicas that moves add"
+    );
+    describe_counter!(
         "quorate_compacted_bytes_total",
         Unit::Bytes,
         "Bytes that compaction has removed from the logs"

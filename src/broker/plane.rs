@@ -8,15 +8,14 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use quorate_log::{Damage, DataDirectory, Flusher, Saver, TailBudget};
 use quorate_metadata::DamagedReplica;
 use quorate_quorum::QuorumHandle;
 use quorate_replication::{
-    Action, BeatAnswer, Context, DueBeats, Event, Hosting, Peer, Produce, ProduceError, Produced,
-    RequestId, Settlement, Timing, ToFollower, ToLeader,
+    Action, BeatAnswer, Context, DueBeats, Event, Hosting, NodeCounters, Peer, Produce,
+    ProduceError, Produced, RequestId, Settlement, Timing, ToFollower, ToLeader,
 };
 use quorate_types::{NodeId, TopicPartition};
 use tokio::runtime::Handle;
@@ -109,8 +108,7 @@ pub(crate) struct Plane {
     pub(crate) answers: Vec<(RequestId, Result<Produced, ProduceError>)>,
     next_request: u64,
     metrics: ProduceMetrics,
-    /// Shared by all replicas.
-    pub(crate) next_subscription_id: Arc<AtomicU64>,
+    pub(crate) counters: Arc<NodeCounters>,
     /// Replicas that have handled events since the last [`Self::publish`].
     pub(crate) touched: BTreeSet<TopicPartition>,
     /// Replicas that have taken events and have not settled yet.
@@ -175,7 +173,7 @@ impl Plane {
             answers: Vec::new(),
             next_request: 0,
             metrics: ProduceMetrics::new(parts.totals),
-            next_subscription_id: Arc::new(AtomicU64::new(1)),
+            counters: NodeCounters::new(1),
             touched: BTreeSet::new(),
             unsettled: BTreeSet::new(),
             unsettled_bytes: 0,
@@ -369,6 +367,9 @@ impl Plane {
         let id = RequestId(self.next_request);
         self.unanswered.insert(id, unanswered);
         self.unsettled_bytes += call.batch.size();
+        if let Some(slot) = self.slots.get(&partition) {
+            slot.hosted.count_written(call.batch.size());
+        }
         let produce = Produce {
             id,
             batch: call.batch,
@@ -481,7 +482,7 @@ impl Plane {
             Action::Flush(ticket) => self.flusher.add(partition, ticket),
             Action::Read(ticket) => {
                 if let Some(queue) = self.streams.followers.get(&ticket.stream) {
-                    let share = queue.share_for_read(ticket.max);
+                    let share = queue.share_for_read(ticket.max, ticket.is_paced);
                     self.disk_work.read(partition, ticket, share);
                 }
             }

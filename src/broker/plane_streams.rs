@@ -1,5 +1,6 @@
 //! The plane's streams to the followers and leaders on other nodes.
 
+use metrics::counter;
 use quorate_replication::{
     Event, FollowerMessage, LeaderMessage, Peer, StreamId, SubscriptionError, ToFollower, ToLeader,
 };
@@ -59,6 +60,14 @@ impl Plane {
             ToFollower::Replica(message) => {
                 if let LeaderMessage::Batches(batches) = &message {
                     self.unsettled_bytes += batches.bytes.len();
+                    let image = self.hosting.image();
+                    if image.moves().contains(&batches.partition)
+                        && image
+                            .partition(&batches.partition)
+                            .is_some_and(|it| it.is_added_copy(self.me))
+                    {
+                        counter!("quorate_moved_bytes_total").increment(batches.bytes.len() as u64);
+                    }
                 }
                 self.feed(message.partition(), Event::FromLeader { from, message });
             }

@@ -100,6 +100,7 @@ mod producer;
 mod producer_ids;
 mod producer_types;
 mod refresh;
+mod replicas;
 mod security;
 mod sender;
 mod transaction;

@@ -1,7 +1,8 @@
-//! Settings of nodes and topics. Each has a unit and a range. An error for an unknown name or a
+//! Settings of nodes, topics and the cluster. Each has a unit and a range. An error for an unknown name or a
 //! value out of range says where it was set.
 
 mod address;
+mod cluster;
 mod derived;
 mod fields;
 mod kafka_listener;
@@ -16,6 +17,7 @@ mod topic;
 mod topic_tests;
 mod units;
 
+pub use cluster::{BalanceMode, ClusterSettings};
 pub use fields::{CleanupPolicy, ConsoleMode, Millionths};
 pub use kafka_listener::KafkaListener;
 pub use key::{Key, Setting, SettingKind};

@@ -355,7 +355,8 @@ impl TopicSettings {
                 });
             }
             let (_, anyway, instead) = find_other(key)?;
-            (value != *anyway).then(|| match anyway {
+            // Kafka's tool sets them for a move. Here, `move-bytes` limits all moves.
+            (value != *anyway && !key.ends_with(".throttled.replicas")).then(|| match anyway {
                 &"" => format!("has no effect here{instead}; leave it out"),
                 _ => format!("only {anyway} is possible here{instead}; leave it out"),
             })

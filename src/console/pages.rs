@@ -6,6 +6,7 @@ mod figures;
 pub(crate) mod forms;
 mod groups;
 mod messages;
+mod moves;
 mod nodes;
 mod overview;
 mod parts;

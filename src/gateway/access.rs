@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use quorate_auth::{Denial, LoginMethod, Mode, Operation, Resource, Security};
+use quorate_auth::{Denial, Login, LoginMethod, Mode, Operation, Resource, Security};
 use quorate_net::Peer;
 use quorate_types::{ErrorCode, RequestError};
 use tokio::time::{Instant, sleep_until};
@@ -50,6 +50,10 @@ impl Gateway {
             Err(RequestError::new(ErrorCode::LeaderNotAvailable, why))
         })
     }
+}
+
+fn is_unknown(login: &Login, security: &Security) -> bool {
+    login.method == LoginMethod::None && !security.has_rights(login)
 }
 
 impl Caller {
@@ -160,7 +164,7 @@ impl Caller {
     /// Notes that the caller uses a connection. If it has a name or a right, the limits before the login end (SEC-20).
     pub fn arrive(&self, peer: &Peer) {
         let (security, mode) = self.gateway.security();
-        if peer.is_pending() && (mode != Mode::On || !self.is_unknown(&security)) {
+        if peer.is_pending() && (mode != Mode::On || !is_unknown(self.login(), &security)) {
             peer.admit();
         }
         if !peer.is_internal {
@@ -171,10 +175,6 @@ impl Caller {
         }
     }
 
-    fn is_unknown(&self, security: &Security) -> bool {
-        self.login().method == LoginMethod::None && !security.has_rights(self.login())
-    }
-
     /// Checks that the caller may ask for a list, of which it gets what it [`Self::may`] describe. A caller without a login
     /// and without rights gets an error: an empty list would hide that the login is missing (SEC-26).
     ///
@@ -182,7 +182,7 @@ impl Caller {
     /// As for [`Self::authorize`].
     pub async fn authorize_list(&self) -> Result<(), RequestError> {
         let (security, mode) = self.gateway.security();
-        if self.is_unknown(&security) {
+        if is_unknown(self.login(), &security) {
             return self.authorize(Operation::Describe, Resource::CLUSTER).await;
         }
         if mode == Mode::On && !security.is_super(self.login()) {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_auth::{Operation, Resource};
 use quorate_config::{InvalidSetting, TopicSettings};
 use quorate_metadata::{
-    AddPartitions, AlterTopic, BrokerState, Command, CreateTopic, MetadataImage,
+    AddPartitions, AlterTopic, BrokerMark, BrokerState, Command, CreateTopic, MetadataImage,
 };
 use quorate_metadata::{Outcome, Topic};
 use quorate_types::{ErrorCode, NodeId, RequestError, TopicId, TopicName};
@@ -99,7 +99,11 @@ impl Gateway {
     fn default_replication_factor(&self) -> u32 {
         let image = self.image();
         let may_be_down = image.feature_level() >= CreateTopic::DOWN_LEVEL;
-        let brokers = image.brokers().values();
+        // A drain may be taken back, so it must not give new topics fewer replicas.
+        let brokers = image
+            .brokers()
+            .values()
+            .filter(|it| it.mark != BrokerMark::Leaves);
         let usable = brokers.filter(|broker| may_be_down || broker.state == BrokerState::Active);
         let count = u32::try_from(usable.count()).unwrap_or(u32::MAX);
         self.config().replication_factor.min(count).max(1)

@@ -45,6 +45,13 @@ pub struct Transactions<'a> {
     pub(crate) gateway: &'a Gateway,
 }
 
+/// The places of the cluster's replicas, as one caller changes them.
+#[derive(Clone, Copy)]
+pub struct Replicas<'a> {
+    pub(crate) caller: &'a Caller,
+    pub(crate) gateway: &'a Gateway,
+}
+
 impl Gateway {
     /// The sender of a request. `may_forward` says whether the request may be passed on to another node. A client that looks up leaders itself wants to be refused
     /// instead, and a request that was passed on once is not passed on again.
@@ -118,6 +125,14 @@ impl Caller {
     /// Transactions.
     pub fn transactions(&self) -> Transactions<'_> {
         Transactions {
+            caller: self,
+            gateway: &self.gateway,
+        }
+    }
+
+    /// Moves, and the marks of brokers.
+    pub fn replicas(&self) -> Replicas<'_> {
+        Replicas {
             caller: self,
             gateway: &self.gateway,
         }

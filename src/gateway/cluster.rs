@@ -65,8 +65,8 @@ impl Election {
 }
 
 impl Topics<'_> {
-    /// Elects leaders of partitions, and returns the outcomes in their order. It never forces an unclean election:
-    /// only the topic's `unclean.leader.election.enable` allows one.
+    /// Elects leaders of partitions, and returns the outcomes in their order. An unclean election needs the topic's
+    /// `unclean.leader.election.enable`. It then takes the longest log, even that of a copy (OPS-8).
     ///
     /// # Errors
     /// For each partition `ELECTION_NOT_NEEDED`, `PREFERRED_LEADER_NOT_AVAILABLE`, `ELIGIBLE_LEADERS_NOT_AVAILABLE`
@@ -81,13 +81,28 @@ impl Topics<'_> {
             .authorize(Operation::Alter, Resource::CLUSTER)
             .await?;
         let before = self.caller.newest_metadata().await;
-        let ids = partitions.iter();
-        let checks = ids.map(|id| election.check_needed(&before, id));
+        let chosen = match election {
+            Election::Unclean => {
+                self.caller
+                    .replicas()
+                    .elect_copies(&before, partitions)
+                    .await?
+            }
+            Election::Preferred => BTreeSet::new(),
+        };
+        let checks = partitions.iter().map(|id| {
+            let is_chosen = chosen.contains(id);
+            if is_chosen {
+                Ok(())
+            } else {
+                election.check_needed(&before, id)
+            }
+        });
         let checked: Vec<_> = checks.collect();
         let is_needed = |(_, checked): &(_, &Result<(), _>)| checked.is_ok();
         let found = partitions.iter().zip(&checked).filter(is_needed);
         let distinct: BTreeSet<TopicPartition> = found.map(|(id, _)| *id).collect();
-        let needed: Vec<_> = distinct.into_iter().collect();
+        let needed: Vec<_> = distinct.difference(&chosen).copied().collect();
         for chunk in needed.chunks(ELECTIONS_PER_COMMAND) {
             let partitions = chunk.to_vec();
             let command = Command::ElectPreferredLeaders { partitions };

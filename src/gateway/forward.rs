@@ -6,6 +6,7 @@ use quorate_auth::Login;
 use quorate_broker::{
     FetchLimits, FetchPosition, Fetched, ListedOffset, LogDescription, PartitionTransaction,
 };
+use quorate_controller::LoadSource;
 use quorate_quorum::QuorumDescription;
 use quorate_types::{Endpoint, ErrorCode, NodeId, RequestError};
 
@@ -13,7 +14,7 @@ use crate::calls::{OffsetLookup, PartitionMetadata};
 
 /// Asks other nodes, at their internal addresses. Each call ends soon after the time that its request allows.
 #[async_trait]
-pub trait Forward: Send + Sync {
+pub trait Forward: LoadSource {
     /// Sends a fetch to the partition's leader.
     async fn fetch(
         &self,

@@ -24,11 +24,12 @@ mod produce;
 mod producer_pool;
 mod producers;
 mod quotas;
+mod replicas;
 mod topics;
 mod transactions;
 
 pub use admin::NewTopic;
-pub use caller::{Caller, Groups, Logs, Topics, Transactions};
+pub use caller::{Caller, Groups, Logs, Replicas, Topics, Transactions};
 pub use calls::{NamedOffset, OffsetLookup, PartitionMetadata, Route, TopicKey};
 pub use cluster::Election;
 pub use forward::{Forward, ForwardError, Retry};
@@ -39,6 +40,7 @@ pub use logs::fetch_error;
 pub use node_producers::NodeProducer;
 pub use open_transactions::{DescribedTransaction, TransactionList};
 pub use produce::{StartedProduce, batch_error};
+pub use replicas::{ReassignOptions, Reassigned, Target};
 
 /// Describes the metrics. To be called once, when the recorder is installed.
 pub fn describe_metrics() {

@@ -209,11 +209,7 @@ impl Gateway {
     fn lagging_replicas(&self, partition: &TopicPartition) -> Vec<NodeId> {
         let image = self.image();
         let found = image.partition(partition).into_iter();
-        let lagging = found.flat_map(|registration| {
-            let nodes = registration.replicas.iter().map(|replica| replica.node);
-            nodes.filter(|node| !registration.isr.contains(node))
-        });
-        lagging.collect()
+        found.flat_map(|it| it.out_of_sync()).collect()
     }
 
     /// What to tell the client whose batch this node's leader has answered. Confirms the leadership before a

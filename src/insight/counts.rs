@@ -65,13 +65,12 @@ impl PartitionCounts {
     fn add(&mut self, registration: &Registration, min_isr: usize, down: &[NodeId]) {
         let nodes = registration.isr.iter();
         let isr = nodes.filter(|node| !down.contains(node)).count();
-        let replicas = registration.replicas.len();
         let is_offline = leader_of(registration, down).is_none();
         let is_stuck = isr < registration.isr.len();
         self.partitions += 1;
         self.offline += u32::from(is_offline);
         self.below_min_isr += u32::from(!is_offline && (isr < min_isr || is_stuck));
-        self.under_replicated += u32::from(isr < replicas);
+        self.under_replicated += u32::from(is_stuck || registration.out_of_sync().next().is_some());
     }
 }
 
@@ -91,7 +90,8 @@ impl ClusterCounts {
                 let is_down = down.contains(&replica.node);
                 let is_in_sync = registration.isr.contains(&replica.node) && !is_down;
                 of_node.leads += u32::from(leader_of(registration, down) == Some(replica.node));
-                of_node.out_of_sync += u32::from(!is_in_sync);
+                of_node.out_of_sync +=
+                    u32::from(!is_in_sync && !registration.is_added_copy(replica.node));
             }
             if registration.leader.is_none() {
                 let each = registration.isr.iter().chain(&registration.elr);

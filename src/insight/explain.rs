@@ -1,7 +1,7 @@
 //! Explains the state of a partition: in one sentence, and with what would change it.
 
 use quorate_metadata::{BrokerState, MetadataImage, Registration, Topic};
-use quorate_types::words::{counted, nodes};
+use quorate_types::words::{counted, node_list, nodes, plain};
 use quorate_types::{NodeId, PartitionId, TopicPartition};
 
 use crate::counts::is_up;
@@ -29,7 +29,13 @@ impl Explanation {
         let advice = match (insight.missing_nodes(), registration.leader) {
             (Some(missing), _) => vec![missing.describe()],
             (None, Some(_)) => repair(image, registration, min_isr),
-            (None, None) => vec![revival(image, registration)],
+            (None, None) => {
+                let choice = choice_of_copy(image, registration, topic, partition);
+                [revival(image, registration)]
+                    .into_iter()
+                    .chain(choice)
+                    .collect()
+            }
         };
         let seen = insight.as_seen(registration);
         let summary = match registration.leader {
@@ -43,13 +49,6 @@ impl Explanation {
     }
 }
 
-fn out_of_sync(registration: &Registration) -> Vec<NodeId> {
-    let replicas = registration.replicas.iter().map(|replica| replica.node);
-    replicas
-        .filter(|node| !registration.isr.contains(node))
-        .collect()
-}
-
 fn summary(registration: &Registration) -> String {
     let epoch = registration.leader_epoch;
     let Some(leader) = registration.leader else {
@@ -60,14 +59,26 @@ fn summary(registration: &Registration) -> String {
         };
         return format!("has been offline since epoch {epoch}; {members}");
     };
-    let behind = out_of_sync(registration);
-    let rest = match (&behind[..], registration.replicas.len()) {
+    let behind: Vec<_> = registration.out_of_sync().collect();
+    let rest = match (&behind[..], registration.isr.len()) {
         ([], 1) => "it has the only replica".to_owned(),
         ([], count) => format!("all {count} replicas are in sync"),
         ([only], _) => format!("node {only} is not in sync"),
         (more, _) => format!("{} are not in sync", nodes(more.iter().copied(), "and")),
     };
-    format!("is led by node {leader} at epoch {epoch}; {rest}")
+    let target: Vec<_> = registration.target().collect();
+    let moving = registration.moving.as_ref();
+    let moves = moving.map(|it| {
+        plain(&format!(
+            "; it moves to {} ({})",
+            node_list(&target),
+            it.reason
+        ))
+    });
+    format!(
+        "is led by node {leader} at epoch {epoch}; {rest}{}",
+        moves.unwrap_or_default()
+    )
 }
 
 /// What brings the missing replicas of a partition back.
@@ -83,8 +94,7 @@ fn repair(image: &MetadataImage, registration: &Registration, min_isr: usize) ->
         let broker = image.broker(*node);
         broker.is_some_and(|known| known.state == BrokerState::Active || known.starting)
     };
-    let (coming, gone): (Vec<_>, Vec<_>) =
-        out_of_sync(registration).into_iter().partition(comes_back);
+    let (coming, gone): (Vec<_>, Vec<_>) = registration.out_of_sync().partition(comes_back);
     if !gone.is_empty() {
         let who = nodes(gone, "and");
         advice.push(format!(
@@ -100,13 +110,34 @@ fn repair(image: &MetadataImage, registration: &Registration, min_isr: usize) ->
     advice
 }
 
+/// How a person elects a copy, if one is up (OPS-8).
+fn choice_of_copy(
+    image: &MetadataImage,
+    registration: &Registration,
+    topic: &Topic,
+    partition: PartitionId,
+) -> Option<String> {
+    let node = registration
+        .copies
+        .iter()
+        .find(|node| image.is_active(**node))?;
+    let setting = if topic.settings.unclean_leader_election {
+        ""
+    } else {
+        "set unclean.leader.election.enable=true and "
+    };
+    Some(format!(
+        "node {node} has only an unfinished copy. If the other replicas are lost for good, {setting}accept the loss with \
+         `kafka-leader-election --election-type unclean --topic {} --partition {partition}`",
+        topic.name
+    ))
+}
+
 /// What brings a partition without a leader back.
 fn revival(image: &MetadataImage, registration: &Registration) -> String {
-    let replicas = registration.replicas.iter().map(|replica| replica.node);
-    let may_lead =
-        |node: &NodeId| registration.isr.contains(node) || registration.elr.contains(node);
-    let (up, gone): (Vec<_>, Vec<_>) = replicas
-        .filter(may_lead)
+    let (up, gone): (Vec<_>, Vec<_>) = registration
+        .nodes()
+        .filter(|node| registration.is_electable(*node))
         .partition(|node| is_up(image.broker(*node)));
     if !gone.is_empty() {
         return format!(

@@ -2,6 +2,7 @@
 //! `quorate cluster status` show the same ones.
 
 mod disks;
+mod moves;
 mod pulses;
 mod security;
 mod transactions;
@@ -382,9 +383,14 @@ impl Evidence<'_> {
 /// The event that made a broker what it is now.
 fn last_change(history: Vec<ClusterEvent>) -> Option<ClusterEvent> {
     use EventKind::{BrokerFenced, BrokerShuttingDown, DiskRepaired, DiskStateChanged};
-    let is_disk = |kind: &EventKind| matches!(kind, DiskStateChanged(_) | DiskRepaired);
+    let is_other = |kind: &EventKind| {
+        matches!(
+            kind,
+            DiskStateChanged(_) | DiskRepaired | EventKind::BrokerMarked(_)
+        )
+    };
     let newest_first = history.into_iter().rev();
-    let mut changes = newest_first.filter(|event| !is_disk(&event.kind));
+    let mut changes = newest_first.filter(|event| !is_other(&event.kind));
     let last = changes.next()?;
     // A broker that was stopped is fenced as well, at the end.
     let stop = changes.next().filter(|before| {
@@ -505,6 +511,7 @@ impl Insight {
         evidence.check_pulses();
         evidence.check_security();
         evidence.check_disks();
+        evidence.check_moves();
         evidence.check_groups();
         evidence.check_losses(&self.incidents().lock());
         evidence.found.extend(transactions.into_iter().chain(late));

@@ -8,7 +8,9 @@ use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use quorate_metadata::{BrokerChange, ClusterEvent, DiskState, EventKind, EventSubject};
+use quorate_metadata::{
+    BrokerChange, BrokerMark, ClusterEvent, DiskState, EventKind, EventSubject, MoveReason,
+};
 use quorate_types::words::{counted, duration, nodes, plain, sentence};
 use quorate_types::{GroupId, NodeId, RaftIndex, Timestamp, TopicName};
 
@@ -45,6 +47,8 @@ pub enum IncidentKind {
     Disk,
     /// A topic was created, altered or deleted.
     Topic,
+    /// Partitions move for this reason.
+    Move(MoveReason),
     /// Acknowledged records were lost.
     Loss,
     /// The metadata quorum has no leader. No log has this event: only nodes that were up remember it.
@@ -80,6 +84,8 @@ pub struct Incident {
     pub elections: u32,
     /// Partitions that were left without a leader.
     pub offline: u32,
+    /// Moves that have begun, and those that have ended.
+    pub moves: (u32, u32),
 }
 
 /// What an event says by itself; `None` for the consequences of another one.
@@ -109,6 +115,13 @@ fn headline(event: &ClusterEvent) -> Option<String> {
         EventKind::DataLost(..) => format!("Records of {name} were lost"),
         EventKind::SecurityChanged(_) => "Security settings were changed".to_owned(),
         EventKind::FeatureLevelRaised(level) => format!("The feature level was raised to {level}"),
+        EventKind::BrokerMarked(mark) => match mark {
+            BrokerMark::Stays => format!("Node {name} takes replicas again"),
+            BrokerMark::Drains => format!("Node {name} drains"),
+            BrokerMark::Leaves => format!("Node {name} leaves the cluster"),
+        },
+        EventKind::BrokerRemoved => format!("Node {name} was removed"),
+        EventKind::ClusterAltered(_) => "Settings of the cluster were changed".to_owned(),
         _ => return None,
     })
 }
@@ -118,6 +131,7 @@ fn fallback(kind: IncidentKind, subject: &Subject) -> String {
     match (kind, subject) {
         (IncidentKind::Returned, Subject::Node(node)) => format!("Node {node} caught up"),
         (IncidentKind::FellBehind, Subject::Node(node)) => format!("Node {node} fell behind"),
+        (IncidentKind::Move(reason), _) => plain(&format!("Partitions move ({reason})")),
         (_, Subject::Node(node)) => format!("Node {node} gave up partitions"),
         (_, Subject::Topic(topic)) => format!("The leaders of {topic} changed"),
         (_, Subject::Group(group)) => format!("Group {group} changed"),
@@ -144,6 +158,19 @@ fn classify(event: &ClusterEvent) -> (IncidentKind, Subject) {
             (IncidentKind::Disk, subject)
         }
         (EventKind::DataLost(..), _) => (IncidentKind::Loss, subject),
+        (_, Some(BrokerChange::Moved(reason))) => {
+            let about = match reason {
+                MoveReason::Drain(node) | MoveReason::Replace(node) | MoveReason::Disk(node) => {
+                    Subject::Node(node)
+                }
+                MoveReason::Asked => subject,
+                MoveReason::Racks | MoveReason::Balance | MoveReason::Cancelled => Subject::Cluster,
+            };
+            (IncidentKind::Move(reason), about)
+        }
+        (EventKind::MoveBegun(..) | EventKind::MoveCancelled(_), None) => {
+            (IncidentKind::Move(MoveReason::Asked), subject)
+        }
         (_, Some(BrokerChange::Left(node))) => (IncidentKind::Left, Subject::Node(node)),
         (_, Some(BrokerChange::Returned(node))) => (IncidentKind::Returned, Subject::Node(node)),
         (_, Some(BrokerChange::FellBehind(node))) => {
@@ -158,7 +185,10 @@ fn begins_anew(event: &ClusterEvent) -> bool {
     matches!(
         event.subject,
         EventSubject::Cluster | EventSubject::Topic(..)
-    ) || matches!(event.kind, EventKind::DiskStateChanged(_))
+    ) || matches!(
+        event.kind,
+        EventKind::DiskStateChanged(_) | EventKind::BrokerMarked(_) | EventKind::BrokerRemoved
+    )
 }
 
 impl Incident {
@@ -175,6 +205,7 @@ impl Incident {
             events: 0,
             elections: 0,
             offline: 0,
+            moves: (0, 0),
         }
     }
 
@@ -187,6 +218,8 @@ impl Incident {
                 self.elections += 1;
             }
             EventKind::PartitionOffline(..) => self.offline += 1,
+            EventKind::MoveBegun(..) => self.moves.0 += 1,
+            EventKind::MoveEnded(_) => self.moves.1 += 1,
             _ => {}
         }
         // A node that was stopped is fenced as well, at the end.
@@ -197,7 +230,9 @@ impl Incident {
                 EventKind::TopicCreated(partitions) => {
                     sentence(&counted(u64::from(*partitions), "partition", "partitions"))
                 }
-                EventKind::TopicAltered(settings) => sentence(settings),
+                EventKind::TopicAltered(settings) | EventKind::ClusterAltered(settings) => {
+                    sentence(settings)
+                }
                 EventKind::SecurityChanged(change) => {
                     sentence(&format!("{change}, {}", event.cause))
                 }
@@ -226,7 +261,10 @@ impl Incident {
     /// Why it happened and what followed, in whole sentences. Empty if nothing is known.
     pub fn details(&self) -> String {
         let mut sentences = vec![self.why.clone()];
-        if self.elections > 0 && self.kind != IncidentKind::Topic {
+        if self.moves != (0, 0) {
+            let begun = counted(self.moves.0.into(), "move has", "moves have");
+            sentences.push(format!("{begun} begun, {} ended.", self.moves.1));
+        } else if self.elections > 0 && self.kind != IncidentKind::Topic {
             let partitions = counted(self.elections.into(), "partition", "partitions");
             sentences.push(match self.kind {
                 // A partition may get a leader at once, and its preferred one later.
@@ -319,6 +357,7 @@ impl Incidents {
             events: 1,
             elections: 0,
             offline: 0,
+            moves: (0, 0),
         });
     }
 

@@ -6,8 +6,10 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use quorate_auth::SecurityReport;
+use quorate_balance::Loads;
 use quorate_broker::{Broker, PartitionTransaction};
 use quorate_config::Setting;
+use quorate_controller::LoadSource;
 use quorate_metadata::MetadataImage;
 use quorate_quorum::QuorumHandle;
 use quorate_types::{Endpoint, NodeId, RequestError, Timestamp};
@@ -21,7 +23,7 @@ use crate::reports::{CachedReports, NodeReport};
 
 /// Asks other nodes, at their internal addresses.
 #[async_trait]
-pub trait OtherNodes: Send + Sync {
+pub trait OtherNodes: LoadSource {
     /// Asks a node about itself.
     async fn describe_node(&self, node: NodeId, at: &Endpoint) -> Result<NodeReport, RequestError>;
 
@@ -56,6 +58,9 @@ pub(crate) struct InsightState {
     pub(crate) disk_trend: Mutex<DiskTrend>,
     pub(crate) history: Mutex<History>,
     pub(crate) histories: Mutex<CachedHistories>,
+    /// The last loads of the brokers that take part in moves, and when they were asked for.
+    pub(crate) loads: parking_lot::Mutex<Option<(tokio::time::Instant, Arc<Loads>)>>,
+    pub(crate) asks_loads: tokio::sync::Mutex<()>,
     counts: CountsCache,
     incidents: Arc<Mutex<Incidents>>,
 }
@@ -87,6 +92,8 @@ impl Insight {
                 disk_trend: Mutex::default(),
                 history: Mutex::default(),
                 histories: Mutex::default(),
+                loads: parking_lot::Mutex::default(),
+                asks_loads: tokio::sync::Mutex::default(),
                 counts: CountsCache::default(),
                 incidents,
             }),

@@ -23,13 +23,13 @@ mod groups;
 mod init_producer_id;
 mod list_config_resources;
 mod list_offsets;
-mod list_partition_reassignments;
 mod metadata;
 mod offset_commit;
 mod offset_delete;
 mod offset_fetch;
 mod offset_for_leader_epoch;
 pub(crate) mod produce;
+mod reassignments;
 pub(crate) mod sasl;
 mod scram_users;
 mod transactions;
@@ -113,9 +113,10 @@ pub(crate) async fn answer(
         }
         ApiKey::DescribeLogDirs => describe_log_dirs::handle(session, version, request).await,
         ApiKey::ElectLeaders => elect_leaders::handle(session, version, request).await,
-        ApiKey::ListPartitionReassignments => {
-            list_partition_reassignments::handle(session, version, request).await
+        ApiKey::AlterPartitionReassignments => {
+            reassignments::alter(session, version, request).await
         }
+        ApiKey::ListPartitionReassignments => reassignments::list(session, version, request).await,
         ApiKey::DescribeClientQuotas => client_quotas::describe(session, version, request).await,
         ApiKey::AlterClientQuotas => client_quotas::alter(session, version, request).await,
         ApiKey::DescribeUserScramCredentials => {

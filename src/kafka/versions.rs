@@ -42,6 +42,7 @@ pub(crate) enum ApiKey {
     DeleteGroups = 42,
     ElectLeaders = 43,
     IncrementalAlterConfigs = 44,
+    AlterPartitionReassignments = 45,
     ListPartitionReassignments = 46,
     OffsetDelete = 47,
     DescribeClientQuotas = 48,
@@ -74,7 +75,7 @@ const fn api(key: ApiKey, versions: RangeInclusive<i16>, flexible_from: i16) -> 
 }
 
 /// Every API, by number. Clients use whatever is listed here.
-pub(crate) static APIS: [Api; 49] = [
+pub(crate) static APIS: [Api; 50] = [
     api(ApiKey::Produce, 0..=13, 9),
     api(ApiKey::Fetch, 0..=18, 12),
     api(ApiKey::ListOffsets, 0..=10, 6),
@@ -111,6 +112,7 @@ pub(crate) static APIS: [Api; 49] = [
     api(ApiKey::DeleteGroups, 0..=2, 2),
     api(ApiKey::ElectLeaders, 0..=2, 2),
     api(ApiKey::IncrementalAlterConfigs, 0..=1, 1),
+    api(ApiKey::AlterPartitionReassignments, 0..=1, 0),
     api(ApiKey::ListPartitionReassignments, 0..=0, 0),
     api(ApiKey::OffsetDelete, 0..=0, 1),
     api(ApiKey::DescribeClientQuotas, 0..=1, 1),

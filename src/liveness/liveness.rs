@@ -71,6 +71,8 @@ impl Liveness {
 
     /// Takes a newer metadata image. Each new registration begins a new session.
     pub fn take_image(&mut self, image: Arc<MetadataImage>, now: Duration) {
+        self.sessions
+            .retain(|node, _| image.broker(*node).is_some());
         for broker in image.brokers().values() {
             let session = self
                 .sessions

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_metadata::{BrokerState, Command, DiskState, MetadataImage, Registration};
+use quorate_metadata::{BrokerState, Command, MetadataImage, Registration};
 use quorate_types::{BrokerEpoch, NodeId, TopicPartition};
 
 use crate::messages::{Action, LivenessTiming};
@@ -97,9 +97,9 @@ impl Rebalance {
         self.last = now;
         self.transfers.retain(|id, _| image.partition(id).is_some());
         let active = |node: &NodeId| {
-            image.broker(*node).filter(|broker| {
-                broker.state == BrokerState::Active && broker.disk != DiskState::Full
-            })
+            image
+                .broker(*node)
+                .filter(|broker| broker.state == BrokerState::Active && !broker.avoids_leading())
         };
         let is_paused = self.is_paused;
         let due = |reg: &Registration| {
@@ -108,7 +108,8 @@ impl Rebalance {
                 let mut members = reg.isr.iter().filter_map(|node| image.broker(*node));
                 members.find(|broker| broker.state == BrokerState::Active)
             } else {
-                let preferred = reg.replicas.first().map(|replica| replica.node);
+                // The end of a move elects the preferred leader (OPS-6).
+                let preferred = reg.nodes().next().filter(|_| reg.moving.is_none());
                 preferred
                     .filter(|node| {
                         !is_paused && reg.leader != Some(*node) && reg.isr.contains(node)

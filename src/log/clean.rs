@@ -27,6 +27,8 @@ pub struct Compacted {
     pub tombstones_complete_from: Offset,
     /// The leader epoch at which this log last began without records, if there had been an unclean election before. 0 if not.
     pub copied_at: LeaderEpoch,
+    /// This log began without records, and every log that it has copied from was clean up to here. It may end below (OPS-10).
+    pub source_clean_end: Offset,
 }
 
 impl Compacted {
@@ -44,6 +46,7 @@ impl Compacted {
             self.horizon.get(),
             self.tombstones_complete_from.get(),
             u64::from(self.copied_at.get()),
+            self.source_clean_end.get(),
         ];
         frame(&numbers.map(u64::to_be_bytes).concat())
     }
@@ -64,9 +67,10 @@ impl Compacted {
             removed_bytes: 0,
             tombstones,
             horizon: Offset::new(horizon),
-            // Older versions did not write these two.
+            // Older versions did not write these three.
             tombstones_complete_from: Offset::new(later.first().copied().unwrap_or(horizon)),
             copied_at: LeaderEpoch::new(later.get(1).map_or(0, |epoch| *epoch as u32)),
+            source_clean_end: Offset::new(later.get(2).copied().unwrap_or(0)),
         })
     }
 }

@@ -49,12 +49,28 @@ impl<D: Dir> PartitionLog<D> {
 
     /// What the last pass of compaction has done.
     pub fn compacted(&self) -> Compacted {
-        let compacted = self.shared.compacted();
-        Compacted {
-            // What was deleted is clean, too.
-            clean_end: compacted.clean_end.max(self.start.offset),
-            ..compacted
+        let mut compacted = self.shared.compacted();
+        let copied = compacted.source_clean_end;
+        if compacted.clean_end < copied && copied <= self.flushed_end {
+            compacted.clean_end = copied;
+            // Only a pass can count them.
+            compacted.tombstones = compacted.tombstones.max(1);
         }
+        // What was deleted is clean, too.
+        compacted.clean_end = compacted.clean_end.max(self.start.offset);
+        compacted
+    }
+
+    /// Notes durably how far the logs that this one copies from are clean (OPS-10). Call it before their batches are appended.
+    ///
+    /// # Errors
+    /// A disk error; the log then accepts nothing more.
+    pub fn note_source_clean_end(&mut self, source_clean_end: Offset) -> Result<(), LogError> {
+        let noted = self.rewriter().note(|before| Compacted {
+            source_clean_end,
+            ..before
+        });
+        noted.map(drop).map_err(|error| self.fail(error))
     }
 
     /// Notes durably what may be missing in batches that another replica has compacted, and `copied_at`. Call it before they
@@ -108,7 +124,10 @@ impl<D: Dir> PartitionLog<D> {
     ) -> Option<CompactionTicket<D>> {
         let compacted = self.compacted();
         let clean_end = compacted.clean_end;
-        let end = up_to.min(self.compactable_end(horizon)?).max(clean_end);
+        // A copy first gets what its source has compacted already.
+        let compactable = self.compactable_end(horizon);
+        let possible = compactable.filter(|end| *end >= compacted.source_clean_end)?;
+        let end = up_to.min(possible).max(clean_end);
         let tombstone_horizon = horizon.min(clean_end);
         let has_old_tombstones = compacted.tombstones > 0 && tombstone_horizon > compacted.horizon;
         let epochs = self.epochs.entries().iter();
@@ -161,8 +180,8 @@ impl<D: Dir> CompactionTicket<D> {
             self.rewriter.discard_all()?;
         }
         match done {
-            // Records were deleted that it was to read.
-            Err(_) if self.rewriter.shared.first_batch() > self.rewriter.first_batch => Ok(None),
+            // The records that it was to read are gone. That is no damage.
+            Err(_) if self.rewriter.is_outdated() => Ok(None),
             done => done,
         }
     }

@@ -311,6 +311,37 @@ fn records_that_expire_during_a_pass_leave_no_old_ones_behind() {
 }
 
 #[test]
+fn a_log_that_begins_anew_during_a_pass_is_not_damaged() {
+    for restarts_at in 1..12 {
+        let root = TempDir::new().unwrap();
+        let (mut log, _) = open(&root, AFTER_KILL);
+        append_values(&mut log, 0..60);
+        let ticket = log.compaction_ticket(log.log_end(), Offset::ZERO, true);
+        let mut calls = 0;
+        let done = ticket.unwrap().run(OffsetMap::new(100), || {
+            calls += 1;
+            if calls == restarts_at {
+                log.truncate_fully_and_start_at(Offset::ZERO).unwrap();
+            }
+            true
+        });
+        assert!(matches!(done, Ok(None)), "{restarts_at}: {done:?}");
+    }
+}
+
+#[test]
+fn a_cancelled_ticket_changes_no_file() {
+    let root = TempDir::new().unwrap();
+    let (mut log, _) = open(&root, AFTER_KILL);
+    append_values(&mut log, 0..60);
+    let ticket = log.compaction_ticket(log.log_end(), Offset::ZERO, true);
+    log.ticket_canceller()();
+    let done = ticket.unwrap().run(OffsetMap::new(100), || true);
+    assert!(matches!(done, Ok(None)), "{done:?}");
+    assert_eq!(records(&log).len(), 60);
+}
+
+#[test]
 fn a_shorter_pass_after_an_unfinished_one_keeps_the_producers() {
     for up_to in 20..28 {
         let root = TempDir::new().unwrap();

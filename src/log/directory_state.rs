@@ -54,6 +54,8 @@ pub struct DirectoryState<D: Dir> {
     clean_epoch: Option<BrokerEpoch>,
     /// See [`Self::mark_logs_opened`].
     logs_opened: AtomicBool,
+    /// A deletion has failed. If its partition returns, this process opens a log that it has written and not synced.
+    has_leftovers: AtomicBool,
     seen: Option<RaftIndex>,
     hosted: Mutex<BTreeSet<TopicPartition>>,
 }
@@ -97,6 +99,7 @@ impl<D: Dir> DirectoryState<D> {
             same_boot: before == Some(boot),
             clean_epoch,
             logs_opened: AtomicBool::new(false),
+            has_leftovers: AtomicBool::new(false),
             seen,
             hosted: Mutex::new(hosted.unwrap_or_default()),
         })
@@ -142,7 +145,7 @@ impl<D: Dir> DirectoryState<D> {
     /// What a log needs to know when it is opened.
     pub fn recovery_context(&self) -> RecoveryContext {
         RecoveryContext {
-            same_boot: self.same_boot,
+            same_boot: self.same_boot || self.has_leftovers.load(Ordering::Acquire),
             was_clean: self.clean_epoch.is_some() && !self.logs_opened.load(Ordering::Acquire),
         }
     }
@@ -224,6 +227,13 @@ impl<D: Dir> DirectoryState<D> {
     /// # Errors
     /// A disk error. If one directory cannot be renamed, the others still are.
     pub fn mark_deleted(&self, ids: &BTreeSet<TopicPartition>) -> Result<(), LogError> {
+        let renamed = self.rename_deleted(ids);
+        self.has_leftovers
+            .fetch_or(renamed.is_err(), Ordering::AcqRel);
+        renamed
+    }
+
+    fn rename_deleted(&self, ids: &BTreeSet<TopicPartition>) -> Result<(), LogError> {
         let mut hosted = self.hosted.lock();
         let without: BTreeSet<_> = hosted.difference(ids).copied().collect();
         if without != *hosted {

@@ -105,6 +105,13 @@ impl<D: Dir> PartitionLog<D> {
         has_news.then(|| self.saved_at + interval)
     }
 
+    /// Returns a function that makes all tickets of this log do nothing, and waits for the one that runs. Call it before the
+    /// directory is deleted: a later log of this partition gets the same path.
+    pub fn ticket_canceller(&self) -> impl FnOnce() + Send + use<D> {
+        let gate = Arc::clone(&self.save_gate);
+        move || *gate.lock() = u64::MAX
+    }
+
     /// Raises the generation, so that saves and flushes that were begun before no longer count.
     pub(crate) fn next_generation(&mut self) {
         self.generation += 1;

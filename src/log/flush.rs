@@ -34,6 +34,7 @@ pub struct FlushTicket<D: Dir> {
     pub(crate) folder: Option<String>,
     pub(crate) end: Offset,
     pub(crate) generation: u64,
+    pub(crate) log: u64,
 }
 
 /// The result of a flush.
@@ -44,6 +45,8 @@ pub struct FlushDone {
     /// How often the log had been truncated when the flush began. The log ignores the result of an
     /// older generation.
     pub generation: u64,
+    /// See [`PartitionLog::instance`](crate::PartitionLog::instance).
+    pub log: u64,
     /// The disk's error. The data of this flush then counts as lost (R13).
     pub error: Option<io::Error>,
 }
@@ -51,12 +54,7 @@ pub struct FlushDone {
 impl<D: Dir> FlushTicket<D> {
     /// Syncs the files. Blocks on the disk.
     pub fn run(self) -> FlushDone {
-        let error = self.sync().err();
-        FlushDone {
-            end: self.end,
-            generation: self.generation,
-            error,
-        }
+        self.done(self.sync().err())
     }
 
     fn sync(&self) -> io::Result<()> {
@@ -73,6 +71,7 @@ impl<D: Dir> FlushTicket<D> {
         FlushDone {
             end: self.end,
             generation: self.generation,
+            log: self.log,
             error,
         }
     }
@@ -220,6 +219,7 @@ mod tests {
                 files: vec![Arc::new(file)],
                 folder: (number == 1).then(|| "missing".to_owned()),
                 end: Offset::new(u64::from(number)),
+                log: 0,
                 generation: 0,
             };
             (id, ticket)

@@ -140,8 +140,7 @@ impl<D: Dir> PartitionLog<D> {
         }
         // Only now: the next opening would take what is left of the old log for a whole one.
         remove_if_there(&*self.dir, &format!("{}/{CLEAN_FILE}", self.path))?;
-        self.dirty_folder = true;
         self.shared.set_compacted(Compacted::default());
-        Ok(())
+        self.dir.sync_dir(&self.path).map_err(at(&self.path))
     }
 }

@@ -1,6 +1,7 @@
 //! Opens a log. On return, all its records are on disk: none above the old recovery point counts before that (R9,
 //! R13).
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -16,6 +17,9 @@ use crate::partition_log::{PartitionLog, open_positions};
 use crate::reader::LogShared;
 use crate::recovery::{Derived, Recovery, StoredState};
 use crate::segment_file::remove_snapshots;
+
+/// Counts the logs that this process has opened.
+static INSTANCES: AtomicU64 = AtomicU64::new(0);
 
 /// What the process knows about its last run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -164,6 +168,7 @@ impl<D: Dir> PartitionLog<D> {
             producers,
             settled: Default::default(),
             generation: 0,
+            instance: INSTANCES.fetch_add(1, Ordering::Relaxed),
             dirty,
             dirty_folder,
             in_flight: None,

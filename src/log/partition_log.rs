@@ -60,6 +60,7 @@ pub struct PartitionLog<D: Dir> {
     pub(crate) settled: SettledEnd,
     /// How often the log was truncated or restarted at another offset since it was opened.
     pub(crate) generation: u64,
+    pub(crate) instance: u64,
     /// Files with unsynced content.
     pub(crate) dirty: Vec<Arc<D::File>>,
     /// Whether the directory has unsynced names.
@@ -166,6 +167,11 @@ impl<D: Dir> PartitionLog<D> {
     /// How often the log was truncated or restarted at another offset since it was opened.
     pub fn generation(&self) -> u64 {
         self.generation
+    }
+
+    /// A number that no other log of this process has, not even an earlier one in the same directory.
+    pub fn instance(&self) -> u64 {
+        self.instance
     }
 
     /// A reader that other threads can use.
@@ -428,6 +434,7 @@ impl<D: Dir> PartitionLog<D> {
             folder: folder.then(|| self.path.clone()),
             end: self.log_end,
             generation: self.generation,
+            log: self.instance,
         })
     }
 

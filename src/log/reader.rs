@@ -143,9 +143,11 @@ impl<D: Dir> LogReader<D> {
         segments.iter().map(|segment| segment.size()).sum()
     }
 
-    /// What the last pass of compaction has done.
+    /// What the last pass of compaction has done, here or in the logs that this one was copied from.
     pub fn compacted(&self) -> Compacted {
-        self.shared.compacted()
+        let mut compacted = self.shared.compacted();
+        compacted.clean_end = compacted.clean_end.max(compacted.source_clean_end);
+        compacted
     }
 
     /// The segments from the oldest to the active one, at a wall-clock time.

@@ -131,7 +131,7 @@ impl<D: Dir> PartitionLog<D> {
             segment,
             end,
             log_end: self.log_end,
-            clean_end: self.clean_end(),
+            clean_end: self.clean_end().max(self.compacted().source_clean_end),
             epochs: self.epochs.clone(),
         }))
     }
@@ -173,9 +173,7 @@ impl<D: Dir> RepairTicket<D> {
         }
         match done {
             // Records were deleted that it was to copy.
-            Err(_) if shared.first_batch() > self.rewriter.first_batch => {
-                Ok(self.repaired(Vec::new()))
-            }
+            Err(_) if self.rewriter.is_outdated() => Ok(self.repaired(Vec::new())),
             Err(_) if self.rewriter.dir.claim_space(BLOCK as u64).is_err() => Ok(Repaired {
                 lacks_space: true,
                 ..self.repaired(Vec::new())

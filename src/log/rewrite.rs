@@ -107,6 +107,12 @@ impl<D: Dir> NewSegment<'_, D> {
 }
 
 impl<D: Dir> Rewriter<D> {
+    /// Whether the log was closed or truncated since, or has deleted records.
+    pub(crate) fn is_outdated(&self) -> bool {
+        let current = self.gate.upgrade().map(|gate| *gate.lock());
+        current != Some(self.generation) || self.shared.first_batch() > self.first_batch
+    }
+
     /// Creates the file that is to take the place of a segment. The caller sets the end.
     pub(crate) fn begin(&self, segment: &Segment<D>) -> Result<NewSegment<'_, D>, LogError> {
         self.finish_merge()?;

@@ -1,13 +1,16 @@
 //! Applies envelopes to the image. An envelope of an earlier term or a repeated one changes
 //! nothing. Otherwise either all its commands take effect or none.
 
-use quorate_types::{ErrorCode, Fault, Faults, NoFaults, Timestamp};
+use std::collections::BTreeSet;
+
+use quorate_types::{ErrorCode, Fault, Faults, NoFaults, Timestamp, TopicPartition};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64_with_seed};
 
 use crate::cause::{Cause, Reason};
 use crate::codec::{self, CodecError};
 use crate::command::{Command, Envelope, LogId, Outcome};
 use crate::event::{ClusterEvent, EventKind, EventSubject};
+use crate::features::MOVES_LEVEL;
 use crate::history::HistoryEntry;
 use crate::image::MetadataImage;
 use crate::origins::{OriginWindow, SequenceStatus, store_window};
@@ -37,6 +40,8 @@ pub(crate) struct PendingImage<'a> {
     /// The cause of what a client has asked for.
     pub(crate) request: Reason,
     pub(crate) fault: Option<Fault>,
+    /// Moving partitions that the present command has touched. Their moves may end (OPS-6).
+    pub(crate) touched_moves: BTreeSet<TopicPartition>,
 }
 
 impl PendingImage<'_> {
@@ -65,18 +70,11 @@ impl PendingImage<'_> {
 
     fn run(&mut self, command: &Command) -> Outcome {
         match command {
-            Command::BootstrapCluster { cluster_id, level } => match self.image.cluster_id {
-                Some(known) if known != *cluster_id => Outcome::refused(
-                    ErrorCode::InconsistentClusterId,
-                    format!("the cluster is {known}"),
-                ),
-                Some(_) => Outcome::Done,
-                None => {
-                    self.image.cluster_id = Some(*cluster_id);
-                    self.image.feature_level = self.image.feature_level.max(*level);
-                    Outcome::Done
-                }
-            },
+            _ if command.needs_moves_level() && self.image.feature_level < MOVES_LEVEL => {
+                let message = format!("this needs feature level {MOVES_LEVEL}");
+                Outcome::refused(ErrorCode::UnsupportedVersion, message)
+            }
+            Command::BootstrapCluster { cluster_id, level } => self.bootstrap(*cluster_id, *level),
             Command::RegisterBroker(register) => self.register(register),
             Command::UnfenceBroker { node, epoch } => self.unfence(*node, *epoch),
             Command::NoteSeen { node, epoch, seen } => self.note_seen(*node, *epoch, *seen),
@@ -118,6 +116,17 @@ impl PendingImage<'_> {
             Command::CountUptime => self.count_uptime(),
             Command::AlterTransactions { changes } => self.alter_transactions(changes),
             Command::NoteSettled { node, settled } => self.note_settled(*node, *settled),
+            Command::AlterReplicas { changes } => self.alter_replicas(changes),
+            Command::BeginCopy {
+                partition,
+                node,
+                broker_epoch,
+                leader_epoch,
+            } => self.begin_copy(*partition, (*node, *broker_epoch), *leader_epoch),
+            Command::ElectCopy { partition, node } => self.elect_copy(*partition, *node),
+            Command::MarkBroker { node, mark } => self.mark_broker(*node, *mark),
+            Command::ForgetBroker { node, epoch } => self.forget_broker(*node, *epoch),
+            Command::AlterCluster { set, unset } => self.alter_cluster(set, unset),
         }
     }
 }
@@ -160,6 +169,7 @@ impl MetadataImage {
             last_cause: None,
             request: Reason::Asked,
             fault: None,
+            touched_moves: BTreeSet::new(),
         };
         pending.run(command)
     }
@@ -280,10 +290,12 @@ impl MetadataImage {
             last_cause: None,
             request: Reason::Asked,
             fault,
+            touched_moves: BTreeSet::new(),
         };
         let mut outcomes = Vec::with_capacity(envelope.commands.len());
         for command in &envelope.commands {
             outcomes.push(pending.run(command));
+            pending.finish_moves();
         }
         let events = pending.events;
         let first_refused = outcomes

@@ -10,7 +10,7 @@ use crate::cause::{self, Cause, Reason, truncated};
 use crate::command::{Outcome, RegisterBroker};
 use crate::election::{Unclean, remove_from_isr, remove_from_isr_and_elr};
 use crate::event::EventKind;
-use crate::features::PULSES_LEVEL;
+use crate::features::{MOVES_LEVEL, PULSES_LEVEL};
 use crate::partition::Registration;
 
 /// A broker that is unfenced at most this long after a fencing for silence was only slow (M30).
@@ -35,15 +35,8 @@ fn disk_of(known: Option<&Broker>, register: &RegisterBroker) -> DiskState {
 impl PendingImage<'_> {
     pub(crate) fn register(&mut self, register: &RegisterBroker) -> Outcome {
         let node = register.node;
-        let level = self.image.feature_level;
-        if level < register.min_level || level > register.max_level {
-            return Outcome::refused(
-                ErrorCode::UnsupportedVersion,
-                format!(
-                    "the cluster is at feature level {level}, the broker speaks {} to {}",
-                    register.min_level, register.max_level
-                ),
-            );
+        if let Err(refused) = self.check_membership(register) {
+            return refused;
         }
         let known = self.image.broker(node).cloned();
         let mut cause = Cause::from(Reason::FirstStart);
@@ -97,11 +90,32 @@ impl PendingImage<'_> {
             max_level: register.max_level,
             listeners: register.listeners.clone(),
             disk: disk_of(known.as_ref(), register),
+            mark: known.map(|broker| broker.mark).unwrap_or_default(),
         };
         self.image.brokers.insert(node, broker);
         self.assign_shards();
         self.emit(node, EventKind::BrokerRegistered(epoch), cause);
         Outcome::Registered { epoch }
+    }
+
+    /// Refuses a binary of another feature level, and the directory of a removed broker.
+    fn check_membership(&self, register: &RegisterBroker) -> Result<(), Outcome> {
+        let (level, min, max) = (
+            self.image.feature_level,
+            register.min_level,
+            register.max_level,
+        );
+        if !(min..=max).contains(&level) {
+            let message = format!(
+                "the cluster is at feature level {level}, the broker speaks {min} to {max}"
+            );
+            return Err(Outcome::refused(ErrorCode::UnsupportedVersion, message));
+        }
+        if self.image.removed_at(register.directory).is_some() {
+            let message = format!("broker {} was removed from the cluster", register.node);
+            return Err(Outcome::refused(ErrorCode::BrokerIdNotRegistered, message));
+        }
+        Ok(())
     }
 
     /// The process may have registered before the cluster had the level for its listeners.
@@ -134,10 +148,14 @@ impl PendingImage<'_> {
             new.damaged_end = new.damaged_end.max(damaged.and_then(|replica| replica.had));
             // An older copy still has old records. They are better than none if there is no other
             // replica.
-            let replaced = other_directory && !(register.was_older_copy && old.replicas.len() == 1);
+            let is_alone = old.nodes().all(|it| it == node || old.is_added_copy(it));
+            let replaced = other_directory && !(register.was_older_copy && is_alone);
             let is_empty = replaced || damaged.is_some_and(|replica| replica.gone);
             if is_empty {
                 new.last_known_leader = new.last_known_leader.filter(|last| *last != node);
+            }
+            if is_empty && self.image.feature_level >= MOVES_LEVEL {
+                new.add_copy(node);
             }
             if other_directory {
                 for replica in new

@@ -1,7 +1,7 @@
-//! Raises the feature level.
+//! Gives a new cluster its id and feature level, and raises the level.
 
 use quorate_config::TopicSettings;
-use quorate_types::ErrorCode;
+use quorate_types::{ClusterId, ErrorCode};
 
 use crate::apply::PendingImage;
 use crate::command::Outcome;
@@ -9,6 +9,21 @@ use crate::event::{EventKind, EventSubject};
 use crate::topic::Topic;
 
 impl PendingImage<'_> {
+    pub(crate) fn bootstrap(&mut self, id: ClusterId, level: u32) -> Outcome {
+        match self.image.cluster_id {
+            Some(known) if known != id => {
+                let message = format!("the cluster is {known}");
+                return Outcome::refused(ErrorCode::InconsistentClusterId, message);
+            }
+            Some(_) => {}
+            None => {
+                self.image.cluster_id = Some(id);
+                self.image.feature_level = self.image.feature_level.max(level);
+            }
+        }
+        Outcome::Done
+    }
+
     pub(crate) fn set_feature(&mut self, level: u32) -> Outcome {
         let now = self.image.feature_level;
         if level == now {

@@ -36,9 +36,11 @@ impl PendingImage<'_> {
     /// whose coordinator changes gets a new epoch. So does one whose coordinator restarts, because
     /// it is fenced in between.
     pub(crate) fn assign_shards(&mut self) {
-        let brokers = self.image.brokers.values();
-        let active: Vec<_> = brokers
+        let brokers = || self.image.brokers.values();
+        let has_unmarked = brokers().any(|broker| broker.takes_replicas());
+        let active: Vec<_> = brokers()
             .filter(|broker| broker.state == BrokerState::Active)
+            .filter(|broker| broker.mark.stays() || !has_unmarked)
             .map(|broker| broker.node)
             .collect();
         for shard in (0..GROUP_SHARDS).map(GroupShard::new) {

@@ -20,7 +20,7 @@ use crate::partition::{DataLoss, Registration};
 const LOSSES_MAX: usize = 16;
 
 impl PendingImage<'_> {
-    fn registration(&self, id: TopicPartition) -> Result<Arc<Registration>, Outcome> {
+    pub(crate) fn registration(&self, id: TopicPartition) -> Result<Arc<Registration>, Outcome> {
         self.image.partition(&id).cloned().ok_or_else(|| {
             let message = format!("there is no partition {id}");
             Outcome::refused(ErrorCode::UnknownTopicOrPartition, message)
@@ -37,8 +37,7 @@ impl PendingImage<'_> {
         }
         let mut new = Registration::clone(&old);
         let members: BTreeSet<NodeId> = alter.isr.iter().map(|(node, _)| *node).collect();
-        let replicas = old.replicas.iter().map(|replica| replica.node);
-        let isr = replicas.filter(|node| members.contains(node)).collect();
+        let isr = old.nodes().filter(|node| members.contains(node)).collect();
         set_isr(&mut new, isr, self.min_isr(alter.partition, &old));
         // R17: with `page-cache`, acknowledged records may not be on disk.
         let syncs = self
@@ -51,9 +50,12 @@ impl PendingImage<'_> {
             let missing = isr.iter().filter(|node| !other.contains(node));
             missing.copied().collect()
         };
-        let cause = Reason::Followed {
-            joined: without(&new.isr, &old.isr),
-            left: without(&old.isr, &new.isr),
+        let (joined, left): (Vec<_>, Vec<_>) =
+            (without(&new.isr, &old.isr), without(&old.isr, &new.isr));
+        let are_added = left.is_empty() && joined.iter().all(|node| old.is_added_copy(*node));
+        let cause = match &old.moving {
+            Some(moving) if are_added => Reason::Move(moving.reason),
+            _ => Reason::Followed { joined, left },
         };
         self.update_partition(alter.partition, new, cause);
         Outcome::Done
@@ -250,7 +252,7 @@ impl PendingImage<'_> {
             };
             let can_lead = old.isr.contains(&preferred)
                 && self.image.is_active(preferred)
-                && !self.image.has_full_disk(preferred);
+                && !self.image.avoids_leading(preferred);
             if can_lead && old.leader != Some(preferred) {
                 let mut new = Registration::clone(&old);
                 set_leader(&mut new, Some(preferred));

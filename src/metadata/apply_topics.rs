@@ -9,12 +9,14 @@ use quorate_types::{
 };
 
 use crate::apply::PendingImage;
+use crate::apply_marks::describe_settings;
 use crate::broker::BrokerState;
 use crate::cause::Reason;
 use crate::command::{AddPartitions, AlterTopic, CreateTopic, Outcome};
 use crate::election::Unclean;
 use crate::event::{EventKind, EventSubject};
-use crate::partition::{Registration, ReplicaAssignment};
+use crate::features::MOVES_LEVEL;
+use crate::partition::Registration;
 use crate::placement::{Candidates, check_assignment, place_replicas};
 use crate::producers::CLOSED;
 use crate::topic::Topic;
@@ -107,6 +109,10 @@ impl PendingImage<'_> {
             let why = format!("replicas are named for {chosen} partitions instead of {partitions}");
             return Some(refuse(why));
         }
+        let drains = |node: &&NodeId| self.image.broker(**node).is_some_and(|it| !it.mark.stays());
+        if let Some(node) = assignment.iter().flatten().find(drains) {
+            return Some(refuse(format!("broker {node} drains: undrain it first")));
+        }
         let is_active = |node| {
             self.image
                 .brokers
@@ -120,7 +126,7 @@ impl PendingImage<'_> {
     /// The brokers that can get replicas. As in Kafka, one that is down may: otherwise a topic that is created meanwhile
     /// would have too few replicas for good.
     fn candidates(&self) -> Candidates<'_> {
-        let brokers = self.image.brokers.values();
+        let brokers = self.image.brokers.values().filter(|it| it.mark.stays());
         let (active, mut down): (Vec<_>, Vec<_>) =
             brokers.partition(|broker| broker.state == BrokerState::Active);
         if self.image.feature_level < CreateTopic::DOWN_LEVEL {
@@ -165,10 +171,10 @@ impl PendingImage<'_> {
             return Outcome::refused(ErrorCode::InvalidPartitions, message);
         }
         let last_id = TopicPartition::new(topic.id, PartitionId::new(first - 1));
-        let last = self
+        let last: Vec<NodeId> = self
             .image
             .partition(&last_id)
-            .map(|registration| registration.replicas.clone())
+            .map(|registration| registration.target().collect())
             .unwrap_or_default();
         let count = add.partitions - first;
         let factor = u32::try_from(last.len()).unwrap_or(0);
@@ -185,7 +191,7 @@ impl PendingImage<'_> {
             );
             return Outcome::refused(ErrorCode::InvalidReplicationFactor, message);
         }
-        let leader = last.first().map(|replica| replica.node);
+        let leader = last.first().copied();
         let placed = if is_chosen {
             add.assignment.clone()
         } else {
@@ -203,18 +209,14 @@ impl PendingImage<'_> {
     }
 
     fn first_registration(&self, nodes: &[NodeId], settings: &TopicSettings) -> Registration {
-        let assigned = |node: &NodeId| {
-            let broker = self.image.broker(*node)?;
-            Some(ReplicaAssignment {
-                node: *node,
-                directory: broker.directory,
-            })
-        };
         // Some may be down.
-        let active = nodes.iter().filter(|node| self.image.is_active(**node));
-        let isr: Vec<NodeId> = active.copied().collect();
+        let (isr, mut copies): (Vec<_>, Vec<_>) =
+            nodes.iter().partition(|node| self.image.is_active(**node));
+        if self.image.feature_level < MOVES_LEVEL {
+            copies.clear();
+        }
         Registration {
-            replicas: nodes.iter().filter_map(assigned).collect(),
+            replicas: self.assignments(nodes),
             adding: Vec::new(),
             removing: Vec::new(),
             leader: isr.first().copied(),
@@ -229,6 +231,9 @@ impl PendingImage<'_> {
             // No record has been acknowledged yet.
             fsync_established: settings.durability == Durability::Fsync,
             tombstone_horizon: Offset::ZERO,
+            moving: None,
+            moved_at: None,
+            copies,
         }
     }
 
@@ -264,12 +269,7 @@ impl PendingImage<'_> {
         if topic == *old {
             return Outcome::Done;
         }
-        let set = alter
-            .set
-            .iter()
-            .map(|(key, value)| format!("{key}={value}"));
-        let unset = alter.unset.iter().map(|key| format!("{key} by default"));
-        let settings = set.chain(unset).collect::<Vec<_>>().join(", ");
+        let settings = describe_settings(&alter.set, &alter.unset);
         let new_settings = topic.settings.clone();
         let durability_changes = new_settings.durability != old.settings.durability;
         let altered = EventKind::TopicAltered(settings.into());
@@ -282,6 +282,8 @@ impl PendingImage<'_> {
             let Some(old) = self.image.partitions.get(&id).cloned() else {
                 continue;
             };
+            // The minimum may have fallen.
+            self.touched_moves.extend(old.moving.as_ref().map(|_| id));
             let mut new = Registration::clone(&old);
             if new_settings.durability == Durability::PageCache
                 && self.fault != Some(Fault::KeepEstablished)
@@ -310,6 +312,7 @@ impl PendingImage<'_> {
         for partition in 0..topic.partitions {
             let id = TopicPartition::new(topic_id, PartitionId::new(partition));
             self.image.partitions.remove(&id);
+            self.image.moves.remove(&id);
             self.image.history.remove_partition(&id);
         }
         self.remove_topic_from_groups(topic_id);

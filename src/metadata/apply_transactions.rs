@@ -9,7 +9,7 @@ use quorate_types::{
 
 use crate::apply::PendingImage;
 use crate::command::Outcome;
-use crate::features::TRANSACTIONS_LEVEL;
+use crate::features::{MOVES_LEVEL, TRANSACTIONS_LEVEL};
 use crate::transaction_command::{
     EndTransaction, InitTransactions, TransactionChange, TransactionOffsets, TransactionResult,
 };
@@ -23,6 +23,8 @@ const MAX_PRODUCERS: usize = 100_000;
 const MAX_ABORTS: usize = 1_000_000;
 /// The most offsets in one transaction.
 const MAX_OFFSETS: usize = 10_000;
+/// The most memory for the offsets of all open transactions, from [`MOVES_LEVEL`] on. Beyond that, clients wait for others.
+const MAX_STAGED_BYTES: usize = 64 << 20;
 
 type Judged = Result<TransactionResult, ErrorCode>;
 
@@ -145,6 +147,10 @@ impl PendingImage<'_> {
             return Err(ErrorCode::ProducerFenced);
         }
         self.image.transaction_committer(new, self.fault)?;
+        let of_others = self.image.transactions.staged_bytes - producer.staged_bytes();
+        if of_others > MAX_STAGED_BYTES && self.image.feature_level >= MOVES_LEVEL {
+            return Err(ErrorCode::CoordinatorLoadInProgress);
+        }
         let replaced: BTreeSet<_> = new.offsets.iter().map(|offset| offset.partition).collect();
         for staged in producer
             .offsets

@@ -37,6 +37,26 @@ impl DiskState {
     }
 }
 
+/// What a person wants of a broker (OPS-12).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum BrokerMark {
+    /// It has its share of the replicas.
+    #[default]
+    Stays,
+    /// Its replicas move to others.
+    Drains,
+    /// It drains, and is removed when it is empty (OPS-43).
+    Leaves,
+}
+
+impl BrokerMark {
+    /// Whether the broker may get replicas.
+    pub fn stays(&self) -> bool {
+        *self == Self::Stays
+    }
+}
+
 /// A registered broker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -78,9 +98,22 @@ pub struct Broker {
     /// The state of its disk, as it has reported.
     #[serde(default, skip_serializing_if = "DiskState::has_space")]
     pub disk: DiskState,
+    /// Its mark, which a restart keeps.
+    #[serde(default, skip_serializing_if = "BrokerMark::stays")]
+    pub mark: BrokerMark,
 }
 
 impl Broker {
+    /// Whether others should lead if they can: the broker's disk is full, or it drains.
+    pub fn avoids_leading(&self) -> bool {
+        self.disk == DiskState::Full || !self.mark.stays()
+    }
+
+    /// Whether the broker is active and does not drain.
+    pub fn takes_replicas(&self) -> bool {
+        self.state == BrokerState::Active && self.mark.stays()
+    }
+
     /// Whether the broker is fenced and not about to come back.
     pub fn is_gone(&self) -> bool {
         self.state == BrokerState::Fenced && !self.starting

@@ -7,6 +7,8 @@ use std::sync::Arc;
 use quorate_types::NodeId;
 use serde::{Deserialize, Serialize};
 
+use crate::moves::MoveReason;
+
 /// The most bytes that are kept of a text from a proposer, such as the error of a disk.
 const TEXT_MAX: usize = 240;
 
@@ -83,6 +85,8 @@ pub(crate) enum Reason {
     Told { node: NodeId },
     /// Text from a proposer.
     Words(Arc<str>),
+    /// The partition moves, or its leader drains.
+    Move(MoveReason),
 }
 
 /// What a broker did that led to an event.
@@ -94,6 +98,8 @@ pub enum BrokerChange {
     Returned(NodeId),
     /// Its replicas fell behind.
     FellBehind(NodeId),
+    /// Replicas move, as planned.
+    Moved(MoveReason),
 }
 
 impl Cause {
@@ -116,6 +122,7 @@ impl Cause {
             | Reason::Again { node }
             | Reason::Unsure { node }
             | Reason::Preferred { node } => BrokerChange::Returned(*node),
+            Reason::Move(reason) => BrokerChange::Moved(*reason),
             Reason::Followed { joined, left } => match (joined.first(), left.first()) {
                 (_, Some(node)) => BrokerChange::FellBehind(*node),
                 (Some(node), None) => BrokerChange::Returned(*node),
@@ -237,6 +244,7 @@ impl fmt::Display for Cause {
             Reason::Altered => f.write_str("the topic's settings changed"),
             Reason::Told { node } => write!(f, "reported by broker {node}"),
             Reason::Words(text) => f.write_str(text),
+            Reason::Move(reason) => reason.fmt(f),
         }
     }
 }

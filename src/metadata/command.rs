@@ -11,10 +11,11 @@ use quorate_types::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::broker::DiskState;
+use crate::broker::{BrokerMark, DiskState};
 use crate::code_by_name;
 use crate::features::{first_level, is_first_level};
 use crate::group_command::{AlterGroup, OffsetCommit, RefusedItem};
+use crate::moves::ReplicaChange;
 use crate::partition::is_log_start;
 use crate::transaction_command::{TransactionChange, TransactionResult};
 
@@ -433,11 +434,68 @@ pub enum Command {
         /// The entry.
         settled: RaftIndex,
     },
+    /// Sets the targets of moves (OPS-5). A refused change does not affect the others.
+    AlterReplicas {
+        /// At most [`ReplicaChange::MAX_IN_COMMAND`] changes, in order.
+        changes: Vec<ReplicaChange>,
+    },
+    /// A follower reports that it is about to drop its records (OPS-8). Refused if it may be elected.
+    BeginCopy {
+        /// The partition's id.
+        partition: TopicPartition,
+        /// The follower.
+        node: NodeId,
+        /// Its broker epoch.
+        broker_epoch: BrokerEpoch,
+        /// The epoch of the leader that it follows.
+        leader_epoch: LeaderEpoch,
+    },
+    /// A person's unclean election of a replica, even if it is a copy (OPS-8).
+    ElectCopy {
+        /// A partition without a leader, whose topic allows unclean elections.
+        partition: TopicPartition,
+        /// The new leader.
+        node: NodeId,
+    },
+    /// Marks a broker. If it drains or leaves, its leaderships and group shards move at once (OPS-12).
+    MarkBroker {
+        /// The broker.
+        node: NodeId,
+        /// The new mark.
+        mark: BrokerMark,
+    },
+    /// Removes a broker that leaves and has no replicas (OPS-43). The proposer checks that it has no vote.
+    ForgetBroker {
+        /// The broker.
+        node: NodeId,
+        /// The broker's epoch.
+        epoch: BrokerEpoch,
+    },
+    /// Changes settings of the cluster (OPS-29). If one is invalid, none is changed.
+    AlterCluster {
+        /// The new values.
+        set: BTreeMap<String, String>,
+        /// The settings to reset to their defaults.
+        unset: Vec<String>,
+    },
 }
 
 impl Command {
     /// The feature level from which on a report of damage says how far the log went.
     pub const DAMAGED_END_LEVEL: u32 = 5;
+
+    /// Whether the command needs feature level [`crate::MOVES_LEVEL`].
+    pub fn needs_moves_level(&self) -> bool {
+        matches!(
+            self,
+            Self::AlterReplicas { .. }
+                | Self::BeginCopy { .. }
+                | Self::ElectCopy { .. }
+                | Self::MarkBroker { .. }
+                | Self::ForgetBroker { .. }
+                | Self::AlterCluster { .. }
+        )
+    }
 }
 
 /// The reason why a command changed nothing.

@@ -4,14 +4,15 @@
 use imbl::ordmap::DiffItem;
 use quorate_types::{NodeId, PartitionId, TopicPartition};
 
+use crate::features::MOVES_LEVEL;
 use crate::image::MetadataImage;
 
 /// The brokers and partitions that differ between two images.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Delta {
-    /// Brokers that are new or have changed.
+    /// Brokers that are new, have changed or were removed.
     pub brokers: Vec<NodeId>,
-    /// Partitions that are new, or whose registration or topic settings have changed. Sorted.
+    /// Partitions that are new, or whose registration or settings have changed. Sorted.
     pub partitions: Vec<TopicPartition>,
     /// Partitions that were deleted.
     pub deleted: Vec<TopicPartition>,
@@ -45,6 +46,12 @@ impl Delta {
                 DiffItem::Update { new: (id, _), .. } => delta.partitions.push(*id),
                 DiffItem::Remove(id, _) => delta.deleted.push(*id),
             }
+        }
+        if old.feature_level < MOVES_LEVEL && new.feature_level >= MOVES_LEVEL {
+            delta.partitions.extend(new.partitions.keys());
+        }
+        if old.settings.move_bytes != new.settings.move_bytes {
+            delta.partitions.extend(&new.moves);
         }
         delta.partitions.sort_unstable();
         delta.partitions.dedup();

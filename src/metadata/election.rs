@@ -1,7 +1,7 @@
 //! Elects the leaders of partitions (R7) and maintains the ISR and the ELR (R8, KIP-966).
 
 use quorate_config::TopicSettings;
-use quorate_types::{NodeId, Offset, TopicPartition};
+use quorate_types::{Fault, NodeId, Offset, TopicPartition};
 
 use crate::apply::PendingImage;
 use crate::broker::Broker;
@@ -28,15 +28,14 @@ fn elect_among(
     min_isr: usize,
     unclean: bool,
     may_lead: impl Fn(NodeId) -> bool,
-    has_full_disk: impl Fn(NodeId) -> bool,
+    avoids_leading: impl Fn(NodeId) -> bool,
 ) {
     let first = |among: &[NodeId]| {
-        let nodes = registration.replicas.iter().map(|replica| replica.node);
+        let nodes = registration.nodes();
         let mut able = nodes.filter(|node| among.contains(node) && may_lead(*node));
         let first = able.next()?;
-        // Another replica can take records at once.
-        Some(if has_full_disk(first) {
-            able.find(|node| !has_full_disk(*node)).unwrap_or(first)
+        Some(if avoids_leading(first) {
+            able.find(|node| !avoids_leading(*node)).unwrap_or(first)
         } else {
             first
         })
@@ -58,25 +57,27 @@ fn elect_among(
     let last = registration
         .last_known_leader
         .filter(|node| registration.has_replica(*node) && may_lead(*node));
-    let anybody = || {
-        let mut nodes = registration.replicas.iter().map(|replica| replica.node);
-        nodes.find(|node| may_lead(*node))
-    };
     let leader = if unclean {
-        last.or_else(anybody)
+        last.or_else(|| registration.nodes().find(|node| may_lead(*node)))
     } else {
         last.filter(|_| none_is_complete)
     };
-    set_leader(registration, leader);
-    if let Some(elected) = leader {
-        registration.isr = vec![elected];
-        registration.elr.clear();
-        registration.unclean_epoch = Some(registration.leader_epoch);
-        // The new leader may append other records below it.
-        registration.tombstone_horizon = Offset::ZERO;
-        // This leader may have records in its page cache only (R17).
-        registration.fsync_established = false;
+    match leader {
+        Some(elected) => elect_unclean(registration, elected),
+        None => set_leader(registration, None),
     }
+}
+
+/// Makes a replica that may lack acknowledged records the leader and the whole ISR.
+pub(crate) fn elect_unclean(registration: &mut Registration, leader: NodeId) {
+    set_leader(registration, Some(leader));
+    registration.isr = vec![leader];
+    registration.elr.clear();
+    registration.unclean_epoch = Some(registration.leader_epoch);
+    // The new leader may append other records below it.
+    registration.tombstone_horizon = Offset::ZERO;
+    // This leader may have records in its page cache only (R17).
+    registration.fsync_established = false;
 }
 
 /// Sets the leader and starts a new leader epoch, even if the leader stays the same.
@@ -117,9 +118,13 @@ pub(crate) fn remove_from_isr_and_elr(registration: &mut Registration, node: Nod
 }
 
 /// Returns the replicas that are in `nodes`, in the order of assignment and without duplicates.
-fn in_order(registration: &Registration, nodes: &[NodeId]) -> Vec<NodeId> {
-    let replicas = registration.replicas.iter().map(|replica| replica.node);
+pub(crate) fn in_order(registration: &Registration, nodes: &[NodeId]) -> Vec<NodeId> {
+    let replicas = registration.nodes();
     replicas.filter(|node| nodes.contains(node)).collect()
+}
+
+fn has_same_members(one: &[NodeId], other: &[NodeId]) -> bool {
+    one.len() == other.len() && one.iter().all(|node| other.contains(node))
 }
 
 impl PendingImage<'_> {
@@ -132,19 +137,34 @@ impl PendingImage<'_> {
         leaving: Option<NodeId>,
         unclean: Unclean,
     ) {
-        let may_lead = |node| Some(node) != leaving && self.image.is_active(node);
+        // OPS-8: any complete replica is worth waiting for.
+        let has_complete = registration.copies.len() < registration.replicas.len()
+            && self.fault != Some(Fault::ElectAnyCopy);
+        let copies = registration.copies.clone();
+        let may_lead = |node| {
+            Some(node) != leaving
+                && self.image.is_active(node)
+                && !(has_complete && copies.contains(&node))
+        };
         let settings = self.settings(id);
         let min_isr = registration.effective_min_isr(settings);
-        // While a member of the ISR or ELR may come back, or is still shutting down, the partition
-        // waits for it.
-        let is_gone = |node: &NodeId| {
+        let is_unclean = unclean == Unclean::AsSet
+            && settings.unclean_leader_election
+            && self.are_electable_gone(registration, leaving);
+        let avoids_leading = |node| self.image.avoids_leading(node);
+        elect_among(registration, min_isr, is_unclean, may_lead, avoids_leading);
+    }
+
+    /// While a member of the ISR or ELR may come back, or is still shutting down, the partition waits for it.
+    pub(crate) fn are_electable_gone(
+        &self,
+        registration: &Registration,
+        leaving: Option<NodeId>,
+    ) -> bool {
+        let mut members = registration.isr.iter().chain(&registration.elr);
+        members.all(|node| {
             Some(*node) == leaving || self.image.broker(*node).is_none_or(Broker::is_gone)
-        };
-        let mut complete = registration.isr.iter().chain(&registration.elr);
-        let is_unclean =
-            unclean == Unclean::AsSet && settings.unclean_leader_election && complete.all(is_gone);
-        let has_full_disk = |node| self.image.has_full_disk(node);
-        elect_among(registration, min_isr, is_unclean, may_lead, has_full_disk);
+        })
     }
 
     /// Elects a leader if the partition has none. If no replica can lead, nothing changes.
@@ -184,6 +204,13 @@ impl PendingImage<'_> {
     ) {
         let before = self.image.partitions.get(&id).cloned();
         new.partition_epoch = new.partition_epoch.next();
+        new.copies.retain(|node| !new.isr.contains(node));
+        if new.moving.is_some() {
+            self.image.moves.insert(id);
+            self.touched_moves.insert(id);
+        } else if before.as_ref().is_some_and(|old| old.moving.is_some()) {
+            self.image.moves.remove(&id);
+        }
         let epoch = new.leader_epoch;
         let isr = || new.isr.as_slice().into();
         let elected = before
@@ -199,7 +226,7 @@ impl PendingImage<'_> {
             Some(leader) if elected => EventKind::LeaderElected(leader, epoch, isr()),
             None if elected => EventKind::PartitionOffline(epoch, isr()),
             // No event: the change matters only to the protocol.
-            _ if before.is_some_and(|old| old.isr == new.isr) => {
+            _ if before.is_some_and(|old| has_same_members(&old.isr, &new.isr)) => {
                 self.image.partitions.insert(id, new.into());
                 return;
             }

@@ -4,13 +4,14 @@
 use std::fmt;
 use std::sync::Arc;
 
+use quorate_types::words::node_list as listed;
 use quorate_types::{
     BrokerEpoch, LeaderEpoch, NodeId, Offset, RaftIndex, Timestamp, TopicId, TopicName,
     TopicPartition,
 };
 use serde::{Deserialize, Serialize};
 
-use crate::broker::DiskState;
+use crate::broker::{BrokerMark, DiskState};
 use crate::cause::BrokerChange;
 
 /// What an event is about. It is kept in the history of that partition, topic or broker.
@@ -146,6 +147,27 @@ event_kinds! { subject;
     /// Damaged records on a broker's disk were replaced by copies from another replica.
     #[serde(rename = "repaired")]
     DiskRepaired = "disk-repaired", "damaged records on the disk of {subject} are repaired";
+    /// A partition has a new target for its replicas.
+    MoveBegun(before: Box<[NodeId]>, target: Box<[NodeId]>) = "move-begun",
+        "{subject} moves from {} to {}", listed(before), listed(target);
+    /// A partition's target is again what it had before its move.
+    MoveCancelled(before: Box<[NodeId]>) = "move-cancelled", "{subject} moves back to {}", listed(before);
+    /// A partition has the replicas of its target, and no others.
+    MoveEnded(replicas: Box<[NodeId]>) = "move-ended", "{subject} has its replicas on {}", listed(replicas);
+    /// A broker drains, leaves, or does so no longer.
+    BrokerMarked(mark: BrokerMark) = "broker-marked", "{subject} {}", mark_change(*mark);
+    /// A broker is no longer part of the cluster.
+    BrokerRemoved = "broker-removed", "{subject} was removed";
+    /// Settings of the cluster have changed.
+    ClusterAltered(settings: Arc<str>) = "cluster-altered", "{subject}: {settings}";
+}
+
+fn mark_change(mark: BrokerMark) -> &'static str {
+    match mark {
+        BrokerMark::Stays => "takes replicas again",
+        BrokerMark::Drains => "drains",
+        BrokerMark::Leaves => "leaves the cluster",
+    }
 }
 
 fn disk_change(state: DiskState) -> (&'static str, &'static str) {
@@ -154,11 +176,6 @@ fn disk_change(state: DiskState) -> (&'static str, &'static str) {
         DiskState::Low => ("disk-low", "is almost full"),
         DiskState::Full => ("disk-full", "is full: it takes no records"),
     }
-}
-
-fn listed(nodes: &[NodeId]) -> String {
-    let names: Vec<String> = nodes.iter().map(NodeId::to_string).collect();
-    names.join(",")
 }
 
 impl fmt::Display for ClusterEvent {

@@ -8,13 +8,15 @@
 /// The lowest feature level that this binary supports.
 pub const MIN_LEVEL: u32 = 1;
 /// The highest feature level that this binary supports.
-pub const MAX_LEVEL: u32 = 8;
+pub const MAX_LEVEL: u32 = 9;
 /// From this feature level on, nodes send each other pulses, and silence fences a broker before its session ends (M27).
 pub const PULSES_LEVEL: u32 = 6;
 /// From this feature level on, the cluster has users, ACLs and a mode of security (SEC-27).
 pub const SECURITY_LEVEL: u32 = 7;
 /// From this feature level on, there are transactions (TX-1).
 pub const TRANSACTIONS_LEVEL: u32 = 8;
+/// From this feature level on, partitions move, brokers have marks, and registrations list their copies (OPS-5 to OPS-12).
+pub const MOVES_LEVEL: u32 = 9;
 
 /// The image's feature level, which this binary does not support.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -1,6 +1,7 @@
 //! The script of the golden log (`golden_tests.rs`). In it, a small cluster applies and refuses
 //! every command. As on a real node, the proposals depend on the image.
 
+mod moves;
 mod security;
 mod transactions;
 
@@ -162,6 +163,7 @@ pub(crate) fn script<'a>(apply: impl FnMut(Step, LogId) -> MetadataImage + 'a) {
     level_six(&mut life);
     security::level_seven(&mut life);
     transactions::level_eight(&mut life);
+    moves::level_nine(&mut life);
 }
 
 fn brokers_and_topics(life: &mut Life) {

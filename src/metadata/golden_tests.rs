@@ -20,7 +20,7 @@ use crate::golden_script::{Step, script};
 use crate::{Command, Envelope, LogId, MetadataImage, Outcome};
 
 /// The number of commands. Each must be in the log.
-const COMMANDS: usize = 27;
+const COMMANDS: usize = 33;
 
 fn number(command: &Command) -> usize {
     match command {
@@ -51,6 +51,12 @@ fn number(command: &Command) -> usize {
         Command::RequestedBy { .. } => 24,
         Command::AlterTransactions { .. } => 25,
         Command::NoteSettled { .. } => 26,
+        Command::AlterReplicas { .. } => 27,
+        Command::BeginCopy { .. } => 28,
+        Command::ElectCopy { .. } => 29,
+        Command::MarkBroker { .. } => 30,
+        Command::ForgetBroker { .. } => 31,
+        Command::AlterCluster { .. } => 32,
     }
 }
 

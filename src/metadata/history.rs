@@ -155,6 +155,11 @@ impl History {
         })?
     }
 
+    /// Drops the history of a removed broker.
+    pub(crate) fn remove_broker(&mut self, node: NodeId) {
+        self.brokers.remove(&node);
+    }
+
     /// Drops the history of a deleted topic.
     pub(crate) fn remove_topic(&mut self, topic: TopicId) {
         self.topics.remove(&topic);

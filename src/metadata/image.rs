@@ -1,13 +1,15 @@
 //! The metadata image. Its maps are persistent: a clone is cheap, and a new version shares
 //! everything that has not changed.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use imbl::OrdMap;
+use imbl::{OrdMap, OrdSet, Vector};
 use quorate_auth::Security;
+use quorate_config::ClusterSettings;
 use quorate_types::{
-    ClusterId, GroupEpoch, GroupId, GroupShard, NodeId, ProducerEpoch, ProducerId, Timestamp,
-    TopicId, TopicName, TopicPartition,
+    ClusterId, DirectoryId, GroupEpoch, GroupId, GroupShard, NodeId, ProducerEpoch, ProducerId,
+    RaftIndex, Timestamp, TopicId, TopicName, TopicPartition,
 };
 
 use crate::broker::{Broker, BrokerState, DiskState};
@@ -50,6 +52,12 @@ pub struct MetadataImage {
     pub(crate) cluster_uptime: ClusterUptime,
     pub(crate) security: Arc<Security>,
     pub(crate) transactions: Transactions,
+    /// The partitions whose registration has a move.
+    pub(crate) moves: OrdSet<TopicPartition>,
+    /// The directories of removed brokers with the entries that removed them, oldest first.
+    pub(crate) removed_directories: Vector<(DirectoryId, RaftIndex)>,
+    pub(crate) config: Arc<BTreeMap<String, String>>,
+    pub(crate) settings: ClusterSettings,
 }
 
 impl Default for MetadataImage {
@@ -82,6 +90,10 @@ impl MetadataImage {
             cluster_uptime: ClusterUptime::default(),
             security: Arc::default(),
             transactions: Transactions::default(),
+            moves: OrdSet::new(),
+            removed_directories: Vector::new(),
+            config: Arc::default(),
+            settings: ClusterSettings::default(),
         }
     }
 
@@ -114,6 +126,27 @@ impl MetadataImage {
     /// The transactional producers, and the outcomes of their transactions.
     pub fn transactions(&self) -> &Transactions {
         &self.transactions
+    }
+
+    /// The settings of the cluster, including defaults.
+    pub fn settings(&self) -> &ClusterSettings {
+        &self.settings
+    }
+
+    /// The settings of the cluster that people have set.
+    pub fn config(&self) -> &BTreeMap<String, String> {
+        &self.config
+    }
+
+    /// The partitions that move.
+    pub fn moves(&self) -> &OrdSet<TopicPartition> {
+        &self.moves
+    }
+
+    /// The entry that removed the broker with this data directory, if it is one of the last 1,000 removed ones (OPS-43).
+    pub fn removed_at(&self, directory: DirectoryId) -> Option<RaftIndex> {
+        let mut removed = self.removed_directories.iter();
+        removed.find_map(|(known, at)| (*known == directory).then_some(*at))
     }
 
     /// All registered brokers.
@@ -192,7 +225,12 @@ impl MetadataImage {
             .is_some_and(|broker| broker.disk == DiskState::Full)
     }
 
-    pub(crate) fn is_active(&self, node: NodeId) -> bool {
+    pub(crate) fn avoids_leading(&self, node: NodeId) -> bool {
+        self.broker(node).is_some_and(Broker::avoids_leading)
+    }
+
+    /// Whether the broker is registered and may have roles.
+    pub fn is_active(&self, node: NodeId) -> bool {
         self.broker(node)
             .is_some_and(|broker| broker.state == BrokerState::Active)
     }

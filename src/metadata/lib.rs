@@ -13,7 +13,9 @@ mod apply_brokers;
 mod apply_disks;
 mod apply_features;
 mod apply_groups;
+mod apply_marks;
 mod apply_partitions;
+mod apply_replicas;
 mod apply_security;
 mod apply_topics;
 mod apply_transactions;
@@ -50,6 +52,9 @@ mod history;
 #[cfg(test)]
 mod history_tests;
 mod image;
+#[cfg(test)]
+mod move_tests;
+mod moves;
 mod origins;
 mod partition;
 mod placement;
@@ -69,7 +74,7 @@ mod transaction_tests;
 mod transactions;
 
 pub use apply::Applied;
-pub use broker::{Broker, BrokerState, DiskState};
+pub use broker::{Broker, BrokerMark, BrokerState, DiskState};
 pub use cause::{BrokerChange, PROCESS_GONE, VANISHED};
 pub use classic_members::{
     Assignment, ClassicChange, ClassicMember, ClassicMembers, StoredClassicMembers,
@@ -84,8 +89,8 @@ pub use committed_position::CommittedPosition;
 pub use delta::Delta;
 pub use event::{ClusterEvent, EventKind, EventSubject};
 pub use features::{
-    MAX_LEVEL, MIN_LEVEL, PULSES_LEVEL, SECURITY_LEVEL, TRANSACTIONS_LEVEL, UnknownLevel,
-    check_level,
+    MAX_LEVEL, MIN_LEVEL, MOVES_LEVEL, PULSES_LEVEL, SECURITY_LEVEL, TRANSACTIONS_LEVEL,
+    UnknownLevel, check_level,
 };
 pub use group::{
     CommittedOffset, ConsumerMembers, GROUP_SHARDS, Group, GroupMembers, GroupVersion, Member,
@@ -96,6 +101,7 @@ pub use group_command::{
 };
 pub use history::BrokerRecord;
 pub use image::MetadataImage;
+pub use moves::{Move, MoveReason, ReplicaChange};
 pub use partition::{DataLoss, Registration, ReplicaAssignment};
 pub use shared_address::SharedAddress;
 pub use topic::Topic;

@@ -1,8 +1,10 @@
 //! A partition's registration in the image: its replicas, ISR, ELR and leader.
 
 use quorate_config::TopicSettings;
-use quorate_types::{DirectoryId, LeaderEpoch, NodeId, Offset, PartitionEpoch};
+use quorate_types::{DirectoryId, LeaderEpoch, NodeId, Offset, PartitionEpoch, Timestamp};
 use serde::{Deserialize, Serialize};
+
+use crate::moves::{Move, MoveReason};
 
 /// A replica, with the data directory that holds it (KIP-858).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -18,11 +20,11 @@ pub struct ReplicaAssignment {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Registration {
-    /// All replicas. The first is the preferred leader.
+    /// All replicas: the target of a move, then those in `removing`. The first is the preferred leader.
     pub replicas: Vec<ReplicaAssignment>,
-    /// Replicas that a reassignment adds.
+    /// Replicas of the target that the partition did not have when the move began.
     pub adding: Vec<NodeId>,
-    /// Replicas that a reassignment removes.
+    /// Replicas that leave when the move ends.
     pub removing: Vec<NodeId>,
     /// In-sync replicas as committed, in the order of `replicas`.
     pub isr: Vec<NodeId>,
@@ -50,6 +52,15 @@ pub struct Registration {
     /// long ago (R20).
     #[serde(default, skip_serializing_if = "is_log_start")]
     pub tombstone_horizon: Offset,
+    /// The move that is under way (OPS-5).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moving: Option<Move>,
+    /// When a move last began, changed or ended, by its proposer's clock.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moved_at: Option<Timestamp>,
+    /// Replicas that have not been in sync since their logs began empty (OPS-8).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub copies: Vec<NodeId>,
 }
 
 pub(crate) fn is_log_start(offset: &Offset) -> bool {
@@ -85,10 +96,59 @@ impl DataLoss {
 }
 
 impl Registration {
+    /// Whether the partition moves because a person has asked for it.
+    pub fn has_asked_move(&self) -> bool {
+        let moving = self.moving.as_ref();
+        moving.is_some_and(|it| it.reason == MoveReason::Asked)
+    }
+
     /// In-sync replicas that `acks=all` needs: `min.insync.replicas`, or all replicas if there are
-    /// fewer.
+    /// fewer. During a move, those from before it count (OPS-7).
     pub fn effective_min_isr(&self, settings: &TopicSettings) -> usize {
-        (settings.min_insync_replicas as usize).min(self.replicas.len())
+        (settings.min_insync_replicas as usize).min(self.nodes_before().count())
+    }
+
+    /// The brokers of all replicas.
+    pub fn nodes(&self) -> impl Iterator<Item = NodeId> + Clone + '_ {
+        self.replicas.iter().map(|replica| replica.node)
+    }
+
+    /// The brokers of the replicas before the move, or the present ones if there is none.
+    pub fn nodes_before(&self) -> impl Iterator<Item = NodeId> + '_ {
+        let before = self.moving.iter().flat_map(|it| it.before.iter().copied());
+        before.chain(self.nodes().filter(|_| self.moving.is_none()))
+    }
+
+    /// The brokers of the replicas after the move, or the present ones if there is none.
+    pub fn target(&self) -> impl Iterator<Item = NodeId> + Clone + '_ {
+        self.nodes().take(self.replication_factor())
+    }
+
+    /// The number of replicas in the target.
+    pub fn replication_factor(&self) -> usize {
+        self.replicas.len() - self.removing.len()
+    }
+
+    /// Whether a move has added this replica, and it has not been in sync yet. Nothing is wrong with it (OPS-8).
+    pub fn is_added_copy(&self, node: NodeId) -> bool {
+        self.adding.contains(&node) && self.copies.contains(&node)
+    }
+
+    /// The replicas that should be in sync and are not.
+    pub fn out_of_sync(&self) -> impl Iterator<Item = NodeId> + '_ {
+        let nodes = self.nodes();
+        nodes.filter(|node| !self.isr.contains(node) && !self.is_added_copy(*node))
+    }
+
+    /// Whether a replica is in the ISR or the ELR, and so has every acknowledged record.
+    pub fn is_electable(&self, node: NodeId) -> bool {
+        self.isr.contains(&node) || self.elr.contains(&node)
+    }
+
+    pub(crate) fn add_copy(&mut self, node: NodeId) {
+        if !self.copies.contains(&node) {
+            self.copies.push(node);
+        }
     }
 
     /// Whether the unclean election at `epoch` is already recorded as having lost the offsets from

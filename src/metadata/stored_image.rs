@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use quorate_auth::Security;
-use quorate_config::TopicSettings;
+use quorate_config::{ClusterSettings, TopicSettings};
 use quorate_types::{
     ClusterId, DirectoryId, GroupEpoch, GroupShard, NodeId, RaftIndex, TopicId, TopicName,
     TopicPartition,
@@ -58,6 +58,10 @@ pub(crate) struct StoredImage {
     security: Arc<Security>,
     #[serde(default, skip_serializing_if = "StoredTransactions::is_empty")]
     transactions: StoredTransactions,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    removed_directories: Vec<(DirectoryId, RaftIndex)>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    config: BTreeMap<String, String>,
 }
 
 fn is_unset(security: &Security) -> bool {
@@ -76,6 +80,20 @@ struct StoredTopic {
     partitions: u32,
     created: RaftIndex,
     config: BTreeMap<String, String>,
+}
+
+impl StoredTopic {
+    fn load(self, level: u32) -> Topic {
+        Topic {
+            id: self.id,
+            name: self.name,
+            partitions: self.partitions,
+            created: self.created,
+            // Never invalid: settings are checked before the image takes them.
+            settings: TopicSettings::parse(&self.config, level).unwrap_or_default(),
+            config: self.config,
+        }
+    }
 }
 
 impl MetadataImage {
@@ -121,37 +139,17 @@ impl MetadataImage {
             uptime: self.cluster_uptime,
             security: Arc::clone(&self.security),
             transactions: (&self.transactions).into(),
+            removed_directories: self.removed_directories.iter().copied().collect(),
+            config: BTreeMap::clone(&self.config),
         }
     }
 
     pub(crate) fn from_stored(stored: StoredImage) -> Self {
         let level = stored.feature_level;
-        let topics: OrdMap<TopicId, Topic> = stored
-            .topics
-            .into_iter()
-            .map(|topic| {
-                // Never invalid: settings are checked before the image takes them.
-                let settings = TopicSettings::parse(&topic.config, level).unwrap_or_default();
-                let StoredTopic {
-                    id,
-                    name,
-                    partitions,
-                    created,
-                    config,
-                } = topic;
-                (
-                    id,
-                    Topic {
-                        id,
-                        name,
-                        partitions,
-                        created,
-                        settings,
-                        config,
-                    },
-                )
-            })
-            .collect();
+        let each = stored.topics.into_iter();
+        let topics: OrdMap<TopicId, Topic> = each.map(|it| (it.id, it.load(level))).collect();
+        let moving = stored.partitions.iter().filter(|it| it.1.moving.is_some());
+        let moves = moving.map(|(id, _)| *id).collect();
         Self {
             applied: stored.applied,
             hash: stored.hash,
@@ -188,6 +186,10 @@ impl MetadataImage {
             cluster_uptime: stored.uptime,
             security: stored.security,
             transactions: stored.transactions.into(),
+            moves,
+            removed_directories: stored.removed_directories.into(),
+            settings: ClusterSettings::parse(&stored.config).unwrap_or_default(),
+            config: stored.config.into(),
         }
     }
 }

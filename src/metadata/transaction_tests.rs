@@ -8,8 +8,8 @@ use crate::TransactionStatus::{Aborted, Committed, Open, Unknown};
 use crate::group_tests::{alter, commit, group, joins};
 use crate::test_cluster::{Cluster, P0, node, register};
 use crate::{
-    Command, EndTransaction, InitTransactions, Outcome, RegisterBroker, TransactionChange,
-    TransactionOffsets, TransactionResult, TransactionStatus,
+    Command, EndTransaction, InitTransactions, MAX_LEVEL, Outcome, RegisterBroker,
+    TransactionChange, TransactionOffsets, TransactionResult, TransactionStatus,
 };
 
 pub(crate) fn name(id: &str) -> TransactionalId {
@@ -46,12 +46,13 @@ fn cluster() -> Cluster {
     let mut cluster = Cluster::of_three();
     for id in 1..=3 {
         cluster.run(Command::RegisterBroker(RegisterBroker {
-            max_level: 8,
+            max_level: MAX_LEVEL,
             ..register(id, 2, id as u8, 1)
         }));
         cluster.unfence(id);
     }
-    assert_eq!(cluster.run(Command::SetFeature { level: 8 }), Outcome::Done);
+    let raise = Command::SetFeature { level: MAX_LEVEL };
+    assert_eq!(cluster.run(raise), Outcome::Done);
     cluster
 }
 
@@ -123,6 +124,19 @@ fn one_entry_decides_and_a_repeat_gets_the_same_answer() {
         (cluster.status(key), cluster.status(key.next())),
         (Committed, Open)
     );
+}
+
+#[test]
+fn offsets_wait_while_others_have_staged_too_many() {
+    let mut cluster = cluster();
+    let (large, small) = (cluster.begin(init("a")), cluster.begin(init("b")));
+    let mut many = offsets(None, 1);
+    many.offsets[0].metadata = "m".repeat(64 << 20);
+    assert_eq!(cluster.change(Stage(large, many)), Done(large));
+    let busy = Refused(ErrorCode::CoordinatorLoadInProgress);
+    assert_eq!(cluster.change(Stage(small, offsets(None, 2))), busy);
+    cluster.end(large, false);
+    assert_eq!(cluster.change(Stage(small, offsets(None, 2))), Done(small));
 }
 
 #[test]

@@ -42,6 +42,13 @@ pub struct TransactionalProducer {
 }
 
 impl TransactionalProducer {
+    /// About the memory that its staged offsets take.
+    pub(crate) fn staged_bytes(&self) -> usize {
+        const OFFSET_BYTES: usize = 144;
+        let offsets = self.offsets.iter().flat_map(|staged| &staged.offsets);
+        offsets.map(|it| OFFSET_BYTES + it.metadata.len()).sum()
+    }
+
     /// Whether the producer's last transaction was committed; `None` if it has ended none since its init.
     pub fn last_outcome(&self) -> Option<bool> {
         let ended = self.last.filter(|last| last.by != EndedBy::Init);
@@ -106,6 +113,8 @@ pub struct Transactions {
     by_name: OrdMap<TransactionalId, ProducerId>,
     by_use: OrdSet<(ClusterUptime, ProducerId)>,
     by_node: OrdSet<(NodeId, ProducerId)>,
+    /// See [`TransactionalProducer::staged_bytes`].
+    pub(crate) staged_bytes: usize,
 }
 
 impl Transactions {
@@ -194,7 +203,9 @@ impl Transactions {
     /// Adds a producer, or replaces the one with the same first id.
     pub(crate) fn insert(&mut self, new: TransactionalProducer) {
         let (id, stored) = (new.open.producer(), Arc::new(new));
+        self.staged_bytes += stored.staged_bytes();
         if let Some(old) = self.producers.insert(id, Arc::clone(&stored)) {
+            self.staged_bytes -= old.staged_bytes();
             if (&old.name, old.used, old.node) == (&stored.name, stored.used, stored.node) {
                 return;
             }

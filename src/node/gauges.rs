@@ -122,7 +122,7 @@ impl Gauges {
         );
         let registered = |partition: &&&HostedPartition| image.partition(&partition.id);
         let under = led.iter().filter(|partition| {
-            registered(partition).is_some_and(|r| r.isr.len() < r.replicas.len())
+            registered(partition).is_some_and(|r| r.out_of_sync().next().is_some())
         });
         text.single(
             "quorate_partitions_under_replicated",

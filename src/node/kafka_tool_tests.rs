@@ -18,6 +18,7 @@ use crate::tests::{create_of, eventually, plan, reserve_port, start_some, start_
 /// The topic `t` has one partition with records, on one node.
 pub(crate) async fn tools(client: &mut KafkaClient) {
     elections(client).await;
+    reassignments(client).await;
     for version in 1..=4 {
         let topic = DescribableLogDirTopic::default()
             .with_topic(name("t"))
@@ -71,8 +72,6 @@ pub(crate) async fn tools(client: &mut KafkaClient) {
         let expected = [(0, 0), (-1, out_of_range), (-1, unknown)];
         assert!(results.eq(expected), "{deleted:?}");
     }
-    let moving = ListPartitionReassignmentsRequest::default().with_topics(None);
-    assert_eq!(client.call(0, &moving).await.topics, []);
     // A typing error in a group's name creates no group.
     let ghost = || GroupId(text("ghost"));
     let topic = OffsetDeleteRequestTopic::default()
@@ -85,6 +84,44 @@ pub(crate) async fn tools(client: &mut KafkaClient) {
     assert_eq!(refused, ErrorCode::GroupIdNotFound.number());
     let listed = client.call(5, &ListGroupsRequest::default()).await;
     assert!(listed.groups.iter().all(|group| group.group_id != ghost()));
+}
+
+async fn reassignments(client: &mut KafkaClient) {
+    use kafka_protocol::messages::alter_partition_reassignments_request as alter;
+    use kafka_protocol::messages::{AlterPartitionReassignmentsRequest, BrokerId};
+    let target = |number, nodes: Option<&[i32]>| {
+        alter::ReassignablePartition::default()
+            .with_partition_index(number)
+            .with_replicas(nodes.map(|all| all.iter().copied().map(BrokerId).collect()))
+    };
+    let invalid = ErrorCode::InvalidReplicaAssignment;
+    let mut cases = [
+        (target(0, None), ErrorCode::NoReassignmentInProgress),
+        (target(0, Some(&[])), invalid),
+        (target(0, Some(&[-1])), invalid),
+        (target(0, Some(&[1, 1])), invalid),
+        (target(0, Some(&[77])), invalid),
+        (target(700, Some(&[1])), ErrorCode::UnknownTopicOrPartition),
+    ];
+    for version in 0..=1 {
+        let (targets, expected): (Vec<_>, Vec<_>) = cases.iter().cloned().unzip();
+        let topic = alter::ReassignableTopic::default()
+            .with_name(name("t"))
+            .with_partitions(targets);
+        let request = AlterPartitionReassignmentsRequest::default().with_topics(vec![topic]);
+        let answer = client.call(version, &request).await;
+        let codes = answer.responses[0]
+            .partitions
+            .iter()
+            .map(|it| it.error_code);
+        assert!(
+            codes.eq(expected.iter().map(|it| it.number())),
+            "{answer:?}"
+        );
+        cases.reverse();
+    }
+    let moving = ListPartitionReassignmentsRequest::default().with_topics(None);
+    assert_eq!(client.call(0, &moving).await.topics, []);
 }
 
 async fn elections(client: &mut KafkaClient) {

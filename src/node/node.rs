@@ -12,7 +12,7 @@ use metrics::{counter, describe_counter};
 use quorate_broker::{Broker, ShutdownOutcome};
 use quorate_config::NodeSettings;
 use quorate_console::{Metrics, Readiness};
-use quorate_controller::LivenessTiming;
+use quorate_controller::{LivenessTiming, run_planner};
 use quorate_gateway::Gateway;
 use quorate_insight::Insight;
 use quorate_log::DataDirectory;
@@ -87,6 +87,8 @@ enum StopReason {
     /// The data directory is an older copy of itself. The quorum has admitted the node under this new
     /// directory id.
     OlderCopy(DirectoryId),
+    /// The cluster has forgotten this node (OPS-43).
+    Removed(String),
     Failed(NodeError),
 }
 
@@ -207,12 +209,8 @@ impl Node {
         )?;
         tls.set_clock(broker.cluster_clock());
         let (gateway, insight, peers) = gateway_and_insight(&settings, &broker, &handle, &keeper);
-        let edge = Edge::new(
-            gateway.clone(),
-            insight.clone(),
-            peers,
-            edge_config(&settings, tools.log_level.clone()),
-        );
+        let limits = edge_config(&settings, tools.log_level.clone());
+        let edge = Edge::new(gateway.clone(), insight.clone(), peers.clone(), limits);
         let services = NodeServices {
             raft: quorum.service.clone(),
             controller: ControllerService::new(controller),
@@ -223,6 +221,8 @@ impl Node {
         let internal = ServerTask::spawn(|cancel| serve_nodes(nodes, port, services, cancel));
         let readiness = readiness_of(broker.clone());
         let mut helpers = JoinSet::new();
+        let planner = run_planner(handle.clone(), peers, edge.last_plan().clone());
+        spawn_until_cancelled(&mut helpers, &cancel, planner);
         let (reporter, health) = tonic_health::server::health_reporter();
         let health_updates = update_health(reporter, readiness.clone());
         spawn_until_cancelled(&mut helpers, &cancel, health_updates);
@@ -296,8 +296,10 @@ impl Node {
     async fn run_until(mut self, stop: CancellationToken) -> Result<(), NodeError> {
         loop {
             let mut successor = self.quorum.handle.new_directory_id();
+            let mut removal = self.quorum.handle.removal();
             let reason = tokio::select! {
                 () = stop.cancelled() => StopReason::Requested,
+                Ok(why) = removal.wait_for(Option::is_some) => StopReason::Removed(why.clone().unwrap_or_default()),
                 next = successor.wait_for(Option::is_some) => match next.ok().and_then(|id| *id) {
                     Some(id) => StopReason::OlderCopy(id),
                     None => StopReason::Requested,
@@ -315,6 +317,11 @@ impl Node {
                             return Err(NodeError::NotClosed { part, reason });
                         }
                     }
+                }
+                // It has no replicas to hand over. This is no failure, so that a supervisor does not start it again.
+                StopReason::Removed(why) => {
+                    warn!("{why}");
+                    return Ok(());
                 }
                 // No orderly shutdown: the broken part might hang. The next start recovers the logs.
                 StopReason::Failed(error) => {

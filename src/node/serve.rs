@@ -17,6 +17,7 @@ use quorate_proto::v1::cluster_server::ClusterServer;
 use quorate_proto::v1::consumer_server::ConsumerServer;
 use quorate_proto::v1::groups_server::GroupsServer;
 use quorate_proto::v1::producer_server::ProducerServer;
+use quorate_proto::v1::replicas_server::ReplicasServer;
 use quorate_proto::v1::security_server::SecurityServer;
 use quorate_proto::v1::transactions_server::TransactionsServer;
 use quorate_quorum::RaftService;
@@ -116,6 +117,7 @@ fn client_services(edge: &Edge, port: &Port) -> Router {
                 .max_encoding_message_size(MESSAGE_BYTES),
         )
         .add_service(ClusterServer::new(edge.clone()))
+        .add_service(ReplicasServer::new(edge.clone()))
         .add_service(SecurityServer::new(edge.clone()).max_encoding_message_size(MESSAGE_BYTES));
     let set = || {
         tonic_reflection::server::Builder::configure()

@@ -5,13 +5,14 @@ use std::path::{Path, PathBuf};
 use prost::Message;
 
 /// What clients speak; told to them by server reflection.
-const PUBLIC: [&str; 8] = [
+const PUBLIC: [&str; 9] = [
     "quorate/v1/common.proto",
     "quorate/v1/producer.proto",
     "quorate/v1/consumer.proto",
     "quorate/v1/admin.proto",
     "quorate/v1/cluster.proto",
     "quorate/v1/groups.proto",
+    "quorate/v1/replicas.proto",
     "quorate/v1/security.proto",
     "quorate/v1/transactions.proto",
 ];

@@ -18,6 +18,21 @@ pub(crate) fn state_name(state: v1::BrokerState) -> &'static str {
     }
 }
 
+pub(crate) fn mark_name(mark: v1::BrokerMark) -> &'static str {
+    match mark {
+        v1::BrokerMark::Stays => "stays",
+        v1::BrokerMark::Drains => "drains",
+        v1::BrokerMark::Leaves => "leaves",
+    }
+}
+
+pub(crate) fn state_and_mark(broker: &v1::BrokerDescription) -> String {
+    match (state_name(broker.state()), broker.mark()) {
+        (state, v1::BrokerMark::Stays) => state.to_owned(),
+        (state, mark) => format!("{state}, {}", mark_name(mark)),
+    }
+}
+
 pub(crate) fn address(endpoint: Option<&v1::Endpoint>) -> String {
     endpoint.map_or_else(|| "-".to_owned(), |at| format!("{}:{}", at.host, at.port))
 }

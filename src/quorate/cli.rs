@@ -7,6 +7,7 @@ use clap::{Arg, ArgAction, CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 
 use crate::bench_args::BenchCommand;
+use crate::broker::BrokerCommand;
 use crate::cluster_args::ClusterCommand;
 use crate::consume_args::ConsumeArgs;
 use crate::dev_args::DevArgs;
@@ -77,13 +78,23 @@ pub enum Command {
             quorate transaction abort billing-1"
     )]
     Transaction(TransactionCommand),
-    /// Show leaders and in-sync replicas of partitions, and explain their state
+    /// Show leaders and in-sync replicas of partitions, explain their state, and move them
     #[command(
         subcommand,
-        after_help = "Example:\n  quorate partition describe orders --why"
+        after_help = "Examples:\n  \
+            quorate partition describe orders --why\n  \
+            quorate partition reassign orders --to 2,3,4 --wait"
     )]
     Partition(PartitionCommand),
-    /// Show the cluster's health, brokers, quorum and events; change log levels
+    /// List the brokers, and empty or remove one
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  \
+            quorate broker list\n  \
+            quorate broker remove 4 --wait"
+    )]
+    Broker(BrokerCommand),
+    /// Show the cluster's health, quorum, balance and events; change its settings and log levels
     #[command(
         subcommand,
         after_help = "Examples:\n  \

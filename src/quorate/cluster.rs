@@ -6,14 +6,14 @@ use quorate_proto::v1;
 use quorate_types::NodeId;
 use serde_json::{Value, json};
 
-use crate::broker_status::{address, state_name};
+use crate::broker_status::{address, mark_name, state_and_mark, state_name};
 use crate::client::{client, client_failure};
 use crate::cluster_args::ClusterCommand;
 use crate::failure::{Failure, Outcome};
 use crate::global_args::{Global, OutputFormat};
 use crate::logging::DEFAULT_LEVELS;
 use crate::output::{self, Column};
-use crate::{cluster_events, cluster_status, incidents};
+use crate::{balance, cluster_events, cluster_status, incidents};
 
 pub(crate) async fn run(global: &Global, command: ClusterCommand) -> Outcome {
     let client = client(global)?;
@@ -21,6 +21,10 @@ pub(crate) async fn run(global: &Global, command: ClusterCommand) -> Outcome {
         ClusterCommand::Status => cluster_status::run(global, &describe(&client).await?),
         ClusterCommand::Brokers => print_brokers(global, &describe(&client).await?),
         ClusterCommand::Quorum => print_quorum(global, &describe(&client).await?),
+        ClusterCommand::Balance => balance::run(global, &client).await,
+        ClusterCommand::Set { settings, unset } => {
+            balance::set(global, &client, settings, unset).await
+        }
         ClusterCommand::Events { all: true, follow } => cluster_events::run(global, follow).await,
         ClusterCommand::Events { follow, .. } => incidents::run(global, &client, follow).await,
         ClusterCommand::SetFeature { level } => set_feature(global, &client, level).await,
@@ -28,7 +32,7 @@ pub(crate) async fn run(global: &Global, command: ClusterCommand) -> Outcome {
     }
 }
 
-async fn describe(client: &Client) -> Result<v1::DescribeClusterResponse, Failure> {
+pub(crate) async fn describe(client: &Client) -> Result<v1::DescribeClusterResponse, Failure> {
     let described = client.describe_state(true).await;
     described.map_err(|error| client_failure("cannot describe the cluster", &error))
 }
@@ -89,7 +93,7 @@ async fn log_level(
     }
 }
 
-fn print_brokers(global: &Global, cluster: &v1::DescribeClusterResponse) -> Outcome {
+pub(crate) fn print_brokers(global: &Global, cluster: &v1::DescribeClusterResponse) -> Outcome {
     if global.output == OutputFormat::Json {
         let rows: Vec<Value> = cluster
             .brokers
@@ -98,6 +102,7 @@ fn print_brokers(global: &Global, cluster: &v1::DescribeClusterResponse) -> Outc
                 json!({
                     "node_id": broker.node_id,
                     "state": state_name(broker.state()),
+                    "mark": mark_name(broker.mark()),
                     "endpoint": address(broker.endpoint.as_ref()),
                     "internal_endpoint": address(broker.internal_endpoint.as_ref()),
                     "rack": broker.rack,
@@ -114,7 +119,7 @@ fn print_brokers(global: &Global, cluster: &v1::DescribeClusterResponse) -> Outc
     }
     let columns: [Column<v1::BrokerDescription>; 7] = [
         Column::number("NODE", |b| b.node_id.to_string()),
-        Column::words("STATE", |b| state_name(b.state()).to_owned()),
+        Column::words("STATE", state_and_mark),
         Column::words("CLIENTS", |b| address(b.endpoint.as_ref())),
         Column::words("NODES", |b| address(b.internal_endpoint.as_ref())),
         Column::number("LEADS", |b| b.leaders.to_string()),

@@ -3,6 +3,8 @@
 use clap::Subcommand;
 use quorate_types::NodeId;
 
+use crate::parse::setting_pair;
+
 /// `quorate cluster`.
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
@@ -15,6 +17,22 @@ pub enum ClusterCommand {
     /// Show the metadata quorum: leader, voters, observers, and how far each has replicated
     #[command(after_help = "Example:\n  quorate cluster quorum")]
     Quorum,
+    /// Show each broker's share of the load, and the moves that even it out
+    #[command(after_help = "Example:\n  quorate cluster balance")]
+    Balance,
+    /// Show the settings of the cluster, or change them; they apply within a second
+    #[command(after_help = "Examples:\n  \
+        quorate cluster set\n  \
+        quorate cluster set replace-after=30m move-bytes=200MiB\n  \
+        quorate cluster set --unset move-bytes")]
+    Set {
+        /// New values of balance, move-bytes or replace-after
+        #[arg(value_parser = setting_pair, value_name = "KEY=VALUE")]
+        settings: Vec<(String, String)>,
+        /// Reset a setting to its default; repeatable
+        #[arg(long, value_name = "KEY")]
+        unset: Vec<String>,
+    },
     /// Show what happened, as the answering node remembers it: one line for all events of one cause
     #[command(after_help = "Example: watch a failover\n  quorate cluster events --follow")]
     Events {

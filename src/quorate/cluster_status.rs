@@ -44,7 +44,9 @@ impl StatusCounts {
             let min = min_isr(topic);
             let partitions = topic.partitions.iter();
             partitions
-                .filter(|p| !is_offline(p) && in_sync(p) < min.min(p.replicas.len()))
+                .filter(|p| {
+                    !is_offline(p) && in_sync(p) < min.min(p.replicas.len() - p.adding.len())
+                })
                 .count()
         });
         Self {
@@ -53,7 +55,12 @@ impl StatusCounts {
             partitions: partitions().count(),
             offline: partitions().filter(is_offline).count(),
             under_replicated: partitions()
-                .filter(|p| in_sync(p) < p.replicas.len())
+                .filter(|p| {
+                    let is_well = |node| p.isr.contains(node) && active.contains(node);
+                    p.replicas
+                        .iter()
+                        .any(|node| !is_well(node) && !p.adding.contains(node))
+                })
                 .count(),
         }
     }
@@ -102,6 +109,7 @@ fn print_json(cluster: &v1::DescribeClusterResponse, counts: &StatusCounts) -> O
         "warnings": cluster.warnings,
         "feature_level": cluster.feature_level,
         "failure_detection": cluster.failure_detection,
+        "moves": cluster.moves,
         "brokers": cluster.brokers.len(),
         "active_brokers": counts.active_brokers,
         "findings": cluster.findings.iter().map(finding_as_json).collect::<Vec<_>>(),
@@ -146,8 +154,13 @@ fn print_text(cluster: &v1::DescribeClusterResponse, counts: &StatusCounts) -> O
     row("features", &format!("level {}", feature_level(cluster)))?;
     let (active, all) = (counts.active_brokers, cluster.brokers.len());
     row("brokers", &format!("{active} of {all} active"))?;
-    for (number, limit) in cluster.failure_detection.iter().enumerate() {
-        row(if number == 0 { "failover" } else { "" }, limit)?;
+    for (name, lines) in [
+        ("moves", &cluster.moves),
+        ("failover", &cluster.failure_detection),
+    ] {
+        for (number, line) in lines.iter().enumerate() {
+            row(if number == 0 { name } else { "" }, line)?;
+        }
     }
     for (number, (node, storage)) in disks(cluster).enumerate() {
         let name = if number == 0 { "disks" } else { "" };

@@ -5,11 +5,13 @@
 #![warn(clippy::print_stderr, clippy::print_stdout)]
 
 mod acl;
+mod balance;
 mod bench;
 mod bench_args;
 mod bench_failover;
 mod bench_report;
 mod bench_topic;
+mod broker;
 mod broker_status;
 mod cert;
 mod cli;
@@ -54,6 +56,7 @@ mod log_tool;
 mod log_verify;
 mod log_writer;
 mod logging;
+mod moves;
 mod named_clusters;
 mod node_plan;
 mod output;
@@ -65,6 +68,7 @@ mod produce;
 mod produce_args;
 mod produce_input;
 mod reading;
+mod reassign;
 mod record_input;
 mod security;
 mod security_args;
@@ -183,6 +187,7 @@ async fn run(mut global: Global, command: Command) -> Outcome {
         Command::Consume(args) => consume::run(&global, args).await,
         Command::Group(action) => group::run(&global, action).await,
         Command::Transaction(action) => transaction::run(&global, action).await,
+        Command::Broker(action) => broker::run(&global, action).await,
         Command::Cluster(action) => cluster::run(&global, action).await,
         Command::Security(args) => security::run(&global, args.action).await,
         Command::Cert(action) => cert::run(&global, action).await,

@@ -89,6 +89,11 @@ pub fn config_pair(text: &str) -> Result<(String, String), String> {
     pair(text, "min.insync.replicas=2")
 }
 
+/// Parses a setting of the cluster, `key=value`.
+pub fn setting_pair(text: &str) -> Result<(String, String), String> {
+    pair(text, "balance=repair")
+}
+
 /// Parses a record header, `key=value`.
 pub fn header_pair(text: &str) -> Result<(String, String), String> {
     pair(text, "source=web")

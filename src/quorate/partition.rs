@@ -6,19 +6,26 @@ use serde_json::{Value, json};
 
 use crate::broker_status::state_name;
 use crate::client::{client, client_failure, notice_outage};
-use crate::cluster_events;
 use crate::failure::{Failure, Outcome};
 use crate::global_args::{Global, OutputFormat};
 use crate::output::{self, Column};
 use crate::partition_args::PartitionCommand;
 use crate::partition_why::{common, explain};
+use crate::{cluster_events, moves, reassign};
 
 pub(crate) async fn run(global: &Global, command: PartitionCommand) -> Outcome {
-    let PartitionCommand::Describe {
-        topic,
-        partition,
-        why,
-    } = command;
+    match command {
+        PartitionCommand::Describe {
+            topic,
+            partition,
+            why,
+        } => describe(global, topic, partition, why).await,
+        PartitionCommand::Reassign(args) => reassign::run(global, args).await,
+        PartitionCommand::Moves { topic } => moves::run(global, &client(global)?, topic).await,
+    }
+}
+
+async fn describe(global: &Global, topic: String, partition: Option<u32>, why: bool) -> Outcome {
     let what = match partition {
         Some(number) => format!("cannot describe partition {topic}-{number}"),
         None => format!("cannot describe the partitions of topic {topic}"),

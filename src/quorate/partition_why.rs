@@ -88,7 +88,9 @@ pub(crate) fn explain(state: &v1::PartitionState) -> String {
     let offline = common(state).leader.is_none();
     // During an outage of the quorum, nobody can elect the replicas that are in sync.
     let is_outage = state.replicas.iter().any(does_not_answer);
-    let is_concerned = |r: &&v1::ReplicaState| offline && !is_outage || !r.in_sync;
+    let is_concerned = |r: &&v1::ReplicaState| {
+        offline && !is_outage || !r.in_sync && !state.adding.contains(&r.node_id)
+    };
     let concerned = state.replicas.iter().filter(is_concerned);
     lines.extend(concerned.map(|replica| format!("  {}", obstacle(replica))));
     lines.extend(state.advice.iter().map(|advice| format!("  {advice}")));

@@ -90,8 +90,8 @@ pub struct ProduceArgs {
     #[arg(long, value_name = "TEXT")]
     pub null_marker: Option<String>,
 
-    /// Write the whole input or nothing, within --timeout. ID is the transactional id [default:
-    /// quorate-produce- and a random number]
+    /// Write the whole input or nothing. The transaction opens when its first batch is full, and must end
+    /// within --timeout. ID is the transactional id [default: quorate-produce- and a random number]
     #[arg(
         long,
         value_name = "ID",

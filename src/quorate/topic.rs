@@ -168,9 +168,18 @@ async fn list(global: &Global) -> Outcome {
 async fn alter(global: &Global, args: AlterArgs) -> Outcome {
     let name = args.name;
     let what = format!("topic {name} was not altered");
+    if let Some(factor) = args.replication_factor {
+        return crate::reassign::set_factor(global, name, factor, args.options).await;
+    }
+    if args.options.wait || args.options.dry_run {
+        return Err(Failure::usage(
+            what,
+            "--wait and --dry-run need --replication-factor",
+        ));
+    }
     if args.config.is_empty() && args.unset.is_empty() {
         let failure = Failure::usage(what, "no change was given");
-        return Err(failure.hint("add --config KEY=VALUE or --unset KEY"));
+        return Err(failure.hint("add --config KEY=VALUE, --unset KEY or --replication-factor N"));
     }
     let altered = client(global)?
         .alter_topic(&name, args.config.into_iter().collect(), args.unset)

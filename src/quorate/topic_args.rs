@@ -5,6 +5,7 @@ use quorate_config::TopicSettings;
 
 use crate::completion::topics;
 use crate::parse::{config_pair, no_partitions_flag, no_topic_flag};
+use crate::partition_args::MoveOptions;
 
 /// What `--config` of a topic takes, for the help.
 pub(crate) fn topic_settings() -> String {
@@ -102,8 +103,9 @@ pub struct CreateArgs {
 /// `quorate topic alter`.
 #[derive(Debug, Args)]
 #[command(after_help = format!(
-    "Example:\n  \
-    quorate topic alter orders --config min.insync.replicas=1 --unset segment.ms\n\n\
+    "Examples:\n  \
+    quorate topic alter orders --config min.insync.replicas=1 --unset segment.ms\n  \
+    quorate topic alter orders --replication-factor 3 --wait\n\n\
     The topic stays in use meanwhile. Settings: {}.",
     topic_settings()
 ))]
@@ -118,6 +120,13 @@ pub struct AlterArgs {
     /// Never set: the parser refuses every value.
     #[arg(long, hide = true, value_parser = no_partitions_flag)]
     pub partitions: Option<u32>,
+
+    /// Give each partition this many replicas; the cluster chooses the brokers
+    #[arg(long, value_name = "N", conflicts_with_all = ["config", "unset"])]
+    pub replication_factor: Option<u32>,
+
+    #[command(flatten)]
+    pub options: MoveOptions,
 
     /// Set a setting, by Kafka's name; repeatable
     #[arg(long = "config", value_parser = config_pair, value_name = "KEY=VALUE")]

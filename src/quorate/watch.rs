@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::process::Command as Process;
 use tokio::time::sleep;
 
+use crate::broker::BrokerCommand;
 use crate::cli::Command;
 use crate::cluster_args::ClusterCommand;
 use crate::failure::{Failure, Outcome};
@@ -29,13 +30,15 @@ fn is_reading(command: &Command) -> bool {
         Command::Group(action) => {
             matches!(action, GroupCommand::List | GroupCommand::Describe { .. })
         }
-        Command::Partition(PartitionCommand::Describe { .. })
+        Command::Partition(PartitionCommand::Describe { .. } | PartitionCommand::Moves { .. })
+        | Command::Broker(BrokerCommand::List)
         | Command::Transaction(TransactionCommand::List) => true,
         Command::Cluster(action) => matches!(
             action,
             ClusterCommand::Status
                 | ClusterCommand::Brokers
                 | ClusterCommand::Quorum
+                | ClusterCommand::Balance
                 | ClusterCommand::Events { follow: false, .. }
         ),
         Command::Security(args) => args.action.is_none(),

@@ -94,6 +94,8 @@ pub(crate) struct Core {
     pub(crate) leadership: watch::Sender<Leadership>,
     pub(crate) leader: watch::Sender<Option<Leader>>,
     pub(crate) failure: watch::Sender<Option<String>>,
+    /// Set to an explanation when this node was removed from the cluster (OPS-43).
+    pub(crate) removal: watch::Sender<Option<String>>,
     /// Set if this node's directory is an older copy, once the node has joined again under this id.
     pub(crate) new_directory_id: watch::Sender<Option<DirectoryId>>,
     /// Held while this node, as the leader, changes the membership: Raft allows one change at a
@@ -164,6 +166,7 @@ impl Core {
             leadership: watch::Sender::new(Leadership::default()),
             leader: watch::Sender::new(None),
             failure: watch::Sender::new(None),
+            removal: watch::Sender::new(None),
             new_directory_id: watch::Sender::new(None),
             membership_change: tokio::sync::Mutex::default(),
             dead_leader: watch::Sender::new(None),

@@ -138,6 +138,11 @@ impl QuorumHandle {
         self.core.failure.subscribe()
     }
 
+    /// Set once, to an explanation, when this node must stop because it was removed from the cluster (OPS-43).
+    pub fn removal(&self) -> watch::Receiver<Option<String>> {
+        self.core.removal.subscribe()
+    }
+
     /// Call this after the data directory has noted durably that it has seen the metadata log up to
     /// `index` (R9).
     pub fn note_seen(&self, index: RaftIndex) {

@@ -1,5 +1,5 @@
 //! What the leader does for the quorum besides replicating its log: it gives a new cluster its id,
-//! and moves the vote of a lost disk to the disk that has replaced it.
+//! moves the vote of a lost disk to the disk that has replaced it, and drops removed observers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,6 +11,7 @@ use quorate_types::ClusterId;
 
 use crate::core::Core;
 use crate::ids::{Membership, RaftId, RaftLogId};
+use crate::removal::Removals;
 
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(5);
 const BOOTSTRAP_RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -21,6 +22,7 @@ const CAUGHT_UP_ENTRIES: u64 = 100;
 /// Does these duties whenever this node leads, until the member is stopped.
 pub(crate) async fn run_leader_duties(core: Arc<Core>) {
     let mut leadership = core.leadership.subscribe();
+    let mut removals = Removals::default();
     loop {
         let now = *leadership.borrow_and_update();
         let mut interval = VOTER_CHECK_INTERVAL;
@@ -36,6 +38,7 @@ pub(crate) async fn run_leader_duties(core: Arc<Core>) {
                 interval = BOOTSTRAP_RETRY_INTERVAL;
             } else {
                 repair_voters(&core).await;
+                removals.drop_observers(&core).await;
             }
         }
         tokio::select! {

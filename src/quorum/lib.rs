@@ -39,6 +39,7 @@ mod promise_file;
 mod propose;
 mod pulse_exchange;
 mod quorum;
+mod removal;
 mod service;
 mod sled_guard;
 mod sled_tail;

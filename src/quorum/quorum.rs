@@ -25,6 +25,7 @@ use crate::older_copy;
 use crate::outage;
 use crate::peers::Peers;
 use crate::pulse_exchange;
+use crate::removal;
 use crate::service::RaftService;
 use crate::snapshots::Snapshots;
 use crate::state_machine::{Raft, StateMachine};
@@ -150,6 +151,7 @@ fn spawn_tasks(core: &Arc<Core>) -> Vec<JoinHandle<()>> {
         tokio::spawn(leader_duties::run_leader_duties(core.clone())),
         tokio::spawn(membership::find_members(core.clone())),
         tokio::spawn(older_copy::replace_older_copy(core.clone())),
+        tokio::spawn(removal::stop_when_removed(core.clone())),
         tokio::spawn(failover::watch_leader(core.clone())),
         tokio::spawn(outage::explain_outages(core.clone())),
         tokio::spawn(pulse_exchange::exchange_pulses(core.clone())),

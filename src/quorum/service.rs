@@ -24,6 +24,7 @@ use crate::core::{ConfirmError, Core, Leader, WriteResult};
 use crate::ids::{Peer, RaftId, TypeConfig};
 use crate::peers::{MESSAGE_BYTES, cluster_id, raft_id, to_proto};
 use crate::pulse_exchange;
+use crate::removal::refuse_removed;
 
 /// A snapshot is received into memory. No real one is this large.
 const MAX_SNAPSHOT_BYTES: u64 = 1 << 30;
@@ -288,7 +289,7 @@ impl RaftRpc for RaftService {
         request: Request<proto::ReadIndexRequest>,
     ) -> Result<Response<proto::ReadIndexReply>, Status> {
         let _call = self.begin_call()?;
-        raft_id(request.into_inner().sender)?;
+        refuse_removed(&self.core, raft_id(request.into_inner().sender)?)?;
         match self.core.confirm().await {
             Ok(index) => Ok(Response::new(proto::ReadIndexReply { index: index.get() })),
             Err(error @ ConfirmError::NotLeader) => {
@@ -306,6 +307,7 @@ impl RaftRpc for RaftService {
         let join = request.into_inner();
         let id = raft_id(join.sender)?;
         self.check_cluster(join.cluster_id.as_deref())?;
+        refuse_removed(&self.core, id)?;
         // An older copy may still lead until the others elect another leader, and would add itself.
         self.core.peers.age.refuse_older()?;
         let leader_address = self.other_leader()?;

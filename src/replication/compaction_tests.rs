@@ -11,7 +11,7 @@ use crate::Timing;
 use crate::test_cluster::{Cluster, ID};
 
 /// Three replicas of a compacted topic. Each record gets a segment of its own.
-fn compacted(timing: Timing) -> Cluster {
+pub(crate) fn compacted(timing: Timing) -> Cluster {
     let mut cluster = Cluster::with(timing);
     for (name, value) in [
         ("unclean.leader.election.enable", "true"),
@@ -37,7 +37,7 @@ fn split_segments(cluster: &mut Cluster, id: u32) {
 }
 
 /// Writes a value, or a tombstone.
-fn write(cluster: &mut Cluster, key: &str, value: Option<&str>) {
+pub(crate) fn write(cluster: &mut Cluster, key: &str, value: Option<&str>) {
     let mut builder = BatchBuilder::new(Compression::None);
     builder.push(
         Timestamp::from_millis(1),
@@ -49,7 +49,7 @@ fn write(cluster: &mut Cluster, key: &str, value: Option<&str>) {
     cluster.produce_batch(leader, builder.build(), Acks::All);
 }
 
-fn end(cluster: &mut Cluster, id: u32) {
+pub(crate) fn end(cluster: &mut Cluster, id: u32) {
     cluster.kill(id);
     cluster.fence(id);
 }

@@ -4,10 +4,11 @@
 use std::time::Duration;
 
 use quorate_log::{Dir, PartitionLog, ReadError};
-use quorate_types::{Fault, Faults, NodeId};
+use quorate_types::{Fault, Faults};
 
 use crate::events::Event;
-use crate::follower::{ReplicaFollower, begins_inside, has_uncompared_records};
+use crate::follower::ReplicaFollower;
+use crate::follower_checks::{begins_inside, has_uncompared_records, source_to_note};
 use crate::messages::LeaderMessage;
 use crate::replica::{Replica, Role};
 use crate::view::PartitionView;
@@ -23,7 +24,7 @@ impl<D: Dir> Replica<D> {
                 let epoch = registration.leader_epoch;
                 let leads = matches!(role, Role::Leader(leader) if leader.epoch == epoch);
                 let takes_over = registration.leader == Some(self.me) && !leads;
-                takes_over && registration.unclean_epoch == Some(epoch)
+                takes_over && (registration.unclean_epoch == Some(epoch) || self.is_half_copied())
                     || self.log.has_set_aside()
                     || self.may_recover(now, view)
                     || D::Faults::has(Fault::TruncateToHw)
@@ -56,8 +57,7 @@ impl<D: Dir> Replica<D> {
             return false;
         };
         let registration = &view.registration;
-        let is_me = |member: &NodeId| *member == self.me;
-        let electable = registration.isr.iter().any(is_me) || registration.elr.iter().any(is_me);
+        let electable = registration.is_electable(self.me);
         let may =
             !electable || registration.leader_epoch > failed && registration.fsync_established;
         may && self.quorum_report.is_none() && self.disk_backoff.is_over(now)
@@ -78,6 +78,7 @@ impl ReplicaFollower {
                 let leader_start = accepted.log_start.batch;
                 self.lacks_earlier_records(log, leader_start)
                     || has_uncompared_records(log, leader_start)
+                    || source_to_note(log, accepted.clean_end).is_some()
             }
         }
     }

@@ -3,7 +3,7 @@
 use quorate_log::{Dir, PartitionLog};
 use quorate_metadata::Registration;
 use quorate_record::LeaderEpochCache;
-use quorate_types::{LeaderEpoch, NodeId, Offset};
+use quorate_types::{Fault, Faults, LeaderEpoch, NodeId, Offset};
 
 use crate::messages::Subscribe;
 
@@ -78,6 +78,21 @@ pub(crate) fn lacks_replaced_records<D: Dir>(
         && !registration.elr.contains(&from)
         && (subscribe.fetch_offset < compared_end
             || log.clean_end() < followers.tombstones_complete_from)
+}
+
+/// How far the sources of a copy are clean once it also follows a leader with the clean end `leaders` (OPS-10). It has
+/// `noted` so far, and its records end at `end` if it has any.
+pub(crate) fn source_clean_end<F: Faults>(
+    noted: Offset,
+    end: Option<Offset>,
+    leaders: Offset,
+) -> Offset {
+    match end {
+        None => leaders,
+        Some(reached) if reached >= noted => noted,
+        Some(_) if F::has(Fault::NoteHighestCleanEnd) => noted.max(leaders),
+        Some(_) => noted.min(leaders),
+    }
 }
 
 /// Where a follower truncates its log on `Diverged`: the smaller of the leader's end offset and the

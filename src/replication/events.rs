@@ -186,6 +186,8 @@ pub struct ReadTicket<D: Dir> {
     pub(crate) up_to: Offset,
     /// The most bytes to read, unless the first batch is larger.
     pub max: usize,
+    /// The follower is a copy that a move adds, and may hold back its acks (OPS-9).
+    pub is_paced: bool,
 }
 
 /// Is dropped when a follower has acknowledged what was read for it, or no longer waits for it.

@@ -1,7 +1,5 @@
-//! The follower's side: it subscribes, appends and acknowledges batches, and truncates its log
-//! where the histories diverge.
+//! The follower's side: it subscribes, and appends and acknowledges batches.
 
-use std::ops::Range;
 use std::time::Duration;
 
 use quorate_log::{Compacted, Dir, LogError, LogStart, PartitionLog};
@@ -12,16 +10,15 @@ use quorate_types::{
 };
 use tracing::{debug, info, warn};
 
-use crate::divergence::truncation_offset;
+use crate::copying::{CopyPace, CopyReport};
 use crate::events::{Action, Context, Peer, Timing};
-use crate::messages::{
-    Ack, Batches, Diverged, FollowerMessage, LeaderMessage, OutOfRange, Subscribe,
-};
+use crate::follower_checks::{begins_inside, drop_uncompared_records, source_to_note};
+use crate::messages::{Accepted, Ack, Batches, FollowerMessage, LeaderMessage, Subscribe};
 use crate::view::PartitionView;
 
 /// The state of a follower's subscription.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Phase {
+pub(crate) enum Phase {
     /// Subscribes again at this time.
     Delayed(Duration),
     /// Sent `Subscribe` at this time and waits for the answer.
@@ -45,10 +42,10 @@ pub(crate) struct ReplicaFollower {
     pub(crate) leader: NodeId,
     pub(crate) epoch: LeaderEpoch,
     pub(crate) view: PartitionView,
-    phase: Phase,
+    pub(crate) phase: Phase,
     backoff: Duration,
-    leader_high_watermark: Offset,
-    leader_log_start: LogStart,
+    pub(crate) leader_high_watermark: Offset,
+    pub(crate) leader_log_start: LogStart,
     /// The last ack of this subscription. `None` if the leader waits for an ack even without
     /// progress: after `Accepted` and after a heartbeat.
     last_ack: Option<SentAck>,
@@ -57,6 +54,8 @@ pub(crate) struct ReplicaFollower {
     /// Set while this disk is full: the size of the records that did not fit, or 0 if unknown. The
     /// leader sends no records until they fit and this follower subscribes again (R19).
     space_needed: Option<u64>,
+    pub(crate) pace: CopyPace,
+    pub(crate) copy_report: CopyReport,
 }
 
 /// What the caller must do after a message, in addition to the actions.
@@ -71,6 +70,8 @@ pub(crate) enum MessageOutcome {
     /// Report lost records: an unclean election lost what this replica still has. The quorum must
     /// know before the replica truncates its log (R7).
     DataLoss(Box<ReportDataLoss>),
+    /// Report that this replica becomes a copy. The quorum must know before it drops its records (OPS-8).
+    BeginCopy,
 }
 
 impl ReplicaFollower {
@@ -86,6 +87,8 @@ impl ReplicaFollower {
             last_ack: None,
             unacknowledged: 0,
             space_needed: None,
+            pace: CopyPace::default(),
+            copy_report: CopyReport::None,
         }
     }
 
@@ -163,7 +166,11 @@ impl ReplicaFollower {
         let owes_other =
             |last: &SentAck| (last.leo, last.flushed_leo) != (log.log_end(), log.flushed_end());
         let last_ack = self.last_ack.filter(owes_other);
-        let ack = last_ack.map(|last| last.at + timing.heartbeat_interval);
+        let ack = if self.pace.is_holding() {
+            self.pace.due_at(&self.view)
+        } else {
+            last_ack.map(|last| last.at + timing.heartbeat_interval)
+        };
         let space = self
             .space_needed
             .map(|_| ticked_at + timing.heartbeat_interval);
@@ -179,7 +186,7 @@ impl ReplicaFollower {
         self.back_off(timing, now);
     }
 
-    fn back_off(&mut self, timing: &Timing, now: Duration) {
+    pub(crate) fn back_off(&mut self, timing: &Timing, now: Duration) {
         self.phase = Phase::Delayed(now + self.backoff);
         self.backoff = (self.backoff * 2).min(timing.retry_max);
     }
@@ -205,17 +212,7 @@ impl ReplicaFollower {
         let following = matches!(self.phase, Phase::Following(..));
         match message {
             LeaderMessage::Accepted(accepted) => {
-                let leader_start = accepted.log_start.batch;
-                if self.lacks_earlier_records(log, leader_start) {
-                    return self.restart_log(cx, log, leader_start);
-                }
-                // Before the first ack: an ack would count these records as replicated.
-                if let Err(error) = drop_uncompared_records(log, leader_start) {
-                    return MessageOutcome::DiskFailed(error.to_string());
-                }
-                self.phase = Phase::Following(id, cx.now);
-                self.backoff = timing.retry_min;
-                self.last_ack = None;
+                return self.on_accepted(cx, log, timing, &accepted);
             }
             LeaderMessage::Batches(batches) if following => {
                 return self.append(cx, log, timing, batches);
@@ -244,6 +241,32 @@ impl ReplicaFollower {
                 self.back_off(timing, cx.now);
             }
         }
+        MessageOutcome::Done
+    }
+
+    fn on_accepted<D: Dir>(
+        &mut self,
+        cx: &Context<'_>,
+        log: &mut PartitionLog<D>,
+        timing: &Timing,
+        accepted: &Accepted,
+    ) -> MessageOutcome {
+        let leader_start = accepted.log_start.batch;
+        if self.lacks_earlier_records(log, leader_start) {
+            return self.restart_log(cx, log, leader_start);
+        }
+        // Before the first ack: an ack would count these records as replicated.
+        let prepared = drop_uncompared_records(log, leader_start).and_then(|()| {
+            let source = source_to_note(log, accepted.clean_end);
+            source.map_or(Ok(()), |end| log.note_source_clean_end(end))
+        });
+        if let Err(error) = prepared {
+            return MessageOutcome::DiskFailed(error.to_string());
+        }
+        self.phase = Phase::Following(accepted.subscription, cx.now);
+        self.backoff = timing.retry_min;
+        self.last_ack = None;
+        self.copy_report = CopyReport::None;
         MessageOutcome::Done
     }
 
@@ -342,65 +365,6 @@ impl ReplicaFollower {
         }
     }
 
-    /// R15, R20: the leader has already deleted the records that come next here, or compaction has removed some that this log
-    /// needs. Start again with an empty log at the leader's log start.
-    fn on_out_of_range<D: Dir>(
-        &mut self,
-        cx: &Context<'_>,
-        log: &mut PartitionLog<D>,
-        timing: &Timing,
-        message: &OutOfRange,
-    ) -> MessageOutcome {
-        let (partition, start) = (message.partition, message.log_start.batch);
-        let registration = &self.view.registration;
-        let me = self.view.me;
-        // An electable replica is never this far behind, so this image is out of date. Wait for a
-        // newer one.
-        let electable = registration.isr.contains(&me) || registration.elr.contains(&me);
-        if electable {
-            self.back_off(timing, cx.now);
-            return MessageOutcome::Done;
-        }
-        warn!(
-            %partition, %start, end = %log.log_end(),
-            "the leader no longer has all records that this log lacks: restarting with an empty log"
-        );
-        self.restart_log(cx, log, start)
-    }
-
-    /// A log without records agrees with any leader's log. But after an unclean election the leader
-    /// may have records before this log's start. Retention did not delete those here, so this
-    /// replica lacks them (R15).
-    pub(crate) fn lacks_earlier_records<D: Dir>(
-        &self,
-        log: &PartitionLog<D>,
-        log_start: Offset,
-    ) -> bool {
-        let registration = &self.view.registration;
-        let me = self.view.me;
-        registration.unclean_epoch.is_some()
-            && !registration.isr.contains(&me)
-            && !registration.elr.contains(&me)
-            && log.last_record_epoch().is_none()
-            && log.log_end() > log_start
-    }
-
-    /// Empties the log, starts it at `start` and subscribes again.
-    fn restart_log<D: Dir>(
-        &mut self,
-        cx: &Context<'_>,
-        log: &mut PartitionLog<D>,
-        start: Offset,
-    ) -> MessageOutcome {
-        if let Err(error) = log.truncate_fully_and_start_at(start) {
-            return MessageOutcome::DiskFailed(error.to_string());
-        }
-        self.leader_high_watermark = Offset::ZERO;
-        self.leader_log_start = LogStart::default();
-        self.phase = Phase::Delayed(cx.now);
-        MessageOutcome::Done
-    }
-
     /// Follows the leader's positions as far as the own flushed end allows. The high watermark never falls (R10). The
     /// records that the leader has deleted are deleted here, too (R15).
     ///
@@ -446,7 +410,9 @@ impl ReplicaFollower {
         timing: &Timing,
         out: &mut Vec<Action<D>>,
     ) {
-        if let Phase::Following(subscription, _) = self.phase {
+        if self.pace.release(&self.view, cx.now)
+            && let Phase::Following(subscription, _) = self.phase
+        {
             let (leo, flushed_leo) = (log.log_end(), log.flushed_end());
             if !self.owes_ack(log, timing, cx.now) {
                 return;
@@ -473,95 +439,4 @@ impl ReplicaFollower {
             });
         }
     }
-
-    /// R4: truncates the log durably where the histories diverge, and subscribes again.
-    fn truncate_diverged<D: Dir>(
-        &mut self,
-        cx: &Context<'_>,
-        log: &mut PartitionLog<D>,
-        timing: &Timing,
-        diverged: &Diverged,
-    ) -> MessageOutcome {
-        let partition = diverged.partition;
-        let diverges_at = truncation_offset(
-            log.epochs(),
-            log.start().batch,
-            log.log_end(),
-            diverged.epoch,
-            diverged.end_offset,
-        );
-        // Truncation removes whole batches, so the reported loss starts at a batch.
-        let truncate_to = match log.base_of_batch_at(diverges_at.max(log.start().batch)) {
-            Ok(truncate_to) => truncate_to,
-            Err(error) => return MessageOutcome::DiskFailed(error.to_string()),
-        };
-        let registration = &self.view.registration;
-        let unclean = registration
-            .unclean_epoch
-            .filter(|epoch| Some(*epoch) > log.last_record_epoch());
-        if let Some(unclean_epoch) = unclean
-            && truncate_to < log.log_end()
-            && !registration.records_loss(unclean_epoch, truncate_to, log.log_end())
-        {
-            let report = ReportDataLoss {
-                partition,
-                node: self.view.me,
-                broker_epoch: self.view.my_epoch,
-                unclean_epoch,
-                from: truncate_to,
-                to: Some(log.log_end()),
-            };
-            self.back_off(timing, cx.now);
-            return MessageOutcome::DataLoss(Box::new(report));
-        }
-        if diverges_at < log.high_watermark() && unclean.is_none() {
-            return MessageOutcome::Damaged(format!(
-                "the leader's history diverges at {diverges_at}, but records up to {} are committed here",
-                log.high_watermark()
-            ));
-        }
-        info!(%partition, epoch = %self.epoch, from = %log.log_end(), to = %truncate_to, "log truncated");
-        let cut = if diverges_at < truncate_to {
-            // The histories diverge below this log's start, so they share no records.
-            log.truncate_fully_and_start_at(diverges_at)
-        } else if truncate_to < log.compacted().compared_end
-            && !D::Faults::has(Fault::KeepCompacted)
-        {
-            // Compaction has removed older records of the keys that are cut now.
-            log.truncate_fully_and_start_at(Offset::ZERO)
-        } else {
-            log.truncate_to(truncate_to)
-        };
-        if let Err(error) = cut {
-            return MessageOutcome::DiskFailed(error.to_string());
-        }
-        self.leader_high_watermark = Offset::ZERO;
-        self.leader_log_start = LogStart::default();
-        self.phase = Phase::Delayed(cx.now);
-        MessageOutcome::Done
-    }
-}
-
-/// If the leader's log starts exactly at this log's end, the leader accepted a history that it
-/// could not compare. Records here that are not known to be committed may belong to another
-/// history. Delete them before acknowledging or appending anything (R15).
-fn drop_uncompared_records<D: Dir>(
-    log: &mut PartitionLog<D>,
-    log_start: Offset,
-) -> Result<(), LogError> {
-    if has_uncompared_records(log, log_start) {
-        return log.truncate_fully_and_start_at(log_start);
-    }
-    Ok(())
-}
-
-pub(crate) fn has_uncompared_records<D: Dir>(log: &PartitionLog<D>, log_start: Offset) -> bool {
-    log.log_end() == log_start && log.high_watermark() < log_start
-}
-
-/// Whether this log has no records and would begin inside a batch: damage or an unclean election has left it a start that
-/// is not the base offset of a batch. Then it begins anew with that batch.
-pub(crate) fn begins_inside<D: Dir>(log: &PartitionLog<D>, pushed: Range<Offset>) -> bool {
-    let end = log.log_end();
-    pushed.start < end && end < pushed.end && log.last_record_epoch().is_none()
 }

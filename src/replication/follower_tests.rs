@@ -74,6 +74,7 @@ impl Fixture {
             partition: ID,
             subscription: SUBSCRIPTION,
             log_start: LogStart::at_batch(Offset::new(log_start)),
+            clean_end: Offset::ZERO,
         }));
     }
 

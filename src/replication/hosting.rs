@@ -6,10 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_metadata::{Command, Delta, MetadataImage, Registration};
-use quorate_types::{BrokerEpoch, NodeId, ProducerId, TopicName, TopicPartition};
+use quorate_types::{
+    BrokerEpoch, Fault, Faults, NoFaults, NodeId, ProducerId, TopicName, TopicPartition,
+};
 
 use crate::events::{ProposalId, ProposalResult};
 use crate::offline_replicas::OfflineReplicas;
+use crate::turns::CopyTurns;
 use crate::view::PartitionView;
 
 /// What the caller must do, in this order.
@@ -61,18 +64,25 @@ pub struct Hosting {
     to_open: BTreeSet<TopicPartition>,
     is_opening: bool,
     offline: OfflineReplicas,
-    /// Replicas that the directory lists, but whose logs the start could not open.
+    /// Replicas whose logs could not be opened. The directory may list them, or have files of them.
     lost: BTreeSet<TopicPartition>,
-    /// Whether the replicas that are not assigned to this node have been deleted, once per start (R14).
+    /// Whether [`Self::delete_strays`] has run. After that, each image deletes the replicas that it takes away (OPS-14).
     strays_deleted: bool,
     /// The partitions whose leaders wait for the next change of a transactional producer.
     watchers: BTreeMap<ProducerId, BTreeSet<TopicPartition>>,
+    turns: CopyTurns,
+    fault: Option<Fault>,
 }
 
 impl Hosting {
     /// A node that hosts nothing yet. It waits `retry` before it tries to open a log again, and twice as long after
     /// each further failure.
     pub fn new(me: NodeId, retry: Duration) -> Self {
+        Self::new_with::<NoFaults>(me, retry)
+    }
+
+    /// The same with a planted fault, for the simulator.
+    pub fn new_with<F: Faults>(me: NodeId, retry: Duration) -> Self {
         Self {
             me,
             my_epoch: None,
@@ -84,6 +94,8 @@ impl Hosting {
             lost: BTreeSet::new(),
             strays_deleted: false,
             watchers: BTreeMap::new(),
+            turns: CopyTurns::default(),
+            fault: F::planted(),
         }
     }
 
@@ -141,6 +153,7 @@ impl Hosting {
     ) {
         let old = std::mem::replace(&mut self.image, image);
         let delta = Delta::between(&old, &self.image);
+        delta.deleted.iter().for_each(|id| self.turns.remove(id));
         self.delete(delta.deleted, "the topic was deleted", out);
         let mut changed = delta.partitions;
         if !delta.brokers.is_empty() {
@@ -186,24 +199,23 @@ impl Hosting {
         out: &mut Vec<HostingAction>,
     ) {
         self.is_opening = false;
-        let mut open = Vec::new();
+        let ids: Vec<_> = results.iter().map(|(id, _)| *id).collect();
         for (id, result) in results {
             match result {
                 Ok(()) => {
                     self.offline.remove(&id);
+                    self.lost.remove(&id);
                     self.replicas.insert(id, LogPhase::Open);
-                    open.push(id);
                 }
                 Err(OpenFailure { can_retry, reason }) => {
                     self.replicas.remove(&id);
+                    self.lost.insert(id);
                     self.offline.on_failure(id, now, can_retry, reason);
                     self.report_offline(id, out);
                 }
             }
         }
-        // The topic may have been deleted meanwhile.
-        self.delete_unassigned(&open, out);
-        self.update(&open, now, out);
+        self.update(&ids, now, out);
     }
 
     /// The logs of an [`HostingAction::Delete`] are marked as deleted. Creates new ones if the partitions are assigned
@@ -230,10 +242,10 @@ impl Hosting {
         self.offline.on_proposal_result(partition, id, result);
     }
 
-    /// Tries to open the logs again that could not be opened, and reports them, if it is time.
+    /// Tries to open the logs again that could not be opened, reports them, and begins copies, if it is time.
     pub fn tick(&mut self, now: Duration, out: &mut Vec<HostingAction>) {
         let due = self.offline.due(now);
-        if due.is_empty() {
+        if due.is_empty() && self.turns.next_at.is_none_or(|at| at > now) {
             return;
         }
         self.update(&due, now, out);
@@ -248,14 +260,36 @@ impl Hosting {
         PartitionView::of(&self.image, id, self.me, self.my_epoch)
     }
 
-    /// Passes replicas their current registrations, and has the logs of missing ones created.
+    /// Passes replicas their current registrations, has the logs of missing ones created, and deletes those that have left.
     fn update(&mut self, ids: &[TopicPartition], now: Duration, out: &mut Vec<HostingAction>) {
+        if self.knows_strays() {
+            self.delete_unassigned(ids, out);
+        }
         for id in ids {
+            let registration = self.image.partition(id);
+            let copy = registration.filter(|it| it.is_added_copy(self.me));
+            match copy {
+                Some(added) => {
+                    let has_log = self.replicas.get(id) == Some(&LogPhase::Open);
+                    self.turns.update(*id, added, has_log, now);
+                }
+                None => self.turns.remove(id),
+            }
+            let waits = copy.is_some() && !self.turns.has_begun(id);
             match self.replicas.get(id) {
                 Some(LogPhase::Open) => out.push(HostingAction::View(*id)),
-                Some(LogPhase::Opening | LogPhase::Deleting) => {}
-                None if is_assigned(&self.image, id, self.me) => self.add_missing(*id, now, out),
-                None => {}
+                None if !waits && is_assigned(&self.image, id, self.me) => {
+                    self.add_missing(*id, now, out);
+                }
+                None | Some(LogPhase::Opening | LogPhase::Deleting) => {}
+            }
+        }
+        // An older image may show moves that have ended long ago.
+        if self.knows_strays() {
+            for id in self.turns.begin(now, self.fault == Some(Fault::KeepTurn)) {
+                if !self.replicas.contains_key(&id) {
+                    self.add_missing(id, now, out);
+                }
             }
         }
         if self.is_opening || self.to_open.is_empty() {
@@ -312,30 +346,25 @@ impl Hosting {
         });
     }
 
-    /// Deletes those of these replicas that are hosted, or that wait for their logs.
+    /// Deletes those of these replicas that are hosted, wait for their logs, or have lost them.
     fn delete(
         &mut self,
         ids: impl IntoIterator<Item = TopicPartition>,
         why: &'static str,
         out: &mut Vec<HostingAction>,
     ) {
-        let is_here = |id: &TopicPartition| {
-            self.to_open.remove(id) || self.replicas.get(id) == Some(&LogPhase::Open)
+        let is_here = |id: &TopicPartition| match self.replicas.get(id) {
+            Some(phase) => self.to_open.remove(id) || *phase == LogPhase::Open,
+            None => self.lost.contains(id),
         };
-        let here = ids.into_iter().filter(is_here).collect();
-        self.delete_logs(here, why, out);
-    }
-
-    fn delete_logs(
-        &mut self,
-        ids: BTreeSet<TopicPartition>,
-        why: &'static str,
-        out: &mut Vec<HostingAction>,
-    ) {
-        if !ids.is_empty() {
-            let deleting = ids.iter().map(|id| (*id, LogPhase::Deleting));
-            self.replicas.extend(deleting);
-            out.push(HostingAction::Delete(ids, why));
+        let here: BTreeSet<_> = ids.into_iter().filter(is_here).collect();
+        for id in &here {
+            self.lost.remove(id);
+            self.offline.remove(id);
+            self.replicas.insert(*id, LogPhase::Deleting);
+        }
+        if !here.is_empty() {
+            out.push(HostingAction::Delete(here, why));
         }
     }
 
@@ -345,26 +374,19 @@ impl Hosting {
         self.delete(strays.copied(), "this node is not one of its replicas", out);
     }
 
-    /// Deletes replicas that are not assigned to this node. Only an image that includes this broker's
-    /// registration can tell (R14).
-    fn delete_strays(&mut self, out: &mut Vec<HostingAction>) {
+    /// Only an image that includes this broker's registration can tell that a replica is not assigned to it (R14).
+    fn knows_strays(&self) -> bool {
         let applied = self.image.applied().index.get();
-        let reached = self.my_epoch.is_some_and(|epoch| applied >= epoch.get());
-        if !reached {
-            return;
+        self.my_epoch.is_some_and(|epoch| applied >= epoch.get())
+            || self.fault == Some(Fault::DeleteByOldImage)
+    }
+
+    /// Deletes the replicas that the start has found and that are not assigned to this node.
+    fn delete_strays(&mut self, out: &mut Vec<HostingAction>) {
+        if self.knows_strays() && !std::mem::replace(&mut self.strays_deleted, true) {
+            let all: Vec<_> = self.replicas.keys().chain(&self.lost).copied().collect();
+            self.delete_unassigned(&all, out);
         }
-        let (image, me) = (&self.image, self.me);
-        self.offline.retain(|id| is_assigned(image, id, me));
-        if self.strays_deleted {
-            return;
-        }
-        self.strays_deleted = true;
-        let all: Vec<_> = self.replicas.keys().copied().collect();
-        self.delete_unassigned(&all, out);
-        // The directory forgets lost logs of partitions that are no longer assigned to this node.
-        let mut lost = std::mem::take(&mut self.lost);
-        lost.retain(|id| !self.replicas.contains_key(id) && !is_assigned(&self.image, id, self.me));
-        self.delete_logs(lost, "its log was lost", out);
     }
 }
 

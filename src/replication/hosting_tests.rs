@@ -20,7 +20,7 @@ fn image(cluster: &Cluster) -> (Arc<MetadataImage>, BrokerEpoch) {
 }
 
 /// The logs to open, and those to delete.
-fn logs(actions: Vec<HostingAction>) -> (Vec<TopicPartition>, Vec<TopicPartition>) {
+pub(crate) fn logs(actions: Vec<HostingAction>) -> (Vec<TopicPartition>, Vec<TopicPartition>) {
     let (mut open, mut delete) = (Vec::new(), Vec::new());
     for action in actions {
         match action {

@@ -11,7 +11,7 @@ use quorate_types::{
     Timestamp,
 };
 
-use crate::divergence::{History, find_divergence, lacks_replaced_records};
+use crate::divergence::{History, find_divergence, lacks_replaced_records, source_clean_end};
 use crate::events::{Action, Context, Peer, ProposalId, ReadPermit, RequestId, StreamId, Timing};
 use crate::messages::{
     Accepted, Ack, Diverged, LeaderMessage, OutOfRange, Subscribe, SubscriptionError,
@@ -51,6 +51,8 @@ pub(crate) struct Subscription {
     pub(crate) full_disk: Option<u64>,
     /// Since when it has records that it has not flushed, or when it last flushed some of them.
     pub(crate) flushing_since: Option<Duration>,
+    /// The follower began without records, and has copied only from logs that were clean up to here (OPS-10).
+    pub(crate) source_clean_end: Offset,
 }
 
 /// Batches that were pushed to a follower.
@@ -86,7 +88,18 @@ impl Subscription {
             since: now,
             full_disk: subscribe.full_disk,
             flushing_since: None,
+            source_clean_end: source_clean_end::<D::Faults>(
+                subscribe.compacted.unwrap_or_default().source_clean_end,
+                subscribe.last_fetched_epoch.map(|_| subscribe.fetch_offset),
+                log.clean_end(),
+            ),
         }
+    }
+
+    /// Whether the follower may have old records whose tombstones it would never get (R20).
+    pub(crate) fn lacks_tombstones<F: Faults>(&self, horizon: Offset) -> bool {
+        let is_excused = self.source_clean_end > Offset::ZERO && F::has(Fault::HorizonPassesCopy);
+        self.next.max(self.source_clean_end) < horizon && !is_excused
     }
 
     /// When the last beat was sent that confirms this subscription.
@@ -98,8 +111,6 @@ impl Subscription {
 
 /// What the leader knows about one replica.
 pub(crate) struct Follower {
-    /// Since when it copies this leader's log, if it had no records then.
-    pub(crate) copies_since: Option<Duration>,
     pub(crate) subscription: Option<Subscription>,
     /// When the last ack arrived. It shows that the connection works in both directions.
     pub(crate) last_ack: Duration,
@@ -197,10 +208,6 @@ pub(crate) struct ReplicaLeader<F> {
     pub(crate) settled_start: Offset,
     /// An offset up to which all members of the maximal ISR are compacted, and since when.
     pub(crate) clean_since: Option<(Offset, Duration)>,
-    /// The last of them that was proposed as the tombstone horizon.
-    pub(crate) proposed_horizon: Option<(Offset, Duration)>,
-    /// Since when this log is compacted up to the present tombstone horizon, at the latest.
-    pub(crate) horizon_since: Duration,
     /// Below this offset, this log may have lost tombstones before the last unclean election, which has reset the tombstone
     /// horizon.
     pub(crate) unclean_horizon: Offset,
@@ -222,8 +229,6 @@ impl<F: Faults> ReplicaLeader<F> {
             outcome_unknown: false,
             settled_start: Offset::ZERO,
             clean_since: None,
-            proposed_horizon: None,
-            horizon_since: Duration::ZERO,
             unclean_horizon: Offset::ZERO,
             transactions: WatchedTransactions::default(),
             _faults: PhantomData,
@@ -249,13 +254,6 @@ impl<F: Faults> ReplicaLeader<F> {
         {
             self.clean_since = None;
         }
-        let horizon = view.registration.tombstone_horizon;
-        if horizon != self.view.registration.tombstone_horizon {
-            let proposed = self
-                .proposed_horizon
-                .filter(|(offset, _)| *offset == horizon);
-            self.horizon_since = proposed.map_or(now, |(_, since)| since);
-        }
         self.view = view;
         self.sync_followers(log_end, now);
     }
@@ -273,7 +271,6 @@ impl<F: Faults> ReplicaLeader<F> {
             self.followers
                 .entry(replica.node)
                 .or_insert_with(|| Follower {
-                    copies_since: None,
                     subscription: None,
                     last_ack: now,
                     caught_up_at: now,
@@ -433,11 +430,8 @@ impl<F: Faults> ReplicaLeader<F> {
         // The new subscription replaces all earlier positions of the follower, even higher ones.
         follower.subscription = None;
         let compared = find_divergence(subscribe, log.epochs(), log.start().batch, log.log_end());
-        if subscribe.last_fetched_epoch.is_none() {
-            follower.copies_since = Some(cx.now);
-        }
-        let is_copy = follower.copies_since >= Some(self.horizon_since);
-        let lacks_tombstones = subscribe.fetch_offset < horizon && !is_copy;
+        let accepted = Subscription::new(stream, subscribe, log, cx.now);
+        let lacks_tombstones = accepted.lacks_tombstones::<F>(horizon);
         let registration = &self.view.registration;
         let lacks_replaced =
             lacks_replaced_records(registration, from, may_be_in_isr, subscribe, log)
@@ -461,11 +455,12 @@ impl<F: Faults> ReplicaLeader<F> {
             }),
             History::Agrees => {
                 follower.catch_up_target = (log.log_end(), cx.now);
-                follower.subscription = Some(Subscription::new(stream, subscribe, log, cx.now));
+                follower.subscription = Some(accepted);
                 LeaderMessage::Accepted(Accepted {
                     partition,
                     subscription: id,
                     log_start: log.start(),
+                    clean_end: log.clean_end(),
                 })
             }
         };

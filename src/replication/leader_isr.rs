@@ -5,17 +5,12 @@ use std::time::Duration;
 
 use quorate_log::{Dir, PartitionLog};
 use quorate_metadata::{AlterPartition, Command};
+use quorate_types::words::node_list;
 use quorate_types::{Durability, Fault, Faults, NodeId, Offset, TopicPartition};
 use tracing::{info, warn};
 
 use crate::events::{Action, Context, ProduceError, ProposalId, ProposalResult, Timing};
 use crate::leader::{Proposal, ReplicaLeader};
-
-/// Formats nodes for log lines: `1,2,3`.
-pub(crate) fn format_nodes<'a>(nodes: impl IntoIterator<Item = &'a NodeId>) -> String {
-    let names: Vec<String> = nodes.into_iter().map(ToString::to_string).collect();
-    names.join(",")
-}
 
 impl<F: Faults> ReplicaLeader<F> {
     fn is_caught_up<D: Dir>(
@@ -34,7 +29,7 @@ impl<F: Faults> ReplicaLeader<F> {
     /// R6: whether this leader should resign because its followers do not reach it. True if it
     /// reaches fewer replicas than writes need, and enough other brokers are alive to do without
     /// it, one of them in the ELR. A follower reaches the leader if it has sent an ack within
-    /// `silence`, even if it lags.
+    /// `silence`, even if it lags. A copy does not count: it may take hours to be in sync (OPS-8).
     pub(crate) fn is_cut_off(&self, cx: &Context<'_>, silence: Duration) -> bool {
         let registration = &self.view.registration;
         let minimum = registration.effective_min_isr(&self.view.settings);
@@ -49,6 +44,7 @@ impl<F: Faults> ReplicaLeader<F> {
                 .get(**node)
                 .map(|follower| follower.heard_at(cx));
             heard_at.is_some_and(|at| cx.now.saturating_sub(at) <= silence)
+                && !registration.copies.contains(node)
         };
         let reached = 1 + living.iter().filter(reaches).count();
         let mut eligible = registration.elr.iter();
@@ -142,7 +138,7 @@ impl<F: Faults> ReplicaLeader<F> {
             self.note_slow_followers(cx, &isr, log, timing);
             let present = &self.view.registration.isr;
             info!(
-                %partition, epoch = %self.epoch, from = %format_nodes(present), to = %format_nodes(&isr), establish,
+                %partition, epoch = %self.epoch, from = %node_list(present), to = %node_list(&isr), establish,
                 "proposing a new ISR"
             );
             self.proposed_members.extend(isr);

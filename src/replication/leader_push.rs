@@ -25,15 +25,14 @@ impl<F: Faults> ReplicaLeader<F> {
         out: &mut Vec<Action<D>>,
     ) {
         let horizon = self.view.registration.tombstone_horizon;
-        for follower in self.followers.values_mut() {
+        for (node, follower) in &mut self.followers {
             let Some(subscription) = &mut follower.subscription else {
                 continue;
             };
-            // It may have old records whose tombstones it would never get (R20).
-            let lacks_tombstones =
-                subscription.next < horizon && follower.copies_since < Some(self.horizon_since);
+            let lacks_tombstones = subscription.lacks_tombstones::<F>(horizon);
             if subscription.next >= log.start().batch && !lacks_tombstones {
-                subscription.push(cx, partition, log, timing, out);
+                let is_paced = self.view.registration.is_added_copy(*node);
+                subscription.push(cx, partition, log, timing, is_paced, out);
                 continue;
             }
             // R15: this follower must begin anew.
@@ -154,6 +153,7 @@ impl Subscription {
         partition: TopicPartition,
         log: &PartitionLog<D>,
         timing: &Timing,
+        is_paced: bool,
         out: &mut Vec<Action<D>>,
     ) {
         if self.full_disk.is_some() {
@@ -181,6 +181,7 @@ impl Subscription {
                 from: self.next,
                 up_to,
                 max,
+                is_paced,
             }));
         }
     }
@@ -204,6 +205,7 @@ impl Subscription {
                 Offset::ZERO
             },
             copied_at: LeaderEpoch::ZERO,
+            source_clean_end: Offset::ZERO,
             ..known
         });
         self.next = to;

@@ -9,6 +9,7 @@ mod beats_tests;
 mod compaction;
 #[cfg(test)]
 mod compaction_tests;
+mod copying;
 mod deadlines;
 mod disk_backoff;
 mod disk_steps;
@@ -20,6 +21,8 @@ mod events;
 mod failover_tests;
 mod fetch;
 mod follower;
+mod follower_checks;
+mod follower_restart;
 #[cfg(test)]
 mod follower_tests;
 mod hosting;
@@ -38,6 +41,8 @@ mod leader_transactions;
 #[cfg(test)]
 mod loss_tests;
 mod messages;
+#[cfg(test)]
+mod move_tests;
 mod offline_replicas;
 #[cfg(test)]
 mod produce_tests;
@@ -56,10 +61,12 @@ mod settlement;
 mod tenure;
 #[cfg(test)]
 mod test_cluster;
+mod turns;
 mod view;
 mod watched_transactions;
 
 pub use beats::{Beats, DueBeats};
+pub use copying::NodeCounters;
 pub use events::{
     Action, Context, Event, NoStreams, Peer, Produce, ProduceError, Produced, ProposalId,
     ProposalResult, ReadDone, ReadPermit, ReadTicket, RequestId, Status, StreamId, Streams, Timing,

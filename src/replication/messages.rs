@@ -97,6 +97,8 @@ pub struct Accepted {
     pub partition: TopicPartition,
     pub subscription: SubscriptionId,
     pub log_start: LogStart,
+    /// How far the leader's log is compacted (OPS-10). 0 from an older version.
+    pub clean_end: Offset,
 }
 
 /// Batches, byte for byte as in the leader's log.

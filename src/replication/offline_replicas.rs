@@ -164,14 +164,9 @@ impl OfflineReplicas {
         }
     }
 
-    /// Removes a replica that is hosted now.
+    /// Removes a replica that is hosted now, or no longer assigned to this node.
     pub(crate) fn remove(&mut self, id: &TopicPartition) {
         self.replicas.remove(id);
-    }
-
-    /// Forgets replicas that are no longer assigned to this node.
-    pub(crate) fn retain(&mut self, mut is_assigned: impl FnMut(&TopicPartition) -> bool) {
-        self.replicas.retain(|id, _| is_assigned(id));
     }
 }
 

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use quorate_log::{Dir, LogOptions, PartitionLog};
@@ -12,6 +11,7 @@ use quorate_types::{LeaderEpoch, NodeId, Offset, RaftIndex, SubscriptionId, Topi
 use tracing::debug;
 
 use crate::compaction::CompactionCheck;
+use crate::copying::NodeCounters;
 use crate::disk_backoff::DiskBackoff;
 use crate::events::{Action, Context, Event, ProposalId, Status, StreamId, Timing};
 use crate::follower::ReplicaFollower;
@@ -74,7 +74,7 @@ pub struct Replica<D: Dir> {
     /// The last logged read error of the only in-sync replica.
     pub(crate) logged_read_error: Option<String>,
     pub(crate) me: NodeId,
-    next_subscription_id: Arc<AtomicU64>,
+    pub(crate) counters: Arc<NodeCounters>,
     /// Followers that subscribed at a leader epoch that this node's image does not show yet. They are
     /// answered when a newer image arrives.
     pub(crate) parked: BTreeMap<NodeId, (StreamId, Subscribe)>,
@@ -93,14 +93,13 @@ pub struct Replica<D: Dir> {
 }
 
 impl<D: Dir> Replica<D> {
-    /// A replica without a role. All replicas of a process share `next_subscription_id`, so that no id
-    /// is used twice.
+    /// A replica without a role.
     pub fn new(
         me: NodeId,
         id: TopicPartition,
         log: PartitionLog<D>,
         timing: Timing,
-        next_subscription_id: Arc<AtomicU64>,
+        counters: Arc<NodeCounters>,
     ) -> Self {
         Self {
             id,
@@ -108,7 +107,8 @@ impl<D: Dir> Replica<D> {
             timing,
             role: Role::Idle,
             view: None,
-            next_proposal: ProposalId::default(),
+            // Outcomes may still arrive for an earlier replica of this partition.
+            next_proposal: ProposalId(counters.next_id() << 32),
             quorum_report: None,
             flushing_since: None,
             holds_back_since: None,
@@ -122,7 +122,7 @@ impl<D: Dir> Replica<D> {
             loss_reported_at: None,
             logged_read_error: None,
             me,
-            next_subscription_id,
+            counters,
             parked: BTreeMap::new(),
             next_deadline: None,
             ticked_at: Duration::ZERO,
@@ -220,6 +220,8 @@ impl<D: Dir> Replica<D> {
                     follower.on_stream_closed(&timing, cx.now);
                 }
             }
+            // It belongs to a log that this partition had here before a move.
+            Event::Flushed(done) if done.log != self.log.instance() => {}
             Event::Flushed(done) => self.on_flush(cx, done, out),
             Event::Read(done) => self.on_read(cx, done, out),
             Event::Unreadable(damage) => self.on_unreadable(cx, damage, out),
@@ -328,8 +330,7 @@ impl<D: Dir> Replica<D> {
             Role::Follower(follower) => {
                 follower.ack_if_due(cx, self.id, &self.log, &self.timing, out);
                 if follower.subscribes_at(cx, &self.timing) <= cx.now {
-                    let id = self.next_subscription_id.fetch_add(1, Ordering::Relaxed);
-                    let subscription = SubscriptionId::new(id);
+                    let subscription = SubscriptionId::new(self.counters.next_id());
                     follower.subscribe(cx, self.id, &self.log, subscription, out);
                 }
             }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_log::{Dir, LogError, PartitionLog};
-use quorate_types::{Faults, NodeId, Offset};
+use quorate_types::{Fault, Faults, NodeId, Offset};
 use tracing::warn;
 
 use crate::compaction::find_due;
@@ -143,7 +143,6 @@ impl<F: Faults> ReplicaLeader<F> {
         let registration = &self.view.registration;
         if registration.tombstone_horizon < self.unclean_horizon {
             // This log has been without these tombstones for long, and no other replica is in sync yet.
-            self.proposed_horizon = Some((self.unclean_horizon, Duration::ZERO));
             return Some(self.unclean_horizon);
         }
         if !self.view.settings.cleanup.compacts || !registration.elr.is_empty() {
@@ -156,6 +155,13 @@ impl<F: Faults> ReplicaLeader<F> {
                 clean = clean.min(self.acked_clean_end(node).unwrap_or_default());
             }
         }
+        // OPS-10: a copy would have to begin anew, or to compact everything again.
+        let lives = |node: &&NodeId| self.view.eligible_epoch(**node).is_some();
+        let copies = registration.copies.iter().filter(lives);
+        for node in copies.filter(|_| !F::has(Fault::HorizonPassesCopy)) {
+            let noted = self.subscription(*node).map(|it| it.source_clean_end);
+            clean = clean.min(noted.max(self.acked_clean_end(*node)).unwrap_or_default());
+        }
         let horizon = registration.tombstone_horizon;
         if clean <= horizon {
             self.clean_since = None;
@@ -164,11 +170,7 @@ impl<F: Faults> ReplicaLeader<F> {
         let is_next = |(offset, _): &(Offset, Duration)| *offset > horizon && *offset <= clean;
         let known = self.clean_since.filter(is_next);
         let (offset, since) = *self.clean_since.insert(known.unwrap_or((clean, cx.now)));
-        if cx.now < since + self.tombstone_retention() {
-            return None;
-        }
-        self.proposed_horizon = Some((offset, since));
-        Some(offset)
+        (cx.now >= since + self.tombstone_retention()).then_some(offset)
     }
 
     pub(crate) fn tombstone_retention(&self) -> Duration {

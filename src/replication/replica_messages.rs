@@ -143,6 +143,12 @@ impl<D: Dir> Replica<D> {
             message,
             LeaderMessage::Diverged(_) | LeaderMessage::OutOfRange(_)
         );
+        if let LeaderMessage::Batches(batches) = &message
+            && follower.accepted() == Some(batches.subscription)
+        {
+            let (view, node) = (&follower.view, &self.counters);
+            follower.pace.on_batches(view, node, batches, cx.now);
+        }
         match follower.handle_message(cx, &mut self.log, &timing, message) {
             MessageOutcome::Done => {
                 if truncates {
@@ -151,6 +157,7 @@ impl<D: Dir> Replica<D> {
             }
             MessageOutcome::DiskFailed(why) => self.on_disk_failure(cx, &why, out),
             MessageOutcome::DataLoss(report) => self.report_loss(cx.now, *report),
+            MessageOutcome::BeginCopy => self.report_copy(cx.now),
             MessageOutcome::Damaged(why) => {
                 error!(
                     partition = %self.log.name(),

@@ -8,6 +8,7 @@ use quorate_metadata::{Command, ReportDataLoss, TransactionStatus};
 use quorate_types::{BrokerEpoch, Fault, Faults};
 use tracing::warn;
 
+use crate::copying::CopyReport;
 use crate::events::{Action, Context, ProposalId, ProposalResult};
 use crate::replica::{QuorumReport, Replica, Role};
 
@@ -150,6 +151,24 @@ impl<D: Dir> Replica<D> {
         }
     }
 
+    /// OPS-8: tells the quorum that this follower is about to drop its records. An earlier report of that may have been
+    /// applied before the follower was in sync again.
+    pub(crate) fn report_copy(&mut self, now: Duration) {
+        let pending = self.quorum_report.as_ref().map(|report| &report.command);
+        if let Role::Follower(follower) = &mut self.role
+            && matches!(pending, None | Some(Command::BeginCopy { .. }))
+        {
+            follower.copy_report = CopyReport::Sent;
+            let command = Command::BeginCopy {
+                partition: self.id,
+                node: self.me,
+                broker_epoch: follower.view.my_epoch,
+                leader_epoch: follower.epoch,
+            };
+            self.set_report(now, command);
+        }
+    }
+
     fn set_report(&mut self, now: Duration, command: Command) {
         self.quorum_report = Some(QuorumReport {
             command,
@@ -211,7 +230,14 @@ impl<D: Dir> Replica<D> {
                     quorum_report.id = None;
                     quorum_report.retry_at = cx.now + self.timing.proposal_retry;
                 }
-                ProposalResult::Applied | ProposalResult::Refused(_) => self.quorum_report = None,
+                ProposalResult::Applied | ProposalResult::Refused(_) => {
+                    let is_applied = result == ProposalResult::Applied
+                        && matches!(quorum_report.command, Command::BeginCopy { .. });
+                    if let Role::Follower(follower) = &mut self.role {
+                        follower.on_report_ended(is_applied);
+                    }
+                    self.quorum_report = None;
+                }
             }
         } else if let Role::Leader(leader) = &mut self.role {
             leader.on_proposal_result(self.log.name(), id, result, &self.timing, cx.now);

@@ -1,13 +1,13 @@
 //! How a replica changes its role when the metadata image changes its partition's registration.
 
-use quorate_log::Dir;
+use quorate_log::{Dir, LogError};
+use quorate_types::words::node_list;
 use quorate_types::{Fault, Faults};
 use tracing::{debug, warn};
 
 use crate::events::{Action, Context};
 use crate::follower::ReplicaFollower;
 use crate::leader::ReplicaLeader;
-use crate::leader_isr::format_nodes;
 use crate::replica::{Replica, Role};
 use crate::view::PartitionView;
 use crate::watched_transactions::WatchedTransactions;
@@ -59,6 +59,7 @@ impl<D: Dir> Replica<D> {
                     && follower.view.my_epoch == view.my_epoch
                     && serving =>
             {
+                follower.pace.on_view(&follower.view, &view);
                 follower.view = view;
                 self.discard_set_aside();
                 return;
@@ -113,6 +114,19 @@ impl<D: Dir> Replica<D> {
         self.role = Role::Idle;
     }
 
+    /// Whether the log ends before the clean end of its source.
+    pub(crate) fn is_half_copied(&self) -> bool {
+        self.log.log_end() < self.log.compacted().source_clean_end
+    }
+
+    /// A copy leads, so nobody has compacted the records that come next (OPS-10).
+    fn end_copy(&mut self) -> Result<(), LogError> {
+        if self.is_half_copied() {
+            self.log.note_source_clean_end(self.log.log_end())?;
+        }
+        Ok(())
+    }
+
     fn become_leader(&mut self, cx: &Context<'_>, view: PartitionView, out: &mut Vec<Action<D>>) {
         let epoch = view.registration.leader_epoch;
         // R1: two histories with the same epoch could not be told apart.
@@ -129,13 +143,14 @@ impl<D: Dir> Replica<D> {
         } else {
             Ok(())
         };
-        if let Err(error) = synced.and_then(|()| self.log.begin_epoch(epoch)) {
+        let noted = synced.and_then(|()| self.end_copy());
+        if let Err(error) = noted.and_then(|()| self.log.begin_epoch(epoch)) {
             return self.on_disk_failure(cx, &error.to_string(), out);
         }
         let epoch_start = self.log.log_end();
         let isr = &view.registration.isr;
         debug!(
-            partition = %self.log.name(), %epoch, start = %epoch_start, isr = %format_nodes(isr),
+            partition = %self.log.name(), %epoch, start = %epoch_start, isr = %node_list(isr),
             "became leader"
         );
         if is_unclean {

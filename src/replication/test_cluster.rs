@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use quorate_log::{
@@ -25,8 +24,8 @@ use quorate_types::{
 use tempfile::TempDir;
 
 use crate::{
-    Action, Context, Event, FollowerMessage, PartitionView, Peer, Produce, ProduceError, Produced,
-    ProposalResult, Replica, RequestId, StreamId, Streams, Timing,
+    Action, Context, Event, FollowerMessage, NodeCounters, PartitionView, Peer, Produce,
+    ProduceError, Produced, ProposalResult, Replica, RequestId, StreamId, Streams, Timing,
 };
 
 const TOPIC: TopicId = TopicId::from_bytes([3; 16]);
@@ -214,8 +213,8 @@ impl Cluster {
         };
         let (log, report) = PartitionLog::open(dir, "p", LogOptions::default(), cx).unwrap();
         assert_eq!(report.damaged, None);
-        let next_subscription_id = Arc::new(AtomicU64::new(life * 1_000_000));
-        let replica = Replica::new(node(id), ID, log, self.timing, next_subscription_id);
+        let counters = NodeCounters::new(life * 1_000_000);
+        let replica = Replica::new(node(id), ID, log, self.timing, counters);
         let epoch = BrokerEpoch::ZERO;
         let started = Node {
             replica: Some(replica),
@@ -287,6 +286,7 @@ impl Cluster {
         let done = FlushDone {
             end: self.replica(id).log().log_end(),
             generation: self.replica(id).log().generation(),
+            log: self.replica(id).log().instance(),
             error: Some(std::io::Error::other("no space")),
         };
         self.step(node(id), Event::Flushed(done));

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_config::TopicSettings;
-use quorate_metadata::{BrokerState, MetadataImage, Registration};
+use quorate_metadata::{BrokerState, DiskState, MOVES_LEVEL, MetadataImage, Registration};
 use quorate_types::{BrokerEpoch, NodeId, RaftIndex, TopicPartition};
 
 /// A partition's registration, with its topic's settings and the states of its replicas' brokers.
@@ -24,6 +24,12 @@ pub struct PartitionView {
     pub serving: bool,
     /// The brokers of all replicas, with their epochs and states.
     pub brokers: Vec<(NodeId, BrokerEpoch, BrokerState)>,
+    /// `move-bytes`: bytes a second for all copies that moves add to this broker.
+    pub move_bytes: u64,
+    /// Whether twice the reserve of this broker's disk is free (R19).
+    pub has_disk_space: bool,
+    /// Whether the cluster's feature level lists copies (OPS-8).
+    pub lists_copies: bool,
 }
 
 impl PartitionView {
@@ -55,6 +61,9 @@ impl PartitionView {
             my_epoch: my_epoch.unwrap_or_default(),
             serving,
             brokers,
+            move_bytes: image.settings().move_bytes,
+            has_disk_space: registered(me).is_some_and(|it| it.disk == DiskState::HasSpace),
+            lists_copies: image.feature_level() >= MOVES_LEVEL,
         })
     }
 

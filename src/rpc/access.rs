@@ -76,9 +76,15 @@ fn rule_of(path: &str) -> Option<MethodRule> {
         | "Cluster/ReadHistory"
         | "Cluster/ListIncidents"
         | "Cluster/WatchEvents"
+        | "Replicas/ListMoves"
+        | "Replicas/DescribeBalance"
+        | "Replicas/DescribeLoad"
         | "Security/Describe" => Cluster(Operation::Describe),
-        "Cluster/LogLevel" => Cluster(Operation::DescribeConfigs),
-        "Cluster/SetFeature" => Cluster(Operation::Alter),
+        "Cluster/LogLevel" | "Replicas/Settings" => Cluster(Operation::DescribeConfigs),
+        "Cluster/SetFeature"
+        | "Replicas/Reassign"
+        | "Replicas/SetReplicationFactor"
+        | "Replicas/MarkBroker" => Cluster(Operation::Alter),
         _ => return None,
     })
 }

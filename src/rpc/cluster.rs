@@ -129,6 +129,9 @@ impl Cluster for Edge {
         let missing = self.insight().missing_nodes();
         let shared = image.shared_addresses();
         let failure_detection = reports.as_ref().map(|_| self.insight().failure_detection());
+        let moves = OptionFuture::from(wants_reports.then(|| self.summarize_moves(&image))).await;
+        let found = OptionFuture::from(wants_reports.then(|| self.insight().findings(&image)));
+        let findings = found.await.into_iter().flatten().map(describe::finding);
         let response = v1::DescribeClusterResponse {
             cluster_id: image
                 .cluster_id()
@@ -151,13 +154,7 @@ impl Cluster for Edge {
             feature_level: image.feature_level(),
             not_ready: self.insight().ready().err(),
             warnings: shared.iter().map(ToString::to_string).collect(),
-            findings: match reports {
-                Some(_) => {
-                    let findings = self.insight().findings(&image).await.into_iter();
-                    findings.map(describe::finding).collect()
-                }
-                None => Vec::new(),
-            },
+            findings: findings.collect(),
             failure_detection: failure_detection.unwrap_or_default(),
             outage: missing.map(|nodes| nodes.headline()),
             leaders: Some(v1::LeadersVersion {
@@ -165,6 +162,7 @@ impl Cluster for Edge {
                 epochs: version(&image).epochs,
             }),
             refused_topics,
+            moves: moves.unwrap_or_default(),
         };
         if caller.may(Operation::Describe, Resource::CLUSTER) {
             return Ok(Response::new(response));

@@ -8,8 +8,8 @@ use quorate_insight::{
     ClusterCounts, Finding, Incident, NodeReport, Severity, Storage, Subject, count_repairs,
 };
 use quorate_metadata::{
-    Broker, BrokerState, ClusterEvent, DiskState, EventKind, EventSubject, MetadataImage,
-    Registration, Topic,
+    Broker, BrokerMark, BrokerState, ClusterEvent, DiskState, EventKind, EventSubject,
+    MetadataImage, Registration, Topic,
 };
 use quorate_proto::v1;
 use quorate_quorum::{QuorumDescription, QuorumMember, RaftId};
@@ -78,6 +78,7 @@ pub(crate) fn partition(
         elr: nodes(&registration.elr),
         high_watermark: None,
         log: None,
+        adding: nodes(&registration.adding),
     }
 }
 
@@ -109,7 +110,7 @@ pub(crate) fn topic_summary(image: &MetadataImage, topic: &Topic) -> v1::TopicSu
     let first = TopicPartition::new(topic.id, PartitionId::ZERO);
     let replicas = image
         .partition(&first)
-        .map_or(0, |registration| registration.replicas.len());
+        .map_or(0, |registration| registration.replication_factor());
     v1::TopicSummary {
         name: topic.name.to_string(),
         topic_id: topic.id.as_bytes().to_vec().into(),
@@ -262,6 +263,15 @@ pub(crate) fn broker(
         storage: report
             .and_then(|reported| reported.storage.clone())
             .map(storage),
+        mark: broker_mark(broker.mark).into(),
+    }
+}
+
+pub(crate) fn broker_mark(mark: BrokerMark) -> v1::BrokerMark {
+    match mark {
+        BrokerMark::Stays => v1::BrokerMark::Stays,
+        BrokerMark::Drains => v1::BrokerMark::Drains,
+        BrokerMark::Leaves => v1::BrokerMark::Leaves,
     }
 }
 

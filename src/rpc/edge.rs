@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_controller::LastPlan;
 use quorate_gateway::Gateway;
 use quorate_insight::Insight;
 use quorate_types::NodeId;
@@ -60,6 +61,7 @@ struct EdgeState {
     subscriptions: Subscriptions,
     decompressions: Semaphore,
     transaction_writes: ProduceForwarder,
+    last_plan: LastPlan,
 }
 
 impl Edge {
@@ -75,6 +77,7 @@ impl Edge {
                 decompressions: Semaphore::new(MAX_DECOMPRESSIONS),
                 subscriptions: Subscriptions::default(),
                 transaction_writes: ProduceForwarder::default(),
+                last_plan: LastPlan::default(),
                 config,
             }),
         }
@@ -87,6 +90,11 @@ impl Edge {
     /// The way to the node's data.
     pub fn gateway(&self) -> &Gateway {
         &self.state.gateway
+    }
+
+    /// Where this node's planner leaves its last run.
+    pub fn last_plan(&self) -> &LastPlan {
+        &self.state.last_plan
     }
 
     pub(crate) fn insight(&self) -> &Insight {

@@ -173,6 +173,8 @@ error_codes! {
     PolicyViolation = ("POLICY_VIOLATION", 44), retriable: false;
     /// These brokers cannot be the replicas of the partitions.
     InvalidReplicaAssignment = ("INVALID_REPLICA_ASSIGNMENT", 39), retriable: false;
+    /// The partition does not move, so there is nothing to cancel.
+    NoReassignmentInProgress = ("NO_REASSIGNMENT_IN_PROGRESS", 85), retriable: false;
     /// No ACL allows the caller this operation on the transactional id.
     TransactionalIdAuthorizationFailed = ("TRANSACTIONAL_ID_AUTHORIZATION_FAILED", 53), retriable: false;
     /// A newer instance of the producer has taken over, or the cluster has aborted the transaction.

@@ -152,6 +152,32 @@ pub enum Fault {
     KeepFlag,
     /// A writer's transaction commits even if its number was committed before (against TX-14).
     AnyNumber,
+    /// A move ends before its added replicas are in sync (against OPS-6).
+    EndMoveEarly,
+    /// A move ends although too few replicas of its target are in sync (against OPS-6).
+    EndMoveBelowMinimum,
+    /// The effective minimum counts the replicas that a move adds (against OPS-7).
+    MinimumCountsCopies,
+    /// A new target drops an added replica that is in sync (against OPS-5).
+    DropInSyncReplica,
+    /// A cancelled move drops its added replicas at once (against OPS-5).
+    CancelAtOnce,
+    /// The leader epoch stays when a replica leaves (against OPS-6).
+    KeepEpochAtRemoval,
+    /// An unclean election takes a copy although there is a complete replica (against OPS-8).
+    ElectAnyCopy,
+    /// A follower drops its records without telling the quorum (against OPS-8).
+    BeginAnewSilently,
+    /// A copy keeps its turn although its partition has no leader (against OPS-9).
+    KeepTurn,
+    /// A copy goes on although the tombstone horizon has passed the clean end that it has noted (against OPS-10).
+    HorizonPassesCopy,
+    /// A copy notes the highest clean end of its sources (against OPS-10).
+    NoteHighestCleanEnd,
+    /// A node deletes a log by an image that is older than its registration (against R14).
+    DeleteByOldImage,
+    /// The planner does not count the moves that are under way (against OPS-16).
+    ForgetMoves,
 }
 
 /// Decides which fault the code has.

@@ -51,6 +51,12 @@ pub fn nodes(nodes: impl IntoIterator<Item = NodeId>, and: &str) -> String {
 }
 
 /// `one a`, `many a, b and c`.
+/// `1,2,3`.
+pub fn node_list<'a>(nodes: impl IntoIterator<Item = &'a NodeId>) -> String {
+    let names: Vec<String> = nodes.into_iter().map(ToString::to_string).collect();
+    names.join(",")
+}
+
 fn listed((one, many): (&str, &str), names: Vec<String>, and: &str) -> String {
     match names.split_last() {
         Some((last, rest)) if !rest.is_empty() => {

@@ -232,7 +232,9 @@ impl FailoverRun {
             let answer = self.client.describe_topic(&self.topic).await;
             let described = answer.map_err(|error| error.to_string())?;
             let mut partitions = described.partitions.iter();
-            match partitions.find(|p| p.leader.is_none() || p.isr.len() < p.replicas.len()) {
+            match partitions
+                .find(|p| p.leader.is_none() || p.isr.len() + p.adding.len() < p.replicas.len())
+            {
                 None => Ok(()),
                 Some(p) => Err(format!("partition {}: isr {:?}", p.partition, p.isr)),
             }

@@ -13,7 +13,12 @@ KAFKA_BASE_PORT = 17630
 
 def quorate(*arguments, stdin=None):
     """Runs a command of Quorate, which must succeed. Returns its output."""
-    return run([BINARY, *arguments, "--bootstrap", f"127.0.0.1:{BASE_PORT}"], stdin)
+    return run(quorate_command(*arguments), stdin)
+
+
+def quorate_command(*arguments):
+    nodes = ",".join(f"127.0.0.1:{BASE_PORT + 10 * place}" for place in range(3))
+    return [BINARY, *map(str, arguments), "--bootstrap", nodes]
 
 
 def java_command(main, *arguments):
@@ -36,13 +41,16 @@ def run(command, stdin=None):
 
 
 class Cluster:
-    """Three nodes. They end with the `with` block."""
+    """Nodes with these environment variables. They end with the `with` block."""
+
+    def __init__(self, nodes=3, **variables):
+        self.nodes, self.variables = nodes, variables
 
     def __enter__(self):
-        command = [BINARY, "dev", "--base-port", str(BASE_PORT), "--output", "json"]
-        self.process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
-        # The first line names the data directory.
-        _, ready = (json.loads(self.process.stdout.readline()) for _ in range(2))
+        command = [BINARY, "dev", "--nodes", str(self.nodes), "--base-port", str(BASE_PORT), "--output", "json"]
+        self.process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=os.environ | self.variables)
+        first, ready = (json.loads(self.process.stdout.readline()) for _ in range(2))
+        self.data = first["data"]
         self.kafka = ",".join(ready["kafka"])
         return self
 

@@ -128,7 +128,9 @@ def check(cluster, writers):
     consumer.close()
     for writer in writers:
         for value, at in writer.acknowledged.items():
-            assert stored.get(value) == at, f"{value} was acknowledged at {at}, and is at {stored.get(value)}"
+            # librdkafka knows no offset if only the answer to a later batch shows that this one was written.
+            is_there = value in stored if at[1] is None else stored.get(value) == at
+            assert is_there, f"{value} was acknowledged at {at}, and is at {stored.get(value)}"
         print(f"{writer.name}: {len(writer.acknowledged)} acknowledged records, all stored once", flush=True)
 
 

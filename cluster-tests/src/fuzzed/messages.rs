@@ -43,6 +43,9 @@ pub const DECODERS: &[super::Target] = decoders! {
         DescribeSecurityRequest, DescribeSecurityResponse, AlterSecurityRequest, AlterSecurityResponse,
         ProduceTransactionRequest, ProduceTransactionResponse, EndTransactionRequest, EndTransactionResponse,
         ListTransactionsRequest, ListTransactionsResponse, AbortTransactionRequest, AbortTransactionResponse,
+        ReassignRequest, ReassignResponse, SetReplicationFactorRequest, ListMovesRequest, ListMovesResponse,
+        MarkBrokerRequest, Drain, DescribeBalanceRequest, DescribeBalanceResponse,
+        ClusterSettingsRequest, ClusterSettingsResponse, DescribeLoadRequest, DescribeLoadResponse,
     }
     internal {
         RaftRequest, RaftReply, SnapshotChunk, ProposeRequest, ProposeReply,

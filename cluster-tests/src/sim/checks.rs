@@ -40,7 +40,9 @@ impl World {
             note!(
                 self,
                 Some(*id),
-                "registration: leader {:?} epoch {} isr {:?} elr {:?} partition epoch {}{}",
+                "registration: {:?} copies {:?} leader {:?} epoch {} isr {:?} elr {:?} partition epoch {}{}",
+                numbers(&registration.nodes().collect::<Vec<_>>()),
+                numbers(&registration.copies),
                 registration.leader.map(NodeId::get),
                 registration.leader_epoch,
                 numbers(&registration.isr),
@@ -52,6 +54,9 @@ impl World {
                     ""
                 }
             );
+            if let Some(former) = before {
+                self.check_copies(*id, former, registration);
+            }
             self.check_partition(*id, None, StepEvent::None);
             if may_lack_batches && self.transactions.is_none() {
                 self.check_replicas_values(*id);
@@ -76,7 +81,7 @@ impl World {
             return;
         };
         let entry = monitor.replicas.entry(node);
-        let replica = entry.or_insert_with(|| ObservedReplica::new(process.life));
+        let replica = entry.or_insert_with(|| ObservedReplica::new(hosted.number));
         let generation = replica.generation;
         // The quorum hears of what the disk lost by the node's registration (R9).
         let unreported = UnreportedLoss {

@@ -14,6 +14,7 @@ use super::clock::ms;
 use super::events::SimEvent;
 use super::network::Traffic;
 use super::node::{ActiveController, ProposalPurpose};
+use super::planning::Planning;
 use super::planted::Planted;
 use super::quorum::Election;
 use super::trace::note;
@@ -115,7 +116,11 @@ impl World {
             liveness.on_process_gone(gone, broker.epoch, clock, &mut actions);
         }
         if let Some(process) = self.process_mut(node) {
-            process.controller = Some(ActiveController { term, liveness });
+            process.controller = Some(ActiveController {
+                term,
+                liveness,
+                planning: Planning::new(),
+            });
         }
         self.perform_liveness_actions(node, term, actions);
         self.after(TICK, SimEvent::ControllerTick { node, life, term });
@@ -160,6 +165,9 @@ impl World {
         active.liveness.tick(clock, &mut actions);
         let acted = !actions.is_empty();
         self.perform_liveness_actions(node, term, actions);
+        if is_current && self.plan.has_moves {
+            self.run_planner(node, term);
+        }
         self.after(TICK, SimEvent::ControllerTick { node, life, term });
         acted
     }

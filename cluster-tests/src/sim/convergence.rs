@@ -73,7 +73,8 @@ impl World {
     fn unsettled(&self) -> Option<Violation> {
         let unsettled = liveness::unsettled(self);
         let here = unsettled.map(|(id, why)| (id, format!("{}: {why}", liveness::NAME)));
-        here.or_else(|| self.open_transaction()).or_else(|| {
+        let moving = here.or_else(|| self.unsettled_moves());
+        moving.or_else(|| self.open_transaction()).or_else(|| {
             let why = groups_converge::unsettled(self)?;
             Some((None, format!("{}: {why}", groups_converge::NAME)))
         })

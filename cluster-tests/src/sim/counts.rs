@@ -37,6 +37,8 @@ pub struct Counts {
     pub vanished: u64,
     /// Transactions committed.
     pub transactions: u64,
+    /// Moves that have ended.
+    pub moves: u64,
 }
 
 impl Counts {
@@ -60,5 +62,6 @@ impl Counts {
         self.final_answers += other.final_answers;
         self.vanished += other.vanished;
         self.transactions += other.transactions;
+        self.moves += other.moves;
     }
 }

@@ -437,8 +437,14 @@ impl Dir for SimDisk {
         let mut state = self.state();
         state.may_sync()?;
         let pending = std::mem::take(&mut state.pending);
+        // This model knows folders by their names. A folder that has had this name must first lose it.
+        let had_name =
+            |it: &NameChange| matches!(it, NameChange::RenameFolder(from, _) if from == path);
+        let parent = path
+            .rsplit_once('/')
+            .filter(|_| pending.iter().any(had_name));
         for change in pending {
-            if change.is_in(path) {
+            if change.is_in(path) || parent.is_some_and(|(folder, _)| change.is_in(folder)) {
                 change.apply(&mut state.durable);
             } else {
                 state.pending.push(change);

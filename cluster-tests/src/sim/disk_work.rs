@@ -5,7 +5,8 @@ use std::ops::Range;
 use quorate_log::{
     Compacted, CompactionTicket, Copied, Damage, LogReader, OffsetMap, RepairTicket,
 };
-use quorate_replication::{Context, Event, NoStreams};
+use quorate_metadata::MOVES_LEVEL;
+use quorate_replication::{Context, Event, LeaderMessage, NoStreams, Replica};
 use quorate_types::{NodeId, Offset, TopicPartition};
 use rand::Rng;
 
@@ -65,7 +66,32 @@ impl World {
         let Some(DiskStep { event, waiting, .. }) = replica.disk_step.take() else {
             return;
         };
+        let has_records = |core: &Replica<SimDisk>| core.log().last_record_epoch().is_some();
+        let may_begin_anew = has_records(&replica.core)
+            && matches!(
+                &event,
+                Event::FromLeader {
+                    message: LeaderMessage::OutOfRange(_),
+                    ..
+                }
+            );
         replica.core.handle(&cx, event, &mut actions);
+        if may_begin_anew
+            && !has_records(&replica.core)
+            && let Some(monitor) = self.partitions.get_mut(&id)
+        {
+            monitor.copies.insert(node);
+            let latest = self.quorum.latest();
+            let is_known = latest
+                .partition(&id)
+                .is_none_or(|it| it.copies.contains(&node) || !it.has_replica(node));
+            if !is_known && latest.feature_level() >= MOVES_LEVEL {
+                let what = format!(
+                    "I26 no copy leads: node {node} has begun anew, and is not listed as a copy"
+                );
+                self.report_violation(Some(id), what);
+            }
+        }
         for action in actions {
             self.perform_replica_action(node, id, action);
         }

@@ -224,6 +224,7 @@ pub(super) enum SimEvent {
         term: Term,
     },
     OperatorTurn,
+    MoverTurn,
     ProducerTurn {
         client: usize,
     },

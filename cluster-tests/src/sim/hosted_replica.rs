@@ -9,6 +9,8 @@ use super::disk::SimDisk;
 
 pub(super) struct HostedReplica {
     pub(super) core: Replica<SimDisk>,
+    /// No other replica of this run has it, not even an earlier one of the same process and partition.
+    pub(super) number: u64,
     pub(super) path: String,
     pub(super) flush: Option<FlushState>,
     pub(super) flushes: u64,
@@ -20,11 +22,14 @@ pub(super) struct HostedReplica {
 
 impl HostedReplica {
     pub(super) fn new(core: Replica<SimDisk>, path: String) -> Self {
+        let number = core.log().instance();
         Self {
+            number,
             core,
             path,
             flush: None,
-            flushes: 0,
+            // Events may still come for the flushes of an earlier replica.
+            flushes: number << 32,
             repairs: 0,
             disk_step: None,
         }

@@ -3,12 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use quorate_log::{DirectoryState, LogError, LogOptions, PartitionLog, ReadError, RecoveryReport};
 use quorate_metadata::DamagedReplica;
-use quorate_replication::{Beats, Event, Hosting, HostingAction, OpenFailure, Replica};
+use quorate_replication::{
+    Beats, Event, Hosting, HostingAction, NodeCounters, OpenFailure, Replica,
+};
 use quorate_types::{Incarnation, NodeId, TopicName, TopicPartition};
 use rand::Rng;
 
@@ -17,6 +18,7 @@ use super::disk::SimDisk;
 use super::events::SimEvent;
 use super::hosted_replica::HostedReplica;
 use super::node::{Process, ProposalPurpose};
+use super::planted::Planted;
 use super::pulses::new_pulses;
 use super::trace::note;
 use super::world::World;
@@ -75,7 +77,7 @@ impl World {
             directory_state,
             replicas: BTreeMap::new(),
             beats: Beats::new(self.plan.timing.heartbeat_interval),
-            hosting: Hosting::new(node, OPEN_RETRY),
+            hosting: Hosting::new_with::<Planted>(node, OPEN_RETRY),
             kept_epochs: Default::default(),
             settlement: None,
             damaged: Vec::new(),
@@ -91,7 +93,7 @@ impl World {
             paused: false,
             stash: VecDeque::new(),
             blocked: None,
-            subscriptions: Arc::new(AtomicU64::new(life << 32)),
+            counters: NodeCounters::new(life << 32),
             known_election: Default::default(),
             session: None,
             controller: None,
@@ -170,8 +172,8 @@ impl World {
         let disk = Arc::new(self.node(node).disk.clone());
         let recovery = process.directory_state.recovery_context();
         let (log, report) = PartitionLog::open(disk, path, self.log_options(), recovery)?;
-        let subscriptions = Arc::clone(&process.subscriptions);
-        let core = Replica::new(node, id, log, self.plan.timing, subscriptions);
+        let counters = Arc::clone(&process.counters);
+        let core = Replica::new(node, id, log, self.plan.timing, counters);
         Ok((core, report))
     }
 

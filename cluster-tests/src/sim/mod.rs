@@ -1,14 +1,14 @@
 //! The seeded simulator: a whole cluster in one thread. One seed always gives the same run, and each
 //! invariant's checker looks at the cluster after every step.
 //!
-//! The log, the replication core, `Liveness`, `Pulses`, the metadata image, the group coordinator and the group
+//! The log, the replication core, `Liveness`, `Pulses`, the planner, the metadata image, the group coordinator and the group
 //! members are the shipped code. Network, disks, clocks, the quorum's log, the broker's shell and the clients are
 //! simulated, together with their faults: messages are late, lost, repeated and reordered; processes
 //! crash and pause; a power loss takes what was not synced; syncs fail and stall; disks fill up, flip
 //! bits and are replaced; clocks drift. Clients also ask former leaders that do not know it yet.
 //!
-//! Not simulated: Raft itself (the quorum is one log that all nodes agree on), reassignment, expiry of
-//! groups, and the shell's threads.
+//! Not simulated: Raft itself (the quorum is one log that all nodes agree on), expiry of groups, the
+//! removal of brokers, and the shell's threads.
 
 mod blocked;
 mod bring_up;
@@ -33,12 +33,14 @@ mod hosting;
 mod invariants;
 mod latest_values;
 mod monitor;
+mod moves;
 mod network;
 mod node;
 mod observation;
 mod observed_batch;
 mod originals;
 mod plan;
+mod planning;
 mod planted;
 mod process;
 mod produce;
@@ -59,6 +61,6 @@ pub use counts::Counts;
 pub use disk::SimDisk;
 pub use seeds::{
     Failure, Run, Totals, first_failure, run, seeds_from_environment, seeds_with_compaction,
-    seeds_with_compaction_and_losses, seeds_with_groups, seeds_with_pulses,
-    seeds_with_transactions,
+    seeds_with_compaction_and_losses, seeds_with_compaction_and_moves, seeds_with_groups,
+    seeds_with_moves, seeds_with_pulses, seeds_with_transactions,
 };

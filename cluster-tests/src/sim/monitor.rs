@@ -1,6 +1,6 @@
 //! What the checkers know of a partition: its replicas, and the batches that clients rely on.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_replication::{FetchPosition, Status};
 use quorate_types::{LeaderEpoch, NodeId};
@@ -26,6 +26,10 @@ pub(super) struct PartitionMonitor {
     pub(super) damaged: bool,
     /// The highest start of any replica's log; retention may have deleted all records below.
     pub(super) highest_log_start: u64,
+    /// Replicas whose logs have begun empty, and that were not in sync since (I26).
+    pub(super) copies: BTreeSet<NodeId>,
+    /// A move has taken a replica away since an unclean election. It may not have reported what was lost (R7).
+    pub(super) has_lost_witness: bool,
     pub(super) compacts: bool,
     /// What the logs held before they were compacted; `None` if the topic is not compacted, with transactions, or after an unclean election.
     pub(super) originals: Option<Originals>,
@@ -56,6 +60,8 @@ impl PartitionMonitor {
             page_cache: false,
             damaged: false,
             highest_log_start: 0,
+            copies: BTreeSet::new(),
+            has_lost_witness: false,
             originals: is_explained.then(Originals::default),
             latest_values: is_explained.then(LatestValues::default),
             reader: FetchPosition::default(),

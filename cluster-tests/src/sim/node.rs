@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use quorate_liveness::{ConnectionId, Liveness, Pulses};
 use quorate_log::DirectoryState;
 use quorate_metadata::{AlterPartition, DamagedReplica};
-use quorate_replication::{Beats, Event, Hosting, KeptEpochs, ProposalId, RequestId, Settlement};
+use quorate_replication::{
+    Beats, Event, Hosting, KeptEpochs, NodeCounters, ProposalId, RequestId, Settlement,
+};
 use quorate_types::{
     BootId, BrokerEpoch, DirectoryId, Incarnation, NodeId, RaftIndex, Term, TopicPartition,
 };
@@ -18,6 +19,7 @@ use super::disk::SimDisk;
 use super::events::SimEvent;
 use super::groups::{GroupHost, GroupProposal};
 use super::hosted_replica::HostedReplica;
+use super::planning::Planning;
 use super::quorum::Election;
 
 pub(super) struct Node {
@@ -132,7 +134,7 @@ pub(super) struct Process {
     pub(super) paused: bool,
     pub(super) stash: VecDeque<SimEvent>,
     pub(super) blocked: Option<BlockedPlane>,
-    pub(super) subscriptions: Arc<AtomicU64>,
+    pub(super) counters: Arc<NodeCounters>,
     /// The latest election of the quorum that the process has heard of.
     pub(super) known_election: Election,
     pub(super) session: Option<ControllerSession>,
@@ -149,6 +151,8 @@ pub(super) enum ProposalPurpose {
     /// A change of a transaction, with the request that waits for it.
     Transaction(Option<RequestId>),
     Registration,
+    /// The planner waits for no outcome.
+    Plan,
     Replica(TopicPartition, ProposalId),
     /// Changes of ISRs that share a proposal.
     Isrs(Vec<(TopicPartition, ProposalId)>),
@@ -170,6 +174,7 @@ pub(super) struct ControllerSession {
 pub(super) struct ActiveController {
     pub(super) term: Term,
     pub(super) liveness: Liveness,
+    pub(super) planning: Planning,
 }
 
 /// A plane whose thread stands still, and the work that waits for it.

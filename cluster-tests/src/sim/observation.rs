@@ -32,7 +32,7 @@ pub struct UnreportedLoss {
 }
 
 pub struct ObservedReplica {
-    /// The number of its process.
+    /// Changes with its process, and when a move gives the node a new log.
     pub life: u64,
     pub unreported: UnreportedLoss,
     pub status: Status,
@@ -57,6 +57,8 @@ pub struct ObservedReplica {
     pub high_watermark: u64,
     /// Truncations of the log since the process started.
     pub generation: u64,
+    /// The clean end of its sources, if it has records (OPS-10).
+    source_clean_end: Option<Offset>,
     repairs: u64,
     on_disk: DurablePrefix,
 }
@@ -79,6 +81,7 @@ impl ObservedReplica {
             durable: None,
             high_watermark: 0,
             generation: 0,
+            source_clean_end: None,
             repairs: 0,
             on_disk: DurablePrefix::default(),
         }
@@ -97,6 +100,15 @@ impl ObservedReplica {
         let (flushed, high_watermark) = (log.flushed_end().get(), log.high_watermark().get());
         let (clean_end, generation) = (log.clean_end().get(), log.generation());
         let first = self.log_end == 0;
+        let source = log
+            .last_record_epoch()
+            .map(|_| log.compacted().source_clean_end);
+        let noted = std::mem::replace(&mut self.source_clean_end, source);
+        if noted.is_some() && source > noted && generation == self.generation {
+            return Err(format!(
+                "records from a log that was clean up to {noted:?} count as clean up to {source:?}"
+            ));
+        }
         if generation != self.generation {
             // Batches that were truncated and replaced within one step may have the same offsets.
             self.batches.clear();

@@ -164,6 +164,17 @@ pub(super) enum LastingFault {
 }
 
 impl LastingFault {
+    fn draw(node: NodeId, rng: &mut StdRng) -> Self {
+        match rng.random_range(0..12) {
+            0..5 => Self::Nothing,
+            5 | 6 => Self::Down(node),
+            7 | 8 => Self::Stalled(node),
+            9 => Self::Unfollowed(node),
+            10 => Self::CutOff(node),
+            _ => Self::Blocked(node),
+        }
+    }
+
     pub(super) fn node(self) -> Option<NodeId> {
         match self {
             Self::Nothing => None,
@@ -195,6 +206,8 @@ pub(super) struct Plan {
     pub(super) heartbeat: Duration,
     /// Nodes send pulses. Otherwise the cluster keeps the feature level before them.
     pub(super) has_pulses: bool,
+    /// An operator moves partitions and marks brokers, and the controller runs the planner.
+    pub(super) has_moves: bool,
     /// The node whose image often lags.
     pub(super) lagging_node: Option<NodeId>,
     /// The largest drift of a node's clock, in parts per thousand.
@@ -228,11 +241,20 @@ impl Plan {
         enabled
     }
 
+    fn draw_nodes(rng: &mut StdRng, has_moves: bool) -> u32 {
+        if has_moves {
+            [3, 4, 4, 4, 5, 5, 6][rng.random_range(0..7)]
+        } else {
+            3 + u32::from(rng.random_bool(0.3))
+        }
+    }
+
     pub(super) fn draw(rng: &mut StdRng) -> Self {
-        let nodes = if rng.random_bool(0.7) { 3 } else { 4 };
+        let has_pulses = rng.random_bool(0.55);
+        let has_moves = has_pulses && rng.random_bool(0.5);
+        let nodes = Self::draw_nodes(rng, has_moves);
         let small = rng.random_bool(0.65);
         let topics = TopicPlan::draw_all(rng, nodes, small);
-        let has_pulses = rng.random_bool(0.5);
         let enabled = Self::draw_faults(rng, &topics, has_pulses);
         let heartbeat = ms(rng.random_range(20..50));
         let timing = Timing {
@@ -259,14 +281,7 @@ impl Plan {
         };
         let any = |rng: &mut StdRng| NodeId::new(rng.random_range(1..=nodes));
         let lagging_node = rng.random_bool(0.3).then(|| any(rng));
-        let lasting_fault = match rng.random_range(0..12) {
-            0..5 => LastingFault::Nothing,
-            5 | 6 => LastingFault::Down(any(rng)),
-            7 | 8 => LastingFault::Stalled(any(rng)),
-            9 => LastingFault::Unfollowed(any(rng)),
-            10 => LastingFault::CutOff(any(rng)),
-            _ => LastingFault::Blocked(any(rng)),
-        };
+        let lasting_fault = LastingFault::draw(any(rng), rng);
         Self {
             nodes,
             topics,
@@ -280,6 +295,7 @@ impl Plan {
             liveness,
             heartbeat,
             has_pulses,
+            has_moves,
             lagging_node,
             drift: [0, 0, 30, 60][rng.random_range(0..4)],
             simulated_registration: rng.random_bool(0.1),

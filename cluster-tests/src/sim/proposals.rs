@@ -295,7 +295,7 @@ impl World {
             return;
         };
         match process.proposals.remove(&sequence) {
-            None => {}
+            None | Some(ProposalPurpose::Plan) => {}
             Some(ProposalPurpose::Registration) => match outcome {
                 Outcome::Registered { epoch } => self.on_registered(node, epoch),
                 Outcome::Refused(why) if why.code == ErrorCode::StaleBrokerEpoch => {
@@ -351,7 +351,7 @@ impl World {
         };
         let life = process.life;
         match process.proposals.remove(&sequence) {
-            None | Some(ProposalPurpose::Transaction(_)) => return false,
+            None | Some(ProposalPurpose::Transaction(_) | ProposalPurpose::Plan) => return false,
             Some(ProposalPurpose::Registration) => {
                 self.after(ms(2), SimEvent::Register { node, life })
             }

@@ -284,6 +284,7 @@ impl World {
                 self.made_progress = self.controller_tick(node, life, term);
             }
             SimEvent::OperatorTurn => self.operator_turn(),
+            SimEvent::MoverTurn => self.mover_turn(),
             SimEvent::ProducerTurn { client } => self.made_progress = self.producer_turn(client),
             SimEvent::ConsumerTurn => self.made_progress = self.consumer_turn(),
             SimEvent::RequestArrives { id } => self.request_arrives(id),

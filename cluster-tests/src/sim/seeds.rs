@@ -123,6 +123,16 @@ pub fn seeds_with_pulses() -> impl Iterator<Item = u64> {
     seeds_with(|plan| plan.has_pulses)
 }
 
+/// The seeds whose runs have moves.
+pub fn seeds_with_moves() -> impl Iterator<Item = u64> {
+    seeds_with(|plan| plan.has_moves)
+}
+
+/// The seeds whose runs move compacted topics with small segments.
+pub fn seeds_with_compaction_and_moves() -> impl Iterator<Item = u64> {
+    seeds_with(|plan| plan.has_moves && plan.segment_bytes < 1_000 && plan.topics[0].compacts)
+}
+
 /// The seeds whose runs have compacted topics.
 pub fn seeds_with_compaction() -> impl Iterator<Item = u64> {
     seeds_with(|plan| plan.topics.iter().any(|topic| topic.compacts))
@@ -205,13 +215,14 @@ impl std::fmt::Display for Totals {
             final_answers,
             vanished,
             transactions,
+            moves,
         } = self.counts;
         write!(
             f,
             "{} seeds, each: {:.0} steps with faults, {:.0} in all, {:.0} events; {:.1} faults, \
              {:.1} acknowledged, {:.2} elections, {:.3} unclean, {:.2} truncations, {:.2} starts, \
              {:.3} damaged, {:.3} repaired, {:.3} topics and {:.3} groups deleted, {:.1} commits, {:.1} partitions \
-             taken by members, {:.3} final answers, {:.3} fencings for silence, {:.2} transactions",
+             taken by members, {:.3} final answers, {:.3} fencings for silence, {:.2} transactions, {:.2} moves",
             self.seeds,
             each(faulty),
             each(steps),
@@ -230,7 +241,8 @@ impl std::fmt::Display for Totals {
             each(taken),
             each(final_answers),
             each(vanished),
-            each(transactions)
+            each(transactions),
+            each(moves)
         )
     }
 }

@@ -16,7 +16,9 @@ fn rules(line: &str) -> Vec<String> {
     let mut previous = "";
     for word in words.filter(|word| !word.is_empty()) {
         let is_console = previous.eq_ignore_ascii_case("console");
-        if ["SEC", "TX"].contains(&previous) && word.bytes().all(|byte| byte.is_ascii_digit()) {
+        if ["OPS", "SEC", "TX"].contains(&previous)
+            && word.bytes().all(|byte| byte.is_ascii_digit())
+        {
             rules.push(format!("{previous}-{word}"));
         }
         previous = word;

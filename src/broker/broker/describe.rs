@@ -1,5 +1,6 @@
 //! The sizes and ages of logs, for people.
 
+use quorate_balance::{BrokerLoad, DiskUse};
 use quorate_types::{Timestamp, TopicPartition};
 
 use super::Broker;
@@ -44,6 +45,20 @@ impl Broker {
                 .map(|(newest, keep)| Timestamp::from_millis(newest.millis().saturating_add(keep))),
             epoch_start,
         })
+    }
+
+    /// This node's disk, and the size and traffic of each of its logs (OPS-4).
+    pub fn load(&self) -> BrokerLoad {
+        let hosted = &self.inner.hosted;
+        let each =
+            std::iter::successors(hosted.next_after(None), |it| hosted.next_after(Some(it.0)));
+        let disk = self.log_directory().1.map(|space| DiskUse {
+            size: space.size,
+            free: space.free,
+            reserve: space.reserve,
+        });
+        let replicas = each.map(|(id, replica)| (id, replica.load())).collect();
+        BrokerLoad { disk, replicas }
     }
 
     /// The size of all logs on this node, in bytes.

@@ -6,13 +6,13 @@ use std::time::Duration;
 use maud::{Markup, html};
 use quorate_config::{KEYS, Key, Setting};
 use quorate_insight::{Disk, NodeReport, Storage, Subject};
-use quorate_metadata::{Broker, BrokerState, MetadataImage};
+use quorate_metadata::{Broker, BrokerMark, BrokerState, MetadataImage};
 use quorate_quorum::{QuorumDescription, QuorumMember};
 use quorate_types::NodeId;
 use quorate_types::words::{counted, duration, grouped, sentence};
 use tokio::time::timeout;
 
-use super::{Missing, parts};
+use super::{Missing, moves, parts};
 use crate::address::PageAddress;
 use crate::console::Console;
 use crate::format::{since, size, time};
@@ -34,6 +34,7 @@ pub(crate) async fn list(console: &Console) -> Page {
     let answer = timeout(PATIENCE, console.caller().describe_quorum()).await;
     let described = answer.ok().and_then(Result::ok);
     let quorum = described.unwrap_or_else(|| console.insight().quorum());
+    let moving = moves::panel(console, &image, MAX_ROWS).await;
     let mut regions = Regions::default();
     let up = image
         .brokers()
@@ -47,6 +48,7 @@ pub(crate) async fn list(console: &Console) -> Page {
     let body = html! {
         (regions.add("head", "", &heading(&html! { "Nodes" }, &html! { (below) }, None)))
         (regions.add("nodes", "panel", &table(console, &image, &reports)))
+        (regions.add("moves", "", &moving))
         (regions.add("quorum", "panel", &quorum_table(&quorum)))
     };
     Page::new("Nodes", Tab::Nodes, regions, body)
@@ -62,7 +64,11 @@ fn broker_state(console: &Console, image: &MetadataImage, broker: &Broker) -> Ma
         .map(|event| format!(" for {}", since(event.time)))
         .unwrap_or_default();
     match state_now {
-        BrokerState::Active => state(Mood::Good, "up"),
+        BrokerState::Active => match broker.mark {
+            BrokerMark::Stays => state(Mood::Good, "up"),
+            BrokerMark::Drains => state(Mood::Warning, "drains"),
+            BrokerMark::Leaves => state(Mood::Warning, "leaves"),
+        },
         BrokerState::ShuttingDown => state(Mood::Warning, "shutting down"),
         BrokerState::Fenced if broker.starting => state(Mood::Warning, "starting"),
         BrokerState::Fenced => state(Mood::Bad, &format!("down{lasts}")),

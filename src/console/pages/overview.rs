@@ -7,7 +7,7 @@ use quorate_types::words::counted;
 
 use super::parts::{incident, list_findings, start_missing};
 use super::topics::{self, Columns, TopicRow};
-use super::{figures, nodes};
+use super::{figures, moves, nodes};
 use crate::address::PageAddress;
 use crate::console::Console;
 use crate::layout::{Page, Regions, Tab, heading};
@@ -38,10 +38,12 @@ pub(crate) async fn page(console: &Console, address: &PageAddress) -> Page {
         None => html! {},
     };
     let actions = html! { (start) (figures::ranges(address, span)) };
+    let moving = moves::panel(console, &image, TOPICS).await;
     let mut regions = Regions::default();
     let body = html! {
         (regions.add("verdict", "", &verdict(console, &image, &findings, &actions)))
         (regions.add("findings", "", &list_findings(console, &findings)))
+        (regions.add("moves", "", &moving))
         (regions.add("figures", "panel", &figures::figures(console, &image, &history, span)))
         div.two {
             div {

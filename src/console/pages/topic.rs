@@ -164,7 +164,7 @@ fn choose(image: &MetadataImage, topic: &Topic) -> Vec<PartitionId> {
     let has_problem = |number: &PartitionId| {
         let registration = image.partition(&TopicPartition::new(topic.id, *number));
         registration
-            .is_some_and(|known| known.leader.is_none() || known.isr.len() < known.replicas.len())
+            .is_some_and(|known| known.leader.is_none() || known.out_of_sync().next().is_some())
     };
     numbers.filter(has_problem).take(MAX_ROWS).collect()
 }

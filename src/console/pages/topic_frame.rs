@@ -25,7 +25,7 @@ pub(crate) enum TopicTab {
 pub(crate) fn frame(console: &Console, topic: &Topic, tab: TopicTab) -> Markup {
     let image = console.caller().metadata();
     let first = image.partition(&TopicPartition::new(topic.id, PartitionId::ZERO));
-    let replicas = first.map_or(0, |partition| partition.replicas.len());
+    let replicas = first.map_or(0, |partition| partition.replication_factor());
     let counts = console.insight().counts(&image).topic(topic.id);
     let path = format!("/topics/{}", segment(topic.name.as_str()));
     let below = html! {

@@ -84,7 +84,7 @@ fn row(
     TopicRow {
         name: topic.name.clone(),
         partitions: topic.partitions,
-        replicas: first.map_or(0, |partition| partition.replicas.len()),
+        replicas: first.map_or(0, |partition| partition.replication_factor()),
         records: last(Quantity::TopicRecords(topic.name.clone())),
         lag: last(Quantity::TopicLag(topic.name.clone())),
         size: last(Quantity::TopicSize(topic.name.clone())),

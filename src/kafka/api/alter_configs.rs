@@ -1,4 +1,4 @@
-//! IncrementalAlterConfigs changes single settings of topics. AlterConfigs, its predecessor, replaces all of them.
+//! IncrementalAlterConfigs changes single settings of topics, and the throttle of moves. AlterConfigs, its predecessor, replaces all of them.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use kafka_protocol::messages::alter_configs_response::AlterConfigsResourceRespon
 use kafka_protocol::messages::incremental_alter_configs_response::AlterConfigsResourceResponse;
 use kafka_protocol::messages::{AlterConfigsResponse, IncrementalAlterConfigsResponse};
 use quorate_auth::{Operation, Resource};
-use quorate_config::{TopicSetting, list_items};
+use quorate_config::{ClusterSettings, TopicSetting, list_items};
 use quorate_gateway::TopicKey;
 use quorate_types::{ErrorCode, RequestError};
 
@@ -25,6 +25,14 @@ const SUBTRACT: i8 = 3;
 
 /// Two lists of replicas, which are always empty here.
 const THROTTLED: &str = ".replication.throttled.replicas";
+
+/// The settings of brokers with which Kafka's tool throttles moves. They set `move-bytes` for the whole cluster.
+const THROTTLES: [&str; 2] = [
+    "leader.replication.throttled.rate",
+    "follower.replication.throttled.rate",
+];
+/// The tool also sets and deletes this one. It has no effect, because a node has one log directory.
+const DIRECTORY_THROTTLE: &str = "replica.alter.log.dirs.io.max.bytes.per.second";
 
 struct Alteration<'a> {
     kind: i8,
@@ -82,7 +90,7 @@ pub(crate) async fn handle_incremental(
             let to_set = match (operation, requested) {
                 (SET | DELETE, None) | (DELETE, _) => {
                     // As in Kafka, one that nobody knows can be deleted: MirrorMaker 2 does so.
-                    if TopicSetting::find(key).is_some() {
+                    if kind == BROKER || TopicSetting::find(key).is_some() {
                         unset.push(key.to_owned());
                     }
                     continue;
@@ -174,6 +182,33 @@ pub(crate) async fn handle_all(
     Ok(Body::of(&response, version))
 }
 
+async fn alter_throttle(
+    session: &Session,
+    resource: Alteration<'_>,
+    validate_only: bool,
+) -> Result<(), RequestError> {
+    let is_throttle = |key: &String| THROTTLES.contains(&key.as_str());
+    let keys: Vec<_> = resource.set.keys().chain(&resource.unset).collect();
+    let is_known = |key: &&String| is_throttle(key) || *key == DIRECTORY_THROTTLE;
+    if keys.is_empty() || !keys.iter().all(is_known) || resource.refused.is_some() {
+        let why =
+            "the settings of a broker are in its file, environment or flags: change them there";
+        return Err(RequestError::new(ErrorCode::InvalidRequest, why));
+    }
+    let name = ClusterSettings::MOVE_BYTES.to_owned();
+    let is_set = session.caller.metadata().config().contains_key(&name);
+    let (set, unset) = match resource.set.iter().find(|(key, _)| is_throttle(key)) {
+        Some((_, rate)) => ([(name, rate.clone())].into(), Vec::new()),
+        None if is_set && resource.unset.iter().any(is_throttle) => (BTreeMap::new(), vec![name]),
+        None => return Ok(()),
+    };
+    session
+        .caller
+        .replicas()
+        .alter_settings(set, unset, validate_only)
+        .await
+}
+
 /// Returns the error's code and message, if there is one.
 async fn alter(
     session: &Session,
@@ -205,11 +240,7 @@ async fn alter(
             let why = format!("{key} is not a list: set it, or delete it");
             refused(ErrorCode::InvalidConfig, why)
         }
-        (BROKER, _) => {
-            let why =
-                "the settings of a broker are in its file, environment or flags: change them there";
-            refused(ErrorCode::InvalidRequest, why.to_owned())
-        }
+        (BROKER, _) => alter_throttle(session, resource, validate_only).await,
         (other, _) => {
             let why = format!("resources of type {other} have no settings here");
             refused(ErrorCode::InvalidRequest, why)

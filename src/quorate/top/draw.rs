@@ -52,6 +52,9 @@ fn findings(screen: &Screen) -> Vec<Line<'_>> {
     } else if lines.is_empty() {
         lines.push(Line::from("All partitions are available."));
     }
+    let moves = screen.snapshot.cluster.moves.iter().take(MAX_FINDINGS);
+    lines
+        .extend(moves.map(|line| Line::from(quorate_types::words::sentence(line)).fg(Color::Cyan)));
     lines
 }
 

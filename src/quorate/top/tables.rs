@@ -9,7 +9,7 @@ use quorate_proto::v1;
 use quorate_types::{ByteSize, Timestamp};
 
 use super::snapshot::{Snapshot, View};
-use crate::broker_status::{address, state_name};
+use crate::broker_status::{address, state_and_mark};
 use crate::group::{member_table, offset_table, state_name as group_state};
 use crate::latest::Latest;
 use crate::output::or_dash;
@@ -43,7 +43,7 @@ fn node(broker: &v1::BrokerDescription) -> Row {
     });
     let cells = vec![
         broker.node_id.to_string(),
-        state_name(broker.state()).to_owned(),
+        state_and_mark(broker),
         broker.leaders.to_string(),
         in_sync.to_string(),
         broker.replicas.to_string(),

@@ -81,6 +81,7 @@ fn compacted_to_proto(compacted: Compacted) -> proto::Compacted {
         compared_end: compacted.compared_end.get(),
         tombstones_complete_from: compacted.tombstones_complete_from.get(),
         copied_at: compacted.copied_at.get(),
+        source_clean_end: compacted.source_clean_end.get(),
     }
 }
 
@@ -89,6 +90,7 @@ fn compacted_from_proto(message: proto::Compacted) -> Compacted {
         compared_end: Offset::new(message.compared_end),
         tombstones_complete_from: Offset::new(message.tombstones_complete_from),
         copied_at: LeaderEpoch::new(message.copied_at),
+        source_clean_end: Offset::new(message.source_clean_end),
         ..Compacted::default()
     }
 }
@@ -241,6 +243,7 @@ pub(crate) fn leader_to_proto(message: ToFollower) -> proto::LeaderMessage {
             topic_id,
             partition,
             log_start_offset: accepted.log_start.batch.get(),
+            clean_end: accepted.clean_end.get(),
         }),
         LeaderMessage::Batches(batches) => Message::Batches(proto::Batches {
             subscription_id,
@@ -322,6 +325,7 @@ pub(crate) fn leader_from_proto(message: proto::LeaderMessage) -> Result<ToFollo
             partition: partition(&m.topic_id, m.partition)?,
             subscription: SubscriptionId::new(m.subscription_id),
             log_start: log_start(m.log_start_offset, 0),
+            clean_end: Offset::new(m.clean_end),
         }),
         Some(Message::Batches(m)) => {
             let named = Offset::new(m.from_offset)..Offset::new(m.to_offset);
@@ -338,7 +342,7 @@ pub(crate) fn leader_from_proto(message: proto::LeaderMessage) -> Result<ToFollo
                 log_start: log_start(m.log_start_offset, m.deleted_in_batch),
                 from: range.start,
                 to: range.end,
-                bytes: m.bytes,
+                bytes: detached(m.bytes),
                 compacted: m.compacted.map(compacted_from_proto),
             })
         }
@@ -370,4 +374,15 @@ pub(crate) fn leader_from_proto(message: proto::LeaderMessage) -> Result<ToFollo
             ));
         }
     }))
+}
+
+/// Copies a small payload out of the stream's buffer. The log keeps its newest batches in memory, and each would keep that whole
+/// buffer, with the megabytes that a copy of another partition has left in it.
+fn detached(bytes: Bytes) -> Bytes {
+    const SMALL: usize = 128 << 10;
+    if bytes.len() < SMALL {
+        Bytes::copy_from_slice(&bytes)
+    } else {
+        bytes
+    }
 }

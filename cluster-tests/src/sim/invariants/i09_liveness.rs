@@ -110,7 +110,7 @@ fn partition_unsettled(
     }
     logs_unsettled(monitor, &well, writable, leader).or_else(|| {
         let all_back = world.plan.lasting_fault == LastingFault::Nothing && !monitor.damaged;
-        (all_back && !monitor.may_lack_batches())
+        (all_back && !monitor.may_lack_batches() && !monitor.has_lost_witness)
             .then(|| unreported_loss(registration, monitor, leader))
             .flatten()
     })

@@ -23,6 +23,7 @@ pub(super) mod i09_liveness;
 mod i10_one_batch_a_place;
 mod i11_flushed_is_on_disk;
 mod i12_committed_offsets;
+mod i17_moves_harm_nothing;
 mod i21_deleted_stays_deleted;
 mod i30_silences;
 mod k903_members;
@@ -101,6 +102,7 @@ pub fn entries() -> Vec<Box<dyn EntryChecker>> {
         Box::new(q01_named_term::NamedTerm),
         Box::new(k903_members::MembersAreCurrent),
         Box::new(r08_registration::RegistrationIsSound),
+        Box::new(i17_moves_harm_nothing::MovesHarmNothing),
         Box::new(r17_established::EstablishedUnderFsync),
         Box::new(g01_single_ownership::OneOwner),
         Box::new(g03_coordinator_epochs::CoordinatorEpochs),

@@ -125,6 +125,14 @@ fn rows_of_the_cluster(actor: &Actor) -> Vec<Row> {
         row!("Cluster/LogLevel", LogLevelRequest { node_id: 1u32 }, may(DescribeConfigs)),
         row!("Cluster/LogLevel", LogLevelRequest { node_id: 1u32, level: "info".to_owned() }, may(AlterConfigs)),
         row!("Cluster/SetFeature", SetFeatureRequest { level: 1u32 }, may(Alter)),
+        row!("Replicas/Reassign", ReassignRequest {}, may(Alter)),
+        row!("Replicas/SetReplicationFactor", SetReplicationFactorRequest { topic: actor.topic.clone(), dry_run: true }, may(Alter) && actor.has(Topic, Describe)),
+        row!("Replicas/MarkBroker", MarkBrokerRequest { node_id: 1u32 }, may(Alter)),
+        row!("Replicas/ListMoves", ListMovesRequest {}, may(Describe)),
+        row!("Replicas/DescribeBalance", DescribeBalanceRequest {}, may(Describe)),
+        row!("Replicas/DescribeLoad", DescribeLoadRequest {}, may(Describe)),
+        row!("Replicas/Settings", ClusterSettingsRequest {}, may(DescribeConfigs)),
+        row!("Replicas/Settings", ClusterSettingsRequest { unset: vec!["balance".to_owned()] }, may(AlterConfigs)),
         row!("Security/Describe", DescribeSecurityRequest { nodes: true }, may(Describe)),
         row!("Security/Alter", AlterSecurityRequest { changes: one(grant("other", (Topic, Read))) }, may(Alter)),
         row!("Security/Alter", AlterSecurityRequest { changes: one(Change::SetQuota(quota)) }, may(AlterConfigs)),
@@ -177,9 +185,13 @@ async fn first_answer(channel: &Channel, row: Row) -> Result<Vec<u8>, Status> {
     Ok(answer.into_inner().message().await?.unwrap_or_default())
 }
 
-async fn try_all(channel: Channel, actor: &Actor) -> Vec<String> {
-    let mut wrong = Vec::new();
+async fn try_all(connect: impl AsyncFn() -> Channel, actor: &Actor) -> Vec<String> {
+    let (mut wrong, mut channel) = (Vec::new(), connect().await);
     for row in rows(actor) {
+        // SEC-20: a connection without a login ends after 10 s, and all rows may take longer.
+        if actor.user.is_none() {
+            channel = connect().await;
+        }
         let (method, is_allowed, item) = (row.method, row.is_allowed, row.item.clone());
         let answer = timeout(PATIENCE, first_answer(&channel, row))
             .await
@@ -228,8 +240,13 @@ async fn every_grpc_method_needs_its_right() {
         .iter()
         .flat_map(|actor| cluster.addresses.iter().map(move |node| (actor, node)));
     let tried = calls.map(async |(actor, node)| {
-        let channel = client_of(&cluster, actor).connect(node, PATIENCE).await;
-        try_all(channel.unwrap(), actor).await
+        let connect = async || {
+            client_of(&cluster, actor)
+                .connect(node, PATIENCE)
+                .await
+                .unwrap()
+        };
+        try_all(connect, actor).await
     });
     assert_none(&cluster, join_all(tried).await);
 }

@@ -376,6 +376,7 @@ impl Probe<'_> {
                 let topics = vec![with!(m::elect_leaders_request::TopicPartitions { topic: TopicName(text(&actor.topic)), partitions: [0] })];
                 self.ask(with!(m::ElectLeadersRequest { topic_partitions: topics }), may(Alter)).await;
             }
+            ApiKey::AlterPartitionReassignments => self.ask(with!(m::AlterPartitionReassignmentsRequest {}), may(Alter)).await,
             ApiKey::ListPartitionReassignments => self.ask(with!(m::ListPartitionReassignmentsRequest {}), may(Describe)).await,
             ApiKey::DescribeClientQuotas => self.ask(with!(m::DescribeClientQuotasRequest {}), may(DescribeConfigs)).await,
             ApiKey::AlterClientQuotas => {

@@ -1,0 +1,86 @@
+//! I17: a move ends only as OPS-6 says. No command about replicas takes away a leader, makes a writable partition refuse
+//! writes, or drops an electable replica while the move goes on. A replica leaves only with a new leader epoch.
+//!
+//! Not verified: condition 2 of OPS-6 if the same entry changes the ISR.
+
+use quorate_config::TopicSettings;
+use quorate_metadata::{Command, Registration};
+use quorate_types::NodeId;
+
+use super::{AppliedEntry, EntryChecker, Violation};
+
+pub(super) struct MovesHarmNothing;
+
+impl EntryChecker for MovesHarmNothing {
+    fn name(&self) -> &'static str {
+        "I17 moves harm nothing"
+    }
+
+    fn check(&mut self, entry: &AppliedEntry<'_>) -> Result<(), Violation> {
+        let is_about_replicas = matches!(
+            entry.envelope.commands[0],
+            Command::AlterReplicas { .. } | Command::MarkBroker { .. }
+        );
+        for (id, after) in entry.after.partitions() {
+            let (Some(before), Some(topic)) =
+                (entry.before.partition(id), entry.after.topic(id.topic_id))
+            else {
+                continue;
+            };
+            let harm =
+                || harm_of_command(before, after, &topic.settings).filter(|_| is_about_replicas);
+            if let Some(wrong) = early_end(before, after, &topic.settings).or_else(harm) {
+                return Err((Some(*id), format!("{wrong}: {before:?} became {after:?}")));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn is_writable(registration: &Registration, settings: &TopicSettings) -> bool {
+    registration.leader.is_some()
+        && registration.isr.len() >= registration.effective_min_isr(settings)
+}
+
+fn early_end(
+    before: &Registration,
+    after: &Registration,
+    settings: &TopicSettings,
+) -> Option<&'static str> {
+    let was_there = |node: NodeId| before.nodes_before().any(|old| old == node);
+    let has_cut = before
+        .nodes()
+        .any(|node| before.is_electable(node) && !after.has_replica(node));
+    if before.nodes().any(|node| !after.has_replica(node))
+        && before.leader_epoch == after.leader_epoch
+    {
+        Some("a replica has left in the same leader epoch")
+    } else if after.moving.is_some() {
+        has_cut.then_some("an electable replica has left before the end")
+    } else if after
+        .nodes()
+        .any(|node| !was_there(node) && !after.isr.contains(&node))
+    {
+        Some("an added replica is not in sync")
+    } else {
+        (has_cut && !is_writable(after, settings)).then_some("too few replicas are left")
+    }
+}
+
+fn harm_of_command(
+    before: &Registration,
+    after: &Registration,
+    settings: &TopicSettings,
+) -> Option<&'static str> {
+    let in_sync = before
+        .nodes_before()
+        .filter(|node| before.isr.contains(node));
+    if before.leader.is_some() && after.leader.is_none() {
+        Some("the partition has lost its leader")
+    } else if is_writable(before, settings) && !is_writable(after, settings) {
+        Some("the partition refuses writes")
+    } else {
+        let needed = in_sync.count().min(after.replication_factor());
+        (after.isr.len() < needed).then_some("fewer replicas are in sync")
+    }
+}

@@ -1,0 +1,219 @@
+//! One run of the planner, and what it keeps between runs (OPS-13, OPS-15, OPS-17).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use quorate_config::BalanceMode;
+use quorate_metadata::{
+    BrokerMark, DiskState, MOVES_LEVEL, MetadataImage, MoveReason, ReplicaChange,
+};
+use quorate_types::{BrokerEpoch, Fault, Faults, NoFaults, NodeId, Timestamp};
+
+use crate::balance::Balancer;
+use crate::drain::Outage;
+use crate::layout::{BrokerShare, Layout};
+use crate::loads::Loads;
+
+/// The times of the planner.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BalanceTiming {
+    /// Time between two runs if nothing changes.
+    pub interval: Duration,
+    /// Time between two reports of a broker. One that is three times as old does not count.
+    pub load_interval: Duration,
+    /// After a move, only repairs move the partition again for this long.
+    pub rest: Duration,
+}
+
+impl Default for BalanceTiming {
+    fn default() -> Self {
+        Self {
+            interval: Duration::from_secs(10),
+            load_interval: Duration::from_secs(30),
+            rest: Duration::from_secs(3_600),
+        }
+    }
+}
+
+/// Why the planner does not balance.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Pause {
+    /// Partitions cannot move yet.
+    #[error("nothing moves below feature level {MOVES_LEVEL}")]
+    OldLevel,
+    /// The setting forbids all moves.
+    #[error("nothing moves by itself, because the cluster has balance=off")]
+    Off,
+    /// Copying would make an outage worse.
+    #[error("nothing moves by itself, because {0}")]
+    Outage(Outage),
+    /// The setting allows only repairs.
+    #[error("replicas only leave dead and draining nodes, because the cluster has balance=repair")]
+    RepairOnly,
+    /// Repairs come first.
+    #[error("balancing waits until replicas have left dead and draining nodes")]
+    Repairing,
+    /// A broker with replicas does not serve.
+    #[error("balancing waits for node {0}, which is away")]
+    BrokerAway(NodeId),
+    /// An upgrade is under way.
+    #[error("balancing waits until all nodes run the same version")]
+    VersionsDiffer,
+    /// A replica is out of sync.
+    #[error("balancing waits until all replicas are in sync")]
+    OutOfSync,
+    /// A broker has not reported its load twice.
+    #[error("balancing waits until the load of node {0} is known")]
+    LoadMissing(NodeId),
+}
+
+/// The result of a run.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub struct Plan {
+    /// At most [`ReplicaChange::MAX_IN_COMMAND`] changes.
+    pub changes: Vec<ReplicaChange>,
+    /// Brokers that leave and have no replicas. Each may be forgotten unless it has a vote (OPS-43).
+    pub emptied: Vec<(NodeId, BrokerEpoch)>,
+    /// The brokers before these changes.
+    pub shares: Vec<BrokerShare>,
+    /// Why it has not balanced.
+    pub pause: Option<Pause>,
+}
+
+/// The planner of one active controller.
+#[derive(Debug)]
+pub struct Planner {
+    /// What the brokers have reported.
+    pub loads: Loads,
+    timing: BalanceTiming,
+    /// Since when brokers have been gone without a break, as far as this controller knows.
+    gone_since: BTreeMap<NodeId, (BrokerEpoch, Duration)>,
+    is_balancing: bool,
+    fault: Option<Fault>,
+}
+
+impl Planner {
+    /// A planner that knows nothing yet.
+    pub fn new(timing: BalanceTiming) -> Self {
+        Self::new_with::<NoFaults>(timing)
+    }
+
+    /// The same with a planted fault, for the simulator.
+    pub fn new_with<F: Faults>(timing: BalanceTiming) -> Self {
+        Self {
+            loads: Loads::default(),
+            timing,
+            gone_since: BTreeMap::new(),
+            is_balancing: false,
+            fault: F::planted(),
+        }
+    }
+
+    /// Plans the next changes. Call it also when a broker's state has changed. `now` is monotonic, `wall` is compared with
+    /// the times of moves. Takes time in proportion to the partitions.
+    pub fn plan(&mut self, image: &MetadataImage, now: Duration, wall: Timestamp) -> Plan {
+        self.loads.prune(image);
+        let dead = self.find_dead(image, now);
+        let mut layout = Layout::new(image, &self.loads, self.fault == Some(Fault::ForgetMoves));
+        let shares = layout.shares();
+        let stop = match image.settings().balance {
+            _ if image.feature_level() < MOVES_LEVEL => Some(Pause::OldLevel),
+            BalanceMode::Off => Some(Pause::Off),
+            BalanceMode::On | BalanceMode::Repair => Outage::of(image).map(Pause::Outage),
+        };
+        let pause = stop.or_else(|| {
+            layout.repair(&dead);
+            self.reason_to_wait(image, &layout, now)
+        });
+        if pause.is_none() {
+            self.balance(&mut layout, wall);
+        }
+        let leaving = image
+            .brokers()
+            .values()
+            .filter(|it| it.mark == BrokerMark::Leaves);
+        let has_replica = |node| image.partitions().values().any(|it| it.has_replica(node));
+        let emptied = leaving.filter(|broker| !has_replica(broker.node));
+        Plan {
+            changes: layout.changes,
+            emptied: emptied.map(|broker| (broker.node, broker.epoch)).collect(),
+            shares,
+            pause,
+        }
+    }
+
+    /// The brokers that have been gone for `replace-after`.
+    fn find_dead(&mut self, image: &MetadataImage, now: Duration) -> BTreeSet<NodeId> {
+        let gone = image.brokers().values().filter(|broker| broker.is_gone());
+        let since = gone.map(|broker| {
+            let known = self.gone_since.get(&broker.node).copied();
+            let unbroken = known.filter(|(epoch, _)| *epoch == broker.epoch);
+            (broker.node, unbroken.unwrap_or((broker.epoch, now)))
+        });
+        self.gone_since = since.collect();
+        let limit = image.settings().replace_after;
+        let dead = self
+            .gone_since
+            .iter()
+            .filter(|(_, (_, at))| now >= *at + limit);
+        dead.map(|(node, _)| *node).collect()
+    }
+
+    /// OPS-17.
+    fn reason_to_wait(
+        &self,
+        image: &MetadataImage,
+        layout: &Layout<'_>,
+        now: Duration,
+    ) -> Option<Pause> {
+        let registrations = || layout.partitions.iter().map(|it| it.registration);
+        let mut reasons = registrations().filter_map(|it| Some(it.moving.as_ref()?.reason));
+        let present = layout.brokers.iter();
+        let known = present.filter(|it| !it.broker.is_gone() || !it.partitions.is_empty());
+        let brokers: Vec<_> = known.map(|planned| planned.broker).collect();
+        // Replicas on a full disk stay out of sync until some of them move.
+        let has_space = |node| {
+            image
+                .broker(node)
+                .is_none_or(|it| it.disk == DiskState::HasSpace)
+        };
+        let since = now.saturating_sub(self.timing.load_interval * 3);
+        if image.settings().balance == BalanceMode::Repair {
+            Some(Pause::RepairOnly)
+        } else if !layout.changes.is_empty()
+            || reasons.any(|it| matches!(it, MoveReason::Drain(_) | MoveReason::Replace(_)))
+        {
+            Some(Pause::Repairing)
+        } else if let Some(away) = brokers.iter().find(|it| !image.is_active(it.node)) {
+            Some(Pause::BrokerAway(away.node))
+        } else if brokers
+            .windows(2)
+            .any(|two| two[0].max_level != two[1].max_level)
+        {
+            Some(Pause::VersionsDiffer)
+        } else if registrations().any(|it| it.out_of_sync().any(has_space)) {
+            Some(Pause::OutOfSync)
+        } else {
+            let silent = brokers
+                .iter()
+                .find(|it| !self.loads.is_known(it.node, since));
+            silent.map(|broker| Pause::LoadMissing(broker.node))
+        }
+    }
+
+    fn balance(&mut self, layout: &mut Layout<'_>, wall: Timestamp) {
+        let rest = self.timing.rest.as_millis();
+        let is_recent = |at: Timestamp| u128::from(wall.millis().abs_diff(at.millis())) < rest;
+        let each = layout.partitions.iter().map(|partition| {
+            let registration = partition.registration;
+            registration.moving.is_some() || registration.moved_at.is_some_and(is_recent)
+        });
+        let mut balancer = Balancer {
+            is_resting: each.collect(),
+            layout,
+        };
+        balancer.spread_over_racks();
+        balancer.empty_full_disks();
+        self.is_balancing = balancer.balance(self.is_balancing);
+    }
+}

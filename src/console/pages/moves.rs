@@ -1,0 +1,36 @@
+//! The moves that are under way, and the nodes that drain.
+
+use maud::{Markup, html};
+use quorate_insight::Drain;
+use quorate_metadata::MetadataImage;
+use quorate_types::words::{grouped, node_list, plain, sentence};
+
+use crate::console::Console;
+use crate::format::{since, size};
+
+/// A panel with the first `rows` moves. Empty if nothing moves or drains.
+pub(super) async fn panel(console: &Console, image: &MetadataImage, rows: usize) -> Markup {
+    let moves = console.insight().moves(image).await;
+    let mut lines = moves.summary();
+    lines.extend(console.insight().drains(image).iter().map(Drain::summary));
+    let sentences: Vec<_> = lines.iter().map(|line| sentence(line)).collect();
+    html! { @if !lines.is_empty() { section.panel {
+        header { h2 { "Moves" } }
+        p.more.q { (sentences.join(" ")) }
+        @if !moves.0.is_empty() { div.scroll { table {
+            thead { tr { th { "Partition" } th { "From" } th { "To" } th.n { "Copied" } th.n { "Time" } th { "Reason" } } }
+            tbody { @for progress in moves.0.iter().take(rows) { tr {
+                td { a href={ "/topics/" (progress.topic) } { (progress.topic) "-" (progress.partition) } }
+                td { (node_list(&progress.before)) }
+                td { (node_list(&progress.target)) }
+                td.n { (size(progress.copied_bytes)) " " span.q { "of " (size(progress.bytes)) } }
+                td.n { (since(progress.since)) }
+                td {
+                    (plain(&progress.reason.to_string()))
+                    @if let Some(why) = &progress.waits { " " span.q { "waits: " (why) } }
+                }
+            } } }
+        } } }
+        @if moves.0.len() > rows { p.more.q { "The first " (rows) " of " (grouped(moves.0.len() as u64)) " moves." } }
+    } } }
+}

@@ -1,0 +1,102 @@
+//! Marks and removes brokers (OPS-12, OPS-43), and changes the settings of the cluster (OPS-29).
+
+use std::collections::BTreeMap;
+
+use quorate_config::ClusterSettings;
+use quorate_types::{BrokerEpoch, ErrorCode, NodeId};
+
+use crate::apply::PendingImage;
+use crate::broker::BrokerMark;
+use crate::cause::{Cause, Reason};
+use crate::command::Outcome;
+use crate::election::Unclean;
+use crate::event::{EventKind, EventSubject};
+use crate::moves::MoveReason;
+use crate::partition::Registration;
+
+/// The data directories of removed brokers that the image remembers.
+const REMOVED_MAX: usize = 1_000;
+
+impl PendingImage<'_> {
+    pub(crate) fn mark_broker(&mut self, node: NodeId, mark: BrokerMark) -> Outcome {
+        let Some(broker) = self.image.brokers.get_mut(&node) else {
+            let message = format!("broker {node} does not exist");
+            return Outcome::refused(ErrorCode::BrokerIdNotRegistered, message);
+        };
+        if std::mem::replace(&mut broker.mark, mark) == mark {
+            return Outcome::Done;
+        }
+        self.emit(node, EventKind::BrokerMarked(mark), self.request.clone());
+        self.assign_shards();
+        let cause = Cause::from(Reason::Move(MoveReason::Drain(node)));
+        for (id, old) in self.partitions_of(node) {
+            let can_lead = |member: &NodeId| {
+                self.image.is_active(*member) && !self.image.avoids_leading(*member)
+            };
+            if !mark.stays() && old.leader == Some(node) && old.isr.iter().any(can_lead) {
+                let mut new = Registration::clone(&old);
+                self.elect(id, &mut new, Some(node), Unclean::Never);
+                self.update_partition(id, new, cause.clone());
+            }
+        }
+        Outcome::Done
+    }
+
+    pub(crate) fn forget_broker(&mut self, node: NodeId, epoch: BrokerEpoch) -> Outcome {
+        if let Err(refused) = self.check_broker_epoch(node, epoch) {
+            return refused;
+        }
+        let known = self.image.broker(node);
+        let leaving = known.filter(|it| it.mark == BrokerMark::Leaves);
+        let empty = leaving.filter(|_| self.partitions_of(node).is_empty());
+        let Some(directory) = empty.map(|broker| broker.directory) else {
+            let message = format!("broker {node} does not leave, or still has replicas");
+            return Outcome::refused(ErrorCode::InvalidRequest, message);
+        };
+        self.abort_transactions_of(node);
+        self.image.brokers.remove(&node);
+        self.image.transactions.settled.remove(&node);
+        self.assign_shards();
+        self.emit(node, EventKind::BrokerRemoved, "it has no replicas left");
+        self.image.history.remove_broker(node);
+        let removed = &mut self.image.removed_directories;
+        removed.push_back((directory, self.at.index));
+        if removed.len() > REMOVED_MAX {
+            removed.pop_front();
+        }
+        Outcome::Done
+    }
+
+    pub(crate) fn alter_cluster(
+        &mut self,
+        set: &BTreeMap<String, String>,
+        unset: &[String],
+    ) -> Outcome {
+        let refuse = |why| Outcome::refused(ErrorCode::InvalidConfig, why);
+        let mut config = BTreeMap::clone(&self.image.config);
+        for key in unset {
+            if let Err(why) = ClusterSettings::check_name(key) {
+                return refuse(format!("{key}: {why}"));
+            }
+            config.remove(key);
+        }
+        config.extend(set.clone());
+        self.image.settings = match ClusterSettings::parse(&config) {
+            Ok(settings) => settings,
+            Err(invalid) => return refuse(invalid.to_string()),
+        };
+        if config != *self.image.config {
+            self.image.config = config.into();
+            let altered = EventKind::ClusterAltered(describe_settings(set, unset).into());
+            self.emit(EventSubject::Cluster, altered, self.request.clone());
+        }
+        Outcome::Done
+    }
+}
+
+/// A change of settings as text.
+pub(crate) fn describe_settings(set: &BTreeMap<String, String>, unset: &[String]) -> String {
+    let given = set.iter().map(|(key, value)| format!("{key}={value}"));
+    let defaults = unset.iter().map(|key| format!("{key} by default"));
+    given.chain(defaults).collect::<Vec<_>>().join(", ")
+}

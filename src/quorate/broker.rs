@@ -1,0 +1,165 @@
+//! `quorate broker`: lists, drains and removes brokers (OPS-12, OPS-43).
+
+use clap::{Args, Subcommand};
+use quorate_client::Client;
+use quorate_proto::v1;
+use quorate_types::NodeId;
+use serde_json::json;
+
+use crate::broker_status::mark_name;
+use crate::client::{client, client_failure};
+use crate::confirm::confirm_change;
+use crate::failure::{Failure, Outcome};
+use crate::global_args::{Global, OutputFormat};
+use crate::output::{self, counted};
+use crate::partition_args::MoveOptions;
+use crate::{cluster, moves};
+
+/// `quorate broker`.
+#[derive(Debug, Subcommand)]
+pub enum BrokerCommand {
+    /// List the brokers: state, addresses, and how many partitions each leads and replicates
+    #[command(after_help = "Example:\n  quorate broker list --output json")]
+    List,
+    /// Move a broker's leaderships and replicas to the others; it stays in the cluster
+    #[command(after_help = "Example:\n  quorate broker drain 4 --wait")]
+    Drain(DrainArgs),
+    /// Let a broker that drains or leaves have replicas again
+    #[command(after_help = "Example:\n  quorate broker undrain 4")]
+    Undrain {
+        /// The broker's node id
+        node: NodeId,
+    },
+    /// Drain a broker, also a dead one, and then take it out of the cluster; its process stops
+    #[command(after_help = "Example:\n  quorate broker remove 4 --wait\n\n\
+        Its data directory can never join again. A node that votes in the metadata quorum is only drained.")]
+    Remove {
+        #[command(flatten)]
+        args: DrainArgs,
+        /// Do not ask
+        #[arg(short = 'y', long)]
+        yes: bool,
+    },
+}
+
+/// A broker to empty.
+#[derive(Debug, Args)]
+pub struct DrainArgs {
+    /// The broker's node id
+    node: NodeId,
+    #[command(flatten)]
+    options: MoveOptions,
+}
+
+pub(crate) async fn run(global: &Global, command: BrokerCommand) -> Outcome {
+    let client = client(global)?;
+    let (mark, DrainArgs { node, options }) = match command {
+        BrokerCommand::List => {
+            return cluster::print_brokers(global, &cluster::describe(&client).await?);
+        }
+        BrokerCommand::Drain(args) => (v1::BrokerMark::Drains, args),
+        BrokerCommand::Undrain { node } => {
+            let options = MoveOptions {
+                wait: false,
+                dry_run: false,
+            };
+            (v1::BrokerMark::Stays, DrainArgs { node, options })
+        }
+        BrokerCommand::Remove { args, yes } => {
+            let question = format!("Remove node {} from the cluster for good?", args.node);
+            confirm_change(&question, yes || args.options.dry_run)?;
+            (v1::BrokerMark::Leaves, args)
+        }
+    };
+    let request = v1::MarkBrokerRequest {
+        node_id: node.get(),
+        mark: mark.into(),
+        dry_run: options.dry_run,
+    };
+    let marked = client.mark_broker(&request).await;
+    let mut drain =
+        marked.map_err(|error| client_failure(format!("node {node} was not changed"), &error))?;
+    let mut is_removed = false;
+    if options.wait {
+        is_removed = wait(&client, &mut drain).await?;
+    }
+    match global.output {
+        OutputFormat::Json => output::json(&json!({
+            "node_id": node.get(),
+            "mark": mark_name(drain.mark()),
+            "replicas": drain.replicas,
+            "stuck": drain.stuck,
+            "obstacles": drain.obstacles,
+            "removed": is_removed,
+        }))?,
+        OutputFormat::Text if is_removed => output::line(format!("node {node} was removed"))?,
+        OutputFormat::Text => print(&drain, options)?,
+    }
+    let is_done = is_removed || drain.replicas == 0 && mark == v1::BrokerMark::Drains;
+    if options.wait && !is_done {
+        let verb = if mark == v1::BrokerMark::Leaves {
+            "removed"
+        } else {
+            "emptied"
+        };
+        let why = drain.obstacles.first().cloned().unwrap_or_default();
+        let failure = Failure::new(format!("node {node} was not {verb}"), why);
+        return Err(failure.hint(format!(
+            "it keeps its mark until `quorate broker undrain {node}`"
+        )));
+    }
+    Ok(())
+}
+
+fn print(drain: &v1::Drain, options: MoveOptions) -> Outcome {
+    let (node, verb) = (drain.node_id, mark_name(drain.mark()));
+    let movable = drain.replicas - drain.stuck.min(drain.replicas);
+    let all = counted(drain.replicas.into(), "replica", "replicas");
+    output::line(match drain.mark() {
+        v1::BrokerMark::Stays => format!("node {node} takes replicas again"),
+        _ if options.dry_run => {
+            format!("{movable} of {all} would leave node {node}; nothing was changed")
+        }
+        _ if drain.replicas == 0 => format!("node {node} {verb} and is empty"),
+        _ => format!("node {node} {verb}: {movable} of its {all} can move"),
+    })?;
+    drain.obstacles.iter().try_for_each(output::line)
+}
+
+/// Waits until nothing more can leave the broker, and keeps `drain` up to date. Returns whether the broker was removed.
+async fn wait(client: &Client, drain: &mut v1::Drain) -> Result<bool, Failure> {
+    let (node, at_first) = (drain.node_id, drain.replicas);
+    let mut is_marked = true;
+    moves::wait(client, Vec::new(), |listed| {
+        let found = listed.drains.iter().find(|it| it.node_id == node);
+        is_marked = found.is_some();
+        drain.clone_from(found?);
+        let is_next =
+            drain.replicas == 0 && drain.mark() == v1::BrokerMark::Leaves && !drain.is_voter;
+        let moved = at_first.saturating_sub(drain.replicas);
+        let line = || {
+            format!(
+                "{moved} of {at_first} replicas have left; {}",
+                moves::progress(listed)
+            )
+        };
+        (drain.replicas > drain.stuck || is_next).then(line)
+    })
+    .await?;
+    if is_marked {
+        return Ok(false);
+    }
+    if cluster::describe(client)
+        .await?
+        .brokers
+        .iter()
+        .any(|it| it.node_id == node)
+    {
+        return Err(Failure::new(
+            format!("node {node} was not emptied"),
+            "somebody has undrained it",
+        ));
+    }
+    drain.replicas = 0;
+    Ok(true)
+}

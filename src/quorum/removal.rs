@@ -1,0 +1,114 @@
+//! Observers whose brokers were removed from the cluster (OPS-43): they leave the quorum, and their processes stop.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use openraft::ChangeMembers;
+use quorate_proto::internal as proto;
+use tonic::{Code, Status};
+
+use crate::core::Core;
+use crate::ids::RaftId;
+use crate::peers::{to_proto, within};
+
+/// A removed observer gets entries for this long, so that it finds its removal in its own image.
+const NOTICE: Duration = Duration::from_secs(10);
+/// How often an observer asks the voters whether it was removed while it was away.
+const ASK_INTERVAL: Duration = Duration::from_secs(10);
+const ASK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Refuses a call of a member whose broker was removed.
+pub(crate) fn refuse_removed(core: &Core, member: RaftId) -> Result<(), Status> {
+    let image = core.view.image();
+    let known = image.broker(member.node);
+    let is_registered = known.is_some_and(|broker| broker.directory == member.directory);
+    if is_registered || image.removed_at(member.directory).is_none() {
+        return Ok(());
+    }
+    Err(Status::not_found(format!(
+        "node {} was removed from the cluster, and its data directory is no longer needed. To add the \
+         node again, start it with an empty one",
+        member.node
+    )))
+}
+
+/// Asks one voter after the other, up to the leader. Returns their refusal of a removed member.
+async fn ask_voters(core: &Core) -> Option<Status> {
+    let membership = core.metrics().membership_config;
+    let voters: Vec<_> = membership.voter_ids().collect();
+    for voter in voters.iter().filter(|_| !voters.contains(&core.me())) {
+        let sender = Some(to_proto(core.me()));
+        let mut client = core.peers.client(&core.peers.address_of(*voter, "")).ok()?;
+        match within(
+            ASK_TIMEOUT,
+            client.read_index(proto::ReadIndexRequest { sender }),
+        )
+        .await
+        {
+            Ok(_) => return None,
+            Err(status) if status.code() == Code::NotFound => return Some(status),
+            Err(_) => {}
+        }
+    }
+    None
+}
+
+/// Tells this node to stop when its own image or a voter says that it was removed.
+pub(crate) async fn stop_when_removed(core: Arc<Core>) {
+    let watch = async {
+        loop {
+            let own = refuse_removed(&core, core.me()).err();
+            if let Some(status) = own {
+                return status;
+            }
+            // Not with each image: most of them only commit offsets.
+            tokio::time::sleep(ASK_TIMEOUT).await;
+        }
+    };
+    let ask = async {
+        loop {
+            if let Some(status) = ask_voters(&core).await {
+                return status;
+            }
+            tokio::time::sleep(ASK_INTERVAL).await;
+        }
+    };
+    let refusal = tokio::select! {
+        () = core.cancel.cancelled() => return,
+        status = watch => status,
+        status = ask => status,
+    };
+    core.removal
+        .send_replace(Some(refusal.message().to_owned()));
+}
+
+/// The removed observers that the leader is about to drop, and since when it knows them.
+#[derive(Default)]
+pub(crate) struct Removals(Option<(BTreeSet<RaftId>, Instant)>);
+
+impl Removals {
+    /// Takes the observers out of the quorum whose brokers were removed [`NOTICE`] ago.
+    pub(crate) async fn drop_observers(&mut self, core: &Core) {
+        let membership = core.metrics().membership_config;
+        let observers = membership.membership().learner_ids();
+        let removed: BTreeSet<_> = observers
+            .filter(|id| refuse_removed(core, *id).is_err())
+            .collect();
+        let known = self.0.take().filter(|(members, _)| *members == removed);
+        let since = known.map_or_else(Instant::now, |(_, since)| since);
+        if removed.is_empty() {
+            return;
+        }
+        self.0 = Some((removed.clone(), since));
+        if since.elapsed() >= NOTICE
+            && let Ok(_one_change) = core.membership_change.try_lock()
+        {
+            tracing::info!(?removed, "removed brokers leave the metadata quorum");
+            let change = ChangeMembers::RemoveNodes(removed);
+            if let Err(error) = core.raft.change_membership(change, false).await {
+                tracing::warn!(%error, "removed brokers are still observers of the metadata quorum");
+            }
+        }
+    }
+}

@@ -1,0 +1,201 @@
+//! Copies: who may elect them, their pace and their turns, and compacted logs (OPS-8 to OPS-10, OPS-14).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_metadata::{AddPartitions, Command, DiskReport, DiskState, ReplicaChange};
+use quorate_types::{Acks, Offset, PartitionId, TopicPartition};
+
+use crate::compaction_tests::{compacted, end, write};
+use crate::hosting_tests::logs;
+use crate::test_cluster::{Cluster, ID, node};
+use crate::{Hosting, Timing};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+fn move_to(cluster: &mut Cluster, id: TopicPartition, target: &[u32]) {
+    let nodes = target.iter().copied().map(node).collect();
+    let changes = vec![ReplicaChange::asked(id, Some(nodes))];
+    cluster.apply(Command::AlterReplicas { changes });
+}
+
+fn limit(cluster: &mut Cluster, bytes: usize) {
+    let set = [("move-bytes".to_owned(), bytes.to_string())].into();
+    cluster.apply(Command::AlterCluster {
+        set,
+        unset: Vec::new(),
+    });
+}
+
+/// The leader sends one batch at a time.
+fn one_at_a_time() -> Timing {
+    Timing {
+        window_bytes: 1,
+        push_bytes: 1,
+        ..Timing::default()
+    }
+}
+
+/// Node 3 gives up its replica, and a move gives it an empty one, which gets ten batches a second.
+fn begin_copy(cluster: &mut Cluster) {
+    limit(cluster, crate::test_cluster::batch(0, None).size() * 10);
+    move_to(cluster, ID, &[1, 2]);
+    cluster.kill(3);
+    std::fs::remove_dir_all(cluster.file(3, "")).unwrap();
+    cluster.start(3, 2);
+    move_to(cluster, ID, &[1, 2, 3]);
+    cluster.run();
+}
+
+fn copied(cluster: &Cluster) -> u64 {
+    cluster.replica(3).log().log_end().get()
+}
+
+fn copying(records: u64) -> Cluster {
+    let mut cluster = Cluster::with(one_at_a_time());
+    for _ in 0..records {
+        cluster.produce(1, 0, Acks::All, None);
+    }
+    begin_copy(&mut cluster);
+    cluster
+}
+
+#[test]
+fn a_copy_keeps_the_limit_and_waits_for_space_while_producers_go_on() {
+    let mut cluster = copying(100);
+    cluster.pass(SECOND * 3);
+    assert!(
+        (29..=33).contains(&copied(&cluster)),
+        "{}",
+        copied(&cluster)
+    );
+    let request = cluster.produce(1, 0, Acks::All, None);
+    assert_eq!(cluster.offset(request), 100);
+    let report = |cluster: &mut Cluster, state| {
+        let epoch = cluster.image.broker(node(3)).unwrap().epoch;
+        let (report, why) = (DiskReport::State(state), String::new());
+        cluster.apply(Command::ReportDisk {
+            node: node(3),
+            epoch,
+            report,
+            why,
+        });
+        cluster.pass(SECOND);
+    };
+    let before = copied(&cluster);
+    report(&mut cluster, DiskState::Low);
+    assert_eq!(copied(&cluster), before);
+    limit(&mut cluster, 1 << 30);
+    report(&mut cluster, DiskState::HasSpace);
+    assert_eq!(cluster.isr(), [1, 2, 3]);
+}
+
+#[test]
+fn a_copy_that_does_not_come_closer_ignores_the_limit() {
+    let mut cluster = copying(20);
+    for second in 0..12 {
+        assert!(second > 9 || cluster.isr() == [1, 2]);
+        for _ in 0..11 {
+            cluster.produce(1, 0, Acks::All, None);
+        }
+        cluster.pass(SECOND);
+    }
+    assert_eq!(cluster.isr(), [1, 2, 3]);
+}
+
+#[test]
+fn a_leader_that_reaches_only_a_copy_gives_way() {
+    let mut cluster = copying(200);
+    cluster.cut_off.insert(node(2));
+    let epoch = cluster.leader_epoch();
+    cluster.pass(SECOND * 12);
+    assert_eq!((cluster.leader(), cluster.leader_epoch()), (2, epoch + 1));
+}
+
+#[test]
+fn a_copy_of_a_compacted_log_survives_a_failover_and_need_not_compact() {
+    let mut cluster = compacted(one_at_a_time());
+    for key in 0..30 {
+        write(
+            &mut cluster,
+            &key.to_string(),
+            Some("v").filter(|_| key % 10 > 0),
+        );
+    }
+    cluster.pass(SECOND);
+    let horizon = cluster.partition().tombstone_horizon;
+    assert!(horizon >= Offset::new(29));
+    begin_copy(&mut cluster);
+    cluster.pass(SECOND);
+    assert!(cluster.replica(3).log().compacted().source_clean_end >= horizon);
+    write(&mut cluster, "1", None);
+    write(&mut cluster, "2", Some("new"));
+    end(&mut cluster, 1);
+    cluster.pass(SECOND);
+    assert_eq!(
+        cluster.partition().tombstone_horizon,
+        horizon,
+        "it waits for the copy"
+    );
+    cluster.pass(SECOND * 2);
+    assert_eq!(cluster.isr(), [2, 3]);
+    let log = cluster.replica(3).log();
+    assert_eq!(log.generation(), 0, "it has not begun anew");
+    assert!(log.clean_end() >= horizon);
+}
+
+#[test]
+fn a_follower_is_listed_as_a_copy_before_it_drops_its_records() {
+    let mut cluster = compacted(one_at_a_time());
+    write(&mut cluster, "key", Some("old"));
+    end(&mut cluster, 3);
+    for value in ["1", "2", "3"] {
+        write(&mut cluster, "key", Some(value));
+    }
+    cluster.pass(SECOND);
+    cluster.lose_proposals = true;
+    cluster.start(3, 2);
+    cluster.pass(SECOND);
+    assert_eq!(cluster.values(3), ["old"]);
+    (cluster.lose_proposals, cluster.kept_acks) = (false, Some(Vec::new()));
+    cluster.pass(SECOND * 2);
+    assert_eq!(cluster.partition().copies, [node(3)]);
+    assert_eq!(cluster.replica(3).log().generation(), 1);
+}
+
+#[test]
+fn a_node_copies_one_partition_at_a_time_from_each_leader_and_deletes_what_leaves() {
+    let mut cluster = Cluster::new();
+    move_to(&mut cluster, ID, &[1]);
+    cluster.apply(Command::AddPartitions(AddPartitions {
+        topic_id: ID.topic_id,
+        partitions: 4,
+        seed: 0,
+        assignment: [1, 1, 2].map(|id| vec![node(id)]).into(),
+    }));
+    let ids = [0, 1, 2, 3].map(|number| TopicPartition::new(ID.topic_id, PartitionId::new(number)));
+    let mut hosting = Hosting::new(node(3), SECOND);
+    hosting.on_registered(
+        cluster.image.broker(node(3)).unwrap().epoch,
+        SECOND,
+        &mut Vec::new(),
+    );
+    let mut look = |cluster: &Cluster, seconds| {
+        let (mut out, now) = (Vec::new(), SECOND * seconds);
+        hosting.on_image(Arc::new(cluster.image.clone()), now, &mut out);
+        hosting.tick(now, &mut out);
+        let (opened, deleted) = logs(out);
+        hosting.on_opened(
+            opened.iter().map(|id| (*id, Ok(()))).collect(),
+            now,
+            &mut Vec::new(),
+        );
+        (opened, deleted)
+    };
+    ids.iter().for_each(|id| move_to(&mut cluster, *id, &[3]));
+    assert_eq!(look(&cluster, 1), (vec![ids[0], ids[3]], vec![]));
+    move_to(&mut cluster, ID, &[1]);
+    assert_eq!(look(&cluster, 2), (vec![ids[1]], vec![ID]));
+    assert_eq!(look(&cluster, 601), (vec![], vec![]));
+    assert_eq!(look(&cluster, 602), (vec![ids[2]], vec![]));
+}
