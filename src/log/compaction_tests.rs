@@ -312,10 +312,19 @@ fn records_that_expire_during_a_pass_leave_no_old_ones_behind() {
 
 #[test]
 fn a_log_that_begins_anew_during_a_pass_is_not_damaged() {
-    for restarts_at in 1..12 {
+    // At every point of a pass, also while it rewrites the segments.
+    for restarts_at in 1.. {
         let root = TempDir::new().unwrap();
         let (mut log, _) = open(&root, AFTER_KILL);
-        append_values(&mut log, 0..60);
+        // No key repeats. So the pass replaces no segment, which would show it that the log has changed.
+        for key in 0..60 {
+            let built = batch(&log, &[(key, Some(key))], 1, 0);
+            let stamped = built.stamped(log.log_end(), LeaderEpoch::new(1));
+            log.append(&stamped, Timestamp::default()).unwrap();
+            save(&mut log);
+        }
+        flush(&mut log);
+        log.set_high_watermark(log.log_end());
         let ticket = log.compaction_ticket(log.log_end(), Offset::ZERO, true);
         let mut calls = 0;
         let done = ticket.unwrap().run(OffsetMap::new(100), || {
@@ -325,6 +334,9 @@ fn a_log_that_begins_anew_during_a_pass_is_not_damaged() {
             }
             true
         });
+        if calls < restarts_at {
+            return assert!(done.unwrap().is_some());
+        }
         assert!(matches!(done, Ok(None)), "{restarts_at}: {done:?}");
     }
 }

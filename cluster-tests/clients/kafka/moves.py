@@ -81,13 +81,14 @@ def create(topic, count, settings=(), factor=3):
     quorate("topic", "create", topic, "--partitions", count, "--replication-factor", factor, *flags)
 
 
-def write(cluster, topic, megabytes, size=10_000, keys=None):
-    """Writes records of `size` bytes to all partitions in turn. With `keys`, the keys repeat after that many records."""
+def write(cluster, topic, megabytes, size=10_000, keys=None, partition=None):
+    """Writes records of `size` bytes to one partition, or to all in turn. With `keys`, the keys repeat after that many records."""
     producer = confluent_kafka.Producer({"bootstrap.servers": cluster.kafka, "enable.idempotence": True, "linger.ms": 50})
     count, value, errors = len(partitions(topic)), os.urandom(size), []
     for number in range(megabytes * MIB // size):
         key = number % keys if keys else number
-        producer.produce(topic, value, str(key), key % count, on_delivery=lambda error, _: error and errors.append(error))
+        to = key % count if partition is None else partition
+        producer.produce(topic, value, str(key), to, on_delivery=lambda error, _: error and errors.append(error))
         while len(producer) * size > 16 * MIB:
             producer.poll(0.01)
     assert producer.flush(120) == 0 and not errors, errors[:3]
@@ -102,6 +103,11 @@ def stored(cluster, node):
     """The names of a node's logs, without the deleted ones that it keeps for a minute."""
     names = os.listdir(f"{cluster.data}/node-{node}/logs")
     return {name.rsplit(".", 1)[0] for name in names if ".deleted-" not in name}
+
+
+def log_bytes(cluster, node, prefix=""):
+    """The size of a node's logs whose names begin with `prefix`."""
+    return sum(map(os.path.getsize, glob.glob(f"{cluster.data}/node-{node}/logs/{prefix}*/*.log")))
 
 
 def check_logs(cluster, topics):
@@ -291,7 +297,7 @@ def kills():
                 assert count < 200, moving
             received += moved_bytes(4)
         assert count >= 3 and not clients.errors
-        size = sum(map(os.path.getsize, glob.glob(f"{cluster.data}/node-4/logs/*/*.log")))
+        size = log_bytes(cluster, 4)
         print(f"100 moves over {count} kills: node 4 received {received / size:.2f} x its {size / MIB:.0f} MiB", flush=True)
         assert received <= 1.3 * size
         for topic in topics:
@@ -323,13 +329,38 @@ def compacted_copy():
         cluster.control("start", node)
         began, grew, size = time.monotonic(), 0, 0
         while node not in partitions("state")[0]["isr"]:
-            now = sum(map(os.path.getsize, glob.glob(f"{cluster.data}/node-{node}/logs/state-*/*.log")))
+            now = log_bytes(cluster, node, "state-")
             grew, size = (time.monotonic(), now) if now > size else (grew, size)
             assert time.monotonic() - began < 300
             time.sleep(0.05)
         late = time.monotonic() - max(grew, began)
         print(f"{size / MIB:.0f} MiB in {time.monotonic() - began:.1f} s; in sync {late:.2f} s after the last byte", flush=True)
         assert late <= 2 or not IS_MEASURED
+
+
+def replaced_node():
+    """An unclean election does not take a replaced node that has only a part of the records."""
+    with Cluster(5) as cluster:
+        create("data", 5, {"unclean.leader.election.enable": "true"})
+        # The two nodes that are killed must leave a majority of the voters, which are nodes 1 to 3.
+        chosen = max(partitions("data"), key=lambda it: sum(it["replicas"]))
+        number, (new, *complete) = chosen["partition"], sorted(chosen["replicas"])
+        write(cluster, "data", 200, partition=number)
+        end = partitions("data")[number]["high_watermark"]
+        cluster.control("kill", new)
+        until("a smaller ISR", lambda: new not in partitions("data")[number]["isr"])
+        shutil.rmtree(f"{cluster.data}/node-{new}")
+        cluster.control("start", new)
+        until("the first bytes", lambda: log_bytes(cluster, new, f"data-{number}."))
+        for node in complete:
+            cluster.control("kill", node)
+        assert log_bytes(cluster, new, f"data-{number}.") < 190 * MIB, "the copy was too fast"
+        time.sleep(4)
+        for node in complete:
+            cluster.control("start", node)
+        cluster.wait_in_sync("data")
+        left = partitions("data")[number]["high_watermark"]
+        assert left == end, f"{left} of {end} records are left"
 
 
 def unfinished_copy():
@@ -469,7 +500,8 @@ def long_plan():
         print(f"interrupted with {left} targets left; all were set in {time.monotonic() - began:.1f} s", flush=True)
 
 
-PARTS = [fill_and_drain, pace, dead_nodes, kills, compacted_copy, unfinished_copy, kafka_tool, bad_input, small_disk, long_plan]
+PARTS = [fill_and_drain, pace, dead_nodes, kills, compacted_copy, replaced_node, unfinished_copy]
+PARTS += [kafka_tool, bad_input, small_disk, long_plan]
 
 if __name__ == "__main__":
     by_name = {part.__name__: part for part in PARTS}
