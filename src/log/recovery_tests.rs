@@ -444,3 +444,25 @@ fn damage_in_deleted_records_costs_no_others() {
     assert!(report.damaged.is_some());
     assert!(read_all(&log).is_empty());
 }
+
+/// Why no segment is written over an old one (S70).
+#[test]
+fn old_records_behind_a_new_offset_would_pass_for_new_ones() {
+    let root = TempDir::new().unwrap();
+    let (mut log, _) = open(&root, AFTER_KILL);
+    append(&mut log, 1, 3, 0);
+    flush(&mut log);
+    log.checkpoint().unwrap();
+    let kept = fs::read(segment(&root, 0)).unwrap();
+    let new = append(&mut log, 1, 3, 1);
+    drop(log);
+    // The power fails. A sector ends after the new batch's offset, length and epoch, and the next one still has what a
+    // deleted segment had there.
+    let old = batch(0, 0, 3, 9);
+    let torn = [&kept[..], &new.bytes()[..16], &old.bytes()[16..]].concat();
+    fs::write(segment(&root, 0), torn).unwrap();
+    let (log, report) = open(&root, AFTER_POWER_LOSS);
+    assert_eq!(report.truncated_bytes, 0);
+    let deleted = old.stamped(new.base_offset(), new.leader_epoch());
+    assert_eq!(read_all(&log).last(), Some(&deleted));
+}
