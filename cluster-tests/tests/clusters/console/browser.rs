@@ -94,7 +94,7 @@ impl Browser {
         serde_json::from_slice(&bytes).unwrap()
     }
 
-    /// Calls a method of the protocol.
+    /// Calls a method of the protocol. The result is null if the page was replaced before it had answered.
     pub async fn call(&mut self, method: &str, parameters: Value) -> Value {
         self.last += 1;
         let mut request = json!({ "id": self.last, "method": method, "params": parameters });
@@ -107,7 +107,12 @@ impl Browser {
         loop {
             let message = self.message().await;
             if message["id"] == self.last {
-                assert!(message["error"].is_null(), "{method}: {message}");
+                let is_replaced =
+                    message["error"]["message"] == "Inspected target navigated or closed";
+                assert!(
+                    message["error"].is_null() || is_replaced,
+                    "{method}: {message}"
+                );
                 return message["result"].clone();
             }
             self.events.push(message);
