@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
-use quorate_record::{Batch, BatchBuilder};
+use quorate_record::BatchBuilder;
 use quorate_types::Timestamp;
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 use tokio::time::Instant;
@@ -12,9 +12,13 @@ use tokio::time::Instant;
 use crate::delivery::{Delivery, DeliveryPromise};
 use crate::producer_types::{ProducerOptions, ProducerRecord};
 
+/// A batch of this size does not wait for `linger`. It still grows while the sender has no room for it.
+const READY_BYTES: usize = 256 << 10;
+
 /// A batch that takes no more records and waits for the sender.
 pub(crate) struct SealedBatch {
-    pub(crate) batch: Batch,
+    /// The sender encodes it: the CRC covers the sequence number.
+    pub(crate) builder: BatchBuilder,
     pub(crate) promise: DeliveryPromise,
     /// When its records fail if they are not delivered.
     pub(crate) deadline: Instant,
@@ -59,7 +63,7 @@ impl Accumulator {
         }
     }
 
-    /// Adds a record to the open batch. Returns whether that completed a batch. `size` is the
+    /// Adds a record to the open batch. Returns whether that completed a batch, or another [`READY_BYTES`] of one. `size` is the
     /// record's share of [`ProducerOptions::buffer_bytes`], which `permit` holds.
     pub(crate) fn append(
         &self,
@@ -91,30 +95,38 @@ impl Accumulator {
                 permit,
             }),
         };
+        if would_overflow {
+            open.builder.reserve(batch_bytes);
+        }
+        let size_before = open.builder.size_estimate();
         let index = i64::try_from(open.builder.len()).unwrap_or(i64::MAX);
         open.builder
             .push(timestamp, record.key, record.value, record.headers);
         let delivery = open.promise.delivery(index);
 
-        let full = open.builder.size_estimate() >= batch_bytes;
+        let size_after = open.builder.size_estimate();
+        let full = size_after >= batch_bytes;
+        let is_ready =
+            full || would_overflow || size_after / READY_BYTES > size_before / READY_BYTES;
         if full {
             state.seal(&self.options);
         }
         drop(state);
-        if first || full || would_overflow {
+        if first || is_ready {
             self.changed.notify_one();
         }
-        (delivery, full || would_overflow)
+        (delivery, is_ready)
     }
 
-    /// The next batch to send: a full one, or the open one if it has waited for `linger` or is
-    /// flushed.
+    /// The next batch to send: a full one, or the open one if it is large enough, has waited for `linger`
+    /// or is flushed.
     pub(crate) fn next_batch(&self) -> Option<SealedBatch> {
         let mut state = self.state.lock();
-        let is_due = state
-            .open
-            .as_ref()
-            .is_some_and(|open| state.flushing || open.since.elapsed() >= self.options.linger);
+        let is_due = state.open.as_ref().is_some_and(|open| {
+            state.flushing
+                || open.builder.size_estimate() >= READY_BYTES
+                || open.since.elapsed() >= self.options.linger
+        });
         if state.sealed.is_empty() && is_due {
             state.seal(&self.options);
         }
@@ -154,7 +166,7 @@ impl AccumulatorState {
         }) = self.open.take()
         {
             self.sealed.push_back(SealedBatch {
-                batch: builder.build(),
+                builder,
                 promise,
                 deadline: since + options.delivery_timeout,
                 permit,

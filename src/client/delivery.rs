@@ -135,6 +135,10 @@ impl Delivery {
     /// # Errors
     /// [`ClientError`]. After [`ClientError::TimedOut`] the record may or may not be in the log.
     pub async fn wait(&self) -> Result<Acked, ClientError> {
+        // Most records of a batch find it resolved.
+        if let Some(result) = self.result() {
+            return result;
+        }
         loop {
             let resolved = self.state.resolved.notified();
             if let Some(result) = self.result() {

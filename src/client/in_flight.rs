@@ -2,13 +2,19 @@
 
 use quorate_record::{Batch, BatchBuilder, ProducerTag, Record};
 use quorate_wire::ErrorInfo;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use crate::accumulator::SealedBatch;
+use crate::delivery::DeliveryPromise;
 
 /// An in-flight batch: it has its sequence numbers, and keeps them over retries.
 pub(crate) struct InFlightBatch {
-    pub(crate) sealed: SealedBatch,
+    pub(crate) promise: DeliveryPromise,
+    /// When its records fail if they are not delivered.
+    pub(crate) deadline: Instant,
+    /// Its share of the producer's buffer.
+    permit: OwnedSemaphorePermit,
     /// The batch with producer id, epoch and sequence.
     pub(crate) batch: Batch,
     /// The request that carries it; 0 if it has to be sent again.
@@ -21,66 +27,78 @@ pub(crate) struct InFlightBatch {
     pub(crate) refused: Option<ErrorInfo>,
 }
 
+impl InFlightBatch {
+    /// Encodes a batch that has not been sent. It has no tag while its producer has no id.
+    pub(crate) fn new(sealed: SealedBatch, tag: Option<ProducerTag>) -> Self {
+        let builder = match tag {
+            Some(producer) => sealed.builder.producer(producer),
+            None => sealed.builder,
+        };
+        Self {
+            promise: sealed.promise,
+            deadline: sealed.deadline,
+            permit: sealed.permit,
+            batch: builder.build(),
+            request_id: 0,
+            sent_at: None,
+            maybe_appended: false,
+            refused: None,
+        }
+    }
+}
+
+/// [`InFlightBatch::new`] on a thread that may block. `None` if the runtime ends.
+pub(crate) async fn encode_elsewhere(
+    sealed: SealedBatch,
+    tag: Option<ProducerTag>,
+) -> Option<InFlightBatch> {
+    let encoded = tokio::task::spawn_blocking(move || InFlightBatch::new(sealed, tag)).await;
+    match encoded {
+        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+        ended => ended.ok(),
+    }
+}
+
 /// Splits a batch into two that keep its records and sequence numbers.
 ///
 /// # Errors
 /// The same batch, if it has a single record or cannot be read.
 pub(crate) fn split_in_half(
-    entry: InFlightBatch,
+    mut entry: InFlightBatch,
 ) -> Result<(InFlightBatch, InFlightBatch), Box<InFlightBatch>> {
-    let records = entry.sealed.batch.records().unwrap_or_default();
+    let records = entry.batch.records().unwrap_or_default();
     if records.len() < 2 {
         return Err(Box::new(entry));
     }
-    let compression = entry.batch.header().compression;
-    let tag = entry.batch.header().producer;
-    let middle = records.len() / 2;
-    let batch = |records: &[Record], after: u32| {
-        let mut builder = BatchBuilder::new(compression);
+    let header = entry.batch.header();
+    let half = |records: &[Record], after: u32, promise, permit| {
+        let mut builder = BatchBuilder::new(header.compression);
         for record in records {
             let (key, value) = (record.key.as_deref(), record.value.as_deref());
             builder.push(record.timestamp, key, value, &record.headers);
         }
-        let batch = builder.build();
-        let tagged = tag.map(|whole| ProducerTag {
+        let tag = header.producer.map(|whole| ProducerTag {
             base_sequence: whole.base_sequence.plus(after),
             ..whole
         });
-        (
-            batch.clone(),
-            tagged.map_or(batch.clone(), |tag| batch.with_producer(tag)),
-        )
-    };
-    let InFlightBatch {
-        sealed,
-        maybe_appended,
-        ..
-    } = entry;
-    let SealedBatch {
-        mut promise,
-        deadline,
-        mut permit,
-        ..
-    } = sealed;
-    let first_records = u32::try_from(middle).unwrap_or(u32::MAX);
-    let first_promise = promise.split_off_first(first_records);
-    let half = permit.split(permit.num_permits() / 2);
-    let first_permit = half.expect("a permit can give up half of itself");
-    let entry = |(batch, tagged): (Batch, Batch), promise, permit| InFlightBatch {
-        sealed: SealedBatch {
-            batch,
+        let sealed = SealedBatch {
+            builder,
             promise,
-            deadline,
+            deadline: entry.deadline,
             permit,
-        },
-        batch: tagged,
-        request_id: 0,
-        sent_at: None,
-        maybe_appended,
-        refused: None,
+        };
+        InFlightBatch {
+            maybe_appended: entry.maybe_appended,
+            ..InFlightBatch::new(sealed, tag)
+        }
     };
+    let (first, second) = records.split_at(records.len() / 2);
+    let first_count = u32::try_from(first.len()).unwrap_or(u32::MAX);
+    let first_promise = entry.promise.split_off_first(first_count);
+    let split = entry.permit.split(entry.permit.num_permits() / 2);
+    let first_permit = split.expect("a permit can give up half of itself");
     Ok((
-        entry(batch(&records[..middle], 0), first_promise, first_permit),
-        entry(batch(&records[middle..], first_records), promise, permit),
+        half(first, 0, first_promise, first_permit),
+        half(second, first_count, entry.promise, entry.permit),
     ))
 }

@@ -95,14 +95,17 @@ impl Producer {
         record: ProducerRecord<'_>,
     ) -> Result<Delivery, ClientError> {
         let inner = &self.inner;
-        if record
-            .partition
-            .is_some_and(|at| !self.has_partition(topic, at))
-        {
-            inner.client.refresh().await?;
-        }
-        if !self.is_current(topic) {
-            self.start_senders(topic).await?;
+        if !self.is_ready(topic, record.partition) {
+            if record
+                .partition
+                .is_some_and(|at| !self.has_partition(topic, at))
+            {
+                // In boxes, so that the future of each record stays small.
+                Box::pin(inner.client.refresh()).await?;
+            }
+            if !self.is_ready(topic, None) {
+                Box::pin(self.start_senders(topic)).await?;
+            }
         }
         let size = record.size();
         if size > inner.options.buffer_bytes {
@@ -113,10 +116,16 @@ impl Producer {
             )));
         }
         let permits = u32::try_from(size).unwrap_or(u32::MAX);
-        let permit = Arc::clone(&inner.buffer)
-            .acquire_many_owned(permits)
-            .await
-            .map_err(|_| ClientError::Closed)?;
+        let permit = match Arc::clone(&inner.buffer).try_acquire_many_owned(permits) {
+            Ok(free) => {
+                tokio::task::coop::consume_budget().await;
+                free
+            }
+            Err(_full) => {
+                let waiting = Arc::clone(&inner.buffer).acquire_many_owned(permits);
+                waiting.await.map_err(|_| ClientError::Closed)?
+            }
+        };
         let mut topics = inner.topics.lock();
         let Some(known) = topics.get_mut(topic) else {
             return Err(ClientError::Closed);
@@ -140,21 +149,26 @@ impl Producer {
         Ok(delivery)
     }
 
-    /// Whether the senders of a topic match its present partitions. A topic that was deleted and
+    /// Whether the senders of a topic match its present partitions, and include `partition`. A topic that was deleted and
     /// created again may have another number of them. Records go to the new topic, because they
     /// only carry its name.
-    fn is_current(&self, topic: &str) -> bool {
+    fn is_ready(&self, topic: &str, partition: Option<PartitionId>) -> bool {
         let metadata = self.inner.client.metadata();
         let mut topics = self.inner.topics.lock();
         let Some(known) = topics.get_mut(topic) else {
             return false;
         };
+        if partition.is_some_and(|wanted| wanted.get() >= known.partitions) {
+            return false;
+        }
         if Arc::ptr_eq(&known.compared_with, &metadata) {
             return true;
         }
         let is_same = |now: &TopicInfo| now.id == known.id;
         let is_current = metadata.topics.get(topic).is_none_or(is_same);
-        known.compared_with = metadata;
+        if is_current {
+            known.compared_with = metadata;
+        }
         is_current
     }
 

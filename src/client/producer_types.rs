@@ -12,7 +12,8 @@ pub struct ProducerOptions {
     pub acks: Acks,
     /// How long a batch waits for more records (default 5 ms).
     pub linger: Duration,
-    /// The size at which a batch is sent without waiting for `linger` (default 256 KiB).
+    /// The size of a full batch without compression (default 1,000,000). A batch does not wait for `linger` once it is
+    /// full or has 256 KiB. It grows beyond that only while earlier batches keep it waiting.
     pub batch_bytes: usize,
     /// How batches are compressed (default: not at all).
     pub compression: Compression,
@@ -33,7 +34,7 @@ impl Default for ProducerOptions {
         Self {
             acks: Acks::All,
             linger: Duration::from_millis(5),
-            batch_bytes: 256 << 10,
+            batch_bytes: 1_000_000,
             compression: Compression::None,
             in_flight: 5,
             buffer_bytes: 32 << 20,
@@ -55,7 +56,7 @@ pub struct ProducerRecord<'a> {
     /// The record's timestamp (default: the time of [`Producer::send`](crate::Producer::send)).
     pub timestamp: Option<Timestamp>,
     /// The partition. By default, records with a key go to the partition of its hash. Records
-    /// without one fill a batch of one partition, then a batch of the next.
+    /// without one go to one partition until they fill a batch or 256 KiB, then to the next.
     pub partition: Option<PartitionId>,
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_proto::v1;
-use quorate_record::ProducerTag;
+use quorate_record::{Compression, ProducerTag};
 use quorate_types::{ErrorCode, PartitionId, ProducerEpoch, ProducerId, Sequence};
 use quorate_wire::ErrorInfo;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
@@ -18,7 +18,7 @@ use crate::accumulator::Accumulator;
 use crate::client::Client;
 use crate::delivery::Acked;
 use crate::error::{ClientError, error_info};
-use crate::in_flight::{InFlightBatch, split_in_half};
+use crate::in_flight::{InFlightBatch, encode_elsewhere, split_in_half};
 use crate::leader_stream::{LeaderStreams, PartitionStream, ProduceCall};
 use crate::producer_ids::ProducerIds;
 use crate::producer_types::ProducerOptions;
@@ -34,6 +34,9 @@ const GRACE: Duration = Duration::from_secs(1);
 /// forget silent producers (`producer-id-expiration`, an hour at least), and a leader that has
 /// forgotten one could not tell a retry from a new batch.
 const SILENCE_LIMIT: Duration = Duration::from_secs(30 * 60);
+
+/// Larger batches are compressed on another thread, because that may take milliseconds.
+const COMPRESSED_AT_ONCE: usize = 64 << 10;
 
 pub(crate) struct PartitionSender {
     client: Client,
@@ -156,31 +159,26 @@ impl PartitionSender {
             {
                 self.start_next_epoch();
             }
-            let batch = sealed.batch.clone();
-            let mut entry = InFlightBatch {
-                sealed,
-                batch,
-                request_id: 0,
-                sent_at: None,
-                maybe_appended: false,
-                refused: None,
-            };
-            if let Some(id) = self.id {
-                self.assign_sequence(&mut entry, id);
+            let records = u32::try_from(sealed.builder.len()).unwrap_or(u32::MAX);
+            let tag = self.id.map(|id| self.next_tag(id, records));
+            let size = sealed.builder.size_estimate();
+            if self.options.compression != Compression::None && size > COMPRESSED_AT_ONCE {
+                // This batch is sent before the next one is compressed.
+                return self.in_flight.extend(encode_elsewhere(sealed, tag).await);
             }
-            self.in_flight.push_back(entry);
+            self.in_flight.push_back(InFlightBatch::new(sealed, tag));
         }
     }
 
-    fn assign_sequence(&mut self, entry: &mut InFlightBatch, id: ProducerId) {
-        let tag = ProducerTag {
+    /// Takes the sequence numbers of a batch with this many records.
+    fn next_tag(&mut self, id: ProducerId, records: u32) -> ProducerTag {
+        let base_sequence = self.next_sequence;
+        self.next_sequence = base_sequence.plus(records);
+        ProducerTag {
             id,
             epoch: self.epoch,
-            base_sequence: self.next_sequence,
-        };
-        self.next_sequence = self.next_sequence.plus(entry.batch.header().offset_count());
-        entry.batch = entry.batch.clone().with_producer(tag);
-        entry.sent_at = None;
+            base_sequence,
+        }
     }
 
     /// Waits for a record, then until its batch is complete.
@@ -260,7 +258,9 @@ impl PartitionSender {
         self.next_sequence = Sequence::ZERO;
         let mut entries = std::mem::take(&mut self.in_flight);
         for entry in &mut entries {
-            self.assign_sequence(entry, id);
+            let tag = self.next_tag(id, entry.batch.header().offset_count());
+            entry.batch = entry.batch.clone().with_producer(tag);
+            entry.sent_at = None;
         }
         self.in_flight = entries;
     }
@@ -342,7 +342,7 @@ impl PartitionSender {
         self.last_sent = Instant::now();
         let entry = &mut self.in_flight[at];
         entry.request_id = request_id;
-        entry.sealed.promise.note_sent();
+        entry.promise.note_sent();
         entry.sent_at = Some(self.last_sent);
         let timeout = self.options.request_timeout.as_millis();
         let request = v1::ProduceRequest {
@@ -379,7 +379,7 @@ impl PartitionSender {
                 self.last_error = None;
                 self.wait_reason.clear();
                 if let Some(entry) = self.in_flight.remove(at) {
-                    entry.sealed.promise.resolve(Ok(Acked {
+                    entry.promise.resolve(Ok(Acked {
                         partition: self.partition,
                         offset: response.base_offset,
                         leader_epoch: response.leader_epoch,
@@ -404,8 +404,11 @@ impl PartitionSender {
             Some(ErrorCode::OutOfOrderSequenceNumber | ErrorCode::UnknownProducerId)
         );
         // This refusal does not depend on earlier batches. If the batch was never sent on another
-        // stream, it is certainly not in the log.
-        if code == Some(ErrorCode::MessageTooLarge) && !self.in_flight[at].maybe_appended {
+        // stream, it is certainly not in the log. Otherwise the leader refuses its halves if it is.
+        let refused_batch = &self.in_flight[at];
+        let may_split =
+            !refused_batch.maybe_appended || refused_batch.batch.header().record_count > 1;
+        if code == Some(ErrorCode::MessageTooLarge) && may_split {
             self.split_too_large(at, error);
             return StreamAction::Keep;
         }
@@ -454,7 +457,7 @@ impl PartitionSender {
         self.fenced = true;
         for entry in self.in_flight.drain(..) {
             let refused = ClientError::Refused(error_info(error.clone()));
-            entry.sealed.promise.resolve(Err(if entry.maybe_appended {
+            entry.promise.resolve(Err(if entry.maybe_appended {
                 ClientError::TimedOut(format!(
                     "{refused}; the record may or may not be in the log"
                 ))
@@ -472,10 +475,12 @@ impl PartitionSender {
 
     /// Splits a batch that was refused for its size, and limits later ones: the client learns a
     /// topic's limit only from its refusals. A single record fails as soon as it is the oldest. The
-    /// leader cannot have appended later batches, because these sequence numbers are missing; they
+    /// leader cannot have appended later batches while these sequence numbers are missing; they
     /// are all sent again.
     fn split_too_large(&mut self, at: usize, error: v1::StreamError) {
+        let is_missing = !self.in_flight[at].maybe_appended;
         for entry in self.in_flight.range_mut(at..) {
+            entry.maybe_appended |= !is_missing && entry.sent_at.is_some();
             // Answers to the first attempt are ignored.
             (entry.sent_at, entry.request_id) = (None, 0);
         }
@@ -509,7 +514,7 @@ impl PartitionSender {
     /// numbers, they could be there twice.
     fn fail_oldest(&mut self, error: ClientError) {
         if let Some(entry) = self.in_flight.pop_front() {
-            entry.sealed.promise.resolve(Err(error));
+            entry.promise.resolve(Err(error));
         }
         while self
             .in_flight
@@ -519,7 +524,7 @@ impl PartitionSender {
         {
             let why = "an earlier record was given up; this one may or may not be in the log";
             let error = ClientError::TimedOut(why.to_owned());
-            entry.sealed.promise.resolve(Err(error));
+            entry.promise.resolve(Err(error));
         }
         self.start_next_epoch();
     }
@@ -540,18 +545,18 @@ impl PartitionSender {
 
     /// When the next batch in flight expires.
     fn next_expiry(&self) -> Instant {
-        let expiries = self.in_flight.iter().map(|entry| entry.sealed.deadline);
+        let expiries = self.in_flight.iter().map(|entry| entry.deadline);
         expiries.min().unwrap_or_else(Instant::now)
     }
 
     fn expire_batches(&mut self) {
         let now = Instant::now();
         while let Some(oldest) = self.in_flight.front()
-            && oldest.sealed.deadline <= now
+            && oldest.deadline <= now
         {
             let reason = self.last_error.as_deref().unwrap_or("no answer");
             let explained = self.client.explain(reason.to_owned());
-            let why = format!("{explained}; {}", oldest.sealed.promise.fate());
+            let why = format!("{explained}; {}", oldest.promise.fate());
             self.stream = None;
             for entry in &mut self.in_flight {
                 entry.maybe_appended |= entry.sent_at.take().is_some();

@@ -140,12 +140,12 @@ pub struct WriteArgs {
     )]
     pub compression: CompressionArg,
 
-    /// Send a batch as soon as it has this size
-    #[arg(long, default_value_t = 256 << 10, value_parser = clap::value_parser!(u32).range(1..=16 << 20), value_name = "BYTES")]
+    /// Size of a full batch; one of 256 KiB is sent as soon as fewer than five are unacknowledged
+    #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u32).range(1..=16 << 20), value_name = "BYTES")]
     pub batch_size: u32,
 
     /// Send a smaller batch after it has waited this long for more records
-    #[arg(long, value_parser = run_duration, default_value = "5ms", value_name = "TIME")]
+    #[arg(long, value_parser = warm_up, default_value = "5ms", value_name = "TIME")]
     pub linger: Duration,
 
     /// Unacknowledged records of a producer, after which it waits [default: 16 MiB of records, at

@@ -179,11 +179,14 @@ impl Batch {
         let mut bytes = into_mut(self.bytes);
         bytes[ATTRIBUTES_AT..HEADER_LEN].copy_from_slice(&head[ATTRIBUTES_AT..]);
         seal(&mut bytes);
-        Self {
-            header: BatchHeader::read(&bytes)
-                .expect("a header that was just written is well formed"),
-            bytes: bytes.freeze(),
-        }
+        Self::of_sealed(bytes.freeze())
+    }
+
+    /// A batch whose length and CRC this crate has just written.
+    pub(crate) fn of_sealed(bytes: Bytes) -> Self {
+        let read = BatchHeader::read(&bytes);
+        let header = read.expect("a header that was just written is well formed");
+        Self { bytes, header }
     }
 
     /// Gives all records the leader's time (`message.timestamp.type=LogAppendTime`), and updates

@@ -41,6 +41,11 @@ impl BatchBuilder {
         self
     }
 
+    /// Makes room for a batch of this size without compression, so that adding records does not move the earlier ones.
+    pub fn reserve(&mut self, bytes: usize) {
+        self.body.reserve(bytes.saturating_sub(self.body.len()));
+    }
+
     /// Leaves out the next `count` offsets, as if their records had been removed from the log (S34).
     pub fn skip_offsets(&mut self, count: u32) {
         self.next_offset_delta += count;
@@ -141,6 +146,6 @@ impl BatchBuilder {
             head
         };
         seal(&mut bytes);
-        Batch::parse(bytes.into()).expect("a batch that was just built is well formed")
+        Batch::of_sealed(bytes.into())
     }
 }

@@ -81,6 +81,48 @@ async fn a_batch_that_is_too_large_is_split_until_it_fits() {
 }
 
 #[tokio::test]
+async fn a_batch_that_is_too_large_is_also_split_after_a_failover() {
+    let script: Script = Box::new(|number, received| {
+        Some(match (number, received.records) {
+            (0, _) => Err("NOT_LEADER_OR_FOLLOWER"),
+            (_, 3..) => Err("MESSAGE_TOO_LARGE"),
+            _ => Ok(i64::from(received.sequence)),
+        })
+    });
+    let (_fake, client) = serve(script).await;
+    let sent = send_as_one_batch(&client, &["a", "b", "c", "d"]).await;
+    for (offset, delivery) in (0..).zip(&sent) {
+        assert_eq!(delivery.wait().await.unwrap().offset, Some(offset));
+    }
+}
+
+#[tokio::test]
+async fn a_batch_grows_while_it_waits_and_is_sent_without_linger() {
+    for compression in [
+        quorate_record::Compression::None,
+        quorate_record::Compression::Lz4,
+    ] {
+        let script: Script = Box::new(|_, received| Some(Ok(i64::from(received.sequence))));
+        let (fake, client) = serve(script).await;
+        let producer = client.producer(ProducerOptions {
+            linger: Duration::from_secs(3_600),
+            compression,
+            ..ProducerOptions::default()
+        });
+        // The sender shares the test's only thread, so it takes no batch meanwhile.
+        let (value, mut sent) = ("v".repeat(99_000), Vec::new());
+        for _ in 0..13 {
+            sent.push(send(&producer, &value).await);
+        }
+        for (offset, delivery) in (0..).zip(&sent) {
+            assert_eq!(delivery.wait().await.unwrap().offset, Some(offset));
+        }
+        let sizes: Vec<_> = fake.received.lock().iter().map(|it| it.records).collect();
+        assert_eq!(sizes, [10, 3]);
+    }
+}
+
+#[tokio::test]
 async fn only_the_record_that_is_too_large_fails() {
     let script: Script = Box::new(|_, received| {
         Some(match (received.records, received.value.as_str()) {
