@@ -12,8 +12,8 @@ ARG BASE=debian:bookworm-slim
 FROM rust:1.88-bookworm AS build
 WORKDIR /src
 COPY . .
-RUN cargo build --release --locked --package quorate \
-    && cp target/release/quorate /quorate
+RUN cargo build --profile dist --locked --package quorate \
+    && cp target/dist/quorate /quorate
 
 FROM ${BINARY} AS binary
 

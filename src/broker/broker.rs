@@ -13,10 +13,12 @@ mod transactions;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
 use quorate_group::GroupTiming;
 use quorate_log::{DataDirectory, Space, TailBudget};
@@ -26,7 +28,8 @@ use quorate_types::{
     BrokerEpoch, Endpoint, Incarnation, Isolation, LeaderEpoch, NodeId, Offset, Timestamp,
     TopicPartition,
 };
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
@@ -281,12 +284,18 @@ impl Broker {
         ]
     }
 
+    /// The runtime of the thread that owns the replicas, for the connections of their followers (S25). `None` until the
+    /// logs are recovered, and once the thread has stood still for a second: it would not close their connections.
+    pub fn plane_runtime(&self) -> Option<&Handle> {
+        self.inner.progress.running_plane()
+    }
+
     /// Serves a follower's stream: passes its messages to the replicas and returns the queue of their
     /// replies. The stream ends when either side drops its end.
-    pub async fn follower_stream(
+    pub fn follower_stream(
         &self,
         from: NodeId,
-        mut incoming: mpsc::Receiver<ToLeader>,
+        incoming: impl Stream<Item = ToLeader> + Send + 'static,
     ) -> MessagesToFollower {
         let inner = &self.inner;
         let stream = StreamId(inner.next_stream.fetch_add(1, Ordering::Relaxed));
@@ -295,7 +304,8 @@ impl Broker {
         mailbox.notify(Mail::FollowerStreamOpened { stream, outgoing });
         let cancel = inner.cancel.child_token();
         let pump = async move {
-            while let Some(message) = incoming.recv().await {
+            let mut messages = pin!(incoming);
+            while let Some(message) = messages.next().await {
                 if !mailbox
                     .send(Mail::FromFollower {
                         stream,
@@ -309,7 +319,7 @@ impl Broker {
             }
             mailbox.notify(Mail::FollowerStreamClosed { stream });
         };
-        // Ends when the caller drops `incoming`'s sender, or with the broker.
+        // Ends with `incoming`, or with the broker.
         tokio::spawn(async move { cancel.run_until_cancelled(pump).await });
         replies
     }

@@ -15,7 +15,6 @@ impl Plane {
     /// Closes every log and returns whether all closed without an error. Of the remaining mail only finished
     /// flushes count: the kernel reports a sync error once, so the final sync would not see it again (R13).
     pub(crate) fn stop(&mut self, remaining: Vec<Mail>, inbox: &mut Inbox) -> bool {
-        self.settle();
         self.publish();
         self.send_answers();
         for (_, produce) in std::mem::take(&mut self.unanswered) {

@@ -6,9 +6,9 @@ use std::time::Duration;
 use quorate_config::TopicSettings;
 use quorate_log::{DataDirectory, Space, SpaceState};
 use quorate_metadata::{Command, DiskReport, DiskState};
+use quorate_net::aligned_interval;
 use quorate_quorum::QuorumHandle;
 use quorate_types::NodeId;
-use tokio::time::{MissedTickBehavior, interval};
 use tracing::{debug, info, warn};
 
 use crate::disk_pressure::DiskPressure;
@@ -52,8 +52,7 @@ pub(crate) async fn watch_space(
     directory: Arc<DataDirectory>,
     pressure: Arc<DiskPressure>,
 ) {
-    let mut ticks = interval(INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticks = aligned_interval(INTERVAL);
     let mut before = DiskState::HasSpace;
     loop {
         ticks.tick().await;

@@ -18,6 +18,7 @@ use quorate_metadata::{
     AlterGroup, ClassicChange, Command, GROUP_SHARDS, MemberChange, MemberProfile, MetadataImage,
     OffsetCommit, Outcome, RefusedItem, Shard,
 };
+use quorate_net::aligned_interval;
 use quorate_quorum::QuorumHandle;
 use quorate_types::{GroupId, GroupShard, MemberId, NodeId};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -34,7 +35,7 @@ pub(crate) const CAPACITY: usize = 4_096;
 /// Requests handled in one turn. Deadlines and outcomes are checked between turns.
 const MAX_BATCH: usize = 256;
 /// The longest pause between two ticks of the coordinator.
-const TICK: Duration = Duration::from_millis(50);
+const TICK: Duration = Duration::from_millis(100);
 /// How long a change of groups is proposed. After that its outcome is unknown, and the coordinator decides
 /// what to do.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -137,14 +138,12 @@ impl GroupRunner {
             metrics: GroupMetrics::new(),
         };
         let mut mail = Vec::with_capacity(MAX_BATCH);
-        let mut last_tick = self.clock.now();
+        let (mut last_tick, mut ticks) = (self.clock.now(), aligned_interval(TICK));
         self.on_image(&mut runner);
         loop {
-            let due = runner
-                .core
-                .next_deadline()
-                .unwrap_or(Duration::MAX)
-                .min(last_tick + TICK);
+            let deadline = runner.core.next_deadline();
+            let mut due = deadline.unwrap_or(Duration::MAX).min(last_tick + TICK);
+            let pause = due.saturating_sub(self.clock.now());
             tokio::select! {
                 received = inbox.recv_many(&mut mail, MAX_BATCH) => if received == 0 { return },
                 changed = images.changed() => {
@@ -161,7 +160,8 @@ impl GroupRunner {
                     // The panic is in the log already, and the callers get an error from their channels.
                     Err(_panicked) => return,
                 },
-                () = sleep(due.saturating_sub(self.clock.now())) => {}
+                _ = ticks.tick() => due = Duration::ZERO,
+                () = async { sleep(pause).await }, if deadline == Some(due) => {}
             }
             for mail in mail.drain(..) {
                 self.step(&mut runner, |state, cx, out| state.on_mail(mail, cx, out));

@@ -1,13 +1,13 @@
 //! Streams to the leaders of the partitions that this node follows, one per leader. A stream opens when a
 //! follower first sends a message. When it ends, the next message opens a new one; the followers' own
-//! backoff limits how often.
+//! backoff limits how often. Their tasks run on the plane's thread (S25).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use futures::StreamExt;
 use quorate_replication::ToLeader;
 use quorate_types::{Endpoint, NodeId};
-use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, debug, info_span};
@@ -26,7 +26,6 @@ struct Link {
 
 pub(crate) struct LeaderLinks {
     transport: Arc<dyn ReplicationTransport>,
-    runtime: Handle,
     mailbox: Mailbox,
     /// Leaders whose stream has broken.
     pub(crate) lost: LostLeaders,
@@ -48,13 +47,11 @@ pub(crate) enum SendResult {
 impl LeaderLinks {
     pub(crate) fn new(
         transport: Arc<dyn ReplicationTransport>,
-        runtime: Handle,
         mailbox: Mailbox,
         cancel: CancellationToken,
     ) -> Self {
         Self {
             transport,
-            runtime,
             mailbox,
             lost: LostLeaders::default(),
             cancel,
@@ -109,8 +106,7 @@ impl LeaderLinks {
             cancel.clone(),
         );
         // The task always reports its own end. The guard below stops it when the link is dropped.
-        self.runtime
-            .spawn(task.instrument(info_span!("leader-link", %leader)));
+        tokio::spawn(task.instrument(info_span!("leader-link", %leader)));
         self.links.insert(
             leader,
             Link {
@@ -167,7 +163,7 @@ async fn run_link(
             link: id,
             outgoing: stream.outgoing,
         });
-        while let Some(message) = stream.incoming.recv().await {
+        while let Some(message) = stream.incoming.next().await {
             if !mailbox
                 .send(Mail::FromLeader {
                     from: leader,

@@ -9,10 +9,11 @@ use quorate_log::DataDirectory;
 use quorate_metadata::{
     Broker as Registered, BrokerState, Command, DamagedReplica, Outcome, RegisterBroker,
 };
+use quorate_net::aligned_interval;
 use quorate_quorum::QuorumHandle;
 use quorate_types::{BrokerEpoch, Endpoint, ErrorCode, Incarnation, NodeId, RaftIndex};
 use tokio::sync::watch;
-use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
@@ -282,8 +283,7 @@ impl Lifecycle {
         let mut images_to_confirm = self.quorum.images();
         let mut wants_shutdown = self.wants_shutdown.clone();
         let mut new_echoes = self.quorum.new_echoes();
-        let mut tick = interval(self.config.heartbeat_interval);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut tick = aligned_interval(self.config.heartbeat_interval);
         let mut unanswered: VecDeque<(u64, Duration)> = VecDeque::new();
         let mut early_answers = EarlyAnswers::default();
         let mut number = 0;

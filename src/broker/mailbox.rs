@@ -22,6 +22,12 @@ use crate::slot::ReturnedReplica;
 /// Requests and stream messages that may wait for the plane.
 const CAPACITY: usize = 4_096;
 
+/// Requests and stream messages handled in one turn, before changes are published.
+const MAIL_PER_TURN: usize = 512;
+
+/// Bytes of batches handled in one turn, unless one batch is larger. Longer turns would delay the ends of flushes.
+const BYTES_PER_TURN: usize = 1 << 20;
+
 /// Distinguishes successive streams to one leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct LinkId(pub(crate) u64);
@@ -143,7 +149,7 @@ pub(crate) enum Mail {
 
 impl Mail {
     /// The size of the batches that it brings.
-    pub(crate) fn bytes(&self) -> usize {
+    fn bytes(&self) -> usize {
         match self {
             Self::Produce { call, .. } => call.batch.size(),
             Self::FromLeader {
@@ -168,6 +174,23 @@ pub(crate) struct Mailbox {
 pub(crate) struct Inbox {
     pub(crate) requests: mpsc::Receiver<Mail>,
     pub(crate) notices: mpsc::UnboundedReceiver<Mail>,
+}
+
+impl Inbox {
+    /// Adds all waiting notices to `mail`, and as many requests as one turn of the plane takes.
+    pub(crate) fn take_turn(&mut self, mail: &mut Vec<Mail>) {
+        while let Ok(notice) = self.notices.try_recv() {
+            mail.push(notice);
+        }
+        let mut bytes: usize = mail.iter().map(Mail::bytes).sum();
+        while mail.len() < MAIL_PER_TURN
+            && bytes < BYTES_PER_TURN
+            && let Ok(request) = self.requests.try_recv()
+        {
+            bytes += request.bytes();
+            mail.push(request);
+        }
+    }
 }
 
 pub(crate) fn mailbox() -> (Mailbox, Inbox) {

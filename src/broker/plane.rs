@@ -1,12 +1,13 @@
 //! The plane: the one thread that owns every hosted replica and its log.
 //!
-//! In each turn it takes up to `MAIL_PER_TURN` messages from its mailbox and passes them to the replicas.
+//! In each turn it takes a limited number of messages from its mailbox and passes them to the replicas.
 //! Each replica then settles once. The plane carries out the resulting actions, publishes the changed
 //! state and answers the produces. It appends to the page cache only. The flusher's thread syncs, and
-//! reports back by mail.
+//! reports back by mail. Between two turns the plane's thread reads and writes the replication streams (S25).
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,6 +21,7 @@ use quorate_replication::{
 use quorate_types::{NodeId, TopicPartition};
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::time::Instant;
 
 use crate::Disk;
 use crate::calls::ProduceCall;
@@ -39,12 +41,6 @@ use crate::slot::{Absence, Slot};
 use crate::stream_states::PlaneStreams;
 use crate::totals::TotalCounters;
 use crate::transaction_changes::TransactionChanges;
-
-/// Requests and stream messages handled in one turn, before changes are published.
-const MAIL_PER_TURN: usize = 512;
-
-/// Bytes of batches handled in one turn, unless one batch is larger. Longer turns would delay the ends of flushes.
-const BYTES_PER_TURN: usize = 1 << 20;
 
 /// The shortest time between two checks of the deadlines.
 const MIN_TICK: Duration = Duration::from_millis(1);
@@ -195,11 +191,20 @@ impl Plane {
 
     /// Runs until [`Mail::Stop`] arrives or every [`Mailbox`] is dropped.
     pub(crate) async fn run(mut self, mut inbox: Inbox) {
-        let mut mail = Vec::with_capacity(MAIL_PER_TURN);
+        let mut mail = Vec::new();
         let mut last_tick = self.clock.now();
+        let mut timer = pin!(tokio::time::sleep(Duration::ZERO));
         loop {
             self.progress.record();
-            let pause = self.time_to_sleep(last_tick);
+            // A timer that fires too early costs a turn now and then. Setting it would cost something in each.
+            let wakes_at = Instant::now() + self.time_to_sleep(last_tick);
+            if timer.is_elapsed() || wakes_at + MIN_TICK / 2 < timer.deadline() {
+                timer.as_mut().reset(wakes_at);
+            }
+            if !inbox.requests.is_empty() || !inbox.notices.is_empty() {
+                // Lets the streams send what the last turn has queued.
+                tokio::task::yield_now().await;
+            }
             let first = tokio::select! {
                 biased;
                 notice = inbox.notices.recv() => match notice {
@@ -210,25 +215,18 @@ impl Plane {
                     Some(received) => Some(received),
                     None => return,
                 },
-                () = tokio::time::sleep(pause) => None,
+                () = &mut timer => None,
             };
             mail.extend(first);
-            while let Ok(notice) = inbox.notices.try_recv() {
-                mail.push(notice);
-            }
-            let mut bytes: usize = mail.iter().map(Mail::bytes).sum();
-            while mail.len() < MAIL_PER_TURN
-                && bytes < BYTES_PER_TURN
-                && let Ok(request) = inbox.requests.try_recv()
-            {
-                bytes += request.bytes();
-                mail.push(request);
-            }
+            inbox.take_turn(&mut mail);
             let mut batch = mail.drain(..);
             while let Some(mail) = batch.next() {
                 if let Mail::Stop(stopped) = mail {
                     self.disk_work.stop_compaction();
                     let rest = self.finish_disk_work(batch, &mut inbox).await;
+                    self.settle();
+                    // The streams send their last messages.
+                    tokio::task::yield_now().await;
                     let _gone = stopped.send(self.stop(rest, &mut inbox));
                     return;
                 }

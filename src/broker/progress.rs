@@ -6,12 +6,13 @@
 //! learn what the cluster decides. Slow flushes have a rule of their own (R6).
 
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use quorate_net::aligned_interval;
 use quorate_quorum::QuorumHandle;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::runtime::Handle;
 use tracing::{error, info};
 
 use crate::clock::Clock;
@@ -25,6 +26,7 @@ pub(crate) struct Progress {
     clock: Clock,
     /// When the plane last made progress, in nanoseconds of `clock`.
     plane_nanos: Arc<AtomicU64>,
+    plane_runtime: Arc<OnceLock<Handle>>,
     /// See [`Self::set_disk_wait`]; `u64::MAX` if nothing waits.
     disk_nanos: Arc<AtomicU64>,
     quorum: QuorumHandle,
@@ -68,6 +70,7 @@ impl Progress {
         Self {
             clock,
             plane_nanos: Arc::new(AtomicU64::new(u64::MAX)),
+            plane_runtime: Arc::default(),
             disk_nanos: Arc::new(AtomicU64::new(u64::MAX)),
             quorum,
             metadata_write_max,
@@ -117,6 +120,22 @@ impl Progress {
         self.disk_nanos.store(started, Ordering::Relaxed);
     }
 
+    /// The plane begins to run.
+    pub(crate) fn set_plane_runtime(&self, runtime: Handle) {
+        self.plane_runtime.get_or_init(|| runtime);
+    }
+
+    /// The plane's runtime, unless the plane has not begun to run, or stands still.
+    pub(crate) fn running_plane(&self) -> Option<&Handle> {
+        let is_running = self.since(&self.plane_nanos) < Duration::from_secs(1);
+        self.plane_runtime.get().filter(|_| is_running)
+    }
+
+    fn since(&self, nanos: &AtomicU64) -> Duration {
+        let at = Duration::from_nanos(nanos.load(Ordering::Relaxed));
+        self.clock.now().saturating_sub(at)
+    }
+
     /// How long nothing has moved. Some milliseconds are normal.
     pub(crate) fn stall(&self) -> Stall {
         let writing = self.quorum.write_stall();
@@ -126,11 +145,7 @@ impl Progress {
                 duration: writing,
             };
         }
-        let since = |nanos: &AtomicU64| {
-            let at = Duration::from_nanos(nanos.load(Ordering::Relaxed));
-            self.clock.now().saturating_sub(at)
-        };
-        let (plane, disk) = (since(&self.plane_nanos), since(&self.disk_nanos));
+        let (plane, disk) = (self.since(&self.plane_nanos), self.since(&self.disk_nanos));
         let what = if plane >= disk {
             "the thread that owns this node's partitions has not responded"
         } else {
@@ -144,8 +159,7 @@ impl Progress {
 
     /// Logs when the node has been blocked for `limit`, and when it runs again.
     pub(crate) async fn log_stalls(self, limit: Duration) {
-        let mut check = interval(CHECK_INTERVAL);
-        check.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut check = aligned_interval(CHECK_INTERVAL);
         let mut stalled = false;
         loop {
             check.tick().await;

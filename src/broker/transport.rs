@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures::stream::BoxStream;
 use quorate_log::Copied;
 use quorate_replication::{ToFollower, ToLeader};
 use quorate_types::{
@@ -21,20 +22,19 @@ pub struct TransportError {
     pub reason: String,
 }
 
-/// The follower's end of a replication stream. The stream ends when either channel closes.
-#[derive(Debug)]
+/// The follower's end of a replication stream. The stream ends when either half ends or is dropped.
 pub struct LeaderStream {
     /// To the leader; bounded.
     pub outgoing: mpsc::Sender<ToLeader>,
-    /// From the leader; bounded.
-    pub incoming: mpsc::Receiver<ToFollower>,
+    /// From the leader.
+    pub incoming: BoxStream<'static, ToFollower>,
 }
 
 /// Opens replication streams to leaders.
 #[async_trait]
 pub trait ReplicationTransport: Send + Sync + 'static {
     /// Opens a stream to `to`. Before this returns, both ends have checked each other's node id and
-    /// incarnation. Must end within a bounded time.
+    /// incarnation. Must end within a bounded time. The caller's runtime drives the stream (S25).
     ///
     /// # Errors
     /// [`TransportError`] if no node answers at `endpoint`, or another one does.

@@ -46,7 +46,7 @@ impl Metrics {
 
     /// Adds recorded values to the histograms from time to time. Never returns.
     pub async fn upkeep(self) {
-        let mut tick = tokio::time::interval(UPKEEP_INTERVAL);
+        let mut tick = quorate_net::aligned_interval(UPKEEP_INTERVAL);
         loop {
             tick.tick().await;
             self.handle.run_upkeep();

@@ -5,7 +5,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use quorate_liveness::{Action, Heartbeat, Liveness, LivenessTiming, Probe, ProbeResult};
+use quorate_liveness::{
+    Action, Heartbeat, Liveness, LivenessTiming, Probe, ProbeResult, PulseTiming,
+};
+use quorate_net::aligned_interval;
 use quorate_quorum::{DeadLeader, Leadership, ProposeError, QuorumHandle};
 use quorate_types::{Endpoint, NodeId, Term};
 use tokio::sync::{mpsc, watch};
@@ -17,7 +20,7 @@ use tracing::{Instrument, debug, error, info, info_span, warn};
 use crate::agreement::{Agreement, Difference, Verdict};
 use crate::handle::{ControllerHandle, HeartbeatReply, Mail};
 
-/// How often deadlines are checked.
+/// How often deadlines are checked while a broker is in doubt. Otherwise they are checked as often as pulses are sent.
 const TICK: Duration = Duration::from_millis(10);
 /// How long one of the controller's proposals is tried.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -117,11 +120,21 @@ impl Active {
         while finished.try_recv().is_ok() {}
         let mut tick = interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut calm_tick =
+            aligned_interval(PulseTiming::new(self.timing.session_timeout).interval);
         let mut actions = Vec::new();
         // The previous leader was found gone a moment ago, or soon will be: another voter may have noticed first.
         let mut dead_leader = self.quorum.dead_leader();
         dead_leader.mark_changed();
         loop {
+            let is_in_doubt = self
+                .quorum
+                .with_pulses(|pulses, now| liveness.is_in_doubt(pulses, now));
+            let ticks = if is_in_doubt {
+                &mut tick
+            } else {
+                &mut calm_tick
+            };
             tokio::select! {
                 biased;
                 changed = leadership.changed() => {
@@ -148,7 +161,7 @@ impl Active {
                     let image = images.borrow_and_update().clone();
                     liveness.take_image(image, self.start.elapsed());
                 }
-                _ = tick.tick() => {
+                _ = ticks.tick() => {
                     self.quorum.with_pulses(|pulses, now| liveness.check_pulses(pulses, now, &mut actions));
                     liveness.tick(self.start.elapsed(), &mut actions);
                 }

@@ -415,7 +415,20 @@ impl Liveness {
         }
     }
 
-    /// Handles everything that is due at `now`. Call it every few milliseconds.
+    /// Whether a broker may have to be fenced before the next pulse.
+    pub fn is_in_doubt(&self, pulses: &Pulses, now: Duration) -> bool {
+        let is_living = |node| self.image.broker(node).is_some_and(|it| !it.is_gone());
+        let mut living = self.sessions.iter().filter(|(node, _)| is_living(**node));
+        pulses.silence_in(now).is_some()
+            || living.any(|(node, session)| {
+                session.fencing.is_some()
+                    || session.suspicion != Suspicion::None
+                    || pulses.silent_for(*node, now).is_some()
+            })
+    }
+
+    /// Handles everything that is due at `now`. Call it as often as pulses are sent, and every few milliseconds while
+    /// [`Self::is_in_doubt`].
     pub fn tick(&mut self, now: Duration, out: &mut Vec<Action>) {
         let image = Arc::clone(&self.image);
         // If this process itself stood still, it could not receive heartbeats. So every session begins anew.

@@ -191,6 +191,17 @@ impl Pulses {
         nodes.filter_map(move |node| Some((*node, self.silent_for(*node, now)?)))
     }
 
+    /// How soon the next node becomes silent unless it sends a pulse, if that is within one interval. The others should
+    /// learn of it at once (M27).
+    pub fn silence_in(&self, now: Duration) -> Option<Duration> {
+        let limits = self
+            .senders
+            .values()
+            .map(|it| it.silent_at(self.awake_since));
+        let soonest = limits.filter_map(|at| at.checked_sub(now)).min();
+        soonest.filter(|left| *left < self.timing.interval)
+    }
+
     /// The brokers whose pulses have never arrived, although they and this node have long known of each other.
     pub(crate) fn never_heard(&self, now: Duration) -> impl Iterator<Item = NodeId> {
         let has_listened = self.is_settled(self.me, now) && !self.is_recent(self.awake_since, now);

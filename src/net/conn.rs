@@ -1,6 +1,7 @@
 //! A connection to another process, with or without TLS.
 
 use std::io;
+use std::os::fd::AsFd;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -126,6 +127,16 @@ impl Conn {
         let keepalive = TcpKeepalive::new().with_time(silence).with_interval(pause);
         // Without it, the connection stays open until the idle timeout.
         let _longer = SockRef::from(stream).set_tcp_keepalive(&keepalive);
+    }
+
+    /// Lets the caller's runtime watch the socket from now on.
+    pub(crate) fn move_here(&mut self) -> io::Result<()> {
+        let stream = match &mut self.socket {
+            Socket::Plain(stream) => stream,
+            Socket::Tls(encrypted) => encrypted.get_mut().0,
+        };
+        *stream = TcpStream::from_std(stream.as_fd().try_clone_to_owned()?.into())?;
+        Ok(())
     }
 
     /// Waits for the first byte inside any TLS, and leaves it there for the next read. `None` once the connection has

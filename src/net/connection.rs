@@ -6,12 +6,13 @@
 
 use std::io;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::{Stream, StreamExt};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::runtime::Handle;
 use tokio::time::{Instant, Sleep, sleep_until};
 use tonic::transport::server::Connected;
 use tracing::warn;
@@ -67,6 +68,9 @@ pub struct Connection {
     open: OpenConnection,
     /// `None` once the connection was displaced.
     displaced: Option<Displaced>,
+    /// Set when another runtime is to take the connection over (S25).
+    pub(crate) new_runtime: Arc<OnceLock<Handle>>,
+    has_moved: bool,
 }
 
 impl Connection {
@@ -84,7 +88,20 @@ impl Connection {
             head_end: 0,
             open: accepted.open,
             displaced: Some(accepted.displaced),
+            new_runtime: Arc::default(),
+            has_moved: false,
         }
+    }
+
+    fn follow_runtime(&mut self) -> io::Result<()> {
+        if !self.has_moved
+            && let Some(runtime) = self.new_runtime.get()
+        {
+            let _entered = runtime.enter();
+            self.stream.move_here()?;
+            self.has_moved = true;
+        }
+        Ok(())
     }
 
     /// A Kafka client would take an HTTP response for the length of a huge one, and use up its memory.
@@ -158,6 +175,7 @@ impl AsyncRead for Connection {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        self.follow_runtime()?;
         // The reader is also woken when the caller has logged in.
         self.find_request(&[]);
         let before = buffer.filled().len();
@@ -188,6 +206,7 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        self.follow_runtime()?;
         let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
         self.note_write(&written);
         written
@@ -198,6 +217,7 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.follow_runtime()?;
         let written = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
         self.note_write(&written);
         written

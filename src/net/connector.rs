@@ -16,22 +16,24 @@ use crate::transport::Transport;
 /// The largest gRPC message between clients and nodes in either direction, in bytes.
 pub const MESSAGE_BYTES: usize = 72 << 20;
 
-const FRAME_BYTES: u32 = 1 << 20;
-const STREAM_WINDOW: u32 = 8 << 20;
-const CONNECTION_WINDOW: u32 = 16 << 20;
+pub(crate) const FRAME_BYTES: u32 = 1 << 20;
+pub(crate) const STREAM_WINDOW: u32 = 8 << 20;
+pub(crate) const CONNECTION_WINDOW: u32 = 16 << 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const SERVER_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+pub(crate) const SERVER_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// HTTP/2 settings of every server. Large frames and windows halve the CPU time per byte. Keepalive
+/// HTTP/2 settings of a server for clients. Large frames and windows halve the CPU time per byte. Keepalive
 /// detects a peer that is cut off much earlier than TCP does.
 pub fn tune_server(server: Server) -> Server {
     server
         .max_frame_size(FRAME_BYTES)
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
-        .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL * 5))
-        .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT * 5))
+        .http2_keepalive_interval(Some(SERVER_KEEPALIVE_INTERVAL))
+        .http2_keepalive_timeout(Some(SERVER_KEEPALIVE_TIMEOUT))
 }
 
 /// The address of a node's web pages, without a path.
@@ -78,7 +80,7 @@ impl Connector {
         Ok(channel)
     }
 
-    /// Opens a connection that nothing else uses.
+    /// Opens a connection that nothing else uses. The caller's runtime drives it.
     ///
     /// # Errors
     /// The host cannot stand in an address, or nothing accepts the connection in time.

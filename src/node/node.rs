@@ -218,7 +218,8 @@ impl Node {
             edge: edge.clone(),
         };
         let port = Port::internal(&settings);
-        let internal = ServerTask::spawn(|cancel| serve_nodes(nodes, port, services, cancel));
+        let internal =
+            ServerTask::spawn(|cancel| serve_nodes(nodes, port, services, cancel).map(Ok));
         let readiness = readiness_of(broker.clone());
         let mut helpers = JoinSet::new();
         let planner = run_planner(handle.clone(), peers, edge.last_plan().clone());
@@ -509,7 +510,7 @@ async fn count_events(quorum: QuorumHandle) {
 /// services that need a ready node.
 async fn update_health(reporter: HealthReporter, readiness: Readiness) {
     let mut reported = None;
-    let mut tick = tokio::time::interval(HEALTH_INTERVAL);
+    let mut tick = quorate_net::aligned_interval(HEALTH_INTERVAL);
     loop {
         tick.tick().await;
         let status = match readiness() {

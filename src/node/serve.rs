@@ -1,16 +1,13 @@
 //! Listeners and the servers behind them.
 
-use std::io;
 use std::time::Duration;
 
 use axum::Router;
-use futures::Stream;
 use quorate_config::{INTERNAL_CONNECTIONS, NodeSettings, OTHER_REQUEST_BYTES};
 use quorate_net::{
-    Accepted, Connection, ConnectionLimits, Handshakes, MESSAGE_BYTES, accept, tune_server,
+    Accepted, ConnectionLimits, Handshakes, MESSAGE_BYTES, accept, serve_http2, tune_server,
 };
 use quorate_proto::internal::controller_server::ControllerServer;
-use quorate_proto::internal::replication_server::ReplicationServer;
 use quorate_proto::v1::FILE_DESCRIPTOR_SET;
 use quorate_proto::v1::admin_server::AdminServer;
 use quorate_proto::v1::cluster_server::ClusterServer;
@@ -162,7 +159,11 @@ pub(crate) async fn serve_clients<H: Health>(
         handshakes,
         Some(kafka),
     );
-    serve(server, router, incoming, port, cancel).await
+    server
+        .max_concurrent_streams(port.streams_per_connection)
+        .add_routes(Routes::from(router))
+        .serve_with_incoming_shutdown(incoming, cancel.cancelled())
+        .await
 }
 
 /// The services that nodes offer to each other.
@@ -180,38 +181,24 @@ pub(crate) async fn serve_nodes(
     port: Port,
     services: NodeServices,
     cancel: CancellationToken,
-) -> Result<(), tonic::transport::Error> {
+) {
     let forwarded = client_services(&services.edge, &port);
-    let mut builder = Routes::builder();
-    builder
-        .add_service(services.raft.into_server())
+    let runtime_choice = services.replication.runtime_choice();
+    let own = Routes::new(services.raft.into_server())
         .add_service(ControllerServer::new(services.controller))
-        .add_service(
-            ReplicationServer::new(services.replication)
-                .max_decoding_message_size(MESSAGE_BYTES)
-                .max_encoding_message_size(MESSAGE_BYTES),
-        );
-    let own = builder
-        .routes()
         .prepare()
         .into_axum_router()
         .reset_fallback();
-    let server = tune_server(Server::builder());
+    let router = forwarded.merge(own).merge(services.replication.router());
     let handshakes = Handshakes::with_nodes(services.edge.gateway().config().tls.clone());
     let incoming = accept(listener, port.name, port.connections, handshakes, None);
-    serve(server, forwarded.merge(own), incoming, port, cancel).await
-}
-
-async fn serve(
-    server: Server,
-    router: Router,
-    incoming: impl Stream<Item = io::Result<Connection>>,
-    port: Port,
-    cancel: CancellationToken,
-) -> Result<(), tonic::transport::Error> {
-    server
-        .max_concurrent_streams(port.streams_per_connection)
-        .add_routes(Routes::from(router))
-        .serve_with_incoming_shutdown(incoming, cancel.cancelled())
-        .await
+    let streams = port.streams_per_connection;
+    serve_http2(
+        incoming,
+        router.with_state(()),
+        streams,
+        runtime_choice,
+        cancel,
+    )
+    .await;
 }

@@ -363,14 +363,15 @@ pub(crate) async fn send_heartbeats(core: Arc<Core>) {
     let mut leadership = core.leadership.subscribe();
     let me = Some(core.config.node);
     let send = async {
+        let mut ticks = quorate_net::aligned_interval(core.config.heartbeat);
         loop {
             if leadership.wait_for(|now| now.leader == me).await.is_err() {
                 return;
             }
+            ticks.tick().await;
             if core.raft.trigger().heartbeat().await.is_err() {
                 return;
             }
-            tokio::time::sleep(core.config.heartbeat).await;
         }
     };
     core.cancel.run_until_cancelled(send).await;

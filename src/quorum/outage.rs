@@ -10,8 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use quorate_net::aligned_interval;
 use quorate_types::NodeId;
-use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
+use tokio::time::{Instant, timeout};
 use tonic::Code;
 
 use crate::core::{Core, Outage};
@@ -46,8 +47,7 @@ pub(crate) async fn explain_outages(core: Arc<Core>) {
 async fn watch_for_outages(core: &Core) {
     let mut confirmed = Instant::now();
     let mut reported: Option<Outage> = None;
-    let mut ticks = interval(CHECK_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticks = aligned_interval(CHECK_INTERVAL);
     loop {
         ticks.tick().await;
         // Raft may still name a leader that is gone, or this node although it has lost its

@@ -7,12 +7,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_liveness::{Echo, Pulse, PulseTiming, UnknownSender};
 use quorate_metadata::Broker;
-use quorate_net::Connector;
+use quorate_net::{Connector, aligned_interval};
 use quorate_proto::internal as proto;
 use quorate_proto::internal::raft_client::RaftClient;
 use quorate_types::{BrokerEpoch, Incarnation, NodeId, Term};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::{Instant, sleep};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Status, Streaming};
@@ -40,23 +40,28 @@ pub(crate) async fn exchange_pulses(core: Arc<Core>) {
     let connector = Connector::between_nodes(&core.config.tls);
     let mut links = BTreeMap::<NodeId, Link>::new();
     let (mut leadership, mut images) = (core.leadership.subscribe(), core.view.images());
-    let mut tick = interval(PulseTiming::new(core.config.session_timeout).interval);
-    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut tick = aligned_interval(PulseTiming::new(core.config.session_timeout).interval);
     let mut term = Term::default();
+    // How soon after the last regular pulse a node becomes silent, if that is before the next one.
+    let mut silence_in = None;
     loop {
         // A new controller counts only pulses of its own term (M28), so it gets one at once.
         let new_term = async {
             drop(leadership.wait_for(|known| known.term > term).await);
             drop(images.wait_for(|image| image.applied().term > term).await);
         };
-        tokio::select! {
+        let new_silence = async { sleep(silence_in.unwrap_or_default()).await };
+        let is_regular = tokio::select! {
             () = core.cancel.cancelled() => return,
-            _ = tick.tick() => {}
-            () = new_term => {}
-        }
+            _ = tick.tick() => true,
+            () = new_term => false,
+            () = new_silence, if silence_in.is_some() => false,
+        };
         let image = core.view.image();
         term = image.applied().term;
-        let due = core.with_pulses(|pulses, now| pulses.tick(now));
+        let (due, soon) =
+            core.with_pulses(|pulses, now| (pulses.tick(now), pulses.silence_in(now)));
+        silence_in = soon.filter(|_| is_regular);
         let mut before = std::mem::take(&mut links);
         for (node, pulse) in due {
             let Some(broker) = image.broker(node) else {

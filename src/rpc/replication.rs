@@ -2,51 +2,61 @@
 //! node opens. Each end first sends a greeting with its own identity and the id of the node that it
 //! wants to reach.
 
+mod framing;
 mod messages;
 
 use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Poll, ready};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use axum::Router;
+use axum::body::Body;
+use axum::extract::State;
+use axum::response::Response;
+use axum::routing::post;
 use bytes::Bytes;
-use futures::{Stream, StreamExt};
+use futures::stream::{self, Stream, StreamExt};
+use http::HeaderValue;
+use http::header::{CONTENT_TYPE, TE};
 use quorate_broker::{
     Broker, LeaderStream, MessagesToFollower, ReplicationTransport, TransportError,
 };
 use quorate_log::Copied;
 use quorate_net::tls::NodeTls;
-use quorate_net::{Connector, MESSAGE_BYTES};
+use quorate_net::{Connector, MESSAGE_BYTES, RuntimeChoice};
 use quorate_proto::internal as proto;
 use quorate_proto::internal::replication_client::ReplicationClient;
-use quorate_proto::internal::replication_server::Replication;
 use quorate_quorum::QuorumHandle;
 use quorate_replication::{LeaderMessage, ToFollower};
 use quorate_types::{Endpoint, Incarnation, NodeId, Offset, TopicPartition};
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::Status;
+use tower::ServiceExt;
 use tracing::debug;
 
+use self::framing::{MessageBody, MessageReader, WireMessage};
 use self::messages::{
     copied_from_proto, copied_to_proto, copy_from_proto, copy_request, each_of_follower,
     each_of_leader, follower_from_proto, follower_messages, follower_to_proto, leader_from_proto,
     leader_messages, leader_to_proto,
 };
 
+const STREAM_PATH: &str = "/quorate.internal.v1.Replication/Stream";
+const COPY_PATH: &str = "/quorate.internal.v1.Replication/Copy";
+const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 /// How long the greeting of the other end may take.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a read for a repair may take.
 const COPY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Messages of a follower's node that may be queued, on either end. When a stream opens, each partition that it is for
-/// sends one at once, so this limits the partitions that a node follows at one leader's node.
+/// Messages that may be queued at a follower's node. When a stream opens, each partition that it is for sends one at
+/// once, so this limits the partitions that a node follows at one leader's node.
 const FOLLOWER_QUEUE: usize = 1 << 17;
-/// Messages that may be queued between a follower and its connection, in each direction. Most of the
-/// incoming ones are batches.
-const CONNECTION_QUEUE: usize = 64;
 /// Small messages of many partitions that may share one message of the stream. Each takes at most 100 bytes.
 const SEVERAL_MAX: usize = 1_024;
 
@@ -129,60 +139,53 @@ impl ReplicationService {
     pub fn new(me: Identity, broker: Broker, quorum: QuorumHandle) -> Self {
         Self { me, broker, quorum }
     }
-}
 
-#[tonic::async_trait]
-impl Replication for ReplicationService {
-    async fn copy(
-        &self,
-        request: Request<proto::CopyRequest>,
-    ) -> Result<Response<proto::CopyResponse>, Status> {
-        let message = request.into_inner();
+    /// Chooses the plane's runtime for the connection of a replication stream (S25).
+    pub fn runtime_choice(&self) -> RuntimeChoice {
+        let broker = self.broker.clone();
+        Arc::new(move |path| (path == STREAM_PATH).then(|| broker.plane_runtime().cloned())?)
+    }
+
+    /// The routes of the service's methods.
+    pub fn router(self) -> Router {
+        let stream = async |State(service): State<Self>, body| {
+            service.stream(body).await.unwrap_or_else(Status::into_http)
+        };
+        let copy = async |State(service): State<Self>, body| {
+            service.copy(body).await.unwrap_or_else(Status::into_http)
+        };
+        Router::new()
+            .route(STREAM_PATH, post(stream))
+            .route(COPY_PATH, post(copy))
+            .with_state(self)
+    }
+
+    async fn copy(&self, body: Body) -> Result<Response, Status> {
+        let message: proto::CopyRequest = first_message(&mut MessageReader::new(body)).await?;
         let greeting = message.hello.clone().unwrap_or_default();
         check_greeting(&greeting, self.me, &self.quorum).map_err(Status::failed_precondition)?;
         let (partition, range) = copy_from_proto(&message)?;
         let answer = self.broker.copy_for_repair(partition, range).await;
         let copied = answer.map_err(|error| Status::unavailable(error.to_string()))?;
-        Ok(Response::new(copied_to_proto(copied)))
+        Ok(response(stream::iter([copied_to_proto(copied)])))
     }
 
-    type StreamStream = Pin<Box<dyn Stream<Item = Result<proto::LeaderMessage, Status>> + Send>>;
-
-    async fn stream(
-        &self,
-        request: Request<Streaming<proto::FollowerMessage>>,
-    ) -> Result<Response<Self::StreamStream>, Status> {
-        let mut incoming = request.into_inner();
-        let first = timeout(GREETING_TIMEOUT, incoming.message())
-            .await
-            .map_err(|_| Status::deadline_exceeded("no greeting"))??;
-        let greeting = match first.and_then(|message| message.message) {
-            Some(proto::follower_message::Message::Hello(hello)) => hello,
-            _ => return Err(Status::invalid_argument("a stream begins with a greeting")),
+    async fn stream(&self, body: Body) -> Result<Response, Status> {
+        if self.broker.plane_runtime().map(Handle::id) != Some(Handle::current().id()) {
+            return Err(Status::unavailable(
+                "this node recovers its logs, or is blocked",
+            ));
+        }
+        let mut reader = MessageReader::new(body);
+        let first: proto::FollowerMessage = first_message(&mut reader).await?;
+        let Some(proto::follower_message::Message::Hello(greeting)) = first.message else {
+            return Err(Status::invalid_argument("a stream begins with a greeting"));
         };
         let from = check_greeting(&greeting, self.me, &self.quorum)
             .map_err(Status::failed_precondition)?;
-        let (sender, messages) = mpsc::channel(FOLLOWER_QUEUE);
-        // Ends with the follower's side of the stream, or with the broker.
-        tokio::spawn(async move {
-            while let Ok(Some(received)) = incoming.message().await {
-                for message in each_of_follower(received) {
-                    match follower_from_proto(message) {
-                        Ok(decoded) => {
-                            if sender.send(decoded).await.is_err() {
-                                return;
-                            }
-                        }
-                        Err(status) => {
-                            debug!(%from, %status, "a follower's stream ends");
-                            return;
-                        }
-                    }
-                }
-            }
-        });
+        let incoming = received(reader, from, each_of_follower, follower_from_proto);
         let outgoing = LeaderMessages {
-            queue: self.broker.follower_stream(from, messages).await,
+            queue: self.broker.follower_stream(from, incoming),
             most_in_one: most_in_one(&greeting),
             next: None,
         };
@@ -190,12 +193,48 @@ impl Replication for ReplicationService {
         let answer = proto::LeaderMessage {
             message: Some(message),
         };
-        let stream = futures::stream::once(async move { Ok(answer) }).chain(outgoing);
-        Ok(Response::new(Box::pin(stream)))
+        Ok(response(stream::iter([answer]).chain(outgoing)))
     }
 }
 
-/// The messages of the leaders on this node, as a stream for tonic.
+async fn first_message<M: prost::Message + Default>(
+    reader: &mut MessageReader<Body>,
+) -> Result<M, Status> {
+    let first = timeout(GREETING_TIMEOUT, reader.read()).await;
+    first.map_err(|_| Status::deadline_exceeded("no greeting"))?
+}
+
+fn response(messages: impl Stream<Item: WireMessage> + Send + Unpin + 'static) -> Response {
+    let mut response = Response::new(Body::new(MessageBody::response(messages)));
+    response.headers_mut().insert(CONTENT_TYPE, GRPC);
+    response
+}
+
+/// The messages of another node, one by one. They end at the first error.
+fn received<M: prost::Message + Default, T>(
+    reader: MessageReader<Body>,
+    from: NodeId,
+    split: fn(M) -> Vec<M>,
+    convert: fn(M) -> Result<T, Status>,
+) -> impl Stream<Item = T> {
+    let state = (reader, Vec::new().into_iter());
+    stream::unfold(state, move |(mut source, mut parts)| async move {
+        let next = loop {
+            if let Some(part) = parts.next() {
+                break convert(part);
+            }
+            match source.read().await {
+                Ok(message) => parts = split(message).into_iter(),
+                Err(status) => break Err(status),
+            }
+        };
+        let checked =
+            next.inspect_err(|status| debug!(%from, %status, "a replication stream ends"));
+        Some((checked.ok()?, (source, parts)))
+    })
+}
+
+/// The messages of the leaders on this node to one follower's node.
 struct LeaderMessages {
     queue: MessagesToFollower,
     most_in_one: usize,
@@ -204,7 +243,7 @@ struct LeaderMessages {
 }
 
 impl Stream for LeaderMessages {
-    type Item = Result<proto::LeaderMessage, Status>;
+    type Item = proto::LeaderMessage;
 
     fn poll_next(
         mut self: Pin<&mut Self>,
@@ -232,7 +271,7 @@ impl Stream for LeaderMessages {
             ready.push(message);
         }
         let encoded = ready.into_iter().map(leader_to_proto).collect();
-        Poll::Ready(Some(Ok(leader_messages(encoded))))
+        Poll::Ready(Some(leader_messages(encoded)))
     }
 }
 
@@ -253,75 +292,47 @@ impl ReplicationLink {
         }
     }
 
+    /// Opens a connection for this stream alone, which the caller's runtime drives.
     async fn connect(&self, to: NodeId, endpoint: &Endpoint) -> Result<LeaderStream, String> {
-        let channel = self
-            .connector
-            .channel(endpoint)
-            .map_err(|error| error.to_string())?;
-        let mut client = ReplicationClient::new(channel)
-            .max_decoding_message_size(MESSAGE_BYTES)
-            .max_encoding_message_size(MESSAGE_BYTES);
-        let (outgoing, mut messages) = mpsc::channel(FOLLOWER_QUEUE);
-        let (to_connection, requests) = mpsc::channel(CONNECTION_QUEUE);
+        let connected = self.connector.connect(endpoint).await;
+        let channel = connected.map_err(|error| error.to_string())?;
+        let (outgoing, mut queued) = mpsc::channel(FOLLOWER_QUEUE);
+        // The leader's greeting says how many messages may share one. The queue is empty until then.
+        let limit = Arc::new(AtomicUsize::new(1));
+        let most = Arc::clone(&limit);
         let message = proto::follower_message::Message::Hello(hello(self.me, to, &self.quorum));
         let greeting = proto::FollowerMessage {
             message: Some(message),
         };
-        to_connection
-            .send(greeting)
-            .await
-            .map_err(|error| error.to_string())?;
-        let request = Request::new(ReceiverStream::new(requests));
-        let answer = client
-            .stream(request)
-            .await
-            .map_err(|status| status.message().to_owned())?;
-        let mut incoming = answer.into_inner();
-        let first = incoming
-            .message()
-            .await
-            .map_err(|status| status.message().to_owned())?;
-        let most_in_one = match first.and_then(|message| message.message) {
-            Some(proto::leader_message::Message::Hello(hello)) => {
-                if check_greeting(&hello, self.me, &self.quorum)? != to {
-                    return Err(format!("node {} answered instead", hello.node_id));
-                }
-                most_in_one(&hello)
-            }
-            _ => return Err("no greeting".to_owned()),
-        };
-        // Both tasks end with the broker's ends of the channels, or with the connection.
-        tokio::spawn(async move {
+        let later = stream::poll_fn(move |cx| {
             let mut ready = Vec::new();
-            while messages.recv_many(&mut ready, most_in_one).await > 0 {
-                let message = follower_messages(ready.drain(..).map(follower_to_proto).collect());
-                if to_connection.send(message).await.is_err() {
-                    return;
-                }
-            }
+            let count = ready!(queued.poll_recv_many(cx, &mut ready, most.load(Ordering::Relaxed)));
+            let encoded = ready.into_iter().map(follower_to_proto).collect();
+            Poll::Ready((count > 0).then(|| follower_messages(encoded)))
         });
-        let (sender, received) = mpsc::channel(CONNECTION_QUEUE);
-        tokio::spawn(async move {
-            loop {
-                let next = tokio::select! {
-                    message = incoming.message() => message,
-                    () = sender.closed() => return,
-                };
-                let Ok(Some(message)) = next else { return };
-                for part in each_of_leader(message) {
-                    let Ok(decoded) = leader_from_proto(part) else {
-                        return;
-                    };
-                    if sender.send(decoded).await.is_err() {
-                        return;
-                    }
-                }
-            }
-        });
-        Ok(LeaderStream {
-            outgoing,
-            incoming: received,
-        })
+        let body = MessageBody::request(stream::iter([greeting]).chain(later));
+        let request = http::Request::post(STREAM_PATH)
+            .header(CONTENT_TYPE, GRPC)
+            .header(TE, "trailers")
+            .body(tonic::body::Body::new(body))
+            .map_err(|error| error.to_string())?;
+        let response = channel.oneshot(request).await;
+        let (head, answers) = response.map_err(|error| error.to_string())?.into_parts();
+        if let Some(refusal) = Status::from_header_map(&head.headers) {
+            return Err(refusal.message().to_owned());
+        }
+        let mut reader = MessageReader::new(Body::new(answers));
+        let first = reader.read::<proto::LeaderMessage>().await;
+        let answer = first.map_err(|status| status.message().to_owned())?;
+        let Some(proto::leader_message::Message::Hello(hello)) = answer.message else {
+            return Err("no greeting".to_owned());
+        };
+        if check_greeting(&hello, self.me, &self.quorum)? != to {
+            return Err(format!("node {} answered instead", hello.node_id));
+        }
+        limit.store(most_in_one(&hello), Ordering::Relaxed);
+        let incoming = received(reader, to, each_of_leader, leader_from_proto).boxed();
+        Ok(LeaderStream { outgoing, incoming })
     }
 }
 

@@ -28,12 +28,11 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long it waits for them if it was stopped early.
 const DRAIN_TIMEOUT_STOPPED: Duration = Duration::from_secs(5);
 /// The most records that are handed to a recorder at a time.
-const BLOCK_RECORDS: usize = 256;
+const BLOCK_RECORDS: usize = 1_024;
 /// How long a record waits until it is handed over with others.
-const HAND_OVER_INTERVAL: Duration = Duration::from_micros(200);
-/// The records of a batch complete together. Up to this many of them share one reading of the
-/// clock.
-const CLOCK_SHARED_BY: u32 = 16;
+const HAND_OVER_INTERVAL: Duration = Duration::from_micros(500);
+/// In a closed loop, up to this many records share one reading of the clock, unless the sender has waited.
+const CLOCK_SHARED_BY: u64 = 16;
 /// How often a sleeping sender checks whether it has to stop.
 const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -84,6 +83,33 @@ impl Tally {
         }
     }
 
+    /// Counts records that have just completed, each with the time from which its latency counts. Returns how many of them
+    /// have failed.
+    fn count(
+        &mut self,
+        ended: &[(Instant, Result<(), ClientError>)],
+        measure_from: Instant,
+    ) -> u64 {
+        let (now, failed_before) = (Instant::now(), self.failed);
+        let is_alike = |one: &(_, Result<_, _>), next: &(_, Result<_, _>)| {
+            one.0 == next.0 && one.1.is_ok() == next.1.is_ok()
+        };
+        for alike in ended.chunk_by(is_alike) {
+            let records = alike.len() as u64;
+            match &alike[0] {
+                (from, Ok(())) if *from >= measure_from => {
+                    self.acknowledged += records;
+                    let latency = now.saturating_duration_since(*from);
+                    self.latencies.record_many(latency, records);
+                    self.last = Some(now);
+                }
+                (_, Ok(())) => self.warm_up += records,
+                (_, Err(error)) => self.fail(records, error),
+            }
+        }
+        self.failed - failed_before
+    }
+
     fn add(&mut self, other: &Self) {
         self.latencies.add(&other.latencies);
         self.acknowledged += other.acknowledged;
@@ -132,8 +158,8 @@ struct CompletedCount {
 }
 
 impl CompletedCount {
-    fn add_one(&self) {
-        let records = self.records.fetch_add(1, Ordering::SeqCst) + 1;
+    fn add(&self, count: u64) {
+        let records = self.records.fetch_add(count, Ordering::SeqCst) + count;
         if records >= self.wake_at.load(Ordering::SeqCst) {
             self.wake.notify_one();
         }
@@ -237,6 +263,7 @@ fn start<S: Sink>(
             max_in_flight: max_in_flight.max(1) as u64,
             monitor: Arc::clone(monitor),
             handed_over: Instant::now(),
+            has_waited: false,
             stats: SendStats::default(),
         };
         let runtime = Handle::current();
@@ -299,6 +326,8 @@ struct Sender<S: Sink> {
     max_in_flight: u64,
     monitor: Arc<Monitor>,
     handed_over: Instant,
+    /// Whether the last send may have taken a while.
+    has_waited: bool,
     stats: SendStats,
 }
 
@@ -324,7 +353,8 @@ impl<S: Sink> Sender<S> {
     async fn send_all(&mut self) -> Result<(), Stopped> {
         let open_loop = self.schedule.is_open_loop();
         let mut now = Instant::now();
-        while !self.monitor.stop.is_cancelled() {
+        let mut has_read_clock = true;
+        while !(has_read_clock && self.monitor.stop.is_cancelled()) {
             let Some(intended) = self.own_schedule.next(now) else {
                 return Ok(());
             };
@@ -349,10 +379,15 @@ impl<S: Sink> Sender<S> {
                     .max(now.saturating_duration_since(intended));
             }
             let from = if open_loop { intended } else { now };
+            self.has_waited = false;
             if !self.send(from).await? {
                 return Ok(());
             }
-            now = Instant::now();
+            has_read_clock =
+                open_loop || self.has_waited || self.stats.sent.is_multiple_of(CLOCK_SHARED_BY);
+            if has_read_clock {
+                now = Instant::now();
+            }
         }
         Ok(())
     }
@@ -368,6 +403,7 @@ impl<S: Sink> Sender<S> {
                 // The sink is waiting for space. Meanwhile, let the recorders await earlier
                 // deliveries.
                 let began = Instant::now();
+                self.has_waited = true;
                 hand_over(&mut self.queues).await;
                 let sent = tokio::select! {
                     sent = &mut send => sent,
@@ -384,6 +420,7 @@ impl<S: Sink> Sender<S> {
             Err(error) => {
                 self.monitor.add_failed(1);
                 self.stats.refused += 1;
+                self.has_waited = true;
                 // A connection may come back. Other errors are final.
                 let goes_on = matches!(error, ClientError::Connection(_));
                 self.stats.error.get_or_insert(error);
@@ -455,8 +492,12 @@ async fn hand_over<D>(queues: &mut [PartitionQueue<D>]) {
 impl<D> PartitionQueue<D> {
     async fn hand_over(&mut self) {
         if !self.block.is_empty() {
+            let next = Vec::with_capacity(self.block.len());
             // The recorder only ends early if the load has ended.
-            let _ended = self.queue.send(std::mem::take(&mut self.block)).await;
+            let _ended = self
+                .queue
+                .send(std::mem::replace(&mut self.block, next))
+                .await;
         }
     }
 }
@@ -468,50 +509,30 @@ async fn record_deliveries<D: PendingDelivery>(
     completed: Arc<CompletedCount>,
     monitor: Arc<Monitor>,
 ) {
+    // The records of a batch complete together, and are counted together.
+    let mut ended = Vec::new();
+    let count = |results: &mut Vec<_>| {
+        if !results.is_empty() {
+            let failed = tally.lock().count(results, measure_from);
+            monitor.add_failed(failed);
+            monitor.add_done(results.len() as u64 - failed);
+            completed.add(results.len() as u64);
+            results.clear();
+        }
+    };
     while let Some(block) = blocks.recv().await {
-        let mut done = 0;
-        let mut now = Instant::now();
-        let mut same = 0;
         for (from, delivery) in block {
             let mut answer = pin!(delivery.wait());
             let result = match futures::poll!(answer.as_mut()) {
-                Poll::Ready(result) if same < CLOCK_SHARED_BY => {
-                    same += 1;
-                    result
-                }
-                Poll::Ready(result) => {
-                    (now, same) = (Instant::now(), 0);
-                    result
-                }
+                Poll::Ready(result) => result,
                 Poll::Pending => {
-                    let result = answer.await;
-                    (now, same) = (Instant::now(), 0);
-                    result
+                    count(&mut ended);
+                    answer.await
                 }
             };
-            let mut counted = tally.lock();
-            match result {
-                Ok(()) if from >= measure_from => {
-                    counted.acknowledged += 1;
-                    counted
-                        .latencies
-                        .record(now.saturating_duration_since(from));
-                    counted.last = Some(now);
-                    done += 1;
-                }
-                Ok(()) => {
-                    counted.warm_up += 1;
-                    done += 1;
-                }
-                Err(error) => {
-                    counted.fail(1, error);
-                    monitor.add_failed(1);
-                }
-            }
-            drop(counted);
-            completed.add_one();
+            ended.push((from, result));
         }
-        monitor.add_done(done);
+        count(&mut ended);
     }
 }
 

@@ -36,8 +36,13 @@ pub struct Percentiles {
 impl Latencies {
     /// Adds one latency.
     pub fn record(&mut self, latency: Duration) {
+        self.record_many(latency, 1);
+    }
+
+    /// Adds a latency `count` times.
+    pub(crate) fn record_many(&mut self, latency: Duration, count: u64) {
         let micros = u64::try_from(latency.as_micros()).unwrap_or(MAX_US);
-        self.0.saturating_record(micros.clamp(1, MAX_US));
+        self.0.saturating_record_n(micros.clamp(1, MAX_US), count);
     }
 
     /// Adds all latencies of another histogram.

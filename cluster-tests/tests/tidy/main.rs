@@ -23,8 +23,12 @@ const FILE_LINES: usize = 600;
 /// Most methods of a type in the gateway, through which every request passes: it must not do everything itself.
 const GATEWAY_METHODS: usize = 40;
 
-/// Where connections are opened. `foreign_server` looks for strangers at an address.
-const OPENS_CONNECTIONS: [&str; 2] = ["src/net/", "src/client/foreign_server.rs"];
+/// Where connections are opened. `foreign_server` looks for strangers at an address, and `minimal_replication` measures plain TCP.
+const OPENS_CONNECTIONS: [&str; 3] = [
+    "src/net/",
+    "src/client/foreign_server.rs",
+    "src/workload/examples/minimal_replication.rs",
+];
 
 /// Violations by the rows of their table: the size or number, and the places in the code.
 type Violations = BTreeMap<String, (usize, Vec<String>)>;

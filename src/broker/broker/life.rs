@@ -3,11 +3,12 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use quorate_net::aligned_interval;
 use quorate_replication::ProduceError;
 use quorate_types::BrokerEpoch;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, interval, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::Broker;
 use crate::lifecycle::{ShutdownOutcome, is_active};
@@ -149,7 +150,7 @@ impl Broker {
         let mut may_stop = inner.may_stop.clone();
         let released = may_stop.wait_for(|released| *released);
         let no_controller = async {
-            let mut check = interval(CHECK_INTERVAL);
+            let mut check = aligned_interval(CHECK_INTERVAL);
             while self.silence() <= inner.session_timeout {
                 check.tick().await;
             }
@@ -210,7 +211,7 @@ impl Broker {
     /// Returns the reason when a part of the broker fails: the recovery of the logs, the thread that owns
     /// them, or a task.
     pub async fn wait_for_failure(&self) -> String {
-        let mut check = interval(CHECK_INTERVAL);
+        let mut check = aligned_interval(CHECK_INTERVAL);
         loop {
             check.tick().await;
             if let Some(failure) = self.inner.failure.borrow().clone() {

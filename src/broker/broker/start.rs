@@ -1,5 +1,6 @@
 //! Puts a broker together and starts its threads and tasks.
 
+use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::{io, thread};
@@ -9,10 +10,10 @@ use quorate_log::{DataDirectory, TailBudget};
 use quorate_metadata::{DamagedReplica, RegisterBroker};
 use quorate_quorum::QuorumHandle;
 use quorate_types::BrokerEpoch;
-use tokio::runtime::Handle;
+use tokio::runtime::{Builder, Handle};
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio_util::sync::CancellationToken;
-use tracing::{Instrument, error, info_span};
+use tracing::{Instrument, info_span};
 
 use super::{Broker, BrokerConfig, BrokerInner};
 use crate::clock::{Clock, ControllerContact};
@@ -61,7 +62,7 @@ impl Broker {
         let cancel = CancellationToken::new();
         let tails = TailBudget::new(config.tail_cache_bytes);
         let runtime = Handle::current();
-        let links = LeaderLinks::new(transport, runtime.clone(), mailbox.clone(), cancel.clone());
+        let links = LeaderLinks::new(transport, mailbox.clone(), cancel.clone());
         let lost_leaders = links.lost.clone();
         let totals = Arc::<TotalCounters>::default();
         let transaction_changes = TransactionChanges::new(quorum.clone(), runtime.clone());
@@ -198,27 +199,30 @@ type Recovery = oneshot::Receiver<Result<Vec<DamagedReplica>, BrokerError>>;
 
 /// Starts the thread that recovers the logs and then runs the plane.
 fn start_plane(parts: PlaneParts, inbox: Inbox) -> io::Result<(thread::JoinHandle<()>, Recovery)> {
+    let progress = parts.progress.clone();
     let (recovered, recovery) = oneshot::channel();
-    let plane = thread::Builder::new()
-        .name("quorate-plane".to_owned())
-        .spawn(move || match Plane::recover(parts) {
-            Ok((plane, damaged)) => {
+    let run = move || {
+        let built = Builder::new_current_thread().enable_all().build();
+        let started = built.map_err(BrokerError::from);
+        match started.and_then(|runtime| Ok((runtime, Plane::recover(parts)?))) {
+            Ok((runtime, (plane, damaged))) => {
+                progress.set_plane_runtime(runtime.handle().clone());
                 let _gone = recovered.send(Ok(damaged));
-                let local = tokio::runtime::Builder::new_current_thread()
-                    .enable_time()
-                    .build();
-                match local {
-                    Ok(runtime) => runtime.block_on(plane.run(inbox)),
-                    Err(error) => {
-                        error!(%error, "the thread that owns the logs could not start its runtime");
-                    }
+                // As a task: whatever wakes the future of `block_on` makes a system call, even on this thread.
+                let ended = runtime.block_on(runtime.spawn(plane.run(inbox)));
+                // The lookup of a host may still block.
+                runtime.shutdown_background();
+                if let Err(error) = ended {
+                    resume_unwind(error.into_panic());
                 }
             }
             Err(error) => {
                 let _gone = recovered.send(Err(error));
             }
-        })?;
-    Ok((plane, recovery))
+        }
+    };
+    let named = thread::Builder::new().name("quorate-plane".to_owned());
+    Ok((named.spawn(run)?, recovery))
 }
 
 /// The registration of this process. The damaged replicas are added when the logs are recovered.
