@@ -240,9 +240,14 @@ impl DurablePrefix {
                 self.segment = name.to_owned();
                 self.position = 0;
             }
-            while self.end < flushed
-                && let Some(header) = batch_at(bytes, self.position, log_start)
-            {
+            while self.end < flushed {
+                let Some(header) = batch_at(bytes, self.position, log_start) else {
+                    let Some(size) = deleted_size(bytes, self.position, log_start) else {
+                        return;
+                    };
+                    self.position += size;
+                    continue;
+                };
                 if header.base_offset.get() > self.end && !has_gaps {
                     ended = true;
                     return;
@@ -252,6 +257,14 @@ impl DurablePrefix {
             }
         });
     }
+}
+
+/// The size of the batch at a position, if its base offset says that it is deleted. The rest of its header may be damaged.
+fn deleted_size(bytes: &[u8], at: usize, log_start: u64) -> Option<usize> {
+    let rest = bytes.get(at..)?;
+    let size = BatchHeader::size_of(rest).ok()?;
+    let base = u64::from_be_bytes(*rest.first_chunk()?);
+    (base < log_start && size <= rest.len()).then_some(size)
 }
 
 /// The batch at a position, if it is intact. Nobody reads the records of deleted batches, so those may be damaged.
