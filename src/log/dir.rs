@@ -149,8 +149,8 @@ pub trait DirFile: Send + Sync + 'static {
     /// [`Dir::sync_all`] has succeeded. The file need not stay open if it was not written since that began.
     fn on_all_synced(&self) {}
 
-    /// Drops the content from the system's page cache, as far as it is on disk, so that the next reads come from there.
-    fn forget_cached(&self) {}
+    /// Drops the first `bytes` from the system's page cache, as far as they are on disk. The next reads come from there.
+    fn forget_cached(&self, _bytes: u64) {}
 
     /// Truncates the file. Later appends continue there.
     ///

@@ -22,6 +22,7 @@ mod dir;
 mod directory_state;
 mod due_saves;
 mod error;
+mod eviction;
 mod finding;
 mod flush;
 #[cfg(test)]

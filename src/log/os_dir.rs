@@ -192,10 +192,11 @@ impl DirFile for OsFile {
         self.0.on_all_synced();
     }
 
-    fn forget_cached(&self) {
-        if let Ok(file) = self.0.get() {
+    fn forget_cached(&self, bytes: u64) {
+        // To the system, a length of 0 means the whole file.
+        if let (Ok(file), Ok(length @ 1..)) = (self.0.get(), bytes.try_into()) {
             // Only a hint: the system may keep the pages.
-            let _kept = posix_fadvise(&*file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
+            let _kept = posix_fadvise(&*file, 0, length, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
         }
     }
 
@@ -305,8 +306,8 @@ impl<F: DirFile> DirFile for SlowFile<F> {
         self.inner.on_all_synced();
     }
 
-    fn forget_cached(&self) {
-        self.inner.forget_cached();
+    fn forget_cached(&self, bytes: u64) {
+        self.inner.forget_cached(bytes);
     }
 
     fn truncate(&self, len: u64) -> io::Result<()> {

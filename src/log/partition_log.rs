@@ -12,7 +12,7 @@ use crate::error::{LogError, at};
 use crate::flush::{FlushDone, FlushTicket};
 use crate::options::LogOptions;
 use crate::reader::{LogReader, LogShared};
-use crate::save::{SaveGate, SaveTicket};
+use crate::save::{EvictionMark, SaveGate, SaveTicket};
 use crate::segment::{LogStart, Segment};
 use crate::settled_end::SettledEnd;
 use crate::space::DiskFull;
@@ -87,6 +87,7 @@ pub struct PartitionLog<D: Dir> {
     pub(crate) unsaved_bytes: u64,
     /// Bytes appended since the last checkpoint.
     pub(crate) unchecked_bytes: u64,
+    pub(crate) eviction: Option<EvictionMark>,
 }
 
 impl<D: Dir> PartitionLog<D> {

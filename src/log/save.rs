@@ -1,6 +1,6 @@
 //! Work on a log's files that a background thread does while the log goes on. It saves what the next opening needs to
 //! know about a segment, so that it does not read the segment: its index with the leader epochs, and the producers at its
-//! end (S21). And it removes deleted segments (R15).
+//! end (S21). It also removes deleted segments (R15), and drops records from the page cache (S71).
 //!
 //! The saved files are not synced. A power loss may tear one; its CRC shows that, and the opening reads the segment.
 
@@ -113,12 +113,41 @@ impl<D: Dir> RemovalTicket<D> {
     }
 }
 
+/// Where the active segment ended when it was saved (S21). The next eviction ends there.
+#[derive(Clone, Copy)]
+pub(crate) struct EvictionMark {
+    /// The log's generation, and the base of the segment.
+    pub(crate) segment: (u64, Offset),
+    pub(crate) size: u64,
+    pub(crate) end: Offset,
+}
+
+/// Drops the beginning of a segment from the page cache.
+pub struct EvictionTicket<D: Dir> {
+    pub(crate) file: Arc<D::File>,
+    pub(crate) bytes: u64,
+    pub(crate) gate: SaveGate,
+    pub(crate) generation: u64,
+}
+
+impl<D: Dir> EvictionTicket<D> {
+    /// Does nothing if the log was truncated after this ticket was made.
+    fn run(self) {
+        let current = self.gate.lock();
+        if *current == self.generation {
+            self.file.forget_cached(self.bytes);
+        }
+    }
+}
+
 /// Work on the files of a log that nobody waits for.
 pub enum FileWork<D: Dir> {
     /// Save what the next opening needs.
     Save(SaveTicket<D>),
     /// Remove deleted segments.
     Remove(RemovalTicket<D>),
+    /// Drop records from the page cache (S71).
+    Evict(EvictionTicket<D>),
 }
 
 impl<D: Dir> FileWork<D> {
@@ -130,6 +159,10 @@ impl<D: Dir> FileWork<D> {
         match self {
             Self::Save(ticket) => ticket.run(),
             Self::Remove(ticket) => ticket.run(),
+            Self::Evict(ticket) => {
+                ticket.run();
+                Ok(())
+            }
         }
     }
 }
@@ -156,6 +189,7 @@ impl<D: Dir> Saver<D> {
                     let then = match &work {
                         FileWork::Save(_) => "cannot save the index of a segment: the next start reads the segment",
                         FileWork::Remove(_) => "cannot remove deleted segments: they go with the next ones or at the next start",
+                        FileWork::Evict(_) => "cannot drop records from the page cache",
                     };
                     if let Err(error) = work.run() {
                         warn!(%error, "{then}");

@@ -90,9 +90,9 @@ impl<D: Dir> LogReader<D> {
             (Arc::clone(segment), next.base)
         };
         // What is in memory would hide what is on the disk.
-        segment.file.forget_cached();
+        segment.file.forget_cached(segment.size());
         let checked = self.check_segment(&segment, end, &mut goes_on);
-        segment.file.forget_cached();
+        segment.file.forget_cached(segment.size());
         match checked {
             // Its file was removed or replaced meanwhile.
             Err(_) if !self.has_all(std::slice::from_ref(&segment)) => Ok(Some(segment.base)),

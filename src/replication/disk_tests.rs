@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use quorate_log::{Damage, LogOptions, PartitionLog, RecoveryContext};
 use quorate_metadata::Command;
+use quorate_record::{BatchBuilder, Compression};
 use quorate_types::{Acks, Offset};
 
-use crate::test_cluster::{Cluster, ID, node, unrepairable};
+use crate::test_cluster::{Cluster, ID, WALL, node, unrepairable};
 use crate::{Event, ProduceError, Status};
 
 #[test]
@@ -486,4 +487,27 @@ fn the_only_in_sync_replica_continues_with_the_readable_records() {
     assert_eq!(cluster.isr(), [1]);
     cluster.fail_read(1);
     assert_eq!(cluster.leader(), 1);
+}
+
+#[test]
+fn only_followers_that_do_not_compact_drop_records_from_the_page_cache() {
+    for (policy, followers_evict) in [("delete", true), ("compact", false)] {
+        let mut cluster = Cluster::new();
+        cluster.set_topic("cleanup.policy", policy);
+        let leader = cluster.leader();
+        // The pauses bring saves and checkpoints.
+        for number in 1..=15 {
+            if number % 5 == 0 {
+                cluster.pass(Duration::from_secs(11));
+            }
+            let mut builder = BatchBuilder::new(Compression::None);
+            builder.push(WALL, Some(b"k"), Some(&vec![0; 1_000_000]), &[]);
+            let request = cluster.produce_batch(leader, builder.build(), Acks::All);
+            cluster.offset(request);
+        }
+        for id in 1..=3 {
+            let evicts = followers_evict && id != leader;
+            assert_eq!(cluster.node_mut(id).has_evicted, evicts, "{policy}, {id}");
+        }
+    }
 }

@@ -29,6 +29,14 @@ impl<D: Dir> Replica<D> {
         }
         let work = self.log.take_file_work(now).into_iter();
         out.extend(work.map(Action::FileWork));
+        // S71: compaction is the only regular reader of a follower's log.
+        let compacts = self
+            .view
+            .as_ref()
+            .is_some_and(|view| view.settings.cleanup.compacts);
+        if matches!(self.role, Role::Follower(_)) && !compacts {
+            out.extend(self.log.take_eviction().map(Action::FileWork));
+        }
         if let Some(ticket) = self.log.start_flush() {
             self.flushed_at = now;
             self.flushing_since = Some(now);

@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_log::{
-    Copied, Damage, FlushDone, LogOptions, OffsetMap, OsDir, PartitionLog, RecoveryContext,
+    Copied, Damage, FileWork, FlushDone, LogOptions, OffsetMap, OsDir, PartitionLog,
+    RecoveryContext,
 };
 use quorate_metadata::{
     AlterTopic, Command, CreateTopic, DataLoss, Envelope, LogId, MAX_LEVEL, MetadataImage, Origin,
@@ -66,6 +67,7 @@ pub(crate) struct Node {
     /// It receives nothing and gets no ticks.
     pub(crate) paused: bool,
     pub(crate) flushes: bool,
+    pub(crate) has_evicted: bool,
 }
 
 pub(crate) struct Cluster {
@@ -221,6 +223,7 @@ impl Cluster {
             epoch,
             paused: false,
             flushes: true,
+            has_evicted: false,
         };
         self.nodes.insert(node(id), started);
     }
@@ -420,7 +423,10 @@ impl Cluster {
                 Action::WatchProducer(_) | Action::AbortTransaction(_) => {
                     unreachable!("the simulator has the transactions")
                 }
-                Action::FileWork(work) => work.run().unwrap(),
+                Action::FileWork(work) => {
+                    self.node_mut(id.get()).has_evicted |= matches!(work, FileWork::Evict(_));
+                    work.run().unwrap();
+                }
                 Action::Compact(ticket) => {
                     let result = ticket.run(OffsetMap::new(1_000), || true);
                     let ended = result.map(|done| done.is_some());
