@@ -17,7 +17,7 @@ type Nodes = BTreeSet<NodeId>;
 /// Logs the warning at the start and whenever it changes, until the member is stopped.
 pub(crate) async fn warn_of_differing_lists(core: Arc<Core>) {
     use openraft::async_runtime::WatchReceiver;
-    let mut metrics = core.raft.metrics();
+    let mut metrics = core.raft.server_metrics();
     let mut warned = None;
     loop {
         let membership = metrics.borrow_and_update().membership_config.clone();
@@ -29,19 +29,9 @@ pub(crate) async fn warn_of_differing_lists(core: Arc<Core>) {
             }
             warned = warning;
         }
-        // Raft's metrics change with every entry, but the membership rarely does.
-        let changed = async {
-            while metrics.changed().await.is_ok() {
-                let now = metrics.borrow_and_update();
-                if now.membership_config.log_id() != membership.log_id() {
-                    return true;
-                }
-            }
-            false
-        };
         tokio::select! {
             () = core.cancel.cancelled() => return,
-            raft_runs = changed => if !raft_runs { return },
+            changed = metrics.changed() => if changed.is_err() { return },
         }
     }
 }

@@ -8,6 +8,7 @@
 //! - Only applied entries change an image.
 
 mod addresses;
+mod append_stream;
 mod codec;
 mod config;
 mod controller_lists;

@@ -18,6 +18,7 @@ use quorate_proto::internal as proto;
 use serde::de::DeserializeOwned;
 use tonic::{Response, Status};
 
+use crate::append_stream::Appender;
 use crate::codec::{self, SnapshotHead};
 use crate::ids::{Peer, RaftId, TypeConfig, Vote};
 use crate::peers::{Client, Peers, to_proto, within};
@@ -41,6 +42,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
             peers: self.0.clone(),
             target,
             registered: node.address.clone(),
+            appender: Appender::default(),
         }
     }
 }
@@ -51,6 +53,7 @@ pub(crate) struct PeerConnection {
     target: RaftId,
     /// Its address in the membership when the connection was created.
     registered: String,
+    appender: Appender,
 }
 
 fn unreachable(status: &Status) -> RPCError<TypeConfig> {
@@ -85,16 +88,25 @@ impl PeerConnection {
         let sending = async {
             self.peers.age.refuse_older()?;
             let client = self.peers.client(&address)?;
-            let reply = within(limit, call(client, self.request(payload))).await?;
-            codec::from_json(&reply.into_inner().payload)
-                .map_err(|error| Status::internal(error.to_string()))
+            within(limit, call(client, self.request(payload))).await
         };
-        let sent: Result<R, Status> = sending.await;
+        self.on_reply(&address, sending.await.map(Response::into_inner))
+    }
+
+    /// Decodes a reply, and notes whether the member has answered.
+    fn on_reply<R: DeserializeOwned>(
+        &self,
+        address: &str,
+        reply: Result<proto::RaftReply, Status>,
+    ) -> Result<R, RPCError<TypeConfig>> {
+        let sent = reply.and_then(|received| {
+            codec::from_json(&received.payload).map_err(|error| Status::internal(error.to_string()))
+        });
         let failed = sent.as_ref().err();
         if let Some(status) = failed {
             self.peers.on_refusal(status);
         }
-        self.peers.on_call_ended(self.target, &address, failed);
+        self.peers.on_call_ended(self.target, address, failed);
         sent.map_err(|status| unreachable(&status))
     }
 
@@ -134,11 +146,15 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         request: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let payload = codec::encode_append(&request);
-        self.call(APPEND_TIMEOUT, payload, |mut client, request| async move {
-            client.append_entries(request).await
-        })
-        .await
+        let message = self.request(codec::encode_append(&request));
+        let address = self.peers.address_of(self.target, &self.registered);
+        let sending = async {
+            self.peers.age.refuse_older()?;
+            let append = self.appender.append(&self.peers, &address, message);
+            within(APPEND_TIMEOUT, append).await
+        };
+        let reply = sending.await;
+        self.on_reply(&address, reply)
     }
 
     async fn vote(

@@ -4,11 +4,10 @@
 //! meant for another member.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use futures::Stream;
+use futures::stream::BoxStream;
 use openraft::errors::RaftError;
 use openraft::{ChangeMembers, Snapshot};
 use quorate_proto::internal as proto;
@@ -19,6 +18,7 @@ use serde::Serialize;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::append_stream::answer_appends;
 use crate::codec::{self, SnapshotHead};
 use crate::core::{ConfirmError, Core, Leader, WriteResult};
 use crate::ids::{Peer, RaftId, TypeConfig};
@@ -181,6 +181,15 @@ impl RaftRpc for RaftService {
             .await
             .map_err(raft_stopped)?;
         Ok(reply(&answer))
+    }
+
+    type AppendStreamStream = BoxStream<'static, Result<proto::RaftReply, Status>>;
+
+    async fn append_stream(
+        &self,
+        request: Request<Streaming<proto::RaftRequest>>,
+    ) -> Result<Response<Self::AppendStreamStream>, Status> {
+        Ok(answer_appends(self.clone(), request, &self.core.cancel))
     }
 
     async fn vote(
@@ -346,7 +355,7 @@ impl RaftRpc for RaftService {
         }))
     }
 
-    type HoldStream = Pin<Box<dyn Stream<Item = Result<proto::HoldReply, Status>> + Send>>;
+    type HoldStream = BoxStream<'static, Result<proto::HoldReply, Status>>;
 
     /// Sends nothing. The call breaks when this process ends, which tells the other voters to probe it
     /// (see `failover`).

@@ -12,6 +12,7 @@ use quorate_types::NodeId;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::record::Record;
+use crate::append_stream::answer_appends;
 use crate::codec;
 use crate::ids::{RaftId, TypeConfig};
 use crate::service::RaftService;
@@ -92,6 +93,19 @@ impl RaftRpc for InterceptedService {
             self.record.on_leader(leader.term, leader.voted_for);
         }
         pass!(self, request, append_entries)
+    }
+
+    type AppendStreamStream = <RaftService as RaftRpc>::AppendStreamStream;
+
+    async fn append_stream(
+        &self,
+        request: Request<Streaming<proto::RaftRequest>>,
+    ) -> Result<Response<Self::AppendStreamStream>, Status> {
+        Ok(answer_appends(
+            self.clone(),
+            request,
+            &self.inner.core.cancel,
+        ))
     }
 
     async fn vote(

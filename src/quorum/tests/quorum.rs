@@ -440,3 +440,35 @@ fn a_stopped_member_refuses_calls_before_they_reach_raft() {
         assert_eq!(refused.message(), "this node is stopping");
     });
 }
+
+#[test]
+fn appends_share_a_stream_unless_the_member_runs_an_older_release() {
+    const PROPOSALS: usize = 50;
+    run(async {
+        let (mut members, list) = start_three().await;
+        let first = leader(&members).await;
+        let (newer, older) = ((first + 1) % 3, (first + 2) % 3);
+        members[older].kill().await;
+        members[older].unknown_method = Some("AppendStream");
+        members[older].start(&list).await;
+        check_agreement(&members).await;
+        members[older].calls.lock().clear();
+        for _ in 0..PROPOSALS {
+            allocate(&members[older].handle()).await;
+        }
+        check_agreement(&members).await;
+        let count = |member: usize, method| {
+            let calls = members[member].calls.lock();
+            calls.iter().filter(|path| path.ends_with(method)).count()
+        };
+        assert_eq!(count(newer, "AppendEntries"), 0);
+        assert!(count(older, "AppendEntries") > 0);
+        // A heartbeat that times out ends its stream, so a busy machine needs a few.
+        for member in [newer, older] {
+            assert!(count(member, "AppendStream") < PROPOSALS / 2);
+        }
+        for member in &mut members {
+            member.kill().await;
+        }
+    });
+}

@@ -5,8 +5,10 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_metadata::{Command, MetadataImage, Outcome};
 use quorate_quorum::{Quorum, QuorumConfig, QuorumError, QuorumHandle, RaftService};
 use quorate_types::{ClusterId, DirectoryId, Endpoint, Incarnation, NodeId, RaftIndex};
@@ -16,6 +18,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
+use tower::util::MapRequestLayer;
 
 /// Far longer than any step takes, even on a busy machine.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -29,6 +32,10 @@ pub struct Member {
     dir: TempDir,
     starts: u64,
     pub snapshot_every_bytes: u64,
+    /// A method that the member does not know, as in an older release.
+    pub unknown_method: Option<&'static str>,
+    /// The paths of the calls that it has received.
+    pub calls: Arc<Mutex<Vec<String>>>,
     /// Keeps the port until the next start.
     reserved: Option<TcpListener>,
     running: Option<Running>,
@@ -67,6 +74,8 @@ impl Member {
             dir: tempfile::tempdir().unwrap(),
             starts: 0,
             snapshot_every_bytes: 64 << 20,
+            unknown_method: None,
+            calls: Arc::default(),
             reserved: Some(listener),
             running: None,
         }
@@ -126,10 +135,20 @@ impl Member {
             .enable_all()
             .build()
             .unwrap();
+        let (calls, unknown) = (Arc::clone(&self.calls), self.unknown_method);
+        let on_call = move |mut request: http::Request<tonic::body::Body>| {
+            let path = request.uri().path().to_owned();
+            if unknown.is_some_and(|method| path.ends_with(method)) {
+                *request.uri_mut() = format!("{path}Unknown").parse().unwrap();
+            }
+            calls.lock().push(path);
+            request
+        };
         server.spawn(async move {
             let listener = TcpListener::from_std(socket).unwrap();
             let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
             Server::builder()
+                .layer(MapRequestLayer::new(on_call))
                 .add_service(service)
                 .serve_with_incoming(incoming)
                 .await
