@@ -11,6 +11,7 @@ use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::mpsc;
@@ -19,6 +20,7 @@ use std::time::Instant;
 
 use crc_fast::CrcAlgorithm;
 use nix::sys::resource::{UsageWho, getrusage};
+use nix::sys::socket::{MsgFlags, recv};
 use nix::sys::time::TimeValLike;
 use parking_lot::Mutex;
 use quorate_workload::Latencies;
@@ -153,9 +155,15 @@ fn send_count(mut to: &TcpStream, count: u64) -> io::Result<()> {
     to.write_all(&count.to_be_bytes())
 }
 
-fn receive_count(mut from: &TcpStream) -> io::Result<u64> {
+/// Fills the buffer with one system call, unless a signal interrupts it.
+fn receive_all(mut from: &TcpStream, buffer: &mut [u8]) -> io::Result<()> {
+    let received = recv(from.as_raw_fd(), buffer, MsgFlags::MSG_WAITALL)?;
+    from.read_exact(&mut buffer[received..])
+}
+
+fn receive_count(from: &TcpStream) -> io::Result<u64> {
     let mut bytes = [0; 8];
-    from.read_exact(&mut bytes)?;
+    receive_all(from, &mut bytes)?;
     Ok(u64::from_be_bytes(bytes))
 }
 
@@ -163,7 +171,7 @@ fn receive_count(mut from: &TcpStream) -> io::Result<u64> {
 fn run_node<'a>(
     threads: &'a Scope<'a, '_>,
     load: Load,
-    (mut source, followers): (&'a TcpStream, Vec<&'a TcpStream>),
+    (source, followers): (&'a TcpStream, Vec<&'a TcpStream>),
     file: &'a File,
     on_stored: impl Fn(u64) -> io::Result<()> + Copy + Send + 'a,
 ) {
@@ -179,7 +187,7 @@ fn run_node<'a>(
     spawn(threads, move || {
         let mut batch = vec![0; load.batch_bytes];
         for number in 0..load.batches {
-            source.read_exact(&mut batch)?;
+            receive_all(source, &mut batch)?;
             std::hint::black_box(crc_fast::checksum(CrcAlgorithm::Crc32Iscsi, &batch));
             file.write_all_at(&batch, number * load.batch_bytes as u64)?;
             followers
