@@ -1,5 +1,5 @@
 //! The code generated from `proto/`, and nothing else.
-#![allow(missing_docs, clippy::all, clippy::shadow_reuse)]
+#![allow(missing_docs, clippy::all)]
 
 /// What clients speak: `proto/quorate/v1`.
 pub mod v1 {

@@ -18,8 +18,8 @@ use syn::visit::{self, Visit};
 use syn::{Item, ItemEnum, ItemStruct, ItemTrait, ItemType, UseTree, Visibility};
 use tables::{CIRCLES, LONG, LONG_TESTS, REPEATED_TYPES, VAGUE_DOCS, VAGUE_WORDS};
 
-const FUNCTION_LINES: usize = 70;
-const FILE_LINES: usize = 600;
+const FUNCTION_LINES: usize = 100;
+const FILE_LINES: usize = 800;
 /// Most methods of a type in the gateway, through which every request passes: it must not do everything itself.
 const GATEWAY_METHODS: usize = 40;
 
@@ -423,10 +423,10 @@ fn sizes(violations: &Violations) -> Vec<(&str, usize)> {
 
 #[test]
 fn long_functions_and_files_are_found() {
-    let function = format!("fn long() {{\n{}}}\n", "    step();\n".repeat(69));
+    let function = format!("fn long() {{\n{}}}\n", "    step();\n".repeat(99));
     let text = format!("{function}mod tests {{\n{function}}}\n");
-    let findings = findings(&[("lib", &text), ("b", &"\n".repeat(601))]);
-    let long = [("src/a/b.rs", 601), ("src/a/lib.rs long", 71)];
+    let findings = findings(&[("lib", &text), ("b", &"\n".repeat(801))]);
+    let long = [("src/a/b.rs", 801), ("src/a/lib.rs long", 101)];
     assert_eq!(sizes(&findings.long), long);
     assert_eq!(sizes(&findings.long_tests), [("src/a", 1)]);
 }

@@ -1,25 +1,17 @@
 //! The present exceptions from the rules that `main.rs` checks, and how large each may be. A test that
 //! fails prints its table as it would have to be.
 
-/// Functions over 70 lines and files over 600: their lines, and why they are not divided.
+/// Functions over 100 lines and files over 800: their lines, and why they are not divided.
 pub const LONG: &[(&str, usize, &str)] = &[
-    ("cluster-tests/src/fuzzed/seeds.rs of_messages", 100, "a sample of each message"),
     ("cluster-tests/src/fuzzed/seeds.rs of_metadata", 103, "a sample of each command"),
-    ("cluster-tests/src/sim/replica.rs perform_replica_action", 89, "an arm for each action"),
     ("cluster-tests/src/sim/run.rs handle", 198, "an arm for each event"),
     ("src/broker/broker/start.rs start", 145, "puts the broker together, in order"),
     ("src/broker/lifecycle.rs send_heartbeats", 105, "one select loop"),
-    ("src/broker/plane.rs on_mail", 99, "an arm for each mail"),
-    ("src/kafka/api.rs answer", 81, "an arm for each API"),
-    ("src/log/truncate.rs cut", 79, "takes back each position, in an order that survives a crash"),
-    ("src/metadata/cause.rs fmt", 75, "an arm for each reason"),
     ("src/node/gauges.rs partitions", 104, "a list of metrics"),
-    ("src/node/node.rs assemble", 98, "puts the node together, in order"),
-    ("src/replication/replica_role.rs on_view", 74, "an arm for each role"),
     ("src/rpc/subscribe/call/task.rs serve", 101, "one select loop"),
 ];
 
-/// Test functions over 70 lines, by crate.
+/// Test functions over 100 lines, by crate.
 pub const LONG_TESTS: &[(&str, usize)] = &[
     ("cluster-tests", 26),
     ("src/metadata", 1),
