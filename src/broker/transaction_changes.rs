@@ -45,7 +45,9 @@ fn size_of(change: &TransactionChange) -> Size {
     let offsets = match change {
         TransactionChange::Stage(_, staged) => Some(staged),
         TransactionChange::End(end) => end.offsets.as_ref(),
-        TransactionChange::Init(_) | TransactionChange::Abort(_) => None,
+        TransactionChange::Init(_)
+        | TransactionChange::Begin { .. }
+        | TransactionChange::Abort(_) => None,
     };
     let more = offsets.map_or(Size::default(), |it| {
         commit_size(it.by.as_ref(), &it.offsets)
@@ -62,7 +64,9 @@ fn outcome_of(change: &TransactionChange) -> Option<&'static str> {
         TransactionChange::End(end) if end.commits => Some("committed"),
         TransactionChange::End(_) => Some("aborted"),
         TransactionChange::Abort(_) => Some("aborted_by_cluster"),
-        TransactionChange::Init(_) | TransactionChange::Stage(..) => None,
+        TransactionChange::Init(_)
+        | TransactionChange::Begin { .. }
+        | TransactionChange::Stage(..) => None,
     }
 }
 
@@ -76,7 +80,7 @@ impl TransactionChanges {
         })
     }
 
-    /// Proposes a change. When it has a result, this node's image shows it. `None` if the outcome is unknown.
+    /// Proposes a change. This node's image may show the result only later. `None` if the outcome is unknown.
     pub(crate) async fn propose(
         self: &Arc<Self>,
         change: TransactionChange,

@@ -5,6 +5,7 @@ mod active;
 mod agreement;
 mod handle;
 mod planning;
+mod transaction_timeouts;
 
 pub use active::{Prober, start};
 pub use agreement::Difference;
@@ -13,3 +14,4 @@ pub use planning::{LastPlan, LoadSource, gather_loads, run_planner};
 pub use quorate_liveness::{
     ConnectionId, Heartbeat, HeartbeatAnswer, LivenessTiming, Probe, ProbeResult,
 };
+pub use transaction_timeouts::run_transaction_timeouts;

@@ -41,6 +41,7 @@ pub use node_producers::NodeProducer;
 pub use open_transactions::{DescribedTransaction, TransactionList};
 pub use produce::{StartedProduce, batch_error};
 pub use replicas::{ReassignOptions, Reassigned, Target};
+pub use transactions::KeptClient;
 
 /// Describes the metrics. To be called once, when the recorder is installed.
 pub fn describe_metrics() {

@@ -103,7 +103,7 @@ impl Groups<'_> {
     }
 
     /// Checks offsets for a transaction. Returns those that it may have, and the refused ones by their index in `offsets`.
-    /// Any node can do this: the quorum checks the member when the transaction ends (TX-2).
+    /// Any node can do this: the quorum checks the member (TX-2).
     ///
     /// # Errors
     /// `INVALID_REQUEST`, `INVALID_TOPIC_EXCEPTION` or `OFFSET_METADATA_TOO_LARGE` refuse all offsets; those of
@@ -132,7 +132,7 @@ impl Groups<'_> {
             TransactionOffsets {
                 group,
                 by,
-                staged_at: None,
+                via: None,
                 offsets: commit.offsets,
             },
             commit.refused,

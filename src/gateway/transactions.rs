@@ -9,9 +9,9 @@ use quorate_metadata::{
     EndTransaction, InitTransactions, MetadataImage, TRANSACTIONS_LEVEL, TransactionChange,
     TransactionOffsets, TransactionResult, TransactionStatus, TransactionalProducer,
 };
-use quorate_replication::{ClientConnection, KeptEpochError, KeptRequest};
+use quorate_replication::{ClientConnection, KeptEpochError, KeptEpochs, KeptRequest};
 use quorate_types::words::duration;
-use quorate_types::{ErrorCode, NoFaults, RequestError, TransactionKey, TransactionalId};
+use quorate_types::{ErrorCode, GroupId, NoFaults, RequestError, TransactionKey, TransactionalId};
 use tokio::time::timeout;
 
 use crate::caller::Transactions;
@@ -43,6 +43,30 @@ pub(crate) fn refusal(code: ErrorCode) -> RequestError {
         }
     };
     RequestError::new(code, why)
+}
+
+fn kept_epoch_error(error: KeptEpochError) -> RequestError {
+    match error {
+        KeptEpochError::Fenced => refusal(ErrorCode::ProducerFenced),
+        KeptEpochError::NotBegun => RequestError::new(
+            ErrorCode::InvalidTxnState,
+            "no transaction has begun: send AddPartitionsToTxn or AddOffsetsToTxn first",
+        ),
+        KeptEpochError::Repeat | KeptEpochError::Superseded => RequestError::new(
+            ErrorCode::ConcurrentTransactions,
+            "the request may belong to an earlier transaction: send it again",
+        ),
+    }
+}
+
+/// The sender of a request, if it keeps its producer epoch over all its transactions (TX-12).
+pub struct KeptClient<'a> {
+    /// The transactional id in the request.
+    pub name: &'a str,
+    /// The producer id and epoch in the request.
+    pub named: TransactionKey,
+    /// The connection on which the request arrived.
+    pub connection: &'a mut ClientConnection,
 }
 
 impl Transactions<'_> {
@@ -221,49 +245,100 @@ impl Transactions<'_> {
         Ok(Arc::clone(producer))
     }
 
-    /// The open transaction of a client that keeps its epoch and calls itself `named` (TX-12). `None` if the client may have
-    /// given up the connection: close it (TX-13).
+    /// Begins a transaction of a client that keeps its epoch, unless it has begun already (TX-12).
     ///
     /// # Errors
-    /// Those of [`Self::producer`]; `PRODUCER_FENCED`; `NOT_COORDINATOR`.
-    pub async fn resolve(
-        self,
-        (name, named): (&str, TransactionKey),
-        connection: &ClientConnection,
-        request: KeptRequest<'_>,
-    ) -> Result<Option<TransactionKey>, RequestError> {
+    /// Those of [`Self::producer`]; `PRODUCER_FENCED`; `REQUEST_TIMED_OUT`.
+    pub async fn begin(self, client: KeptClient<'_>) -> Result<(), RequestError> {
+        let KeptClient {
+            name,
+            named,
+            connection,
+        } = client;
         self.producer(Some(name), named).await?;
-        let (me, image) = (self.gateway.me(), self.confirmed_image().await?);
-        match self
-            .gateway
-            .access()
-            .kept_epochs
-            .lock()
-            .resolve::<NoFaults>((me, &image), connection, named, request)
+
+        // Only the first announcement of a transaction needs an entry. The first check saves it the confirmation.
+        if connection.has_announced(named, &self.gateway.image())
+            && connection.has_announced(named, &*self.confirmed_image().await?)
         {
-            Ok(open) => Ok(Some(open)),
+            return Ok(());
+        }
+
+        let coordinator = self.gateway.me();
+        let begin = TransactionChange::Begin { named, coordinator };
+        let key = self.next_key(begin).await?;
+        connection.on_announced(key, &self.gateway.image());
+        Ok(())
+    }
+
+    /// The transaction that records of a client that keeps its epoch belong to (TX-12). `None` if the client has abandoned
+    /// the connection: close it (TX-13).
+    ///
+    /// # Errors
+    /// Those of [`Self::producer`]; `PRODUCER_FENCED`; `INVALID_TXN_STATE` if no transaction has begun.
+    pub async fn resolve_records(
+        self,
+        client: KeptClient<'_>,
+    ) -> Result<Option<TransactionKey>, RequestError> {
+        let resolve = KeptEpochs::resolve_records::<NoFaults>;
+        match self.resolve(client, resolve).await? {
+            Ok(key) => Ok(Some(key)),
             Err(KeptEpochError::Superseded) => Ok(None),
-            Err(KeptEpochError::Fenced) => Err(refusal(ErrorCode::ProducerFenced)),
-            Err(KeptEpochError::NotCoordinator) => Err(RequestError::new(
-                ErrorCode::NotCoordinator,
-                format!("node {me} is not the coordinator"),
-            )),
+            Err(error) => Err(kept_epoch_error(error)),
         }
     }
 
-    /// Checks that `named` is the present instance of a producer.
+    /// The transaction that offsets of a client that keeps its epoch belong to (TX-12).
     ///
     /// # Errors
-    /// Those of [`Self::producer`]; `PRODUCER_FENCED`.
-    pub async fn check_instance(
+    /// Those of [`Self::resolve_records`]; `CONCURRENT_TRANSACTIONS` if the client must repeat the request (TX-13).
+    pub async fn resolve_offsets(
         self,
-        name: &str,
-        named: TransactionKey,
-    ) -> Result<(), RequestError> {
-        let is_present = self.producer(Some(name), named).await?.named == named;
-        is_present
-            .then_some(())
-            .ok_or_else(|| refusal(ErrorCode::ProducerFenced))
+        client: KeptClient<'_>,
+        group: &GroupId,
+    ) -> Result<TransactionKey, RequestError> {
+        self.resolve(client, |epochs, request| {
+            epochs.resolve_offsets::<NoFaults>(request, group)
+        })
+        .await?
+        .map_err(kept_epoch_error)
+    }
+
+    /// The end that a commit or an abort of a client that keeps its epoch stands for (TX-12).
+    ///
+    /// # Errors
+    /// Those of [`Self::producer`]; `PRODUCER_FENCED`; `CONCURRENT_TRANSACTIONS` if the client must repeat the request (TX-13).
+    pub async fn resolve_end(
+        self,
+        client: KeptClient<'_>,
+        commits: bool,
+    ) -> Result<EndTransaction, RequestError> {
+        self.resolve(client, |epochs, request| {
+            epochs.resolve_end::<NoFaults>(request, commits)
+        })
+        .await?
+        .map_err(kept_epoch_error)
+    }
+
+    /// Authorizes a client that keeps its epoch, and calls `resolve` with an image that a quorum has confirmed.
+    async fn resolve<T>(
+        self,
+        client: KeptClient<'_>,
+        resolve: impl FnOnce(&mut KeptEpochs, KeptRequest<'_>) -> T,
+    ) -> Result<T, RequestError> {
+        self.producer(Some(client.name), client.named).await?;
+        let image = self.confirmed_image().await?;
+
+        let request = KeptRequest {
+            node: self.gateway.me(),
+            image: &image,
+            connection: client.connection,
+            named: client.named,
+        };
+        Ok(resolve(
+            &mut self.gateway.access().kept_epochs.lock(),
+            request,
+        ))
     }
 
     /// Adds offsets to an open transaction. [`Groups::check_for_transaction`](crate::Groups::check_for_transaction) makes

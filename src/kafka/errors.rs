@@ -25,7 +25,8 @@ pub(crate) enum ErrorsOf {
     Transaction {
         knows_fenced: bool,
     },
-    TxnOffsetCommit,
+    /// With the version of the request.
+    TxnOffsetCommit(i16),
     /// Everything that changes or describes topics, settings and the cluster.
     Admin,
 }
@@ -54,6 +55,7 @@ const PRODUCE: &[E] = &[
     E::UnknownProducerId,
     E::TransactionalIdAuthorizationFailed,
     E::InvalidProducerIdMapping,
+    E::InvalidTxnState,
 ];
 const FETCH: &[E] = &[
     E::TopicAuthorizationFailed,
@@ -144,10 +146,14 @@ pub(crate) fn code(api: ErrorsOf, code: ErrorCode) -> ErrorCode {
         ErrorsOf::Group if code == E::RequestTimedOut => E::CoordinatorNotAvailable,
         ErrorsOf::Group => of_coordinator(code),
         ErrorsOf::Transaction { knows_fenced } => of_transaction(code, knows_fenced),
-        ErrorsOf::TxnOffsetCommit => match code {
-            E::PartitionNotOwned | E::StaleMemberEpoch | E::FencedMemberEpoch => {
-                E::IllegalGeneration
-            }
+        ErrorsOf::TxnOffsetCommit(version) => match code {
+            E::PartitionNotOwned
+            | E::StaleMemberEpoch
+            | E::FencedMemberEpoch
+            | E::GroupIdNotFound => E::IllegalGeneration,
+            // Clients do not expect this code here. kafkajs, which uses the first versions, retries only one other.
+            E::ConcurrentTransactions if version < 2 => E::UnknownTopicOrPartition,
+            E::ConcurrentTransactions => E::CoordinatorLoadInProgress,
             _ => of_transaction(code, false),
         },
         ErrorsOf::Admin => match code {
@@ -173,7 +179,7 @@ fn codes_of(api: ErrorsOf) -> Option<&'static [ErrorCode]> {
         // `code` names those of Metadata. The tools of Apache Kafka show every code with its message.
         ErrorsOf::Metadata | ErrorsOf::Admin => None,
         // Clients end the transaction after any code that they do not retry.
-        ErrorsOf::Transaction { .. } | ErrorsOf::TxnOffsetCommit => None,
+        ErrorsOf::Transaction { .. } | ErrorsOf::TxnOffsetCommit(_) => None,
     }
 }
 

@@ -70,7 +70,7 @@ impl PendingImage<'_> {
             }
             .into();
             self.remove_roles(node, &cause, Unclean::Never);
-            self.abort_transactions_of(node);
+            self.release_transactions_of(node);
             self.remove_lost_replicas(registered, register, &cause);
         }
         let epoch = BrokerEpoch::new(self.at.index.get());
@@ -241,7 +241,7 @@ impl PendingImage<'_> {
         let why = truncated(cause);
         let cause = Reason::Fenced { node, why }.into();
         self.remove_roles(node, &cause, Unclean::AsSet);
-        self.abort_transactions_of(node);
+        self.release_transactions_of(node);
         Outcome::Done
     }
 

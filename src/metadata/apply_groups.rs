@@ -22,6 +22,7 @@ use crate::group_command::{
     AlterGroup, Committer, MemberChange, OffsetCommit, OffsetToCommit, RefusedItem,
 };
 use crate::image::MetadataImage;
+use crate::staged_offsets::StagedOffsets;
 use crate::transaction_command::TransactionOffsets;
 
 /// From this many committed offsets on, those of further partitions are refused: a snapshot must stay below 1 GiB.
@@ -225,16 +226,22 @@ impl PendingImage<'_> {
                 }
                 Ok(member) => {
                     let mut offsets = self.image.offsets(&commit.group);
+                    let mut committed = Vec::new();
                     for (item, offset) in (0..).zip(&commit.offsets) {
                         let by = commit.by.as_ref().zip(member.as_deref());
                         let arrived = commit
                             .arrival
                             .map(|number| (commit.coordinator_epoch, number));
-                        if let Err(code) = self.commit(&mut offsets, by, arrived, offset) {
-                            refuse(item, code);
+                        match self.commit(&mut offsets, by, arrived, offset) {
+                            Ok(true) => committed.push(offset.partition),
+                            Ok(false) => {}
+                            Err(code) => refuse(item, code),
                         }
                     }
                     self.image.set_offsets(&commit.group, offsets);
+
+                    let before = self.at.index.next();
+                    self.supersede_staged_offsets(&commit.group, committed.into_iter(), before);
                 }
             }
         }
@@ -267,7 +274,7 @@ impl PendingImage<'_> {
     /// Commits all offsets of a transaction, or none (TX-2). Skips those of deleted topics.
     pub(crate) fn commit_all_offsets(
         &mut self,
-        commits: &[&TransactionOffsets],
+        commits: &[&StagedOffsets],
     ) -> Result<(), ErrorCode> {
         let before = (
             self.image.groups.clone(),
@@ -287,19 +294,28 @@ impl PendingImage<'_> {
         result
     }
 
-    fn commit_in_transaction(&mut self, commit: &TransactionOffsets) -> Result<(), ErrorCode> {
-        let member = self.image.transaction_committer(commit, self.fault)?;
+    fn commit_in_transaction(&mut self, staged: &StagedOffsets) -> Result<(), ErrorCode> {
+        let commit = &staged.commit;
+        // A classic group was checked when the offsets were staged. Its members wait for this transaction before they start
+        // to read, so a rebalance since then does not matter.
+        let member = if staged.needs_ownership {
+            self.image.transaction_committer(commit, self.fault)?
+        } else if self.image.is_taken_over(staged) {
+            return Err(ErrorCode::PartitionNotOwned);
+        } else {
+            None
+        };
+
         let group = self.image.group(&commit.group);
-        match group.filter(|known| !known.members.is_empty()) {
-            None => self.renew_empty_group(&commit.group)?,
-            // Another member may have started at the offsets that these are to replace.
-            Some(changed) if commit.staged_at.is_some_and(|at| at != changed.epoch) => {
-                return Err(ErrorCode::IllegalGeneration);
-            }
-            Some(_) => {}
+        if group.is_none_or(|group| group.members.is_empty()) {
+            self.renew_empty_group(&commit.group)?;
         }
+
         let mut offsets = self.image.offsets(&commit.group);
         for offset in &commit.offsets {
+            if !staged.needs_ownership && staged.superseded.contains(&offset.partition) {
+                continue;
+            }
             match self.commit(
                 &mut offsets,
                 commit.by.as_ref().zip(member.as_deref()),
@@ -485,7 +501,24 @@ impl MetadataImage {
         }
     }
 
-    /// The same for the offsets of a transaction.
+    /// Whether the coordinator has assigned one of the partitions to a member since the offsets were staged. Such a member
+    /// starts at the committed offset without waiting.
+    fn is_taken_over(&self, staged: &StagedOffsets) -> bool {
+        let members = self.consumer_members(&staged.commit.group);
+        let offsets = self.offsets(&staged.commit.group);
+
+        staged.partitions().any(|partition| {
+            let assigned_at = members.and_then(|members| {
+                let owner = members.members.get(members.owners.get(&partition)?)?;
+                Some(owner.owned.get(&partition)?.since)
+            });
+            // A member that has left again is known by its commit.
+            let last_commit = offsets.get(&partition).and_then(|offset| offset.by);
+            assigned_at.max(last_commit.map(|(since, _)| since)) > Some(staged.group_epoch)
+        })
+    }
+
+    /// [`Self::committing_member`] for the offsets of a transaction.
     pub(crate) fn transaction_committer(
         &self,
         commit: &TransactionOffsets,

@@ -53,7 +53,7 @@ impl PendingImage<'_> {
             let message = format!("broker {node} does not leave, or still has replicas");
             return Outcome::refused(ErrorCode::InvalidRequest, message);
         };
-        self.abort_transactions_of(node);
+        self.release_transactions_of(node);
         self.image.brokers.remove(&node);
         self.image.transactions.settled.remove(&node);
         self.assign_shards();

@@ -1,23 +1,28 @@
 //! Decides transactions (TX-1 to TX-3, TX-9), and forgets their outcomes (TX-11). Each item of a command is checked on its own.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_types::{
-    ErrorCode, Fault, NodeId, ProducerEpoch, ProducerId, RaftIndex, TransactionKey,
+    ErrorCode, Fault, GroupId, NodeId, ProducerEpoch, ProducerId, RaftIndex, TopicPartition,
+    TransactionKey, TransactionalId,
 };
 
 use crate::apply::PendingImage;
 use crate::command::Outcome;
 use crate::features::{MOVES_LEVEL, TRANSACTIONS_LEVEL};
+use crate::group::{group_shard, shard_of};
+use crate::image::MetadataImage;
+use crate::staged_offsets::StagedOffsets;
 use crate::transaction_command::{
     EndTransaction, InitTransactions, TransactionChange, TransactionOffsets, TransactionResult,
 };
 use crate::transactions::{
-    AbortedRange, EndedBy, LastEnd, TransactionStatus, TransactionalProducer, Transactions,
+    AbortedRange, BegunTransaction, EndedBy, LastEnd, OffsetRoute, TransactionStatus,
+    TransactionalProducer, Transactions,
 };
 
-/// The most transactional ids. Beyond that, the one that was not used for the longest time expires.
+/// The most transactional ids. Beyond that, one id of the largest family expires for each new one.
 const MAX_PRODUCERS: usize = 100_000;
 /// The most aborts that the image remembers. Beyond that, clients cannot abort or start until leaders have settled some.
 const MAX_ABORTS: usize = 1_000_000;
@@ -37,6 +42,9 @@ impl PendingImage<'_> {
         let judge = |change: &TransactionChange| {
             let judged = match change {
                 TransactionChange::Init(init) => self.init_transactions(init),
+                TransactionChange::Begin { named, coordinator } => {
+                    self.begin_transaction(*named, *coordinator)
+                }
                 TransactionChange::Stage(key, offsets) => self.stage_offsets(*key, offsets),
                 TransactionChange::End(end) => self.end_transaction(end),
                 TransactionChange::Abort(key) => self.abort_transaction(*key),
@@ -70,9 +78,13 @@ impl PendingImage<'_> {
             node: None,
             written: 0,
             offsets: Vec::new(),
+            begun: None,
+            end_retried_at: RaftIndex::ZERO,
+            offset_routes: Vec::new(),
             last: None,
             known_from: open,
             used: self.image.cluster_uptime,
+            used_at: self.at.index,
         }
     }
 
@@ -97,6 +109,7 @@ impl PendingImage<'_> {
         producer.last = Some(LastEnd { key, named, by });
         (producer.open, producer.named) = (last.next(), last.next());
         producer.offsets.clear();
+        producer.begun = None;
     }
 
     /// Aborts the open transaction of a producer, so that its present instance can do nothing more.
@@ -124,75 +137,177 @@ impl PendingImage<'_> {
                 running
             }
             None => {
-                self.expire_producers(MAX_PRODUCERS - 1);
+                self.make_room_for_producer();
                 self.new_producer(self.image.transactions.next_number)
             }
         };
         (producer.name, producer.client) = (Some(init.name.clone()), init.client.clone());
         (producer.timeout_ms, producer.node) = (init.timeout_ms, init.node);
+        // The new epoch fences the late requests of the old one.
+        producer.end_retried_at = RaftIndex::ZERO;
+        producer.offset_routes.clear();
         Ok(TransactionResult::Done(self.store_used(producer)))
     }
 
     /// Returns what the client calls the open transaction.
     fn store_used(&mut self, mut producer: TransactionalProducer) -> TransactionKey {
         producer.used = self.image.cluster_uptime;
+        producer.used_at = self.at.index;
         let named = producer.named;
         self.image.transactions.insert(producer);
         named
     }
 
-    fn stage_offsets(&mut self, key: TransactionKey, new: &TransactionOffsets) -> Judged {
+    fn begin_transaction(&mut self, named: TransactionKey, coordinator: NodeId) -> Judged {
+        let mut producer = self.producer_of(named)?;
+        if named != producer.named {
+            return Err(ErrorCode::ProducerFenced);
+        }
+
+        let at = self.at.index;
+        let begun = producer.begun.get_or_insert(BegunTransaction {
+            at,
+            coordinator: None,
+        });
+        begun.coordinator.get_or_insert(coordinator);
+
+        let open = producer.open;
+        self.store_used(producer);
+        Ok(TransactionResult::Done(open))
+    }
+
+    /// Checks the member that sends offsets, and notes the state of its group.
+    fn accept_offsets(&self, commit: &TransactionOffsets) -> Result<StagedOffsets, ErrorCode> {
+        let member = self.image.transaction_committer(commit, self.fault)?;
+        let group = self.image.group(&commit.group);
+
+        let mut commit = commit.clone();
+        commit.offsets.sort_by_key(|offset| offset.partition);
+        Ok(StagedOffsets {
+            commit,
+            at: self.at.index,
+            // A group that is created later starts above this epoch.
+            group_epoch: group.map_or(self.image.highest_deleted_epoch, |group| group.epoch),
+            needs_ownership: member.is_some() || self.fault == Some(Fault::OffsetsOfOldOwner),
+            superseded: BTreeSet::new(),
+        })
+    }
+
+    fn stage_offsets(&mut self, key: TransactionKey, commit: &TransactionOffsets) -> Judged {
         let mut producer = self.producer_of(key)?;
         if key != producer.open {
             return Err(ErrorCode::ProducerFenced);
         }
-        self.image.transaction_committer(new, self.fault)?;
+        let new = self.accept_offsets(commit)?;
         let of_others = self.image.transactions.staged_bytes - producer.staged_bytes();
         if of_others > MAX_STAGED_BYTES && self.image.feature_level >= MOVES_LEVEL {
             return Err(ErrorCode::CoordinatorLoadInProgress);
         }
-        let replaced: BTreeSet<_> = new.offsets.iter().map(|offset| offset.partition).collect();
-        for staged in producer
-            .offsets
-            .iter_mut()
-            .filter(|staged| staged.group == new.group)
-        {
-            staged
-                .offsets
-                .retain(|offset| !replaced.contains(&offset.partition));
+
+        for staged in &mut producer.offsets {
+            if staged.commit.group == commit.group {
+                let offsets = &mut staged.commit.offsets;
+                offsets.retain(|offset| !new.contains(offset.partition));
+                staged
+                    .superseded
+                    .retain(|partition| !new.contains(*partition));
+            }
         }
-        let epoch = self.image.group(&new.group).map(|group| group.epoch);
-        producer.offsets.push(TransactionOffsets {
-            staged_at: new.by.is_none().then(|| epoch.unwrap_or_default()),
-            ..new.clone()
-        });
-        producer.offsets.retain(|staged| !staged.offsets.is_empty());
-        if producer
+        producer.offsets.push(new);
+        producer
             .offsets
-            .iter()
-            .map(|staged| staged.offsets.len())
+            .retain(|staged| !staged.commit.offsets.is_empty());
+        let counts = producer.offsets.iter();
+        if counts
+            .map(|staged| staged.commit.offsets.len())
             .sum::<usize>()
             > MAX_OFFSETS
         {
             return Err(ErrorCode::InvalidCommitOffsetSize);
         }
+
+        if let Some(node) = commit.via {
+            let shard = group_shard(&commit.group);
+            let at = self.at.index;
+            producer.offset_routes.retain(|route| route.shard != shard);
+            producer.offset_routes.push(OffsetRoute { shard, node, at });
+        }
         Ok(TransactionResult::Done(self.store_used(producer)))
+    }
+
+    /// Notes that offsets of a group were committed or deleted. Offsets of these partitions that open transactions staged
+    /// before the entry `before` will not replace them.
+    pub(crate) fn supersede_staged_offsets(
+        &mut self,
+        group: &GroupId,
+        partitions: impl Iterator<Item = TopicPartition>,
+        before: RaftIndex,
+    ) {
+        let transactions = &mut self.image.transactions;
+        let mut changed = BTreeMap::new();
+        for partition in partitions {
+            let is_superseded = |staged: &StagedOffsets| {
+                staged.at < before
+                    && staged.commit.group == *group
+                    && staged.contains(partition)
+                    && !staged.superseded.contains(&partition)
+            };
+            for producer in transactions.staging(group, partition) {
+                if let Some(place) = producer.offsets.iter().position(is_superseded) {
+                    let copy = changed
+                        .entry(producer.open)
+                        .or_insert_with(|| TransactionalProducer::clone(producer));
+                    copy.offsets[place].superseded.insert(partition);
+                }
+            }
+        }
+
+        for producer in changed.into_values() {
+            transactions.insert(producer);
+        }
+    }
+
+    /// Commits the staged offsets of a transaction and those of its end: all of them, or none.
+    fn commit_transaction_offsets(
+        &mut self,
+        producer: &TransactionalProducer,
+        end: &EndTransaction,
+    ) -> Result<(), ErrorCode> {
+        let last = match &end.offsets {
+            Some(commit) => Some(self.accept_offsets(commit)?),
+            None => None,
+        };
+        let all: Vec<_> = producer.offsets.iter().chain(&last).collect();
+        self.commit_all_offsets(&all)?;
+
+        for staged in all {
+            self.supersede_staged_offsets(&staged.commit.group, staged.partitions(), staged.at);
+        }
+        Ok(())
     }
 
     fn end_transaction(&mut self, end: &EndTransaction) -> Judged {
         let mut producer = self.producer_of(end.key)?;
+        if end.may_be_retry {
+            producer.end_retried_at = self.at.index;
+            self.image.transactions.insert(producer.clone());
+        }
         if end.key != producer.open && self.fault != Some(Fault::EndAnyEpoch) {
             return answer_repeat(&producer, end);
         }
+
         let is_repeat = end.number.is_some_and(|number| number <= producer.written)
             && self.fault != Some(Fault::AnyNumber);
         let commits = end.commits && !is_repeat;
         if !commits {
             self.check_room_for_abort()?;
         }
-        let offsets = producer.offsets.iter().chain(&end.offsets);
-        let counted = offsets.filter(|_| commits || self.fault == Some(Fault::StagedOffsetsCount));
-        let refusal = self.commit_all_offsets(&counted.collect::<Vec<_>>()).err();
+        let refusal = if commits || self.fault == Some(Fault::StagedOffsetsCount) {
+            self.commit_transaction_offsets(&producer, end).err()
+        } else {
+            None
+        };
+
         let (open, named) = (producer.open, producer.named);
         let by = match refusal {
             Some(_) => EndedBy::Cluster,
@@ -246,50 +361,53 @@ impl PendingImage<'_> {
         Ok(TransactionResult::Done(key))
     }
 
-    /// Aborts the transactions that a node makes for its clients, because it is fenced or has restarted (TX-14).
-    pub(crate) fn abort_transactions_of(&mut self, node: NodeId) {
-        for mut producer in self
-            .image
-            .transactions
-            .of_node(node)
-            .into_iter()
-            .map(Arc::unwrap_or_clone)
-        {
+    /// A node is fenced or has restarted. Aborts the transactions that it makes for its clients (TX-14), and lets the clients
+    /// whose transactions it coordinates find another coordinator (TX-13).
+    pub(crate) fn release_transactions_of(&mut self, node: NodeId) {
+        for producer in self.image.transactions.of_node(node) {
+            let mut producer = Arc::unwrap_or_clone(producer);
             self.fence_producer(&mut producer);
             self.image.transactions.insert(producer);
         }
+
+        let ongoing: Vec<_> = self.image.transactions.ongoing().cloned().collect();
+        for mut producer in ongoing {
+            if let Some(begun) = producer.begun
+                && begun.coordinator == Some(node)
+            {
+                Arc::make_mut(&mut producer).begun = Some(BegunTransaction {
+                    coordinator: None,
+                    ..begun
+                });
+                let producer = Arc::unwrap_or_clone(producer);
+                self.image.transactions.insert(producer);
+            }
+        }
     }
 
-    /// Lets the producers expire that were not used for long, and further ones until at most `most` are left.
-    fn expire_producers(&mut self, most: usize) {
-        while let Some(idlest) = self.image.transactions.idlest()
-            && (self.image.transactions.count() > most
-                || self.image.cluster_uptime.since(idlest.used) >= Transactions::EXPIRATION)
+    fn expire_producer(&mut self, mut producer: TransactionalProducer) {
+        self.fence_producer(&mut producer);
+        producer.name = None;
+        self.image.transactions.insert(producer);
+    }
+
+    fn make_room_for_producer(&mut self) {
+        while self.image.transactions.count() >= MAX_PRODUCERS
+            && let Some(producer) = self.image.transactions.eviction_candidate()
         {
-            let mut producer = TransactionalProducer::clone(idlest);
-            self.fence_producer(&mut producer);
-            producer.name = None;
-            self.image.transactions.insert(producer);
+            self.expire_producer(TransactionalProducer::clone(producer));
         }
     }
 
     pub(crate) fn count_uptime(&mut self) -> Outcome {
         self.image.cluster_uptime = self.image.cluster_uptime.next();
-        self.expire_producers(MAX_PRODUCERS);
-        self.abort_staged_offsets();
-        Outcome::Done
-    }
 
-    /// Aborts the transactions whose offsets have waited for longer than their timeout. Without records, no leader does (TX-9).
-    fn abort_staged_offsets(&mut self) {
-        let now = self.image.cluster_uptime;
-        let all = self.image.transactions.iter().map(|(_, it)| it);
-        let late = all.filter(|it| {
-            !it.offsets.is_empty() && now.since(it.used).as_millis() >= it.timeout_ms.into()
-        });
-        for key in late.map(|it| it.open).collect::<Vec<_>>() {
-            let _is_open = self.abort_transaction(key);
+        while let Some(idlest) = self.image.transactions.idlest()
+            && self.image.cluster_uptime.since(idlest.used) >= Transactions::EXPIRATION
+        {
+            self.expire_producer(TransactionalProducer::clone(idlest));
         }
+        Outcome::Done
     }
 
     /// A partition has another leader epoch. What leaders have reported so far says nothing about it (TX-11).
@@ -321,6 +439,17 @@ impl PendingImage<'_> {
             all.forget(everywhere);
         }
         Outcome::Done
+    }
+}
+
+impl MetadataImage {
+    /// The node to which the producer with this transactional id should send its requests; `None` if no broker is active. A
+    /// transaction stays with the node at which it began (TX-13).
+    pub fn transaction_coordinator(&self, name: &TransactionalId) -> Option<NodeId> {
+        let producer = self.transactions.by_name(name);
+        producer
+            .and_then(|producer| producer.begun?.coordinator)
+            .or(self.shard(shard_of(name.as_str())).coordinator)
     }
 }
 

@@ -51,10 +51,12 @@ mod group_tests;
 mod history;
 #[cfg(test)]
 mod history_tests;
+mod id_families;
 mod image;
 #[cfg(test)]
 mod move_tests;
 mod moves;
+mod offset_stability;
 mod origins;
 mod partition;
 mod placement;
@@ -62,6 +64,7 @@ mod producers;
 #[cfg(test)]
 mod random_tests;
 mod shared_address;
+mod staged_offsets;
 mod stored_image;
 #[cfg(test)]
 mod test_cluster;
@@ -102,10 +105,14 @@ pub use group_command::{
 pub use history::BrokerRecord;
 pub use image::MetadataImage;
 pub use moves::{Move, MoveReason, ReplicaChange};
+pub use offset_stability::OffsetStability;
 pub use partition::{DataLoss, Registration, ReplicaAssignment};
 pub use shared_address::SharedAddress;
+pub use staged_offsets::StagedOffsets;
 pub use topic::Topic;
 pub use transaction_command::{
     EndTransaction, InitTransactions, TransactionChange, TransactionOffsets, TransactionResult,
 };
-pub use transactions::{TransactionStatus, TransactionalProducer, Transactions};
+pub use transactions::{
+    BegunTransaction, OffsetRoute, TransactionStatus, TransactionalProducer, Transactions,
+};

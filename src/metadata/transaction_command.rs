@@ -1,6 +1,6 @@
 //! Changes of transactions. A node proposes many of them in one command, and each has a result of its own.
 
-use quorate_types::{ErrorCode, GroupEpoch, GroupId, NodeId, TransactionKey, TransactionalId};
+use quorate_types::{ErrorCode, GroupId, NodeId, TransactionKey, TransactionalId};
 use serde::{Deserialize, Serialize};
 
 use crate::code_by_name;
@@ -15,9 +15,9 @@ pub struct TransactionOffsets {
     /// The member that has read the records. `None` from a client that names none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub by: Option<Committer>,
-    /// The group's epoch when offsets without a member were staged. Apply sets it.
+    /// The node that received the offsets, if the client keeps its epoch (TX-13).
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub staged_at: Option<GroupEpoch>,
+    pub via: Option<NodeId>,
     /// The offsets, at most one for each partition.
     pub offsets: Vec<OffsetToCommit>,
 }
@@ -51,6 +51,10 @@ pub struct EndTransaction {
     /// The client goes on with the id and epoch that it has (TX-12).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keeps_epoch: bool,
+    /// The request did not arrive on the connection that began the transaction, so the client may have abandoned an
+    /// earlier attempt that is still on its way (TX-13).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_be_retry: bool,
     /// Offsets besides those that are staged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offsets: Option<TransactionOffsets>,
@@ -66,6 +70,7 @@ impl EndTransaction {
             key,
             commits,
             keeps_epoch: false,
+            may_be_retry: false,
             offsets: None,
             number: None,
         }
@@ -78,6 +83,14 @@ impl EndTransaction {
 pub enum TransactionChange {
     /// A client starts.
     Init(InitTransactions),
+    /// A client that keeps its epoch announces a transaction with AddPartitionsToTxn or AddOffsetsToTxn (TX-12). The result
+    /// is the key of that transaction. A repeat changes nothing.
+    Begin {
+        /// The id and epoch that the client uses.
+        named: TransactionKey,
+        /// The node that received the request.
+        coordinator: NodeId,
+    },
     /// A client adds offsets to its open transaction.
     Stage(TransactionKey, TransactionOffsets),
     /// A client ends its transaction.

@@ -1,14 +1,17 @@
 //! Tests of TX-1 to TX-3, TX-9, TX-11 and TX-14 in the image.
 
-use quorate_types::{ErrorCode, Offset, TransactionKey, TransactionalId};
+use std::sync::Arc;
 
-use crate::TransactionChange::{Abort, End, Init, Stage};
+use quorate_types::{ErrorCode, MemberId, Offset, TransactionKey, TransactionalId};
+
+use crate::TransactionChange::{Abort, Begin, End, Init, Stage};
 use crate::TransactionResult::{Done, OffsetsRefused, Refused, Repeated};
 use crate::TransactionStatus::{Aborted, Committed, Open, Unknown};
 use crate::group_tests::{alter, commit, group, joins};
 use crate::test_cluster::{Cluster, P0, node, register};
 use crate::{
-    Command, EndTransaction, InitTransactions, MAX_LEVEL, Outcome, RegisterBroker,
+    AlterGroup, ClassicChange, ClassicMember, ClassicMembers, Command, EndTransaction,
+    InitTransactions, MAX_LEVEL, MetadataImage, OffsetStability, Outcome, RegisterBroker,
     TransactionChange, TransactionOffsets, TransactionResult, TransactionStatus,
 };
 
@@ -37,7 +40,7 @@ pub(crate) fn offsets(by: Option<(&str, u32)>, offset: u64) -> TransactionOffset
     TransactionOffsets {
         group: group(),
         by: plain.by,
-        staged_at: None,
+        via: None,
         offsets: plain.offsets,
     }
 }
@@ -271,34 +274,175 @@ fn a_full_image_takes_offsets_only_where_it_has_some() {
     }
 }
 
+/// Starts a generation of the classic group with these members, and returns its number.
+fn rebalance(cluster: &mut Cluster, members: &[&str]) -> u32 {
+    let member = Arc::new(ClassicMember {
+        instance: None,
+        client_id: String::new(),
+        client_host: String::new(),
+        session_timeout_ms: 1,
+        rebalance_timeout_ms: 1,
+        metadata: Arc::default(),
+        assignment: Arc::default(),
+    });
+    let generation = ClassicMembers {
+        members: members
+            .iter()
+            .map(|id| (MemberId::new(id).unwrap(), Arc::clone(&member)))
+            .collect(),
+        ..ClassicMembers::default()
+    };
+    let change = AlterGroup {
+        classic: Some(ClassicChange::Generation(generation.to_stored())),
+        ..alter(&cluster.image, Vec::new(), &[])
+    };
+    cluster.run(Command::AlterGroups {
+        changes: vec![change],
+    });
+    cluster.image.group(&group()).unwrap().epoch.get()
+}
+
+fn stability(cluster: &Cluster) -> OffsetStability {
+    cluster.image.offset_stability(&group(), P0)
+}
+
 #[test]
-fn offsets_without_a_member_do_not_survive_a_rebalance() {
+fn offsets_that_a_classic_group_accepted_commit_after_any_rebalance() {
+    for (names_member, next_members) in [
+        (true, &["m", "n"][..]),
+        (true, &["n"]),
+        (true, &[]),
+        (false, &["m", "n"]),
+    ] {
+        let mut cluster = cluster();
+        let generation = rebalance(&mut cluster, &["m"]);
+        let key = cluster.begin(init("a"));
+        let staged = offsets(names_member.then_some(("m", generation)), 5);
+        assert_eq!(cluster.change(Stage(key, staged)), Done(key));
+        assert_eq!(stability(&cluster), OffsetStability::Pending);
+
+        rebalance(&mut cluster, next_members);
+        assert_eq!(stability(&cluster), OffsetStability::PendingAcrossRebalance);
+        let restored = MetadataImage::decode(&cluster.image.encode()).unwrap();
+        assert_eq!(restored.transactions(), cluster.image.transactions());
+
+        assert_eq!(cluster.end(key, true), Done(key.next()));
+        assert_eq!(cluster.offset(), Some(5));
+        assert_eq!(stability(&cluster), OffsetStability::Stable);
+    }
+}
+
+#[test]
+fn offsets_of_an_old_generation_are_refused_without_ending_the_transaction() {
     let mut cluster = cluster();
-    let join = |cluster: &mut Cluster, member| {
-        let changes = vec![alter(&cluster.image, vec![joins(member, &[])], &[])];
+    let old = rebalance(&mut cluster, &["m"]);
+    rebalance(&mut cluster, &["m", "n"]);
+    let key = cluster.begin(init("a"));
+
+    let staged = cluster.change(Stage(key, offsets(Some(("m", old)), 5)));
+
+    assert_eq!(staged, Refused(ErrorCode::IllegalGeneration));
+    assert_eq!(cluster.status(key), Open);
+}
+
+#[test]
+fn staged_offsets_fail_only_if_a_member_that_does_not_wait_has_taken_their_partition() {
+    let join = |cluster: &mut Cluster, member, partitions| {
+        let changes = vec![alter(&cluster.image, vec![joins(member, partitions)], &[])];
         cluster.run(Command::AlterGroups { changes });
     };
-    join(&mut cluster, "m");
+    let mut cluster = cluster();
     let key = cluster.begin(init("a"));
+
     cluster.change(Stage(key, offsets(None, 3)));
+    join(&mut cluster, "m", &[]);
     assert_eq!(cluster.end(key, true), Done(key.next()));
+
     cluster.change(Stage(key.next(), offsets(None, 5)));
-    join(&mut cluster, "n");
-    let refused = OffsetsRefused(ErrorCode::IllegalGeneration);
+    join(&mut cluster, "n", &[P0]);
+    let refused = OffsetsRefused(ErrorCode::PartitionNotOwned);
     assert_eq!(cluster.end(key.next(), true), refused);
     assert_eq!(cluster.offset(), Some(3));
 }
 
 #[test]
-fn a_transaction_with_offsets_and_no_records_times_out() {
+fn the_offset_that_was_sent_last_stays_whichever_commits_last() {
+    for first_commits_last in [true, false] {
+        let mut cluster = cluster();
+        let mut keys = [cluster.begin(init("a")), cluster.begin(init("b"))];
+        cluster.change(Stage(keys[0], offsets(None, 3)));
+        cluster.change(Stage(keys[1], offsets(None, 5)));
+
+        if first_commits_last {
+            keys.reverse();
+        }
+        for key in keys {
+            assert_eq!(cluster.end(key, true), Done(key.next()));
+        }
+        assert_eq!(cluster.offset(), Some(5));
+    }
+
     let mut cluster = cluster();
-    let (staged, empty) = (cluster.begin(init("a")), cluster.begin(init("b")));
-    cluster.change(Stage(staged, offsets(None, 3)));
-    for expected in [Open, Aborted] {
-        cluster.run(Command::CountUptime);
+    let key = cluster.begin(init("a"));
+    cluster.change(Stage(key, offsets(None, 3)));
+    cluster.run(Command::CommitOffsets {
+        commits: vec![commit(&cluster.image, None, P0, 9)],
+    });
+    assert_eq!(cluster.end(key, true), Done(key.next()));
+    assert_eq!(cluster.offset(), Some(9));
+}
+
+#[test]
+fn an_end_repeats_the_last_one_until_the_next_transaction_begins() {
+    let mut cluster = cluster();
+    let named = cluster.begin(init("a"));
+    let begin = Begin {
+        named,
+        coordinator: node(1),
+    };
+    let end = |cluster: &mut Cluster, commits| {
+        let producer = cluster.image.transactions().producer(named.id).unwrap();
+        cluster.change(End(EndTransaction {
+            keeps_epoch: true,
+            ..EndTransaction::new(producer.transaction_to_end(), commits)
+        }))
+    };
+
+    let mut key = named;
+    for commits in [false, true, true, false] {
+        assert_eq!(cluster.change(begin.clone()), Done(key));
+        assert_eq!(end(&mut cluster, commits), Done(named));
+        assert_eq!(end(&mut cluster, commits), Done(named));
         assert_eq!(
-            (cluster.status(staged), cluster.status(empty)),
-            (expected, Open)
+            end(&mut cluster, !commits),
+            Refused(ErrorCode::InvalidTxnState)
         );
+        key = key.next();
+        assert_eq!(cluster.status(key), Open);
+    }
+}
+
+#[test]
+fn a_program_with_many_ids_pushes_out_only_its_own() {
+    let mut cluster = cluster();
+    let idle = cluster.begin(init("billing"));
+    let ongoing = cluster.begin(init("job-0"));
+    cluster.change(Begin {
+        named: ongoing,
+        coordinator: node(1),
+    });
+    let used_again = cluster.begin(init("job-1"));
+    let oldest = cluster.begin(init("job-2"));
+    cluster.end(used_again, true);
+
+    let changes = (3..100_000).map(|number| Init(init(&format!("job-{number}"))));
+    cluster.run(Command::AlterTransactions {
+        changes: changes.collect(),
+    });
+
+    assert_eq!(cluster.image.transactions().count(), 100_000);
+    assert_eq!(cluster.status(oldest), Aborted);
+    for key in [idle, ongoing, used_again.next()] {
+        assert_eq!(cluster.status(key), Open);
     }
 }

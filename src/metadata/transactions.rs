@@ -8,11 +8,15 @@ use std::time::Duration;
 
 use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
-use quorate_types::{NodeId, ProducerId, RaftIndex, TransactionKey, TransactionalId};
+use quorate_types::{
+    GroupId, GroupShard, NodeId, ProducerId, RaftIndex, TopicPartition, TransactionKey,
+    TransactionalId,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster_uptime::ClusterUptime;
-use crate::transaction_command::TransactionOffsets;
+use crate::id_families::{IdFamilies, IdUse};
+use crate::staged_offsets::StagedOffsets;
 
 /// A producer with a transactional id.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,20 +37,89 @@ pub struct TransactionalProducer {
     /// The highest number of a committed transaction of a writer (TX-14).
     pub written: u64,
     /// The offsets that count if the open transaction commits (TX-2).
-    pub offsets: Vec<TransactionOffsets>,
+    pub offsets: Vec<StagedOffsets>,
+    /// Present once a client that keeps its epoch has announced the open transaction (TX-12).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub begun: Option<BegunTransaction>,
+    /// The last entry with an end that may have been a retry; zero if this instance has sent none (TX-13).
+    pub end_retried_at: RaftIndex,
+    /// Where this instance last sent offsets, at most one item for each group shard (TX-13).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub offset_routes: Vec<OffsetRoute>,
     /// The last change of `open`, to answer a repeat.
     pub(crate) last: Option<LastEnd>,
     /// The outcomes of earlier transactions may be forgotten (TX-11).
     pub(crate) known_from: TransactionKey,
     pub(crate) used: ClusterUptime,
+    /// The last entry that used it. Unlike `used`, this orders ids that were used within minutes of each other.
+    pub(crate) used_at: RaftIndex,
+}
+
+/// The announcement of a transaction by a client that keeps its epoch (TX-12).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BegunTransaction {
+    /// The entry that began the transaction.
+    pub at: RaftIndex,
+    /// The node that received the announcement. It remains the client's coordinator until the transaction ends. `None` once
+    /// that node has been fenced.
+    pub coordinator: Option<NodeId>,
+}
+
+/// The node to which a client that keeps its epoch last sent offsets for the groups of a shard (TX-13).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct OffsetRoute {
+    /// The shard of the groups.
+    pub shard: GroupShard,
+    /// The node that received the offsets.
+    pub node: NodeId,
+    /// The entry that staged them.
+    pub at: RaftIndex,
 }
 
 impl TransactionalProducer {
     /// About the memory that its staged offsets take.
     pub(crate) fn staged_bytes(&self) -> usize {
         const OFFSET_BYTES: usize = 144;
-        let offsets = self.offsets.iter().flat_map(|staged| &staged.offsets);
+        let offsets = self
+            .offsets
+            .iter()
+            .flat_map(|staged| &staged.commit.offsets);
         offsets.map(|it| OFFSET_BYTES + it.metadata.len()).sum()
+    }
+
+    /// Whether the image shows that the open transaction is in use. One that has only records, from a client with an epoch
+    /// for each transaction, is known only to the leaders of their partitions.
+    pub fn is_ongoing(&self) -> bool {
+        self.begun.is_some() || !self.offsets.is_empty()
+    }
+
+    /// The transaction that an end from a client that keeps its epoch refers to. Until the client announces another
+    /// transaction, an end repeats the last one (TX-12).
+    pub fn transaction_to_end(&self) -> TransactionKey {
+        match self.last {
+            Some(last) if !self.is_ongoing() && last.named == self.named => last.key,
+            _ => self.open,
+        }
+    }
+
+    fn staged_partitions(&self) -> impl Iterator<Item = (GroupId, TopicPartition, ProducerId)> {
+        let id = self.open.producer();
+        self.offsets.iter().flat_map(move |staged| {
+            let group = &staged.commit.group;
+            staged
+                .partitions()
+                .map(move |partition| (group.clone(), partition, id))
+        })
+    }
+
+    fn id_use(&self) -> IdUse {
+        IdUse {
+            is_ongoing: self.is_ongoing(),
+            used_at: self.used_at,
+            producer: self.open.producer(),
+        }
     }
 
     /// Whether the producer's last transaction was committed; `None` if it has ended none since its init.
@@ -113,6 +186,9 @@ pub struct Transactions {
     by_name: OrdMap<TransactionalId, ProducerId>,
     by_use: OrdSet<(ClusterUptime, ProducerId)>,
     by_node: OrdSet<(NodeId, ProducerId)>,
+    families: IdFamilies,
+    ongoing: OrdSet<ProducerId>,
+    staged: OrdSet<(GroupId, TopicPartition, ProducerId)>,
     /// See [`TransactionalProducer::staged_bytes`].
     pub(crate) staged_bytes: usize,
 }
@@ -191,6 +267,29 @@ impl Transactions {
         self.producer(self.by_use.get_min()?.1)
     }
 
+    /// The producer to expire when there are too many (TX-1).
+    pub(crate) fn eviction_candidate(&self) -> Option<&Arc<TransactionalProducer>> {
+        self.producer(self.families.eviction_candidate()?)
+    }
+
+    /// The producers for which [`TransactionalProducer::is_ongoing`] holds. Takes time in proportion to their number.
+    pub fn ongoing(&self) -> impl Iterator<Item = &Arc<TransactionalProducer>> {
+        self.ongoing.iter().filter_map(|id| self.producer(*id))
+    }
+
+    /// The producers whose open transactions have an offset of this group and partition.
+    pub(crate) fn staging(
+        &self,
+        group: &GroupId,
+        partition: TopicPartition,
+    ) -> impl Iterator<Item = &Arc<TransactionalProducer>> {
+        let first = (group.clone(), partition, ProducerId::ZERO);
+        let last = (group.clone(), partition, ProducerId::new(u64::MAX));
+        self.staged
+            .range(first..=last)
+            .filter_map(|(_, _, id)| self.producer(*id))
+    }
+
     /// The producers that a node uses for its clients.
     pub(crate) fn of_node(&self, node: NodeId) -> Vec<Arc<TransactionalProducer>> {
         let own = self
@@ -201,22 +300,48 @@ impl Transactions {
     }
 
     /// Adds a producer, or replaces the one with the same first id.
-    pub(crate) fn insert(&mut self, new: TransactionalProducer) {
-        let (id, stored) = (new.open.producer(), Arc::new(new));
-        self.staged_bytes += stored.staged_bytes();
-        if let Some(old) = self.producers.insert(id, Arc::clone(&stored)) {
+    pub(crate) fn insert(&mut self, producer: TransactionalProducer) {
+        let id = producer.open.producer();
+        let new = Arc::new(producer);
+        let old = self.producers.insert(id, Arc::clone(&new));
+
+        if let Some(old) = &old {
             self.staged_bytes -= old.staged_bytes();
-            if (&old.name, old.used, old.node) == (&stored.name, stored.used, stored.node) {
+            for staged in old.staged_partitions() {
+                self.staged.remove(&staged);
+            }
+        }
+        self.staged_bytes += new.staged_bytes();
+        self.staged.extend(new.staged_partitions());
+
+        if new.is_ongoing() {
+            self.ongoing.insert(id);
+        } else if old.as_ref().is_some_and(|old| old.is_ongoing()) {
+            self.ongoing.remove(&id);
+        }
+
+        if let Some(old) = old {
+            // Most changes leave the name alone, and most of the indexes with it.
+            if let Some(name) = &new.name
+                && (&old.name, old.used, old.node) == (&new.name, new.used, new.node)
+            {
+                self.families.update(name, old.id_use(), new.id_use());
                 return;
             }
-            old.name.as_ref().map(|name| self.by_name.remove(name));
-            old.node.map(|node| self.by_node.remove(&(node, id)));
-            self.by_use.remove(&(old.used, id));
+            if let Some(name) = &old.name {
+                self.by_name.remove(name);
+                self.by_use.remove(&(old.used, id));
+                self.families.remove(name, old.id_use());
+            }
+            if let Some(node) = old.node {
+                self.by_node.remove(&(node, id));
+            }
         }
-        if let Some(name) = &stored.name {
+        if let Some(name) = &new.name {
             self.by_name.insert(name.clone(), id);
-            self.by_use.insert((stored.used, id));
-            self.by_node.extend(stored.node.map(|node| (node, id)));
+            self.by_use.insert((new.used, id));
+            self.by_node.extend(new.node.map(|node| (node, id)));
+            self.families.insert(name, new.id_use());
         }
     }
 

@@ -15,19 +15,19 @@ use quorate_types::{ErrorCode, ProducerEpoch, Sequence, TransactionKey};
 use crate::kafka_tests::{KafkaClient, batch, name, produce, text};
 
 /// A producer id and an epoch.
-type Key = (ProducerId, i16);
+pub(crate) type Key = (ProducerId, i16);
 
-fn id() -> TransactionalId {
+pub(crate) fn id() -> TransactionalId {
     text("x").into()
 }
 
-fn init_request(timeout_ms: i32) -> InitProducerIdRequest {
+pub(crate) fn init_request(timeout_ms: i32) -> InitProducerIdRequest {
     InitProducerIdRequest::default()
         .with_transactional_id(Some(id()))
         .with_transaction_timeout_ms(timeout_ms)
 }
 
-async fn init(client: &mut KafkaClient, version: i16) -> Key {
+pub(crate) async fn init(client: &mut KafkaClient, version: i16) -> Key {
     let given = client.call(version, &init_request(60_000)).await;
     assert_eq!(given.error_code, 0, "version {version}");
     (given.producer_id, given.producer_epoch)
@@ -63,6 +63,16 @@ async fn end(client: &mut KafkaClient, version: i16, key: Key) -> EndTxnResponse
             &request.with_producer_id(key.0).with_producer_epoch(key.1),
         )
         .await
+}
+
+/// Begins a transaction of a client that keeps its epoch, and returns the error code.
+pub(crate) async fn announce(client: &mut KafkaClient, key: Key) -> i16 {
+    let request = AddOffsetsToTxnRequest::default()
+        .with_transactional_id(id())
+        .with_producer_id(key.0)
+        .with_producer_epoch(key.1)
+        .with_group_id(text("x").into());
+    client.call(0, &request).await.error_code
 }
 
 async fn commit_in_each_version(client: &mut KafkaClient) {
@@ -125,6 +135,9 @@ async fn wrong_requests(client: &mut KafkaClient) {
         ErrorCode::InvalidTransactionTimeout.number()
     );
     let (fenced, key) = (init(client, 5).await, init(client, 5).await);
+    let not_begun = write(client, 11, key, -1).await;
+    assert_eq!(not_begun, ErrorCode::InvalidTxnState.number());
+    assert_eq!(announce(client, key).await, 0);
     let (future, unknown) = ((key.0, key.1 + 9), (ProducerId(key.0.0 + (1 << 40)), 0));
     for (used, acks, code) in [
         (key, 1, ErrorCode::InvalidRequiredAcks),

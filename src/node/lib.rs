@@ -32,6 +32,8 @@ mod kafka_commit_tests;
 #[cfg(test)]
 mod kafka_connection_tests;
 #[cfg(test)]
+mod kafka_exactly_once_tests;
+#[cfg(test)]
 mod kafka_member_tests;
 #[cfg(test)]
 mod kafka_restart_tests;

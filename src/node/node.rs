@@ -12,7 +12,7 @@ use metrics::{counter, describe_counter};
 use quorate_broker::{Broker, ShutdownOutcome};
 use quorate_config::NodeSettings;
 use quorate_console::{Metrics, Readiness};
-use quorate_controller::{LivenessTiming, run_planner};
+use quorate_controller::{LivenessTiming, run_planner, run_transaction_timeouts};
 use quorate_gateway::Gateway;
 use quorate_insight::Insight;
 use quorate_log::DataDirectory;
@@ -224,6 +224,8 @@ impl Node {
         let mut helpers = JoinSet::new();
         let planner = run_planner(handle.clone(), peers, edge.last_plan().clone());
         spawn_until_cancelled(&mut helpers, &cancel, planner);
+        let timeouts = run_transaction_timeouts(handle.clone());
+        spawn_until_cancelled(&mut helpers, &cancel, timeouts);
         let (reporter, health) = tonic_health::server::health_reporter();
         let health_updates = update_health(reporter, readiness.clone());
         spawn_until_cancelled(&mut helpers, &cancel, health_updates);

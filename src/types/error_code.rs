@@ -181,7 +181,11 @@ error_codes! {
     ProducerFenced = ("PRODUCER_FENCED", 90), retriable: false;
     /// The producer id is not that of the transactional id, which may have expired.
     InvalidProducerIdMapping = ("INVALID_PRODUCER_ID_MAPPING", 49), retriable: false;
-    /// The transaction has ended with the other outcome.
+    /// The node cannot yet tell which transaction the request belongs to. Send it again.
+    ConcurrentTransactions = ("CONCURRENT_TRANSACTIONS", 51), retriable: true;
+    /// An open transaction has an offset for the partition (KIP-447).
+    UnstableOffsetCommit = ("UNSTABLE_OFFSET_COMMIT", 88), retriable: true;
+    /// The transaction has not begun, or has ended with the other outcome.
     InvalidTxnState = ("INVALID_TXN_STATE", 48), retriable: false;
     /// The transaction timeout is out of range.
     InvalidTransactionTimeout = ("INVALID_TRANSACTION_TIMEOUT", 50), retriable: false;

@@ -7,6 +7,7 @@ use kafka_protocol::messages::leave_group_response::MemberResponse;
 use kafka_protocol::messages::{
     HeartbeatResponse, JoinGroupResponse, LeaveGroupResponse, SyncGroupResponse,
 };
+use quorate_gateway::Caller;
 use quorate_group::{ClassicAnswer, ClassicCaller, ClassicRequest, Join, Joined};
 use quorate_metadata::{Assignment, ClassicMember};
 use quorate_types::{ErrorCode, GroupEpoch, InstanceId, MemberId, RequestError};
@@ -19,6 +20,12 @@ use crate::session::Session;
 
 /// Characters of a client's name that are kept, also in the ids of its members.
 const NAME_MAX: usize = 50;
+
+/// The caller's client id as a group stores it for a member.
+pub(super) fn member_client_id(caller: &Caller) -> String {
+    let visible = caller.login().client_id.chars().filter(|c| !c.is_control());
+    visible.take(NAME_MAX).collect()
+}
 
 struct JoinRequest<'a> {
     group: &'a str,
@@ -86,13 +93,7 @@ impl JoinRequest<'_> {
             return Err(RequestError::new(ErrorCode::InvalidSessionTimeout, why));
         }
         let instance = instance_id(self.instance)?;
-        let visible = session
-            .caller
-            .login()
-            .client_id
-            .chars()
-            .filter(|c| !c.is_control());
-        let client: String = visible.take(NAME_MAX).collect();
+        let client = member_client_id(&session.caller);
         let name: String = instance
             .as_ref()
             .map_or(&client[..], InstanceId::as_str)

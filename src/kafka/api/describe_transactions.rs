@@ -62,7 +62,7 @@ async fn open_transactions(
 
 fn state_of(producer: &TransactionalProducer, open: &OpenTransactions) -> &'static str {
     match producer.last_outcome() {
-        _ if open.contains_key(&producer.open) || !producer.offsets.is_empty() => "Ongoing",
+        _ if open.contains_key(&producer.open) || producer.is_ongoing() => "Ongoing",
         Some(true) => "CompleteCommit",
         Some(false) => "CompleteAbort",
         None => "Empty",
@@ -164,8 +164,8 @@ pub(crate) async fn describe(
                 .with_transaction_state(text(state_of(producer, &open)))
                 .with_transaction_timeout_ms(producer.timeout_ms.cast_signed())
                 .with_transaction_start_time_ms(start_time(session, open.get(&producer.open)))
-                .with_producer_id(producer.open.id.to_signed().into())
-                .with_producer_epoch(producer.open.epoch.to_signed())
+                .with_producer_id(producer.named.id.to_signed().into())
+                .with_producer_epoch(producer.named.epoch.to_signed())
                 .with_topics(
                     open.get(&producer.open)
                         .map_or_else(Vec::new, |it| topics_of(it, &image)),

@@ -3,7 +3,6 @@
 use kafka_protocol::messages::find_coordinator_response::Coordinator;
 use kafka_protocol::messages::{BrokerId, FindCoordinatorResponse};
 use quorate_auth::Operation;
-use quorate_metadata::{group_shard, shard_of};
 use quorate_types::{Endpoint, ErrorCode, NodeId, RequestError};
 
 use crate::api::{for_each, group_id, text};
@@ -83,10 +82,10 @@ pub(crate) async fn handle(
 
 async fn find(session: &Session, kind: i8, key: &str) -> Result<(NodeId, Endpoint), RequestError> {
     let caller = &session.caller;
-    let shard = match kind {
+    let coordinator = match kind {
         GROUP => {
             caller.groups().authorize(Operation::Describe, key).await?;
-            group_shard(&group_id(key)?)
+            caller.metadata().coordinator(&group_id(key)?).coordinator
         }
         TRANSACTION => {
             let allowed = caller
@@ -103,7 +102,11 @@ async fn find(session: &Session, kind: i8, key: &str) -> Result<(NodeId, Endpoin
                 }
                 _ => error,
             })?;
-            shard_of(name.as_str())
+            // An old image may not show that a transaction has begun.
+            caller
+                .newest_metadata()
+                .await
+                .transaction_coordinator(&name)
         }
         other => {
             let why = format!("coordinators of kind {other} do not exist here");
@@ -111,7 +114,6 @@ async fn find(session: &Session, kind: i8, key: &str) -> Result<(NodeId, Endpoin
         }
     };
     let image = caller.metadata();
-    let coordinator = image.shard(shard).coordinator;
     let known =
         coordinator.and_then(|node| Some((node, session.active_address(&image, node)?.clone())));
     let kinds = if kind == GROUP {

@@ -7,9 +7,8 @@ use kafka_protocol::messages::offset_commit_response::{
     OffsetCommitResponsePartition, OffsetCommitResponseTopic,
 };
 use quorate_auth::Operation;
-use quorate_gateway::{NamedOffset, TopicKey};
+use quorate_gateway::{KeptClient, NamedOffset, TopicKey};
 use quorate_metadata::Committer;
-use quorate_replication::KeptRequest;
 use quorate_types::{
     ErrorCode, GroupEpoch, GroupId, MemberId, PartitionId, RequestError, TopicName,
 };
@@ -118,7 +117,7 @@ pub(crate) async fn handle(
 }
 
 pub(crate) async fn in_transaction(
-    session: &Session,
+    session: &mut Session,
     version: i16,
     mut reader: Reader<'_>,
 ) -> Decoded<Body> {
@@ -147,30 +146,30 @@ pub(crate) async fn in_transaction(
         transactions.authorize(Operation::Write, name).await?;
         let checked = check(session, &request).await?;
         if checked.offsets.is_empty() {
-            return Ok(Some(checked.refused));
+            return Ok(checked.refused);
         }
-        let (keeps_epoch, to_group) = (
-            version < NEW_EPOCHS_FROM,
-            KeptRequest::Offsets(&checked.group),
-        );
-        let open = session.open_transaction((name, required(named)?), keeps_epoch, to_group);
-        let Some(key) = open.await? else {
-            return Ok(None);
-        };
-        let checking = session.caller.groups().check_for_transaction(
-            checked.group.clone(),
-            checked.by.clone(),
-            &checked.offsets,
-        );
-        let (offsets, more) = checking.await?;
+
+        let groups = session.caller.groups();
+        let (mut offsets, refused) = groups
+            .check_for_transaction(checked.group.clone(), checked.by.clone(), &checked.offsets)
+            .await?;
+
+        let mut key = required(named)?;
+        if version < NEW_EPOCHS_FROM {
+            let client = KeptClient {
+                name,
+                named: key,
+                connection: &mut session.connection,
+            };
+            key = transactions.resolve_offsets(client, &checked.group).await?;
+            offsets.via = Some(session.caller.gateway().me());
+        }
         transactions.stage(name, key, offsets).await?;
-        Ok(Some(checked.with_refused(more)))
+        Ok(checked.with_refused(refused))
     };
-    let Some(committed) = staged.await.transpose() else {
-        return Ok(Body::closing());
-    };
+
     // Its response has the fields of version 3 of OffsetCommit's, and from version 3 on those of version 8.
-    let response = respond(&request, committed, ErrorsOf::TxnOffsetCommit);
+    let response = respond(&request, staged.await, ErrorsOf::TxnOffsetCommit(version));
     Ok(Body::of(&response, if version < 3 { 3 } else { 8 }))
 }
 

@@ -1,5 +1,7 @@
 //! OffsetFetch: what groups have committed.
 
+use std::collections::BTreeSet;
+
 use kafka_protocol::messages::offset_fetch_response::{
     OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponsePartitions,
     OffsetFetchResponseTopic, OffsetFetchResponseTopics,
@@ -7,9 +9,10 @@ use kafka_protocol::messages::offset_fetch_response::{
 use kafka_protocol::messages::{GroupId as KafkaGroupId, OffsetFetchResponse};
 use quorate_auth::{Operation, Resource};
 use quorate_gateway::Caller;
-use quorate_metadata::{CommittedOffset, MetadataImage, Offsets};
+use quorate_metadata::{CommittedOffset, MetadataImage, OffsetStability, Offsets};
 use quorate_types::{ErrorCode, GroupId, LeaderEpoch, PartitionId, TopicName, TopicPartition};
 
+use crate::api::classic::member_client_id;
 use crate::api::{committed_number, text, topic_name};
 use crate::errors::NONE;
 use crate::reader::{Decoded, Reader};
@@ -31,6 +34,16 @@ struct Committed {
     /// The error of all its partitions.
     code: i16,
     partitions: Vec<(i32, Option<CommittedOffset>)>,
+    /// The partitions whose offsets are withheld, because an open transaction may change them.
+    unstable: BTreeSet<i32>,
+}
+
+fn partition_code(topic_code: i16, is_unstable: bool) -> i16 {
+    if is_unstable {
+        ErrorCode::UnstableOffsetCommit.number()
+    } else {
+        topic_code
+    }
 }
 
 fn topics<'a>(request: &mut Reader<'a>) -> Decoded<Option<Partitions<'a>>> {
@@ -56,17 +69,18 @@ pub(crate) async fn handle(
             Ok(RequestedGroup { id, topics })
         })?,
     };
-    if version >= 7 {
-        // Every offset is stable: those of a transaction count from its commit (TX-2).
-        let _require_stable = request.bool()?;
-    }
+    let require_stable = version >= 7 && request.bool()?;
     request.tags()?;
     // The offsets are in the metadata, so any node can answer: clients get no error when a coordinator moves. That
     // matters, because some take one for "nothing was committed".
     let image = session.caller.fresh_metadata().await;
-    let mut answers = groups
-        .iter()
-        .map(|group| fetch(&session.caller, image.as_deref(), group));
+    let mut answers = groups.iter().map(|group| {
+        let mut offsets = fetch(&session.caller, image.as_deref(), group);
+        if let Some(image) = &image {
+            withhold_unstable(&mut offsets, &session.caller, image, require_stable);
+        }
+        offsets
+    });
     let response = match version {
         ..8 => one_group(version, answers.next().unwrap_or_default()),
         _ => OffsetFetchResponse::default().with_groups(answers.map(several_groups).collect()),
@@ -133,6 +147,62 @@ fn fetch<'a>(
     }
 }
 
+/// Withholds the offsets that open transactions may still change (TX-2).
+///
+/// A client that sets `require_stable` gets `UNSTABLE_OFFSET_COMMIT` for them (KIP-447). Others get the committed offsets,
+/// as in Kafka, except for a member after a rebalance: it would process the transaction's input a second time. Its client
+/// does not know that code, so the whole group gets one that every client retries.
+fn withhold_unstable(
+    offsets: &mut GroupOffsets<'_>,
+    caller: &Caller,
+    image: &MetadataImage,
+    require_stable: bool,
+) {
+    let Ok(group) = GroupId::new(offsets.id) else {
+        return;
+    };
+
+    let mut has_rebalanced = false;
+    for topic in offsets.topics.iter_mut().filter(|topic| topic.code == NONE) {
+        let name = TopicName::new(&topic.topic).ok();
+        let Some(topic_id) = name.and_then(|name| Some(image.topic_by_name(&name)?.id)) else {
+            continue;
+        };
+        for (number, offset) in &mut topic.partitions {
+            let Ok(partition) = PartitionId::from_signed(*number) else {
+                continue;
+            };
+            let stability =
+                image.offset_stability(&group, TopicPartition::new(topic_id, partition));
+            if require_stable && stability != OffsetStability::Stable {
+                topic.unstable.insert(*number);
+                *offset = None;
+            }
+            has_rebalanced |= stability == OffsetStability::PendingAcrossRebalance;
+        }
+    }
+
+    if has_rebalanced && !require_stable && may_be_member(caller, image, &group) {
+        offsets.code = ErrorCode::CoordinatorLoadInProgress.number();
+        for topic in &mut offsets.topics {
+            topic.code = offsets.code;
+            for (_, offset) in &mut topic.partitions {
+                *offset = None;
+            }
+        }
+    }
+}
+
+/// The request does not name its member, so the client id has to tell members from tools.
+fn may_be_member(caller: &Caller, image: &MetadataImage, group: &GroupId) -> bool {
+    let client_id = member_client_id(caller);
+    let classic = image.group(group).and_then(|group| group.members.classic());
+    classic.is_some_and(|classic| {
+        let mut members = classic.members.values();
+        members.any(|member| member.client_id == client_id)
+    })
+}
+
 /// The offsets of these partitions. Those that do not exist have none: an error would end the consumer.
 fn named(image: &MetadataImage, offsets: &Offsets, topics: &Partitions<'_>) -> Vec<Committed> {
     let of_topic = |(name, numbers): &(&str, Vec<i32>)| {
@@ -151,6 +221,7 @@ fn named(image: &MetadataImage, offsets: &Offsets, topics: &Partitions<'_>) -> V
                 .iter()
                 .map(|number| (*number, committed(*number)))
                 .collect(),
+            unstable: BTreeSet::new(),
         }
     };
     topics.iter().map(of_topic).collect()
@@ -169,6 +240,7 @@ fn all(image: &MetadataImage, group: &GroupId) -> Vec<Committed> {
                 topic: topic.name.to_string(),
                 code: NONE,
                 partitions: Vec::new(),
+                unstable: BTreeSet::new(),
             });
         }
         if let Some(topic) = topics.last_mut() {
@@ -186,7 +258,7 @@ fn one_group(version: i16, group: GroupOffsets<'_>) -> OffsetFetchResponse {
         let partitions = topic.partitions.into_iter().map(|(number, offset)| {
             let base = OffsetFetchResponsePartition::default()
                 .with_partition_index(number)
-                .with_error_code(topic.code);
+                .with_error_code(partition_code(topic.code, topic.unstable.contains(&number)));
             let Some(committed) = offset else {
                 return base.with_committed_offset(-1).with_metadata(Some(text("")));
             };
@@ -215,7 +287,7 @@ fn several_groups(group: GroupOffsets<'_>) -> OffsetFetchResponseGroup {
         let partitions = topic.partitions.into_iter().map(|(number, offset)| {
             let described = OffsetFetchResponsePartitions::default()
                 .with_partition_index(number)
-                .with_error_code(topic.code);
+                .with_error_code(partition_code(topic.code, topic.unstable.contains(&number)));
             match offset {
                 Some(committed) => described
                     .with_committed_offset(committed_number(committed.offset))

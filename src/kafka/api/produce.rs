@@ -7,9 +7,11 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, join_all, ready};
 use quorate_auth::{Operation, QuotaKind};
 use quorate_broker::ProduceCall;
-use quorate_gateway::{Caller, PartitionMetadata, StartedProduce, TopicKey, batch_error};
+use quorate_gateway::{
+    Caller, KeptClient, PartitionMetadata, StartedProduce, TopicKey, batch_error,
+};
 use quorate_record::{Batch, ProducerTag};
-use quorate_replication::{KeptRequest, Produced};
+use quorate_replication::Produced;
 use quorate_types::{
     Acks, Compression, Endpoint, ErrorCode, NodeId, Offset, RequestError, TopicId,
 };
@@ -170,7 +172,7 @@ type Prepared = Result<(PartitionMetadata, ProduceCall), RequestError>;
 /// Writes the open id and epoch into the batches of a client that keeps its epoch (TX-12). `None` if the connection must be
 /// closed (TX-13).
 async fn join_open_transaction(
-    session: &Session,
+    session: &mut Session,
     name: &str,
     prepared: Vec<Prepared>,
 ) -> Option<Vec<Prepared>> {
@@ -181,10 +183,13 @@ async fn join_open_transaction(
     let Some(named) = first else {
         return Some(prepared);
     };
-    let open = session
-        .open_transaction((name, named), true, KeptRequest::Produce)
-        .await
-        .transpose()?;
+    let client = KeptClient {
+        name,
+        named,
+        connection: &mut session.connection,
+    };
+    let transactions = session.caller.transactions();
+    let open = transactions.resolve_records(client).await.transpose()?;
     let join = |batch: Prepared| {
         let (found, mut call) = batch?;
         let header = call.batch.header();

@@ -1,5 +1,5 @@
-//! EndTxn, and the two requests with which older clients announce what they are about to write. No node keeps a list of a
-//! transaction's partitions, so these only check.
+//! EndTxn, and the two requests with which clients that keep their epoch announce what they are about to write. The first
+//! announcement begins the transaction (TX-12). No node keeps a list of a transaction's partitions.
 
 use kafka_protocol::messages::add_partitions_to_txn_response::{
     AddPartitionsToTxnPartitionResult, AddPartitionsToTxnTopicResult,
@@ -8,9 +8,8 @@ use kafka_protocol::messages::{
     AddOffsetsToTxnResponse, AddPartitionsToTxnResponse, EndTxnResponse,
 };
 use quorate_auth::Operation;
-use quorate_gateway::TopicKey;
+use quorate_gateway::{KeptClient, TopicKey};
 use quorate_metadata::EndTransaction;
-use quorate_replication::KeptRequest;
 use quorate_types::{ErrorCode, ProducerEpoch, ProducerId, RequestError, TransactionKey};
 
 use crate::api::{for_each, topic_name, with_topics};
@@ -48,7 +47,7 @@ pub(super) fn code_of(error: &RequestError, version: i16) -> i16 {
 }
 
 pub(crate) async fn add_partitions(
-    session: &Session,
+    session: &mut Session,
     version: i16,
     mut request: Reader<'_>,
 ) -> Decoded<Body> {
@@ -56,25 +55,32 @@ pub(crate) async fn add_partitions(
     let topics = request.structs(|topic| Ok((topic.string()?, topic.list(Reader::i32)?)))?;
     request.tags()?;
     let instance = async {
-        session
-            .caller
-            .transactions()
-            .check_instance(name, required(key)?)
-            .await
+        let named = required(key)?;
+        let transactions = session.caller.transactions();
+        transactions.producer(Some(name), named).await?;
+        Ok::<_, RequestError>(named)
     }
     .await;
     let partitions = with_topics(&topics);
-    let checks = for_each(&partitions, async |(topic, number)| {
+    let mut checks = for_each(&partitions, async |(topic, number)| {
         instance.clone()?;
         session
             .find_partition(Operation::Write, TopicKey::Name(topic), **number)
             .await
+            .map(drop)
     })
     .await;
+
+    if let Ok(named) = instance
+        && checks.iter().all(Result::is_ok)
+    {
+        checks.fill(begin(session, name, named).await);
+    }
+
     let all_exist = checks.iter().all(Result::is_ok);
     let mut codes = checks.iter().map(|check| match check {
-        Ok(_) if all_exist => NONE,
-        Ok(_) => ErrorCode::OperationNotAttempted.number(),
+        Ok(()) if all_exist => NONE,
+        Ok(()) => ErrorCode::OperationNotAttempted.number(),
         Err(error) => code_of(error, version),
     });
     let results = topics.iter().map(|(topic, numbers)| {
@@ -93,7 +99,7 @@ pub(crate) async fn add_partitions(
 }
 
 pub(crate) async fn add_offsets(
-    session: &Session,
+    session: &mut Session,
     version: i16,
     mut request: Reader<'_>,
 ) -> Decoded<Body> {
@@ -104,16 +110,13 @@ pub(crate) async fn add_offsets(
     );
     request.tags()?;
     let checked = async {
-        session
-            .caller
+        let caller = &session.caller;
+        caller
             .transactions()
-            .check_instance(name, required(key)?)
+            .authorize(Operation::Write, name)
             .await?;
-        session
-            .caller
-            .groups()
-            .authorize(Operation::Read, group)
-            .await
+        caller.groups().authorize(Operation::Read, group).await?;
+        begin(session, name, required(key)?).await
     };
     let code = checked
         .await
@@ -125,53 +128,53 @@ pub(crate) async fn add_offsets(
     ))
 }
 
-pub(crate) async fn end(session: &Session, version: i16, mut request: Reader<'_>) -> Decoded<Body> {
-    let (name, named, commits) = (request.string()?, read_key(&mut request)?, request.bool()?);
-    request.tags()?;
-    let keeps_epoch = version < NEW_EPOCHS_FROM;
-    let ended = async {
-        let open =
-            session.open_transaction((name, required(named)?), keeps_epoch, KeptRequest::End);
-        let Some(key) = open.await? else {
-            return Ok(None);
-        };
-        let end = EndTransaction {
-            keeps_epoch,
-            ..EndTransaction::new(key, commits)
-        };
-        session
-            .caller
-            .transactions()
-            .end(Some(name), end)
-            .await
-            .map(Some)
+async fn begin(
+    session: &mut Session,
+    name: &str,
+    named: TransactionKey,
+) -> Result<(), RequestError> {
+    let client = KeptClient {
+        name,
+        named,
+        connection: &mut session.connection,
     };
-    let base = EndTxnResponse::default();
-    let response = match ended.await {
-        Ok(None) => return Ok(Body::closing()),
-        Ok(Some(_)) if keeps_epoch => base,
-        Ok(Some(next)) => base
-            .with_producer_id(next.id.to_signed().into())
-            .with_producer_epoch(next.epoch.to_signed()),
-        Err(error) => base.with_error_code(code_of(&error, version)),
-    };
-    Ok(Body::of(&response, version))
+    session.caller.transactions().begin(client).await
 }
 
-impl Session {
-    /// The transaction that a request of the producer `name` belongs to. `None` if the connection must be closed (TX-13).
-    pub(crate) async fn open_transaction(
-        &self,
-        (name, named): (&str, TransactionKey),
-        keeps_epoch: bool,
-        request: KeptRequest<'_>,
-    ) -> Result<Option<TransactionKey>, RequestError> {
-        if !keeps_epoch {
-            return Ok(Some(named));
-        }
-        self.caller
-            .transactions()
-            .resolve((name, named), &self.connection, request)
-            .await
-    }
+pub(crate) async fn end(
+    session: &mut Session,
+    version: i16,
+    mut request: Reader<'_>,
+) -> Decoded<Body> {
+    let name = request.string()?;
+    let named = read_key(&mut request)?;
+    let commits = request.bool()?;
+    request.tags()?;
+
+    let keeps_epoch = version < NEW_EPOCHS_FROM;
+    let ended = async {
+        let named = required(named)?;
+        let transactions = session.caller.transactions();
+        let end = if keeps_epoch {
+            let client = KeptClient {
+                name,
+                named,
+                connection: &mut session.connection,
+            };
+            transactions.resolve_end(client, commits).await?
+        } else {
+            EndTransaction::new(named, commits)
+        };
+        transactions.end(Some(name), end).await
+    };
+
+    let response = EndTxnResponse::default();
+    let response = match ended.await {
+        Ok(_) if keeps_epoch => response,
+        Ok(next) => response
+            .with_producer_id(next.id.to_signed().into())
+            .with_producer_epoch(next.epoch.to_signed()),
+        Err(error) => response.with_error_code(code_of(&error, version)),
+    };
+    Ok(Body::of(&response, version))
 }

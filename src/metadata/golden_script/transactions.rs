@@ -8,7 +8,7 @@ use crate::transaction_tests::{init, name, offsets};
 use crate::{Command, EndTransaction, InitTransactions, RegisterBroker, TransactionChange};
 
 pub(super) fn level_eight(life: &mut Life) {
-    use TransactionChange::{Abort, End, Init, Stage};
+    use TransactionChange::{Abort, Begin, End, Init, Stage};
     let alter = |changes| Command::AlterTransactions { changes };
     let open = |life: &Life, id| -> TransactionKey {
         life.image
@@ -39,8 +39,13 @@ pub(super) fn level_eight(life: &mut Life) {
         Stage(a, offsets(None, 5)),
         End(EndTransaction::new(a, true)),
         End(EndTransaction::new(a, false)),
+        Begin {
+            named: a.next(),
+            coordinator: node(1),
+        },
         End(EndTransaction {
             keeps_epoch: true,
+            may_be_retry: true,
             ..EndTransaction::new(a.next(), false)
         }),
         End(numbered(b)),

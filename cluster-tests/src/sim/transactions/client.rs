@@ -1,7 +1,7 @@
 //! A transactional producer. It has one request in flight, and gives it up by closing the connection.
 
 use quorate_metadata::{
-    CommittedPosition, Committer, OffsetToCommit, TransactionChange, TransactionOffsets, shard_of,
+    CommittedPosition, Committer, OffsetToCommit, TransactionChange, TransactionOffsets,
 };
 use quorate_record::{BatchBuilder, Compression, ProducerTag};
 use quorate_replication::RequestId;
@@ -31,6 +31,12 @@ impl World {
         let all = self.txns();
         let client = &mut all.clients[number];
         client.attempt = all.oracle.attempts.len();
+        if client.kind == Kind::KeepsEpoch {
+            // The node that receives it enters its own id.
+            let coordinator = NodeId::new(1);
+            let begin = TransactionChange::Begin { named, coordinator };
+            client.calls.push(TxnCall::Change(begin));
+        }
         for (write, (to, key)) in writes.into_iter().enumerate() {
             let mut builder = BatchBuilder::new(Compression::None);
             let value = format!("t{}/{write}", client.attempt);
@@ -69,7 +75,7 @@ impl World {
                 seq: None,
             });
             let offsets = TransactionOffsets {
-                staged_at: None,
+                via: None,
                 group: group(),
                 by,
                 offsets: vec![offset],
@@ -108,14 +114,19 @@ impl World {
             TxnCall::Change(TransactionChange::Stage(..)) => {
                 image.coordinator(&group()).coordinator
             }
-            TxnCall::Change(_) => image.shard(shard_of(client.name.as_str())).coordinator,
+            TxnCall::Change(_) => image.transaction_coordinator(&client.name),
         };
         if matches!(&call, TxnCall::Change(TransactionChange::End(end)) if end.commits) {
             all.oracle.attempts[client.attempt].asked_to_commit = true;
         }
-        let node = right
-            .filter(|_| self.rng.random_bool(0.95))
-            .unwrap_or(anyone);
+        // TX-13 relies on a client sending its ends only to the nodes that it was directed to.
+        let is_end =
+            matches!(&call, TxnCall::Change(TransactionChange::End(end)) if end.keeps_epoch);
+        let node = match right {
+            Some(node) if is_end || self.rng.random_bool(0.95) => node,
+            None if is_end => return self.next_turn(number, 10_000),
+            _ => anyone,
+        };
         self.send(number, node, call);
     }
 
@@ -124,15 +135,15 @@ impl World {
         let (id, life) = (RequestId(self.clients.next_request), self.life(node));
         let known = self.txns().clients[number].connections.remove(&node);
         let open = known
-            .filter(|(at, _)| *at == life)
-            .or_else(|| Some((life, self.connect(node)?)));
+            .filter(|connection| connection.life == life)
+            .or_else(|| self.connect(node));
         let all = self.txns();
         let client = &mut all.clients[number];
         let (step, keeps_epoch) = (client.step, client.kind == Kind::KeepsEpoch);
         let Some(connection) = open else {
             return self.next_turn(number, 10_000);
         };
-        client.connections.insert(node, connection.clone());
+        client.connections.insert(node, connection);
         let request = Request {
             client: number,
             step,
@@ -206,12 +217,16 @@ impl World {
                 }
                 pause = 5_000;
             }
+            (_, Answer::Repeat) => {}
             (TxnCall::Produce(to, batch), Answer::Written(offset)) => {
                 all.oracle.attempts[attempt]
                     .writes
                     .push(Written::new(*to, offset, batch));
             }
-            (TxnCall::Change(TransactionChange::Stage(..)), Answer::Done(_)) => {}
+            (
+                TxnCall::Change(TransactionChange::Begin { .. } | TransactionChange::Stage(..)),
+                Answer::Done(_),
+            ) => {}
             (TxnCall::Change(change), Answer::Done(next)) => {
                 if let TransactionChange::End(end) = change {
                     // A writer's answer stands for an earlier attempt, too.

@@ -52,6 +52,8 @@ pub(super) struct Transactions {
     /// The partition that the clients pretend to read as members of a group, one record in each transaction.
     input: Option<TopicPartition>,
     members: u64,
+    /// What the nodes know of the clients' connections.
+    connections: Vec<ClientConnection>,
     pub(super) oracle: Oracle,
     /// Replicas forget silent producers within the run.
     pub(super) forgets_producers: bool,
@@ -102,6 +104,7 @@ impl Transactions {
             requests: BTreeMap::new(),
             input: None,
             members: 0,
+            connections: Vec::new(),
             oracle: Oracle::default(),
             forgets_producers,
         }))
@@ -122,13 +125,20 @@ enum TxnCall {
     Change(TransactionChange),
 }
 
+#[derive(Clone, Copy)]
+struct NodeConnection {
+    /// The number of the node's process.
+    life: u64,
+    /// The index in [`Transactions::connections`].
+    index: usize,
+}
+
 #[derive(Clone)]
 struct Request {
     client: usize,
     step: u64,
     node: NodeId,
-    /// With the number of the node's process.
-    connection: (u64, ClientConnection),
+    connection: NodeConnection,
     call: TxnCall,
     keeps_epoch: bool,
     /// The last entry of the metadata log when it arrived.
@@ -139,7 +149,10 @@ struct Request {
 pub(super) enum Answer {
     Written(Offset),
     Done(TransactionKey),
+    /// Send the request again on a new connection.
     Retry,
+    /// Send the request again, and keep the connection.
+    Repeat,
     Refused,
 }
 
@@ -150,7 +163,7 @@ struct Client {
     /// What it calls its transaction; `None` before its init.
     named: Option<TransactionKey>,
     sequences: BTreeMap<TopicPartition, u32>,
-    connections: BTreeMap<NodeId, (u64, ClientConnection)>,
+    connections: BTreeMap<NodeId, NodeConnection>,
     /// The calls that are left of its transaction, the next one last.
     calls: Vec<TxnCall>,
     /// Its transaction in the oracle.

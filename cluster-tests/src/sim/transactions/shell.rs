@@ -3,14 +3,13 @@
 use quorate_metadata::{Command, Outcome, TransactionChange, TransactionResult};
 use quorate_record::ProducerTag;
 use quorate_replication::{
-    ClientConnection, Event, KeptEpochError, KeptRequest, Produce, ProduceError, Produced,
-    RequestId, Settlement,
+    Event, KeptEpochError, KeptEpochs, KeptRequest, Produce, ProduceError, Produced, RequestId,
+    Settlement,
 };
 use quorate_types::{Acks, ErrorCode, Fault, Faults, NodeId, TransactionKey};
 use rand::Rng;
 
-use super::oracle::group;
-use super::{Answer, Request, TransactionEvent, TxnCall};
+use super::{Answer, NodeConnection, Request, TransactionEvent, TxnCall};
 use crate::sim::clock::ms;
 use crate::sim::node::ProposalPurpose;
 use crate::sim::planted::Planted;
@@ -24,31 +23,52 @@ const IMAGE_WAITS: u32 = 30;
 fn key_of(call: &TxnCall) -> Option<TransactionKey> {
     match call {
         TxnCall::Produce(_, batch) => batch.header().transaction(),
+        TxnCall::Change(TransactionChange::Begin { named, .. }) => Some(*named),
         TxnCall::Change(TransactionChange::Stage(key, _)) => Some(*key),
         TxnCall::Change(TransactionChange::End(end)) => Some(end.key),
         TxnCall::Change(_) => None,
     }
 }
 
-fn with_key(mut call: TxnCall, key: TransactionKey) -> TxnCall {
+/// Gives a call of a client that keeps its epoch the key of its transaction, as the gateway does.
+fn resolve(
+    epochs: &mut KeptEpochs,
+    request: KeptRequest<'_>,
+    mut call: TxnCall,
+) -> Result<TxnCall, KeptEpochError> {
     match &mut call {
         TxnCall::Produce(_, batch) => {
+            let key = epochs.resolve_records::<Planted>(request)?;
             let sequence = batch.header().producer.map(|tag| tag.base_sequence);
             *batch = batch
                 .clone()
                 .with_producer(ProducerTag::of(key, sequence.unwrap_or_default()));
         }
-        TxnCall::Change(TransactionChange::Stage(named, _)) => *named = key,
-        TxnCall::Change(TransactionChange::End(end)) => end.key = key,
+        TxnCall::Change(TransactionChange::Begin { coordinator, .. }) => {
+            *coordinator = request.node;
+        }
+        TxnCall::Change(TransactionChange::Stage(key, offsets)) => {
+            offsets.via = Some(request.node);
+            *key = epochs.resolve_offsets::<Planted>(request, &offsets.group)?;
+        }
+        TxnCall::Change(TransactionChange::End(end)) => {
+            *end = epochs.resolve_end::<Planted>(request, end.commits)?;
+        }
         TxnCall::Change(_) => {}
     }
-    call
+    Ok(call)
 }
 
 impl World {
-    pub(super) fn connect(&mut self, node: NodeId) -> Option<ClientConnection> {
+    pub(super) fn connect(&mut self, node: NodeId) -> Option<NodeConnection> {
         let process = self.nodes.get_mut(&node)?.process.as_mut()?;
-        Some(process.kept_epochs.open(&self.quorum.images[process.image]))
+        let life = process.life;
+        let opened = process.kept_epochs.open(&self.quorum.images[process.image]);
+
+        let connections = &mut self.txns().connections;
+        connections.push(opened);
+        let index = connections.len() - 1;
+        Some(NodeConnection { life, index })
     }
 
     fn answer(&mut self, id: RequestId, answer: Answer) {
@@ -75,7 +95,7 @@ impl World {
             .nodes
             .get_mut(&node)
             .and_then(|host| host.process.as_mut());
-        let Some(process) = running.filter(|it| it.life == connection.0) else {
+        let Some(process) = running.filter(|it| it.life == connection.life) else {
             return;
         };
         let image = &self.quorum.images[process.image];
@@ -99,22 +119,24 @@ impl World {
             }
             return;
         }
-        let chain = group();
-        let kind = match &call {
-            _ if !keeps_epoch => return self.carry_out(node, id, call),
-            TxnCall::Produce(..) => KeptRequest::Produce,
-            TxnCall::Change(TransactionChange::Stage(..)) => KeptRequest::Offsets(&chain),
-            TxnCall::Change(_) => KeptRequest::End,
+        if !keeps_epoch {
+            return self.carry_out(node, id, call);
+        }
+
+        let transactions = self.transactions.as_mut().expect("it has a request");
+        let request = KeptRequest {
+            node,
+            image,
+            connection: &mut transactions.connections[connection.index],
+            named,
         };
-        match process
-            .kept_epochs
-            .resolve::<Planted>((node, image), &connection.1, named, kind)
-        {
-            Ok(open) => self.carry_out(node, id, with_key(call, open)),
-            Err(KeptEpochError::Fenced) => self.answer(id, Answer::Refused),
-            Err(KeptEpochError::NotCoordinator | KeptEpochError::Superseded) => {
-                self.answer(id, Answer::Retry)
+        match resolve(&mut process.kept_epochs, request, call) {
+            Ok(call) => self.carry_out(node, id, call),
+            Err(KeptEpochError::Fenced | KeptEpochError::NotBegun) => {
+                self.answer(id, Answer::Refused);
             }
+            Err(KeptEpochError::Repeat) => self.answer(id, Answer::Repeat),
+            Err(KeptEpochError::Superseded) => self.answer(id, Answer::Retry),
         }
     }
 
@@ -167,7 +189,23 @@ impl World {
             TransactionResult::Done(key) | TransactionResult::Repeated(key) => Answer::Done(key),
             TransactionResult::OffsetsRefused(_) | TransactionResult::Refused(_) => Answer::Refused,
         };
+
+        if let Answer::Done(key) = answer {
+            self.note_announcement(id, key);
+        }
         self.answer(id, answer);
+    }
+
+    /// Tells the connection of a request that it has begun a transaction, if it has.
+    fn note_announcement(&mut self, id: RequestId, key: TransactionKey) {
+        let transactions = self.transactions.as_mut().expect("it has a request");
+        let request = &transactions.requests[&id];
+        if let TxnCall::Change(TransactionChange::Begin { .. }) = request.call
+            && let Some(process) = &self.nodes[&request.node].process
+        {
+            let image = &self.quorum.images[process.image];
+            transactions.connections[request.connection.index].on_announced(key, image);
+        }
     }
 
     /// Passes on a replica's answer; `false` if the request is not a transactional client's.

@@ -1,0 +1,65 @@
+//! Aborts the transactions that the image shows as ongoing for longer than their timeout (TX-9).
+//!
+//! Partition leaders time out the transactions that have records. This covers those without any, whose staged offsets would
+//! otherwise keep the next owner of their partitions waiting.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quorate_metadata::{Command, TransactionChange};
+use quorate_quorum::QuorumHandle;
+use quorate_types::TransactionKey;
+use tokio::time::{Instant, sleep};
+use tracing::{debug, info};
+
+/// The interval between two checks. A transaction is aborted up to twice this long after its timeout.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The most aborts in one entry of the metadata log. The next check proposes the others.
+const MAX_ABORTS: usize = 1_000;
+
+/// Checks the timeouts whenever this node leads the quorum. Never returns.
+///
+/// A timeout counts from when this node first sees the transaction as the active controller, by its monotonic clock.
+pub async fn run_transaction_timeouts(quorum: QuorumHandle) {
+    let mut leadership = quorum.leadership();
+    let mut deadlines = BTreeMap::<TransactionKey, Instant>::new();
+    loop {
+        if !leadership.borrow_and_update().is_self {
+            deadlines.clear();
+            if leadership.changed().await.is_err() {
+                return std::future::pending().await;
+            }
+            continue;
+        }
+
+        let now = Instant::now();
+        let image = quorum.image();
+        let ongoing = image.transactions().ongoing().map(|producer| {
+            let timeout = Duration::from_millis(producer.timeout_ms.into());
+            let deadline = deadlines.get(&producer.open).copied();
+            (producer.open, deadline.unwrap_or(now + timeout))
+        });
+        deadlines = ongoing.collect();
+        drop(image);
+
+        let changes: Vec<_> = deadlines
+            .iter()
+            .filter(|(_, deadline)| **deadline <= now)
+            .map(|(key, _)| TransactionChange::Abort(*key))
+            .take(MAX_ABORTS)
+            .collect();
+        if !changes.is_empty() {
+            info!(
+                count = changes.len(),
+                "aborting transactions that have timed out"
+            );
+            let command = Command::AlterTransactions { changes };
+            if let Err(error) = quorum.propose(vec![command], PROPOSE_TIMEOUT).await {
+                debug!(%error, "the quorum did not decide on the aborts");
+            }
+        }
+
+        sleep(CHECK_INTERVAL).await;
+    }
+}
