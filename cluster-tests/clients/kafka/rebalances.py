@@ -1,0 +1,163 @@
+"""A consume-transform-produce loop in each client runs through rebalances, moves and drains. No process may fail, and each
+input must have exactly one output.
+
+Each group has three workers. Two stay; the third leaves and joins again and again. A worker waits between its offsets and
+its commit, so that many rebalances fall into that time.
+
+REBALANCES  generations of each group (default 200)
+MOVES  reassignments of a partition (default 20)
+DRAINS  drains of a node (default 5)
+CLIENTS  which of them run, separated by commas (default: all)"""
+
+import collections
+import json
+import os
+import random
+import subprocess
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import confluent_kafka
+from cluster import JARS, Cluster, quorate
+
+REBALANCES = int(os.environ.get("REBALANCES", "200"))
+MOVES = int(os.environ.get("MOVES", "20"))
+DRAINS = int(os.environ.get("DRAINS", "5"))
+HERE = Path(__file__).parent
+NODES = [1, 2, 3, 4]
+PARTITIONS = 6
+INPUTS_PER_SECOND = 10
+# Seconds without a new generation or output after which a client has failed.
+PATIENCE = 90
+
+LIBRARIES = {
+    "java": ["java", "-Xmx128m", "-XX:TieredStopAtLevel=1", "-cp", f"{JARS}/*", HERE / "RebalanceWorker.java"],
+    "librdkafka": [sys.executable, HERE / "rebalance_worker.py", "librdkafka"],
+    "franz-go": [os.environ["FRANZ_GO_MEMBER"], "rebalance"],
+    "aiokafka": [sys.executable, HERE / "rebalance_worker.py", "aiokafka"],
+    "kafkajs": ["node", HERE / "kafkajs" / "rebalance-worker.js"],
+}
+CLIENTS = {f"{library}-eager": (library, "eager") for library in LIBRARIES} | {
+    f"{library}-cooperative": (library, "cooperative") for library in ["java", "librdkafka", "franz-go"]
+}
+
+
+class Loop:
+    """The workers of one group, and what a committed reader has seen of their output."""
+
+    def __init__(self, name):
+        self.name, self.input, self.output = name, f"{name}-in", f"{name}-out"
+        self.workers, self.outputs, self.generation = [], collections.Counter(), 0
+        self.last_output = self.last_rebalance = time.monotonic()
+        for topic in [self.input, self.output]:
+            quorate("topic", "create", topic, "--partitions", PARTITIONS, "--replication-factor", 3)
+
+    def start(self, at):
+        library, protocol = CLIENTS[self.name]
+        for worker in ["first", "second", "visitor"]:
+            self.workers.append(subprocess.Popen([*LIBRARIES[library], at, self.name, protocol, worker]))
+
+    def update_generation(self):
+        try:
+            generation = json.loads(quorate("group", "describe", self.name, "--output", "json"))["group_epoch"]
+        except RuntimeError:
+            # The group exists once its first worker has started.
+            assert self.generation == 0, f"{self.name} is gone"
+            return
+        if generation > self.generation:
+            self.generation, self.last_rebalance = generation, time.monotonic()
+
+    def check(self, inputs):
+        assert all(worker.poll() is None for worker in self.workers), f"a worker of {self.name} has failed"
+        now = time.monotonic()
+        assert now < self.last_rebalance + PATIENCE, f"{self.name} stays at generation {self.generation}"
+        assert len(self.outputs) == inputs or now < self.last_output + PATIENCE, f"{self.name} stays at {len(self.outputs)} outputs"
+
+
+def move_and_drain(loops):
+    """Spreads the moves and drains over the rebalances."""
+    steps = ["move"] * MOVES + ["drain"] * DRAINS
+    random.shuffle(steps)
+    drained = 0
+    for number, step in enumerate(steps):
+        while min(loop.generation for loop in loops) <= REBALANCES * number // len(steps):
+            if any(worker.poll() is not None for loop in loops for worker in loop.workers):
+                return
+            time.sleep(0.1)
+        if step == "drain":
+            node = NODES[drained % len(NODES)]
+            quorate("broker", "drain", node, "--wait")
+            quorate("broker", "undrain", node)
+            drained += 1
+            continue
+        # Each loop has a partition moved, so that each client goes through every move.
+        for loop in loops:
+            topic = random.choice([loop.input, loop.output])
+            replicas = ",".join(map(str, random.sample(NODES, 3)))
+            quorate("partition", "reassign", topic, "--partition", random.randrange(PARTITIONS), "--to", replicas, "--wait")
+
+
+def read_outputs(reader, loops):
+    by_topic = {loop.output: loop for loop in loops}
+    for record in reader.consume(1_000, 0.1):
+        if record.error():
+            continue
+        loop = by_topic[record.topic()]
+        loop.outputs[record.value()] += 1
+        loop.last_output = time.monotonic()
+        assert loop.outputs[record.value()] == 1, f"{loop.name} has a second output for input {record.value()}"
+
+
+def run(at, loops, operations):
+    settings = {"bootstrap.servers": at, "log_level": 0}
+    producer = confluent_kafka.Producer(settings | {"enable.idempotence": True})
+    reader = confluent_kafka.Consumer(settings | {"group.id": "not-used", "isolation.level": "read_committed"})
+    reader.assign([confluent_kafka.TopicPartition(loop.output, partition, 0) for loop in loops for partition in range(PARTITIONS)])
+
+    began, inputs, checked = time.monotonic(), 0, 0
+    while True:
+        is_feeding = not operations.done() or any(loop.generation < REBALANCES for loop in loops)
+        if operations.done():
+            operations.result()
+        while is_feeding and inputs < (time.monotonic() - began) * INPUTS_PER_SECOND:
+            for loop in loops:
+                producer.produce(loop.input, str(inputs), partition=inputs % PARTITIONS)
+            inputs += 1
+        producer.poll(0)
+
+        read_outputs(reader, loops)
+        if time.monotonic() > checked + 1:
+            checked = time.monotonic()
+            for loop in loops:
+                loop.update_generation()
+                loop.check(inputs)
+        if not is_feeding and all(len(loop.outputs) == inputs for loop in loops):
+            break
+
+    # A duplicate may follow the last first output.
+    deadline = time.monotonic() + 2
+    while time.monotonic() < deadline:
+        read_outputs(reader, loops)
+    for loop in loops:
+        loop.check(inputs)
+        print(f"{loop.name}: {inputs} inputs with one output each over {loop.generation} rebalances", flush=True)
+    print(f"{MOVES} moves and {DRAINS} drains meanwhile, in {time.monotonic() - began:.0f} s", flush=True)
+
+
+def main():
+    names = os.environ.get("CLIENTS", ",".join(CLIENTS)).split(",")
+    with Cluster(nodes=len(NODES)) as cluster, ThreadPoolExecutor() as executor:
+        loops = [Loop(name) for name in names]
+        try:
+            for loop in loops:
+                loop.start(cluster.kafka)
+            run(cluster.kafka, loops, executor.submit(move_and_drain, loops))
+        finally:
+            for worker in (worker for loop in loops for worker in loop.workers):
+                worker.kill()
+
+
+if __name__ == "__main__":
+    main()
