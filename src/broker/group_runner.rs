@@ -5,7 +5,7 @@
 //! Bounded are the inbox, the proposals in flight, and the size of each ([`Accumulator`]). The gRPC server's
 //! limit on requests bounds the heartbeats that wait for an answer.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -54,6 +54,7 @@ pub(crate) enum GroupMail {
         answer: oneshot::Sender<ClassicResult>,
     },
     Commit(CommitPart),
+    Rebalancing(oneshot::Sender<BTreeSet<GroupId>>),
 }
 
 /// What a member of a classic group is told.
@@ -244,10 +245,17 @@ impl RunnerState {
                 self.classic_answers.insert(self.next_request, answer);
                 self.core.classic(cx, self.next_request, event, out);
             }
+            GroupMail::Rebalancing(answer) => {
+                let _gone = answer.send(self.core.rebalancing_groups(cx));
+            }
             GroupMail::Commit(part) => {
                 match self.core.commit(cx, &part.group, part.by.as_ref(), out) {
                     Ok(epoch) => {
-                        let size = offset_commits::commit_size(part.by.as_ref(), &part.offsets);
+                        let size = offset_commits::commit_size(
+                            &part.group,
+                            part.by.as_ref(),
+                            &part.offsets,
+                        );
                         let by_client = part.by.as_ref().is_some_and(|by| by.seq.is_some());
                         let by_us = self.image.feature_level() >= OffsetCommit::ARRIVAL_LEVEL;
                         self.last_arrival += 1;
@@ -431,6 +439,7 @@ fn change_size(change: &AlterGroup) -> Size {
     Size {
         items: change.gone.len() + change.members.len().max(1),
         bytes: MEMBER * (1 + change.gone.len())
+            + change.group.as_str().len()
             + members.sum::<usize>()
             + change.classic.as_ref().map_or(0, ClassicChange::size),
     }

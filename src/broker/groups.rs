@@ -1,6 +1,7 @@
 //! The API of the consumer groups that this node coordinates: heartbeats, commits, deletions. The metadata image
 //! says which groups these are.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -102,6 +103,13 @@ impl Groups {
         }
     }
 
+    /// The classic groups of this coordinator that wait for their members to join; none if the broker stops.
+    pub async fn rebalancing(&self) -> BTreeSet<GroupId> {
+        let (answer, receiver) = oneshot::channel();
+        let _stopped = self.inner.mail.send(GroupMail::Rebalancing(answer)).await;
+        receiver.await.unwrap_or_default()
+    }
+
     async fn request<T>(
         &self,
         mail: GroupMail,
@@ -120,7 +128,7 @@ impl Groups {
     /// be committed, now or later: repeat the call with the same `seq`, which commits nothing twice.
     pub async fn commit(&self, call: CommitCall) -> Result<RefusedOffsets, GroupError> {
         let inner = &self.inner;
-        let size = commit_size(call.by.as_ref(), &call.offsets)
+        let size = commit_size(&call.group, call.by.as_ref(), &call.offsets)
             .bytes
             .min(COMMIT_BYTES);
         let total = u32::try_from(size).unwrap_or(u32::MAX);
@@ -132,7 +140,7 @@ impl Groups {
         let mut first = 0;
         for offsets in parts {
             let (answer, receiver) = oneshot::channel();
-            let bytes = commit_size(call.by.as_ref(), &offsets)
+            let bytes = commit_size(&call.group, call.by.as_ref(), &offsets)
                 .bytes
                 .min(memory.num_permits());
             answers.push((first, receiver));

@@ -80,8 +80,13 @@ fn offset_bytes(offset: &OffsetToCommit) -> usize {
     ITEM_BYTES + metadata
 }
 
-pub(crate) fn commit_size(by: Option<&Committer>, offsets: &[OffsetToCommit]) -> Size {
-    let names = by.map_or(0, |committer| committer.member.as_str().len());
+pub(crate) fn commit_size(
+    group: &GroupId,
+    by: Option<&Committer>,
+    offsets: &[OffsetToCommit],
+) -> Size {
+    let member = by.map_or(0, |committer| committer.member.as_str().len());
+    let names = group.as_str().len() + member;
     Size {
         items: offsets.len(),
         bytes: ITEM_BYTES + names + offsets.iter().map(offset_bytes).sum::<usize>(),
@@ -237,7 +242,7 @@ mod tests {
         assert!(
             parts
                 .iter()
-                .all(|part| commit_size(None, part).bytes <= PART_BYTES + ITEM_BYTES)
+                .all(|part| part.iter().map(offset_bytes).sum::<usize>() <= PART_BYTES)
         );
         assert_eq!(parts.concat(), offsets);
         // Escaped characters are longer in the metadata log.

@@ -48,7 +48,7 @@ fn size_of(change: &TransactionChange) -> Size {
         TransactionChange::Init(_) | TransactionChange::Abort(_) => None,
     };
     let more = offsets.map_or(Size::default(), |it| {
-        commit_size(it.by.as_ref(), &it.offsets)
+        commit_size(&it.group, it.by.as_ref(), &it.offsets)
     });
     Size {
         items: 1 + more.items,

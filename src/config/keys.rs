@@ -45,6 +45,9 @@ const HOUR: u64 = 60 * MINUTE;
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 
+/// The highest `group-max-bytes`. One entry of the metadata log must hold this many bytes in base64.
+pub const MAX_GROUP_BYTES: u64 = 8 * MIB;
+
 /// Settings of earlier versions that now follow from `broker-session-timeout`. A node warns of them and starts.
 pub const REMOVED: [&str; 4] = [
     "heartbeat-interval",
@@ -125,6 +128,9 @@ settings! {
     /// Consumer groups in the cluster. At the limit, a new one replaces the group that has had no members for longest,
     /// with its committed offsets, if that is a day or more
     max_groups: usize = key("max-groups", Kind::Count(1..=1_000_000), Some("10000"));
+    /// Bytes of the subscriptions of all members of a classic group, which Kafka's clients use, and as many for their
+    /// assignments; members that do not fit are refused
+    group_max_bytes: usize = key("group-max-bytes", Kind::Bytes(MIB..=MAX_GROUP_BYTES), Some("2MiB"));
     /// Delete a consumer group, with its committed offsets, when it has had no members for this long (of the cluster's
     /// uptime; up to 20 minutes later)
     offsets_retention: Duration = key("offsets-retention", Kind::Duration(MINUTE..=365 * 24 * HOUR), Some("7d"));
@@ -176,8 +182,8 @@ settings! {
     group_session_timeout_min: Duration = hidden("group-session-timeout-min", Kind::Duration(100..=HOUR), Some("1s"));
     /// Longest session timeout that a member may ask for
     group_session_timeout_max: Duration = hidden("group-session-timeout-max", Kind::Duration(100..=HOUR), Some("30m"));
-    /// Members of a consumer group
-    group_max_members: usize = hidden("group-max-members", Kind::Count(1..=10_000), Some("1000"));
+    /// Members of a consumer group; by default 10000 in a classic group, which Kafka's clients use, and 1000 in others
+    group_max_members: Option<usize> = hidden("group-max-members", Kind::Count(1..=10_000), None);
     /// Delay each sync of a log file by this many milliseconds, as a slower disk would
     test_fsync_delay_ms: u64 = hidden("test-fsync-delay-ms", Kind::Count(0..=MINUTE), Some("0"));
     /// Control socket of the `quorate dev` that runs this node, for its console
@@ -207,8 +213,8 @@ mod tests {
     }
 
     #[test]
-    fn the_help_shows_25_settings() {
-        assert_eq!(KEYS.iter().filter(|key| !key.hidden).count(), 26);
+    fn the_help_shows_27_settings() {
+        assert_eq!(KEYS.iter().filter(|key| !key.hidden).count(), 27);
     }
 
     #[test]

@@ -86,6 +86,8 @@ struct Seat {
     expires_at: Duration,
     /// The assignors that the member supports.
     protocols: Vec<String>,
+    /// What the member counts against `group-max-bytes`.
+    bytes: usize,
     join: Option<PendingJoin>,
     sync: Option<RequestId>,
     has_synced: bool,
@@ -118,7 +120,7 @@ impl<'a> Surroundings<'a> {
 }
 
 impl Seat {
-    fn new(profile: &ClassicMember, protocols: Vec<String>, now: Duration) -> Self {
+    fn new(profile: &ClassicMember, protocols: Vec<String>, bytes: usize, now: Duration) -> Self {
         let session = milliseconds(profile.session_timeout_ms);
         Self {
             instance: profile.instance.clone(),
@@ -126,10 +128,17 @@ impl Seat {
             rebalance: milliseconds(profile.rebalance_timeout_ms),
             expires_at: now + session,
             protocols,
+            bytes,
             join: None,
             sync: None,
             has_synced: false,
         }
+    }
+
+    /// The place of a member that sends this request.
+    fn joining(join: &Join, now: Duration) -> Self {
+        let protocols = join.protocols.iter().map(|(name, _)| name.clone());
+        Self::new(&join.profile, protocols.collect(), join.size(), now)
     }
 
     /// Ends the requests that wait.
@@ -151,7 +160,7 @@ impl ClassicState {
     }
 
     /// Whether the members have to join again, or the generation in which they did is not in the image yet.
-    fn is_rebalancing(&self, at: &Surroundings<'_>) -> bool {
+    pub(crate) fn is_rebalancing(&self, at: &Surroundings<'_>) -> bool {
         let proposed = self.undecided(at).map(|proposed| &proposed.change);
         self.joining.is_some() || matches!(proposed, Some(ClassicChange::Generation(_)))
     }
@@ -218,7 +227,8 @@ impl ClassicState {
         if !is_known {
             for (id, member) in &members.members {
                 let now = at.now + at.timing.takeover_grace();
-                let seat = Seat::new(member, vec![members.protocol.clone()], now);
+                let bytes = member.size(id, member.metadata.len());
+                let seat = Seat::new(member, vec![members.protocol.clone()], bytes, now);
                 self.seats.insert(id.clone(), seat);
             }
         }
@@ -394,10 +404,16 @@ impl ClassicState {
         } = self.replacement.take()?;
         let known = at.members().map(|members| (members, &members.members));
         let (members, _) = match known {
-            Some((_, ids)) if !ids.contains_key(&member) && ids.contains_key(&former) => {
+            Some((members, ids)) if !ids.contains_key(&member) && ids.contains_key(&former) => {
+                let mut profile = join.profile.clone();
+                let mut protocols = join.protocols.iter();
+                if let Some((_, metadata)) = protocols.find(|(name, _)| *name == members.protocol) {
+                    profile.metadata = Arc::clone(metadata);
+                }
                 let change = ClassicChange::Replacement {
                     former: former.clone(),
                     member: member.clone(),
+                    profile: Box::new(profile),
                 };
                 self.replacement = Some(Replacement {
                     former,

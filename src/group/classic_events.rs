@@ -64,6 +64,15 @@ pub struct Join {
     pub profile: ClassicMember,
 }
 
+impl Join {
+    /// The bytes that the member counts against `group-max-bytes`, whichever of its assignors the group chooses.
+    pub(crate) fn size(&self) -> usize {
+        let metadata = self.protocols.iter().map(|(_, metadata)| metadata.len());
+        let id = self.member.as_ref().unwrap_or(&self.new_id);
+        self.profile.size(id, metadata.max().unwrap_or(0))
+    }
+}
+
 /// The answer to a [`ClassicRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ClassicAnswer {

@@ -76,7 +76,7 @@ impl World {
         request
     }
 
-    fn joins(&mut self, join: Join) -> RequestId {
+    pub(crate) fn joins(&mut self, join: Join) -> RequestId {
         self.request(ClassicRequest::Join(Box::new(join)))
     }
 
@@ -109,7 +109,7 @@ impl World {
         answer.err().map(|error| error.code())
     }
 
-    fn leave(&mut self, name: &str) {
+    pub(crate) fn leave(&mut self, name: &str) {
         let request = self.request(ClassicRequest::Leave {
             group: group(),
             member: Some(member(name)),
@@ -418,7 +418,7 @@ fn members_need_an_assignor_in_common_and_short_metadata() {
     let mut connect = join("b", false);
     connect.protocol_type = "connect".to_owned();
     let mut long = join("b", false);
-    long.protocols[0].1 = vec![0; (512 << 10) + 1].into();
+    long.protocols[0].1 = vec![0; 2 << 20].into();
     for (wrong, why) in [
         (other, ErrorCode::InconsistentGroupProtocol),
         (connect, ErrorCode::InconsistentGroupProtocol),
@@ -434,12 +434,106 @@ fn members_need_an_assignor_in_common_and_short_metadata() {
 }
 
 #[test]
-fn a_group_without_members_and_offsets_is_deleted() {
+fn a_group_without_members_and_offsets_is_deleted_at_the_next_step_of_uptime() {
     let mut world = World::with_members(&["a"]);
     world.leave("a");
+    assert!(world.image.group(&group()).is_some(), "tools still find it");
+
+    world.apply(quorate_metadata::Command::CountUptime);
     assert!(world.image.group(&group()).is_none());
     // Its next generation has another number, so that late requests of the last one are refused.
     let a = world.joins(join("a", false));
     world.pass(Duration::from_millis(500));
     assert_eq!(world.joined(a).generation.get(), 3);
+}
+
+fn large_join(name: &str, has_id: bool, metadata_bytes: usize) -> Join {
+    Join {
+        protocols: vec![("range".to_owned(), vec![0; metadata_bytes].into())],
+        ..join(name, has_id)
+    }
+}
+
+/// Kafka stores a group in one record of about 1 MB.
+#[test]
+fn a_group_holds_a_megabyte_and_the_limit_can_be_raised() {
+    for (max_classic_bytes, member_bytes) in [
+        (GroupTiming::default().max_classic_bytes, 260_000),
+        (8 << 20, 2_000_000),
+    ] {
+        let timing = GroupTiming {
+            max_classic_bytes,
+            ..GroupTiming::default()
+        };
+        let mut world = World::new(4, timing);
+        let names = ["a", "b", "c", "d"];
+        let joins = names.map(|name| world.joins(large_join(name, false, member_bytes)));
+        world.pass(Duration::from_millis(500));
+        assert_eq!(world.joined(joins[0]).members.len(), 4);
+
+        let mut sync = |bytes: usize| {
+            let assignments = names.map(|name| Assignment {
+                member: member(name),
+                assignment: vec![0; bytes].into(),
+            });
+            let request = world.request(ClassicRequest::Sync {
+                caller: caller("a", 1),
+                assignments: assignments.into(),
+            });
+            let answer = world.classic_answers.remove(&request).unwrap();
+            answer.err().map(|error| error.code())
+        };
+        assert_eq!(
+            sync(max_classic_bytes / 4),
+            Some(ErrorCode::MessageTooLarge)
+        );
+        assert_eq!(sync(member_bytes), None);
+    }
+}
+
+#[test]
+fn a_full_group_refuses_the_newcomer_and_not_one_of_its_members() {
+    let large = GroupTiming::default().max_classic_bytes * 2 / 3;
+    let mut world = World::new(4, GroupTiming::default());
+    world.joins(large_join("a", false, large));
+    world.pass(Duration::from_millis(500));
+    world.sync("a", 1, &["a"]);
+
+    let newcomer = world.joins(large_join("b", false, large));
+    let refusal = world
+        .classic_answers
+        .remove(&newcomer)
+        .unwrap()
+        .unwrap_err();
+    assert!(refusal.to_string().contains("group-max-bytes"), "{refusal}");
+
+    let rejoin = world.joins(large_join("a", true, large));
+    assert_eq!(world.joined(rejoin).generation.get(), 2);
+}
+
+#[test]
+fn a_classic_group_takes_more_than_a_thousand_members() {
+    let mut world = World::new(4, GroupTiming::default());
+    let joins: Vec<_> = (0..1_001)
+        .map(|number| world.joins(join(&format!("m{number}"), false)))
+        .collect();
+    world.pass(Duration::from_millis(500));
+    assert_eq!(world.joined(joins[0]).members.len(), 1_001);
+}
+
+#[test]
+fn the_new_session_timeout_of_a_static_member_survives_its_coordinator() {
+    let mut world = World::new(4, GroupTiming::default());
+    world.joins(static_join("a", "one"));
+    world.pass(Duration::from_millis(500));
+    world.sync("a", 1, &["a"]);
+
+    let mut restarted = static_join("a2", "one");
+    restarted.profile.session_timeout_ms *= 4;
+    let rejoin = world.joins(restarted);
+    assert_eq!(&world.joined(rejoin).members[0].1.metadata[..], b"a2");
+
+    world.fence_coordinator();
+    world.pass(SESSION * 3);
+    assert_eq!(world.heartbeat("a2", 1), None);
 }

@@ -51,8 +51,9 @@ pub struct Coordinator {
     classic: BTreeMap<GroupId, ClassicState>,
     classic_deadlines: ByTime,
     /// All groups of the cluster without members, by when they were last used: in the cluster's uptime, and
-    /// within a step of it by the metadata index at which this node saw it.
-    idle: ByTime<(ClusterUptime, RaftIndex)>,
+    /// within a step of it by the metadata index at which this node saw it. Classic groups without
+    /// offsets have no uptime, so they come first.
+    idle: ByTime<(Option<ClusterUptime>, RaftIndex)>,
     /// Idle groups that this node has proposed to delete, to make room for new ones.
     evicted: BTreeSet<GroupId>,
     /// Classic groups that clients join here, and that the image does not have yet.

@@ -160,8 +160,16 @@ pub enum GroupError {
     #[error("the group has no member with this instance id")]
     UnknownInstance,
     /// What the members say of themselves, or what the leader assigns, is too large.
-    #[error("the metadata or assignments of the group's members have more than 512 KiB in all")]
-    TooLarge,
+    #[error(
+        "the group's subscriptions or assignments would have {bytes} bytes, and `group-max-bytes` is {limit}: \
+         raise it on every node"
+    )]
+    TooLarge {
+        /// The size that the group would have.
+        bytes: usize,
+        /// The maximum size.
+        limit: usize,
+    },
     /// The request is invalid.
     #[error("{0}")]
     Invalid(String),
@@ -187,7 +195,7 @@ impl GroupError {
             Self::UnreleasedInstance => ErrorCode::UnreleasedInstanceId,
             Self::GroupFull(_) => ErrorCode::GroupMaxSizeReached,
             Self::TooManyGroups(_) => ErrorCode::PolicyViolation,
-            Self::TooLarge => ErrorCode::MessageTooLarge,
+            Self::TooLarge { .. } => ErrorCode::MessageTooLarge,
             Self::NonEmpty => ErrorCode::NonEmptyGroup,
             Self::OtherProtocol => ErrorCode::InconsistentGroupProtocol,
             Self::Rebalancing => ErrorCode::RebalanceInProgress,

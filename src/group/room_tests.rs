@@ -130,3 +130,16 @@ fn an_idle_group_that_is_used_meanwhile_stays() {
     world.use_once("newest");
     assert_eq!(world.groups(), ["a", "new", "newest"]);
 }
+
+#[test]
+fn a_classic_group_without_offsets_makes_room_before_an_older_group_with_offsets() {
+    let mut world = world(2);
+    world.commit_in("old").unwrap();
+    world.joins(crate::classic_tests::join("a", false));
+    world.pass(Duration::from_millis(500));
+    world.leave("a");
+    assert_eq!(world.groups().len(), 2);
+
+    world.commit_in("new").unwrap();
+    assert_eq!(world.groups(), ["new", "old"]);
+}

@@ -21,8 +21,13 @@ pub struct GroupTiming {
     /// How long the first members of a classic group wait for more. (Kafka: 3 s,
     /// `group.initial.rebalance.delay.ms`.)
     pub first_join_delay: Duration,
-    /// The maximum number of members in a group.
+    /// The maximum number of members in a group whose coordinator assigns.
     pub max_members: usize,
+    /// The maximum number of members in a classic group.
+    pub max_classic_members: usize,
+    /// The maximum size in bytes of the members of a classic group with their metadata, and separately of their
+    /// assignments. One entry of the metadata log holds each (M23).
+    pub max_classic_bytes: usize,
     /// The maximum number of groups in the cluster.
     pub max_groups: usize,
     /// How long a group without members keeps its offsets. The deletion may come up to two uptime
@@ -44,6 +49,8 @@ impl Default for GroupTiming {
             session: (seconds(1), seconds(45), seconds(1_800)),
             first_join_delay: Duration::from_millis(500),
             max_members: 1_000,
+            max_classic_members: 10_000,
+            max_classic_bytes: 2 << 20,
             max_groups: 10_000,
             offsets_retention: seconds(7 * 24 * 3_600),
             controller_timeout: seconds(3),

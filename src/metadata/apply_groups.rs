@@ -525,7 +525,11 @@ fn change_classic(group: &mut Group, change: &ClassicChange) -> Result<(), Error
     match change {
         ClassicChange::Generation(_) => Ok(()),
         ClassicChange::Assignments(assignments) => members.assign(assignments),
-        ClassicChange::Replacement { former, member } => members.replace(former, member),
+        ClassicChange::Replacement {
+            former,
+            member,
+            profile,
+        } => members.replace(former, member, profile),
     }
 }
 

@@ -69,29 +69,60 @@ pub enum ClassicChange {
     Generation(StoredClassicMembers),
     /// What the leader has assigned in this generation. The others get nothing.
     Assignments(Vec<Assignment>),
-    /// A static member has come back under another id, with the same metadata. The generation stays.
+    /// A static member has come back under another id. The generation and its assignment stay.
     Replacement {
         /// The id that it had.
         former: MemberId,
         /// Its new id.
         member: MemberId,
+        /// Its new timeouts and metadata. The assignment is empty.
+        profile: Box<ClassicMember>,
     },
 }
 
 impl ClassicChange {
     /// About how many bytes the change takes in the metadata log.
     pub fn size(&self) -> usize {
-        const MEMBER: usize = 400;
-        // Base64 turns three bytes into four.
-        let size = |bytes: &Arc<[u8]>| MEMBER + bytes.len() / 3 * 4;
-        match self {
+        let bytes = match self {
             Self::Generation(next) => {
                 let members = next.members.iter();
-                members.map(|(_, member)| size(&member.metadata)).sum()
+                let members = members.map(|(id, member)| member.size(id, member.metadata.len()));
+                members.sum::<usize>() + next.protocol_type.len() + next.protocol.len()
             }
-            Self::Assignments(all) => all.iter().map(|member| size(&member.assignment)).sum(),
-            Self::Replacement { .. } => MEMBER,
-        }
+            Self::Assignments(assignments) => assignments.iter().map(Assignment::size).sum(),
+            Self::Replacement {
+                member, profile, ..
+            } => profile.size(member, profile.metadata.len()),
+        };
+        // Base64 turns three bytes into four.
+        bytes / 3 * 4
+    }
+}
+
+/// The most bytes that field names and numbers add to a member in the metadata log.
+const MEMBER_OVERHEAD: usize = 160;
+/// The same for an assignment.
+const ASSIGNMENT_OVERHEAD: usize = 40;
+
+/// The most bytes that a name without control characters takes in JSON.
+fn name_size(name: &str) -> usize {
+    name.len() + name.matches(['"', '\\']).count()
+}
+
+impl ClassicMember {
+    /// The bytes that count against `group-max-bytes` if the member has this id and this many bytes of metadata. The member
+    /// takes at most a third more in the metadata log.
+    pub fn size(&self, id: &MemberId, metadata_bytes: usize) -> usize {
+        let instance = self.instance.as_ref().map_or("", InstanceId::as_str);
+        let names = [id.as_str(), instance, &self.client_id, &self.client_host];
+        MEMBER_OVERHEAD + names.into_iter().map(name_size).sum::<usize>() + metadata_bytes
+    }
+}
+
+impl Assignment {
+    /// The bytes that count against `group-max-bytes`. The assignment takes at most a third more in the metadata log.
+    pub fn size(&self) -> usize {
+        ASSIGNMENT_OVERHEAD + name_size(self.member.as_str()) + self.assignment.len()
     }
 }
 
@@ -155,12 +186,17 @@ impl ClassicMembers {
         &mut self,
         former: &MemberId,
         member: &MemberId,
+        profile: &ClassicMember,
     ) -> Result<(), ErrorCode> {
         let place = self
             .members
             .remove(former)
             .ok_or(ErrorCode::UnknownMemberId)?;
-        self.members.insert(member.clone(), place);
+        let successor = ClassicMember {
+            assignment: Arc::clone(&place.assignment),
+            ..profile.clone()
+        };
+        self.members.insert(member.clone(), Arc::new(successor));
         if self.leader.as_ref() == Some(former) {
             self.leader = Some(member.clone());
         }

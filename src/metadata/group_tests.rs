@@ -196,6 +196,7 @@ fn a_classic_generation_is_never_reused_and_assigned_once() {
     let back = ClassicChange::Replacement {
         former: member("a"),
         member: member("a2"),
+        profile: Box::new((*cluster.classic().members[&member("a")]).clone()),
     };
     assert_eq!(cluster.alter_classic(back), None);
     assert_eq!(cluster.group_epoch(), 1);

@@ -46,7 +46,9 @@ impl TransactionalProducer {
     pub(crate) fn staged_bytes(&self) -> usize {
         const OFFSET_BYTES: usize = 144;
         let offsets = self.offsets.iter().flat_map(|staged| &staged.offsets);
-        offsets.map(|it| OFFSET_BYTES + it.metadata.len()).sum()
+        let group_ids = self.offsets.iter().map(|it| it.group.as_str().len());
+        let offsets = offsets.map(|it| OFFSET_BYTES + it.metadata.len());
+        offsets.chain(group_ids).sum()
     }
 
     /// Whether the producer's last transaction was committed; `None` if it has ended none since its init.

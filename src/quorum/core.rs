@@ -24,8 +24,9 @@ use crate::peers::Peers;
 use crate::state_machine::Raft;
 use crate::view::View;
 
-/// Far below the limit of a call between members (`peers::MESSAGE_BYTES`).
-const MAX_ENVELOPE_BYTES: usize = 4 << 20;
+/// The largest entry of the metadata log. It holds a classic group at the highest `group-max-bytes` (M23), and fits into a
+/// call between members (`peers::MESSAGE_BYTES`).
+const MAX_ENVELOPE_BYTES: usize = 12 << 20;
 
 /// The leader of the metadata quorum, as far as this node knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

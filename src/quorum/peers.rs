@@ -34,7 +34,7 @@ const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(2);
 const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_PROBES: u32 = 10;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The limit of a message between members. An append has about 1 MiB, or up to 5 MiB if it ends
+/// The limit of a message between members. An append has about 1 MiB, or up to 13 MiB if it ends
 /// with the largest possible entry.
 pub(crate) const MESSAGE_BYTES: usize = 16 << 20;
 

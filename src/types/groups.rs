@@ -9,11 +9,12 @@ use std::sync::Arc;
 pub enum InvalidName {
     #[error("a {0} must not be empty")]
     Empty(&'static str),
-    #[error("a {what} has at most {MAX_LEN} bytes, this one has {length}")]
+    #[error("a {what} has at most {max_len} bytes, this one has {length}")]
     TooLong {
         /// The kind of name, such as `group id`.
         what: &'static str,
         length: usize,
+        max_len: usize,
     },
     /// It contains a control character, which would be invisible or break a line.
     #[error("a {what} must not contain {character:?}")]
@@ -22,9 +23,15 @@ pub enum InvalidName {
 
 /// The longest name, in bytes of UTF-8.
 const MAX_LEN: usize = 249;
+/// The longest group id: as long as a string of Kafka's protocol can be.
+const MAX_GROUP_ID_LEN: usize = i16::MAX as usize;
 
+/// Declares a name. `$load` is the constructor for names that were stored.
 macro_rules! name {
     ($(#[$doc:meta])* $name:ident, $what:literal) => {
+        name!($(#[$doc])* $name, $what, MAX_LEN, new);
+    };
+    ($(#[$doc:meta])* $name:ident, $what:literal, $max_len:ident, $load:ident) => {
         $(#[$doc])*
         #[derive(
             Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
@@ -38,7 +45,7 @@ macro_rules! name {
             /// # Errors
             /// [`InvalidName`] says which rule the name breaks.
             pub fn new(name: &str) -> Result<Self, InvalidName> {
-                check($what, name).map(|()| Self(name.into()))
+                check($what, name, $max_len).map(|()| Self(name.into()))
             }
 
             /// The name as text.
@@ -57,7 +64,7 @@ macro_rules! name {
             type Error = InvalidName;
 
             fn try_from(name: String) -> Result<Self, Self::Error> {
-                Self::new(&name)
+                Self::$load(&name)
             }
         }
 
@@ -70,10 +77,28 @@ macro_rules! name {
 }
 
 name!(
-    /// A consumer group's name: 1–249 bytes without control characters.
+    /// A consumer group's name: 1–32,767 bytes without control characters. Kafka's clients can also
+    /// commit offsets under the empty name.
     GroupId,
-    "group id"
+    "group id",
+    MAX_GROUP_ID_LEN,
+    new_or_empty
 );
+
+impl GroupId {
+    /// Like [`Self::new`], but also accepts the empty name, which was the default `group.id` of Java's
+    /// consumer before Kafka 2.2 (KIP-289).
+    ///
+    /// # Errors
+    /// [`InvalidName`] says which rule the name breaks.
+    pub fn new_or_empty(name: &str) -> Result<Self, InvalidName> {
+        if name.is_empty() {
+            return Ok(Self(name.into()));
+        }
+        Self::new(name)
+    }
+}
+
 name!(
     /// The id of a group member. The member chooses it at random when it joins, and never uses it
     /// again: 1–249 bytes without control characters (KIP-848).
@@ -92,13 +117,17 @@ name!(
     "transactional id"
 );
 
-fn check(what: &'static str, name: &str) -> Result<(), InvalidName> {
+fn check(what: &'static str, name: &str, max_len: usize) -> Result<(), InvalidName> {
     if name.is_empty() {
         return Err(InvalidName::Empty(what));
     }
-    if name.len() > MAX_LEN {
+    if name.len() > max_len {
         let length = name.len();
-        return Err(InvalidName::TooLong { what, length });
+        return Err(InvalidName::TooLong {
+            what,
+            length,
+            max_len,
+        });
     }
     match name.chars().find(|c| c.is_control()) {
         Some(character) => Err(InvalidName::Control { what, character }),
@@ -166,12 +195,16 @@ mod tests {
     fn names_are_visible_and_not_too_long() {
         assert!(GroupId::new("billing of Köln/1").is_ok());
         assert_eq!(GroupId::new(""), Err(InvalidName::Empty("group id")));
+        assert!(GroupId::try_from(String::new()).is_ok(), "can be loaded");
+        assert!(GroupId::new(&"x".repeat(32_767)).is_ok());
+        assert!(GroupId::new(&"x".repeat(32_768)).is_err());
         assert!(MemberId::new(&"x".repeat(249)).is_ok());
         assert_eq!(
             MemberId::new(&"x".repeat(250)),
             Err(InvalidName::TooLong {
                 what: "member id",
-                length: 250
+                length: 250,
+                max_len: 249
             })
         );
         assert!(matches!(

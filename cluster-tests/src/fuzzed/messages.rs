@@ -70,13 +70,13 @@ pub fn messages(bytes: &[u8]) {
         assert_eq!(quorate_wire::topic_id(id).is_ok(), id.len() == 16);
     }
     if let Ok(request) = v1::HeartbeatRequest::decode(bytes) {
-        let legal = |name: &str| {
-            let bounded = (1..=249).contains(&name.len());
+        let legal = |name: &str, max_len: usize| {
+            let bounded = (1..=max_len).contains(&name.len());
             bounded && !name.contains(|c: char| c.is_control())
         };
         let (group, member) = (&request.group, &request.member_id);
-        assert_eq!(quorate_wire::group_id(group).is_ok(), legal(group));
-        assert_eq!(quorate_wire::member_id(member).is_ok(), legal(member));
+        assert_eq!(quorate_wire::group_id(group).is_ok(), legal(group, 32_767));
+        assert_eq!(quorate_wire::member_id(member).is_ok(), legal(member, 249));
         let profile = request.profile.unwrap_or_default();
         let _refused = quorate_wire::subscription(&profile.topics);
         let _refused = quorate_wire::assignor(profile.assignor);

@@ -11,8 +11,8 @@ use super::{
 use crate::classic_events::{ClassicAnswer, ClassicCaller, Join};
 use crate::events::{Action, GroupError, RequestId};
 
-/// Most bytes of metadata, and of assignments, in one generation. One entry of the log has to hold them.
-const MAX_BYTES: usize = 512 << 10;
+/// The longest name of a protocol or its type in bytes, as in Kafka. A generation stores both.
+const MAX_PROTOCOL_NAME: usize = i16::MAX as usize;
 /// How long a new member may take to join with the id that it got.
 const NEW_ID_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -37,7 +37,7 @@ impl ClassicState {
                 None => join.new_id.clone(),
             },
             (None, None) if join.joins_twice => {
-                if self.new_ids.len() + self.seats.len() >= at.timing.max_members {
+                if self.new_ids.len() + self.seats.len() >= at.timing.max_classic_members {
                     return Err(GroupError::GroupFull(self.seats.len()));
                 }
                 let session = milliseconds(join.profile.session_timeout_ms);
@@ -56,7 +56,7 @@ impl ClassicState {
                 id.clone()
             }
         };
-        if !self.seats.contains_key(&member) && self.seats.len() >= at.timing.max_members {
+        if !self.seats.contains_key(&member) && self.seats.len() >= at.timing.max_classic_members {
             return Err(GroupError::GroupFull(self.seats.len()));
         }
         if self.joining.is_none()
@@ -86,8 +86,7 @@ impl ClassicState {
         join: Box<Join>,
         out: &mut Vec<Action>,
     ) {
-        let protocols = join.protocols.iter().map(|(name, _)| name.clone());
-        let mut seat = Seat::new(&join.profile, protocols.collect(), at.now);
+        let mut seat = Seat::joining(&join, at.now);
         seat.join = Some(PendingJoin {
             request,
             join,
@@ -127,8 +126,7 @@ impl ClassicState {
             self.take_part(at, request, member, join, out);
             return Ok(());
         }
-        let protocols = join.protocols.iter().map(|(name, _)| name.clone());
-        let mut seat = Seat::new(&join.profile, protocols.collect(), at.now);
+        let mut seat = Seat::joining(&join, at.now);
         seat.has_synced = true;
         self.seats.insert(member.clone(), seat);
         self.replacement = Some(Replacement {
@@ -153,14 +151,17 @@ impl ClassicState {
         if self.is_rebalancing(at) {
             return Err(GroupError::Rebalancing);
         }
-        let bytes = assignments.iter().map(|it| it.assignment.len());
-        if bytes.sum::<usize>() > MAX_BYTES {
-            return Err(GroupError::TooLarge);
-        }
         let is_leader = members.leader.as_ref() == Some(&caller.member);
         if is_leader && !members.is_assigned && self.assignments.is_none() {
             let known = |it: &ClassicAssignment| members.members.contains_key(&it.member);
-            self.assignments = Some(assignments.into_iter().filter(known).collect());
+            let assignments: Vec<_> = assignments.into_iter().filter(known).collect();
+
+            let bytes = assignments.iter().map(ClassicAssignment::size).sum();
+            let limit = at.timing.max_classic_bytes;
+            if bytes > limit {
+                return Err(GroupError::TooLarge { bytes, limit });
+            }
+            self.assignments = Some(assignments);
         }
         if let Some(seat) = self.seats.get_mut(&caller.member) {
             seat.has_synced = true;
@@ -258,7 +259,11 @@ impl ClassicState {
 
     /// Checks that the members would still have an assignor in common, and that their metadata fits into an entry.
     fn check_protocols(&self, at: &Surroundings<'_>, join: &Join) -> Result<(), GroupError> {
-        if join.protocol_type.is_empty() || join.protocols.is_empty() {
+        let names = join.protocols.iter().map(|(name, _)| name);
+        let has_long_name = names
+            .chain([&join.protocol_type])
+            .any(|name| name.len() > MAX_PROTOCOL_NAME);
+        if join.protocol_type.is_empty() || join.protocols.is_empty() || has_long_name {
             return Err(GroupError::OtherProtocol);
         }
         let others = || {
@@ -285,11 +290,14 @@ impl ClassicState {
         if of_another_type || !join.protocols.iter().any(is_common) {
             return Err(GroupError::OtherProtocol);
         }
-        let largest = |join: &Join| join.protocols.iter().map(|(_, says)| says.len()).max();
-        let joining = others().filter_map(|seat| largest(&seat.join.as_ref()?.join));
-        let bytes = joining.sum::<usize>() + largest(join).unwrap_or(0);
-        if bytes > MAX_BYTES {
-            return Err(GroupError::TooLarge);
+
+        // Members that have not joined again yet count too. Otherwise a newcomer could take the place of the slowest one.
+        let bytes = others().map(|seat| seat.bytes).sum::<usize>() + join.size();
+        let present_bytes: usize = self.seats.values().map(|seat| seat.bytes).sum();
+        let limit = at.timing.max_classic_bytes;
+        // A group that is above a lowered limit keeps its members.
+        if bytes > limit.max(present_bytes) {
+            return Err(GroupError::TooLarge { bytes, limit });
         }
         Ok(())
     }

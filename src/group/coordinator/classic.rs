@@ -1,5 +1,6 @@
 //! Classic groups: takes their members' requests to [`ClassicState`], and proposes its changes.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,6 +33,18 @@ impl Coordinator {
         if has_changed {
             self.advance_classic(cx, &id, out);
         }
+    }
+
+    /// The classic groups of this coordinator that wait for their members to join. The image does not show that.
+    pub fn rebalancing_groups(&self, cx: &Context<'_>) -> BTreeSet<GroupId> {
+        let rebalancing = self.classic.iter().filter(|(id, state)| {
+            state.is_rebalancing(&Surroundings {
+                now: cx.now,
+                timing: &self.timing,
+                group: self.image.group(id).map(|group| &**group),
+            })
+        });
+        rebalancing.map(|(id, _)| id.clone()).collect()
     }
 
     /// Returns the answer if there is one already.
@@ -125,7 +138,6 @@ impl Coordinator {
         let until = busy.map(|state| state.deadline(cx.now).map(|at| at.max(soon)));
         if until.is_none() {
             self.classic.remove(id);
-            self.delete_leftover(cx, id, out);
         }
         if self.classic.get(id).is_some_and(ClassicState::is_new) {
             self.new_classic.insert(id.clone())

@@ -41,35 +41,18 @@ impl Coordinator {
         }
     }
 
-    /// Deletes a classic group without members and offsets. Every program that reads a topic once leaves one behind.
-    pub(super) fn delete_leftover(
-        &mut self,
-        cx: &Context<'_>,
-        id: &GroupId,
-        out: &mut Vec<Action>,
-    ) {
-        let image = Arc::clone(&self.image);
-        let empty = image.group(id).filter(|group| {
-            let is_classic = group.members.classic().is_some();
-            is_classic && group.members.is_empty() && image.offsets(id).is_empty()
-        });
-        if let Some(group) = empty
-            && let Ok(epoch) = self.check(cx, id)
-        {
-            let change = deletion(id, epoch, group);
-            let id = self.new_proposal_id();
-            out.push(Action::Propose { id, change });
-        }
-    }
-
-    /// Deletes groups that have had no members for `offsets-retention`, with their offsets. A
-    /// deletion that fails is proposed again at the next step of the cluster's uptime.
+    /// Deletes groups that have had no members for `offsets-retention`, with their offsets, and
+    /// classic groups without members and offsets. Runs at each step of the cluster's uptime, which also
+    /// repeats a deletion that has failed.
     pub(super) fn delete_expired_groups(&mut self, cx: &Context<'_>, out: &mut Vec<Action>) {
         let keep = self.timing.offsets_retention;
         let image = Arc::clone(&self.image);
         let idle = self.idle.iter();
         let expired: Vec<GroupId> = idle
-            .take_while(|((since, _), _)| image.cluster_uptime().since(*since) >= keep)
+            .take_while(|((since, _), _)| {
+                since.is_none_or(|since| image.cluster_uptime().since(since) >= keep)
+            })
+            .filter(|((since, _), id)| since.is_some() || image.offsets(id).is_empty())
             .map(|(_, id)| id.clone())
             .collect();
         for id in expired {

@@ -17,7 +17,11 @@ const EVICTED_AT_ONCE: usize = 2;
 impl Coordinator {
     /// Notes whether a group has members, and when it was used.
     pub(super) fn update_idle(&mut self, id: &GroupId, group: Option<&Arc<Group>>) {
+        // Every program that reads a topic once leaves such a group behind. It must not push out groups with offsets.
+        let is_leftover = group.is_some_and(|group| group.members.classic().is_some())
+            && self.image.offsets(id).is_empty();
         let empty_since = group.and_then(|known| known.empty_since);
+        let empty_since = empty_since.map(|since| (!is_leftover).then_some(since));
         let seen = self.image.applied().index;
         self.idle.set(id, empty_since.map(|since| (since, seen)));
         self.evicted.remove(id);

@@ -23,7 +23,7 @@ use super::pages::{Page, parse_place};
 use crate::describe::by_topic;
 use crate::edge::Edge;
 
-/// Groups in one response, each of at most some 300 bytes.
+/// Groups in one response, unless their names fill a [`Page`] first.
 const GROUPS_PER_PAGE: usize = 1_000;
 /// Approximate bytes of a partition besides names and metadata: numbers, and the ids of the topic
 /// and the member.
@@ -105,12 +105,12 @@ impl Edge {
         let rest = image.groups().range((from, Bound::Unbounded));
         let mut groups = rest.filter(|(id, _)| caller.groups().shows(id));
         let entries = groups.by_ref().take(GROUPS_PER_PAGE);
-        let page = entries
-            .map(|(id, group)| summary(&image, id, group))
-            .collect();
+        let summaries = entries.map(|(id, group)| summary(&image, id, group));
+        let mut page = Page::default();
+        let summaries = page.take(summaries, prost::Message::encoded_len);
         Ok(v1::ListGroupsResponse {
-            groups: page,
-            more: groups.next().is_some(),
+            groups: summaries,
+            more: page.is_full() || groups.next().is_some(),
         })
     }
 

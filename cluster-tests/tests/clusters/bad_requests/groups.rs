@@ -44,8 +44,8 @@ pub(crate) async fn heartbeats(node: &Endpoint) {
         ),
         (
             "a long group",
-            heartbeat(|r| r.group = "x".repeat(250)),
-            illegal("at most 249"),
+            heartbeat(|r| r.group = "x".repeat(32_768)),
+            illegal("at most 32767"),
         ),
         (
             "a group with a line's end",
