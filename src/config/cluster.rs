@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::topic::InvalidSetting;
+use crate::throttles::Throttle;
+use crate::topic_setting::InvalidSetting;
 use crate::units::{format_bytes, format_duration, parse_bytes, parse_duration};
 
 /// Which moves the planner begins (OPS-18).
@@ -46,20 +47,18 @@ impl Default for ClusterSettings {
 
 impl ClusterSettings {
     /// The name of [`Self::move_bytes`].
-    pub const MOVE_BYTES: &str = "move-bytes";
+    const MOVE_BYTES: &str = "move-bytes";
 
-    /// The defaults with these values.
+    /// The defaults with these values. The rates of a [`Throttle`] are only checked.
     ///
     /// # Errors
     /// [`InvalidSetting`] for an unknown name, or a value out of range.
     pub fn parse(given: &BTreeMap<String, String>) -> Result<Self, InvalidSetting> {
         let mut settings = Self::default();
         for (key, value) in given {
-            settings.set(key, value).map_err(|reason| InvalidSetting {
-                key: key.clone(),
-                value: value.clone(),
-                reason,
-            })?;
+            settings
+                .set(key, value)
+                .map_err(|reason| InvalidSetting::new(key, value, reason))?;
         }
         Ok(settings)
     }
@@ -70,7 +69,7 @@ impl ClusterSettings {
     /// A message that names all settings.
     pub fn check_name(key: &str) -> Result<(), String> {
         let names = Self::default().describe().map(|(name, ..)| name);
-        if names.contains(&key) {
+        if names.contains(&key) || Throttle::from_key(key).is_some() {
             return Ok(());
         }
         let known = names.join(", ");
@@ -91,6 +90,7 @@ impl ClusterSettings {
                 let mode = MODES.iter().find(|(name, _)| *name == value);
                 self.balance = mode.ok_or("must be on, repair or off")?.1;
             }
+            _ if Throttle::from_key(key).is_some() => Throttle::check_rate(value)?,
             _ => Self::check_name(key)?,
         }
         Ok(())

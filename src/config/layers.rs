@@ -416,7 +416,7 @@ mod tests {
         assert!(topic.hint.unwrap().contains("quotes"));
         assert_eq!(
             wrong("\"min.insync.replicas\" = 0").to_string(),
-            "q.toml:1: min.insync.replicas=0: must be a number from 1 to 32"
+            "q.toml:1: min.insync.replicas=0: must be a number from 1 to 2147483647"
         );
         assert!(
             wrong("rack = \"a\"\nrack = \"b\"")

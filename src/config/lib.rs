@@ -12,7 +12,9 @@ mod keys;
 mod layers;
 mod node;
 mod other_settings;
+mod throttles;
 mod topic;
+mod topic_setting;
 #[cfg(test)]
 mod topic_tests;
 mod units;
@@ -21,10 +23,10 @@ pub use cluster::{BalanceMode, ClusterSettings};
 pub use fields::{CleanupPolicy, ConsoleMode, Millionths};
 pub use kafka_listener::KafkaListener;
 pub use key::{Key, Setting, SettingKind};
-pub use keys::{KEYS, NodeSettings, REMOVED};
+pub use keys::{KEYS, MAX_GROUP_BYTES, NodeSettings, REMOVED};
 pub use layers::{ConfigError, Layers, Resolved};
 pub use node::{COMMIT_BYTES, INTERNAL_CONNECTIONS, OTHER_REQUEST_BYTES};
-pub use topic::{
-    InvalidSetting, TOPIC_SETTINGS, TopicSetting, TopicSettings, TopicValue, list_items,
-};
+pub use throttles::Throttle;
+pub use topic::{TOPIC_SETTINGS, TopicSettings};
+pub use topic_setting::{InvalidSetting, TopicSetting, TopicValue, list_items};
 pub use units::{format_bytes, format_duration, parse_bytes, parse_duration};

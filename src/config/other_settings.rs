@@ -1,52 +1,90 @@
-//! Settings that Kafka's topics have and ours do not. Programs copy them from other clusters.
+//! Kafka's topic settings for which `TopicSettings` has no field. Programs set them out of habit or copy them from
+//! other clusters, so a topic accepts every value that Kafka accepts, stores it and lists it. Most have no effect, and
+//! their help says so. Only [`check_supported`] refuses values that Kafka would accept.
 
-/// The largest number of these settings, which stands for "never".
-const LONG_MAX: &str = "9223372036854775807";
+use std::collections::BTreeMap;
 
-/// Settings of Kafka's topics that are not kept here: the value that describes what happens anyway, and what to do instead
-/// of setting another one.
-const OTHER_KAFKA_KEYS: [(&str, &str, &str); 20] = [
-    ("errors.deadletterqueue.group.enable", "false", ""),
-    (
-        "file.delete.delay.ms",
-        "60000",
-        ": the node setting delete-grace does this",
-    ),
-    (
-        "flush.messages",
-        LONG_MAX,
-        ": durability=fsync flushes every record",
-    ),
-    (
-        "flush.ms",
-        LONG_MAX,
-        ": durability=fsync flushes every record",
-    ),
-    ("follower.replication.throttled.replicas", "", ""),
-    ("index.interval.bytes", "4096", ""),
-    ("leader.replication.throttled.replicas", "", ""),
-    ("local.retention.bytes", "-2", ""),
-    ("local.retention.ms", "-2", ""),
-    ("message.downconversion.enable", "true", ""),
-    ("message.format.version", "3.0-IV1", ""),
-    ("message.timestamp.before.max.ms", LONG_MAX, ""),
-    (
-        "message.timestamp.difference.max.ms",
-        LONG_MAX,
-        ": use message.timestamp.after.max.ms",
-    ),
-    ("preallocate", "false", ""),
-    ("remote.copy.lag.ms", "0", ""),
-    ("remote.log.copy.disable", "false", ""),
-    ("remote.log.delete.on.disable", "false", ""),
-    ("remote.storage.enable", "false", ""),
-    ("segment.index.bytes", "10485760", ""),
-    ("segment.jitter.ms", "0", ""),
+use crate::throttles::Throttle;
+use crate::topic_setting::TopicValue::{Bool, Bytes, Count, Millis, Replicas, Signed, Text};
+use crate::topic_setting::{INT_MAX, LONG_MAX, NEVER, TopicSetting, TopicValue, key};
+
+/// Kafka 3's limit for timestamps in both directions.
+pub(crate) const TIMESTAMP_DIFFERENCE: &str = "message.timestamp.difference.max.ms";
+/// The setting with which test suites get segments below Kafka's minimum of 1 MiB.
+pub(crate) const INTERNAL_SEGMENT_BYTES: &str = "internal.segment.bytes";
+
+const FLUSH: &str =
+    "Has no effect: with durability=fsync, acks=all waits until every record is on disk";
+const INDEX: &str = "Has no effect: the log chooses the size and density of its indexes";
+const TIERED: &str = "Has no effect: there is no tiered storage";
+
+const fn without_effect(
+    name: &'static str,
+    help: &'static str,
+    kind: TopicValue,
+    default: &'static str,
+) -> TopicSetting {
+    TopicSetting {
+        has_effect: false,
+        ..key(name, help, kind, default)
+    }
+}
+
+/// The settings that Kafka 4.3 lists for every topic, with its ranges and defaults.
+#[rustfmt::skip]
+pub(crate) static KAFKA_SETTINGS: [TopicSetting; 14] = [
+    key(Throttle::Leader.replicas_name(),
+        "Replicas that send to moves at their broker's leader.replication.throttled.rate", Replicas, ""),
+    key(Throttle::Follower.replicas_name(),
+        "Replicas that moves fill at their broker's follower.replication.throttled.rate", Replicas, ""),
+    without_effect("file.delete.delay.ms",
+        "Has no effect: the node setting delete-grace says how long a deleted partition is kept", Millis(0..=LONG_MAX), "60000"),
+    without_effect("flush.messages", FLUSH, Count(1..=LONG_MAX), NEVER),
+    without_effect("flush.ms", FLUSH, Millis(0..=LONG_MAX), NEVER),
+    without_effect("index.interval.bytes", INDEX, Bytes(0..=INT_MAX), "4096"),
+    without_effect("local.retention.bytes", TIERED, Signed(-2..=i64::MAX), "-2"),
+    without_effect("local.retention.ms", TIERED, Signed(-2..=i64::MAX), "-2"),
+    without_effect("preallocate", "Has no effect: segments grow as they are written", Bool, "false"),
+    without_effect("remote.log.copy.disable", TIERED, Bool, "false"),
+    without_effect("remote.log.delete.on.disable", TIERED, Bool, "false"),
+    without_effect("remote.storage.enable", TIERED, Bool, "false"),
+    without_effect("segment.index.bytes", INDEX, Bytes(4..=INT_MAX), "10485760"),
+    without_effect("segment.jitter.ms", "Has no effect: segments are closed at segment.ms", Millis(0..=LONG_MAX), "0"),
 ];
 
-/// Finds such a setting by its name.
-pub(crate) fn find_other(
-    name: &str,
-) -> Option<&'static (&'static str, &'static str, &'static str)> {
-    OTHER_KAFKA_KEYS.iter().find(|(key, ..)| *key == name)
+/// Settings of other versions of Kafka, and its internal one. They are listed only for topics that set them.
+#[rustfmt::skip]
+pub(crate) static OLDER_AND_NEWER_SETTINGS: [TopicSetting; 7] = [
+    key(INTERNAL_SEGMENT_BYTES, "Replaces segment.bytes, for tests; at least 1 KiB is used",
+        Signed(i32::MIN as i64..=i32::MAX as i64), "1073741824"),
+    key(TIMESTAMP_DIFFERENCE, "The default of message.timestamp.before.max.ms and message.timestamp.after.max.ms",
+        Millis(0..=LONG_MAX), NEVER),
+    without_effect("errors.deadletterqueue.group.enable", "Has no effect: there are no share groups", Bool, "false"),
+    without_effect("message.downconversion.enable", "Has no effect: old clients always get their format", Bool, "true"),
+    without_effect("message.format.version", "Has no effect: records are always stored in format 2", Text, "3.0-IV1"),
+    without_effect("remote.copy.lag.bytes", TIERED, Signed(-1..=i64::MAX), "-1"),
+    without_effect("remote.copy.lag.ms", TIERED, Signed(-1..=i64::MAX), "0"),
+];
+
+/// Refuses a valid value of `config` on which its author would rely for the safety of records, although it has no effect.
+pub(crate) fn check_supported(
+    config: &BTreeMap<String, String>,
+    key: &str,
+    value: &str,
+) -> Result<(), String> {
+    let skips_sync = config
+        .get("durability")
+        .is_some_and(|mode| mode == "page-cache");
+
+    match (key, value) {
+        // Kafka refuses it too, unless the cluster has tiered storage.
+        ("remote.storage.enable", "true") => {
+            Err("there is no tiered storage: leave it out".to_owned())
+        }
+        ("flush.messages", "1") | ("flush.ms", "0") if skips_sync => Err(
+            "asks for a sync of every record, which durability=page-cache switches off: remove one of the two"
+                .to_owned(),
+        ),
+        _ => Ok(()),
+    }
 }

@@ -55,25 +55,117 @@ fn a_topic_has_no_retention_below_its_feature_level_and_keeps_that_above() {
     assert!(refused.reason.contains("set-feature 4"), "{refused}");
 }
 
+fn config(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
+    let pairs = pairs.iter();
+    pairs
+        .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
+        .collect()
+}
+
+/// The ends of the ranges in Kafka 4.3.1's `LogConfig`, and settings of earlier versions.
 #[test]
-fn settings_of_kafka_without_effect_are_refused() {
-    let requested = |key: &str, value: &str| {
-        let config = BTreeMap::from([(key.to_owned(), value.to_owned())]);
-        TopicSettings::requested(config, TopicSettings::NEWEST).map_err(|error| error.to_string())
-    };
-    let refused = requested("flush.messages", "1").unwrap_err();
-    assert!(refused.contains("durability=fsync"), "{refused}");
-    // Those that describe what happens anyway are not.
-    for (key, value) in [("preallocate", "false"), ("segment.jitter.ms", "0")] {
-        assert_eq!(requested(key, value), Ok(BTreeMap::new()));
+fn values_that_kafka_accepts_are_stored_and_listed_as_written() {
+    const INT_MAX: &str = "2147483647";
+    const LONG_MAX: &str = "9223372036854775807";
+    let cases: &[(&str, &[&str])] = &[
+        ("file.delete.delay.ms", &["0", LONG_MAX]),
+        ("flush.messages", &["1", LONG_MAX]),
+        ("flush.ms", &["0", LONG_MAX]),
+        ("follower.replication.throttled.replicas", &["", "*"]),
+        ("index.interval.bytes", &["0", INT_MAX]),
+        ("internal.segment.bytes", &["14", INT_MAX]),
+        ("leader.replication.throttled.replicas", &["1:2,0:1"]),
+        ("local.retention.bytes", &["-2", LONG_MAX]),
+        ("local.retention.ms", &["-2", LONG_MAX]),
+        ("max.message.bytes", &["0", INT_MAX]),
+        ("message.downconversion.enable", &["false"]),
+        ("message.format.version", &["2.8-IV1"]),
+        ("message.timestamp.before.max.ms", &["0", LONG_MAX]),
+        ("message.timestamp.difference.max.ms", &["0", LONG_MAX]),
+        ("min.insync.replicas", &["1", INT_MAX]),
+        ("preallocate", &["true"]),
+        ("remote.log.copy.disable", &["true"]),
+        ("remote.log.delete.on.disable", &["true"]),
+        ("remote.storage.enable", &["false"]),
+        ("retention.bytes", &["-9223372036854775808", LONG_MAX]),
+        ("segment.bytes", &["1048576", INT_MAX]),
+        ("segment.index.bytes", &["4", INT_MAX]),
+        ("segment.jitter.ms", &["0", LONG_MAX]),
+        ("segment.ms", &["1", LONG_MAX]),
+    ];
+
+    for (key, values) in cases {
+        for value in *values {
+            let level = TopicSettings::NEWEST;
+            let stored = TopicSettings::requested(config(&[(key, value)]), level).unwrap();
+            TopicSettings::parse(&stored, level).unwrap();
+
+            let listed: Vec<_> = TopicSettings::listed_by_kafka(&stored, level)
+                .filter(|(setting, ..)| setting.name == *key)
+                .map(|(_, value, is_set)| (value, is_set))
+                .collect();
+            assert_eq!(listed, [(*value, true)], "{key}");
+        }
     }
+}
+
+#[test]
+fn settings_without_effect_say_so_and_change_nothing() {
+    let empty = BTreeMap::new();
+    for (setting, default, _) in TopicSettings::listed_by_kafka(&empty, TopicSettings::NEWEST) {
+        let is_marked = setting.help.starts_with("Has no effect");
+        assert_eq!(is_marked, !setting.has_effect, "{}", setting.name);
+        assert_eq!(parse(setting.name, default), Ok(TopicSettings::default()));
+    }
+    assert_eq!(parse("flush.ms", "5"), Ok(TopicSettings::default()));
+}
+
+#[test]
+fn values_that_would_be_false_promises_are_refused() {
+    assert!(parse("remote.storage.enable", "true").is_err());
+
+    let with_page_cache = |key, value| {
+        let config = config(&[("durability", "page-cache"), (key, value)]);
+        TopicSettings::parse(&config, TopicSettings::NEWEST)
+    };
+    assert!(with_page_cache("flush.messages", "1").is_err());
+    assert!(with_page_cache("flush.ms", "0").is_err());
+    assert!(with_page_cache("flush.ms", "1000").is_ok());
+}
+
+#[test]
+fn unusual_values_of_kafka_have_their_meaning() {
+    let largest = parse("max.message.bytes", "2147483647").unwrap();
+    assert_eq!(largest.max_message_bytes, 64 << 20);
+    assert_eq!(
+        parse("retention.bytes", "-2").unwrap().retention_bytes,
+        None
+    );
+    let small = parse("internal.segment.bytes", "2048").unwrap();
+    assert_eq!(small.segment_bytes, 2048);
+
+    let config = config(&[
+        ("message.timestamp.difference.max.ms", "5"),
+        ("message.timestamp.after.max.ms", "7"),
+    ]);
+    let settings = TopicSettings::parse(&config, TopicSettings::NEWEST).unwrap();
+    assert_eq!(settings.timestamp_before_max_ms, 5);
+    assert_eq!(settings.timestamp_after_max_ms, 7);
+}
+
+#[test]
+fn requested_values_get_their_usual_spelling() {
+    let requested = |key: &str, value: &str| {
+        TopicSettings::requested(config(&[(key, value)]), TopicSettings::NEWEST)
+    };
+    let too_long = requested("message.format.version", &"x".repeat(40_000)).unwrap_err();
+    assert!(too_long.to_string().len() < 1_000);
     assert_eq!(
         requested("cleanup.policy", " , ").unwrap()["cleanup.policy"],
         ""
     );
     let unclean = "unclean.leader.election.enable";
     assert_eq!(requested(unclean, "True ").unwrap()[unclean], "true");
-    assert_eq!(requested("preallocate", "False"), Ok(BTreeMap::new()));
     let policy = requested("cleanup.policy", " compact, delete,compact").unwrap();
     assert_eq!(policy["cleanup.policy"], "compact,delete");
     // The node that applies the change judges these.
@@ -127,6 +219,10 @@ fn an_invalid_setting_is_named_in_the_error() {
         ("min.insync.replicas", "0"),
         ("segment.bytes", "x"),
         ("retention", "1"),
+        ("flush.messages", "0"),
+        ("preallocate", "yes"),
+        ("local.retention.ms", "-3"),
+        ("leader.replication.throttled.replicas", "*,0:1"),
         ("compression.type", "none"),
         ("compression.type", "brotli"),
     ] {

@@ -154,6 +154,26 @@ impl Topics<'_> {
         }
     }
 
+    /// The topic that [`Self::create`] would create now: with this node's defaults for the numbers of partitions and
+    /// replicas, which are then `Some`, and for its settings.
+    ///
+    /// # Errors
+    /// `INVALID_CONFIG`.
+    pub fn with_defaults(self, new: NewTopic) -> Result<NewTopic, RequestError> {
+        let gateway = self.gateway;
+        let mut config = gateway.config().topic_defaults.clone();
+        config.extend(new.config);
+
+        Ok(NewTopic {
+            partitions: new.partitions.or(Some(gateway.config().partitions)),
+            replication_factor: new
+                .replication_factor
+                .or_else(|| Some(gateway.default_replication_factor())),
+            config: gateway.requested(config)?,
+            ..new
+        })
+    }
+
     /// Creates a topic, and returns it as this node's image has it. With `validate_only`, it only checks whether
     /// the topic could be created, and returns `None`.
     ///
@@ -185,17 +205,14 @@ impl Topics<'_> {
         gateway.check_assignment_level(&new.assignment)?;
         let id = Uuid::new_v4();
         let topic_id = TopicId::from(id);
-        let mut config = gateway.config().topic_defaults.clone();
-        config.extend(new.config);
+        let new = self.with_defaults(new.clone())?;
         let command = Command::CreateTopic(CreateTopic {
             name,
             topic_id,
-            partitions: new.partitions.unwrap_or(gateway.config().partitions),
-            replication_factor: new
-                .replication_factor
-                .unwrap_or_else(|| gateway.default_replication_factor()),
+            partitions: new.partitions.unwrap_or_default(),
+            replication_factor: new.replication_factor.unwrap_or_default(),
             seed: id.as_u64_pair().0,
-            config: gateway.requested(config)?,
+            config: new.config,
             assignment: new.assignment,
         });
         self.to(Operation::Create)

@@ -38,6 +38,8 @@ pub struct Target {
 pub struct ReassignOptions {
     /// Does not check that the disks have room.
     pub force: bool,
+    /// Accepts new replicas on brokers that are down, as Kafka does. The move then waits for them.
+    pub allows_down: bool,
     /// Changes nothing.
     pub dry_run: bool,
     /// Refuses another number of replicas (KIP-860).
@@ -64,6 +66,22 @@ fn judge(image: &MetadataImage, change: &ReplicaChange) -> Reassigned {
         registration.flat_map(|it| it.nodes_before()).collect(),
         target,
     ))
+}
+
+/// Refuses a target that adds a replica on a broker that is down.
+fn check_targets_are_up(image: &MetadataImage, change: &ReplicaChange) -> Result<(), RequestError> {
+    let registration = image.partition(&change.partition);
+    for node in change.target.iter().flatten() {
+        let is_new = registration.is_some_and(|registration| !registration.has_replica(*node));
+        if is_new && image.broker(*node).is_some_and(|broker| broker.is_gone()) {
+            let message = format!("broker {node} is down: start it first");
+            return Err(RequestError::new(
+                ErrorCode::InvalidReplicaAssignment,
+                message,
+            ));
+        }
+    }
+    Ok(())
 }
 
 impl Replicas<'_> {
@@ -113,6 +131,13 @@ impl Replicas<'_> {
         });
         let changes: Vec<_> = known.collect();
         let mut outcomes: Vec<_> = changes.iter().map(|change| judge(&image, change)).collect();
+        if !options.allows_down {
+            for (outcome, change) in outcomes.iter_mut().zip(&changes) {
+                if let (Ok(_), Err(error)) = (&outcome, check_targets_are_up(&image, change)) {
+                    *outcome = Err(error);
+                }
+            }
+        }
         if !options.force && changes.iter().any(|change| change.target.is_some()) {
             let refusals = check_room(&image, &self.loads(&image).await, &changes);
             for (outcome, refusal) in outcomes.iter_mut().zip(refusals) {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use quorate_balance::{Loads, Outage, Pause, obstacles};
 use quorate_config::BalanceMode;
+use quorate_config::Throttle;
 use quorate_controller::gather_loads;
 use quorate_metadata::{BrokerMark, DiskState, MetadataImage, MoveReason, Registration};
 use quorate_types::words::{counted, grouped, plain};
@@ -127,6 +128,11 @@ fn move_waits_for(
     let Some(leader) = registration.leader else {
         return Some("the partition has no leader".to_owned());
     };
+    let throttled = |throttle: Throttle, node: NodeId| {
+        let rate = image.throttle(throttle, id, node)?;
+        let is_the_limit = rate < image.settings().move_bytes;
+        is_the_limit.then(|| format!("node {node} keeps to {}={rate}", throttle.name()))
+    };
     let why = |node: NodeId| match image.broker(node) {
         _ if !image.is_active(node) => Some(format!("node {node} is down")),
         Some(broker) if broker.disk != DiskState::HasSpace => {
@@ -136,12 +142,15 @@ fn move_waits_for(
             None => Some(format!(
                 "node {node} copies one partition at a time from node {leader}"
             )),
+            Some(_) if throttled(Throttle::Follower, node).is_some() => {
+                throttled(Throttle::Follower, node)
+            }
             // It has a window ahead of its limit, and holds back its last ack.
             Some(copy) if copy.bytes > 0 && copy.bytes >= loads.size(id, registration) => {
                 let limit = quorate_config::format_bytes(image.settings().move_bytes);
                 Some(format!("node {node} keeps to move-bytes={limit}"))
             }
-            Some(_) => None,
+            Some(_) => throttled(Throttle::Leader, leader),
         },
     };
     let lacking = registration

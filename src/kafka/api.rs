@@ -184,11 +184,46 @@ fn with_topics<'a, P>(topics: &'a [(&'a str, Vec<P>)]) -> Vec<(&'a str, &'a P)> 
     partitions.collect()
 }
 
+/// The id of a group that has or gets members.
+///
 /// # Errors
 /// `INVALID_GROUP_ID`.
 fn group_id(name: &str) -> Result<GroupId, RequestError> {
     let invalid = |error| RequestError::new(ErrorCode::InvalidGroupId, format!("{error}"));
     GroupId::new(name).map_err(invalid)
+}
+
+/// The id of a group that may only have offsets. As in Kafka, it can be empty.
+///
+/// # Errors
+/// `INVALID_GROUP_ID`.
+fn group_id_or_empty(name: &str) -> Result<GroupId, RequestError> {
+    let invalid = |error| RequestError::new(ErrorCode::InvalidGroupId, format!("{error}"));
+    GroupId::new_or_empty(name).map_err(invalid)
+}
+
+/// The keys that a request names more than once.
+fn duplicates<K: Ord + Clone>(keys: impl IntoIterator<Item = K>) -> BTreeSet<K> {
+    let mut seen = BTreeSet::new();
+    let keys = keys.into_iter();
+    keys.filter(|key| !seen.insert(key.clone())).collect()
+}
+
+/// Kafka's error for a topic or another resource that a request changes more than once.
+fn named_twice() -> RequestError {
+    let why = "the request names it more than once";
+    RequestError::new(ErrorCode::InvalidRequest, why)
+}
+
+/// Kafka's error for a change of a topic that the client has named: a topic with an illegal name does not exist, and
+/// neither does one that was deleted during the request.
+fn by_name(error: RequestError) -> RequestError {
+    match error.code {
+        ErrorCode::InvalidTopic | ErrorCode::UnknownTopicId => {
+            RequestError::new(ErrorCode::UnknownTopicOrPartition, error.message)
+        }
+        _ => error,
+    }
 }
 
 /// The code and the message of an outcome, for tools.

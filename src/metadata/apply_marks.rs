@@ -1,13 +1,14 @@
 //! Marks and removes brokers (OPS-12, OPS-43), and changes the settings of the cluster (OPS-29).
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use quorate_config::ClusterSettings;
+use quorate_config::{ClusterSettings, Throttle};
 use quorate_types::{BrokerEpoch, ErrorCode, NodeId};
 
 use crate::apply::PendingImage;
 use crate::broker::BrokerMark;
-use crate::cause::{Cause, Reason};
+use crate::cause::{Cause, Reason, truncated};
 use crate::command::Outcome;
 use crate::election::Unclean;
 use crate::event::{EventKind, EventSubject};
@@ -56,6 +57,9 @@ impl PendingImage<'_> {
         self.abort_transactions_of(node);
         self.image.brokers.remove(&node);
         self.image.transactions.settled.remove(&node);
+        for throttle in Throttle::ALL {
+            Arc::make_mut(&mut self.image.config).remove(&throttle.key(Some(node)));
+        }
         self.assign_shards();
         self.emit(node, EventKind::BrokerRemoved, "it has no replicas left");
         self.image.history.remove_broker(node);
@@ -80,6 +84,13 @@ impl PendingImage<'_> {
             }
             config.remove(key);
         }
+        for key in set.keys() {
+            if let Some((_, Some(node))) = Throttle::from_key(key)
+                && self.image.broker(node).is_none()
+            {
+                return refuse(format!("{key}: broker {node} does not exist"));
+            }
+        }
         config.extend(set.clone());
         self.image.settings = match ClusterSettings::parse(&config) {
             Ok(settings) => settings,
@@ -94,9 +105,11 @@ impl PendingImage<'_> {
     }
 }
 
-/// A change of settings as text.
+/// A change of settings as text. The history keeps it, so a long value such as a list of replicas is cut.
 pub(crate) fn describe_settings(set: &BTreeMap<String, String>, unset: &[String]) -> String {
-    let given = set.iter().map(|(key, value)| format!("{key}={value}"));
+    let given = set
+        .iter()
+        .map(|(key, value)| format!("{key}={}", truncated(value)));
     let defaults = unset.iter().map(|key| format!("{key} by default"));
     given.chain(defaults).collect::<Vec<_>>().join(", ")
 }

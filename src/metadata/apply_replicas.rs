@@ -47,7 +47,9 @@ impl MetadataImage {
                 Some(_) if target[..number].contains(node) => "is named twice",
                 Some(_) if registration.has_replica(*node) => continue,
                 Some(broker) if !broker.mark.stays() => "drains: undrain it first",
-                Some(broker) if broker.is_gone() => "is down: start it first",
+                // As in Kafka, a person's move can wait for its target.
+                Some(_) if change.reason == MoveReason::Asked => continue,
+                Some(broker) if broker.is_gone() => "is down",
                 Some(_) => continue,
             };
             let message = format!("broker {node} {wrong}");

@@ -249,7 +249,7 @@ impl PendingImage<'_> {
         let mut topic = old.clone();
         let level = self.image.feature_level;
         for key in &alter.unset {
-            if TopicSettings::names(level).all(|known| known != key) {
+            if !TopicSettings::is_known(key, level) {
                 let message = format!("{key}: {}", TopicSettings::unknown(level));
                 return Outcome::refused(ErrorCode::InvalidConfig, message);
             }

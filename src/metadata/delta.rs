@@ -50,7 +50,8 @@ impl Delta {
         if old.feature_level < MOVES_LEVEL && new.feature_level >= MOVES_LEVEL {
             delta.partitions.extend(new.partitions.keys());
         }
-        if old.settings.move_bytes != new.settings.move_bytes {
+        // `move-bytes` or a throttle may have changed.
+        if old.config != new.config {
             delta.partitions.extend(&new.moves);
         }
         delta.partitions.sort_unstable();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet, Vector};
 use quorate_auth::Security;
-use quorate_config::ClusterSettings;
+use quorate_config::{ClusterSettings, Throttle};
 use quorate_types::{
     ClusterId, DirectoryId, GroupEpoch, GroupId, GroupShard, NodeId, ProducerEpoch, ProducerId,
     RaftIndex, Timestamp, TopicId, TopicName, TopicPartition,
@@ -136,6 +136,12 @@ impl MetadataImage {
     /// The settings of the cluster that people have set.
     pub fn config(&self) -> &BTreeMap<String, String> {
         &self.config
+    }
+
+    /// The rate of one of Kafka's throttles in bytes a second, if it applies to the replica on `node` (OPS-30).
+    pub fn throttle(&self, throttle: Throttle, id: &TopicPartition, node: NodeId) -> Option<u64> {
+        let topic = self.topic(id.topic_id)?;
+        throttle.rate_for(&self.config, &topic.config, id.partition, node)
     }
 
     /// The partitions that move.

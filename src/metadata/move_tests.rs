@@ -146,7 +146,6 @@ fn wrong_targets_are_refused_with_the_broker() {
     };
     for (target, why) in [
         (&[1, 2, 9][..], "broker 9 does not exist"),
-        (&[1, 2, 4], "broker 4 is down"),
         (&[1, 2, 5], "broker 5 drains"),
         (&[1, 2, 2], "broker 2 is named twice"),
         (&[], "at least one"),
@@ -222,4 +221,47 @@ fn a_marked_broker_gives_up_its_roles_and_is_forgotten_when_it_is_empty() {
     );
     assert_eq!(code(cluster.join(1, 1, 11)), None);
     assert!(cluster.image.broker(node(1)).unwrap().takes_replicas());
+}
+
+#[test]
+fn only_a_person_may_choose_a_broker_that_is_down() {
+    let mut cluster = Cluster::of_six(3);
+    cluster.fence(4);
+    let mut change = ReplicaChange::asked(P0, Some(nodes(&[1, 2, 4])));
+    assert_eq!(cluster.image.check_change(&change), Ok(nodes(&[1, 2, 4])));
+
+    change.reason = crate::MoveReason::Balance;
+    let refusal = cluster.image.check_change(&change).unwrap_err();
+    assert_eq!(refusal.message, "broker 4 is down");
+}
+
+#[test]
+fn a_throttle_reaches_moving_partitions_and_goes_with_its_broker() {
+    let set_rate = |broker: u32| {
+        let key = format!("broker.{broker}.follower.replication.throttled.rate");
+        Command::AlterCluster {
+            set: [(key, "1000".to_owned())].into(),
+            unset: Vec::new(),
+        }
+    };
+    let mut cluster = Cluster::of_six(3);
+    let changes = vec![ReplicaChange::asked(P0, Some(nodes(&[1, 2, 4])))];
+    cluster.run(Command::AlterReplicas { changes });
+
+    let before = cluster.image.clone();
+    cluster.run(set_rate(9));
+    assert!(cluster.image.config().is_empty(), "there is no broker 9");
+    cluster.run(set_rate(6));
+    assert_eq!(
+        crate::Delta::between(&before, &cluster.image).partitions,
+        [P0]
+    );
+
+    cluster.run(mark(6, BrokerMark::Leaves));
+    let broker = cluster.image.broker(nodes(&[6])[0]).unwrap();
+    cluster.run(Command::ForgetBroker {
+        node: broker.node,
+        epoch: broker.epoch,
+    });
+    assert!(cluster.image.config().is_empty());
 }

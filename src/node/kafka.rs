@@ -90,7 +90,7 @@ pub(crate) async fn registered(
 type NamedSetting = (&'static str, fn(&NodeSettings) -> String, &'static str);
 
 /// What pages and tools ask a broker for.
-const BROKER_SETTINGS: [NamedSetting; 9] = [
+const BROKER_SETTINGS: [NamedSetting; 22] = [
     (
         "advertised.listeners",
         |settings| listeners(settings, |listener| &listener.advertise),
@@ -102,9 +102,34 @@ const BROKER_SETTINGS: [NamedSetting; 9] = [
         "Create a topic when a client asks for one that does not exist (`auto-create-topics`)",
     ),
     (
+        "broker.id",
+        |settings| settings.node_id.to_string(),
+        "The number of this node (`node-id`)",
+    ),
+    (
+        "compression.type",
+        |settings| topic_default(settings, "compression.type"),
+        "Codec of a new topic (`compression.type`)",
+    ),
+    (
         "default.replication.factor",
         |settings| settings.default_replication_factor.to_string(),
         "Replicas of a new topic (`default-replication-factor`)",
+    ),
+    (
+        "delete.topic.enable",
+        |_| true.to_string(),
+        "Topics can always be deleted",
+    ),
+    (
+        "group.max.session.timeout.ms",
+        |settings| settings.group_session_timeout_max.as_millis().to_string(),
+        "Longest session timeout of a member (`group-session-timeout-max`)",
+    ),
+    (
+        "group.min.session.timeout.ms",
+        |settings| settings.group_session_timeout_min.as_millis().to_string(),
+        "Shortest session timeout of a member (`group-session-timeout-min`)",
     ),
     (
         "listeners",
@@ -112,9 +137,34 @@ const BROKER_SETTINGS: [NamedSetting; 9] = [
         "Where this node listens for Kafka clients (`kafka-listen`)",
     ),
     (
+        "log.cleanup.policy",
+        |settings| topic_default(settings, "cleanup.policy"),
+        "What happens to old records of a new topic (`cleanup.policy`)",
+    ),
+    (
         "log.dirs",
         |settings| settings.data_dir.display().to_string(),
         "The data directory (`data-dir`)",
+    ),
+    (
+        "log.message.timestamp.type",
+        |settings| topic_default(settings, "message.timestamp.type"),
+        "Source of the timestamps in a new topic (`message.timestamp.type`)",
+    ),
+    (
+        "log.retention.bytes",
+        |settings| topic_default(settings, "retention.bytes"),
+        "Size that a partition of a new topic keeps (`retention.bytes`)",
+    ),
+    (
+        "log.retention.ms",
+        |settings| topic_default(settings, "retention.ms"),
+        "How long a new topic keeps records (`retention.ms`)",
+    ),
+    (
+        "log.segment.bytes",
+        |settings| topic_default(settings, "segment.bytes"),
+        "Size of the segments of a new topic (`segment.bytes`)",
     ),
     (
         "message.max.bytes",
@@ -135,6 +185,21 @@ const BROKER_SETTINGS: [NamedSetting; 9] = [
         "num.partitions",
         |settings| settings.num_partitions.to_string(),
         "Partitions of a new topic (`num-partitions`)",
+    ),
+    (
+        "offsets.retention.minutes",
+        |settings| (settings.offsets_retention.as_secs() / 60).to_string(),
+        "How long a group without members keeps its offsets (`offsets-retention`)",
+    ),
+    (
+        "transaction.max.timeout.ms",
+        |settings| settings.transaction_timeout_max.as_millis().to_string(),
+        "Longest timeout of a transaction (`transaction-timeout-max`)",
+    ),
+    (
+        "unclean.leader.election.enable",
+        |settings| topic_default(settings, "unclean.leader.election.enable"),
+        "Whether a new topic allows unclean elections (`unclean.leader.election.enable`)",
     ),
 ];
 

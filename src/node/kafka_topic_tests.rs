@@ -129,8 +129,9 @@ pub(crate) async fn settings_of_other_clusters(client: &mut KafkaClient) {
     for (key, operation, value, expected) in [
         ("remote.storage.enable", DELETE, None, Ok("delete")),
         ("preallocate", SET, Some("false"), Ok("delete")),
-        ("preallocate", SET, Some("true"), Err(())),
+        ("remote.storage.enable", SET, Some("true"), Err(())),
         (policy, APPEND, Some("compact"), Ok("delete,compact")),
+        (policy, APPEND, Some("delete"), Ok("delete,compact")),
         (policy, SUBTRACT, Some("delete"), Ok("compact")),
         (policy, SUBTRACT, Some("compact"), Ok("")),
         (policy, SET, Some(" compact, delete"), Ok("compact,delete")),

@@ -211,7 +211,9 @@ fn print_settings(topic: &v1::TopicDescription, all: bool) -> Outcome {
         return output::line("all settings have their defaults; `topic describe --all` shows them");
     }
     let source = |setting: &v1::TopicSetting| {
-        if setting.is_set {
+        if setting.has_no_effect {
+            "topic (has no effect)".to_owned()
+        } else if setting.is_set {
             "topic".to_owned()
         } else {
             "default".to_owned()
@@ -291,7 +293,12 @@ fn as_json(topic: &v1::TopicDescription) -> Value {
         "partitions": partitions,
         "config": topic.config,
         "settings": topic.settings.iter().map(|setting| {
-            json!({ "name": setting.name, "value": setting.value, "is_set": setting.is_set })
+            json!({
+                "name": setting.name,
+                "value": setting.value,
+                "is_set": setting.is_set,
+                "has_no_effect": setting.has_no_effect,
+            })
         }).collect::<Vec<_>>(),
     })
 }

@@ -16,6 +16,8 @@ use crate::record_codec::{read_int, read_long, skip};
 pub struct RecordSummary {
     /// The highest timestamp; −1 if no record has one. Producers get it wrong in the header.
     pub max_timestamp: Timestamp,
+    /// The lowest timestamp; `None` if no record has one.
+    pub min_timestamp: Option<Timestamp>,
     /// Whether each record has a key.
     pub has_all_keys: bool,
 }
@@ -50,6 +52,7 @@ fn check_body(
     const LENGTH: BatchError = BatchError::Records("a record has another length than its fields");
     let mut summary = RecordSummary {
         max_timestamp: Timestamp::from_millis(-1),
+        min_timestamp: None,
         has_all_keys: true,
     };
     let mut left = limit;
@@ -95,6 +98,9 @@ impl RecordSummary {
         let base = header.base_timestamp.millis();
         let time = Timestamp::from_millis(base.wrapping_add(read_long(record)?));
         self.max_timestamp = self.max_timestamp.max(time);
+        if time.millis() != -1 && self.min_timestamp.is_none_or(|lowest| time < lowest) {
+            self.min_timestamp = Some(time);
+        }
         if i64::from(read_int(record)?) != i64::from(number) {
             return Err(BatchError::Records("the offsets are not 0, 1, 2 and so on"));
         }

@@ -1,5 +1,5 @@
 //! The pace of the copies that moves add (OPS-9). A copy holds back its acks, and so its leader's next batches, until all
-//! copies of its node are within `move-bytes` a second.
+//! copies of its node are within `move-bytes` a second. Kafka's throttles can slow it further, on both sides (OPS-30).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -43,6 +43,10 @@ pub struct NodeCounters {
     /// The next id of a subscription or a replica. None is used twice.
     next_id: AtomicU64,
     copy_budget: Mutex<CopyBudget>,
+    /// What the throttled replicas have used of this node's `follower.replication.throttled.rate`.
+    follower_budget: Mutex<CopyBudget>,
+    /// The same for `leader.replication.throttled.rate`.
+    leader_budget: Mutex<CopyBudget>,
 }
 
 impl NodeCounters {
@@ -51,6 +55,8 @@ impl NodeCounters {
         Arc::new(Self {
             next_id: AtomicU64::new(first_id),
             copy_budget: Mutex::default(),
+            follower_budget: Mutex::default(),
+            leader_budget: Mutex::default(),
         })
     }
 
@@ -98,6 +104,13 @@ impl CopyPace {
             let mut budget = node.copy_budget.lock();
             budget.charge(batches.bytes.len(), view.move_bytes, now)
         });
+
+        // A throttle holds even if the copy never catches up, as in Kafka.
+        if let Some(rate) = view.throttles.follower {
+            let mut budget = node.follower_budget.lock();
+            let paid_at = budget.charge(batches.bytes.len(), rate, now);
+            self.held_until = self.held_until.max(Some(paid_at));
+        }
     }
 
     fn note_lag(&mut self, end: Offset, high_watermark: Offset, now: Duration) {
@@ -111,7 +124,10 @@ impl CopyPace {
 
     /// Ends the wait if the limit has changed, and begins the count of [`PATIENCE`] anew if the copy has waited for space.
     pub(crate) fn on_view(&mut self, old: &PartitionView, new: &PartitionView) {
-        if old.move_bytes != new.move_bytes || old.has_disk_space != new.has_disk_space {
+        if old.move_bytes != new.move_bytes
+            || old.throttles != new.throttles
+            || old.has_disk_space != new.has_disk_space
+        {
             *self = Self {
                 held_until: self.held_until.map(|_| Duration::ZERO),
                 ..Self::default()
@@ -135,5 +151,57 @@ impl CopyPace {
             self.held_until = None;
         }
         !self.is_holding()
+    }
+}
+
+/// When a leader may send to an added copy again, under `leader.replication.throttled.rate` (OPS-30).
+#[derive(Debug, Default)]
+pub(crate) struct SendPace {
+    /// Bytes a second for all throttled replicas that this node leads; `None` if this one is not throttled.
+    rate: Option<u64>,
+    /// Bytes that were sent and not yet counted in the node's budget.
+    uncharged_bytes: usize,
+    /// When the bytes that were counted are within the rate.
+    held_until: Option<Duration>,
+}
+
+impl SendPace {
+    /// Ends the wait if it is over, or if the rate has changed.
+    pub(crate) fn update(&mut self, rate: Option<u64>, now: Duration) {
+        if rate != self.rate {
+            *self = Self {
+                rate,
+                ..Self::default()
+            };
+        }
+        self.held_until.take_if(|until| *until <= now);
+    }
+
+    /// Notes batches that were sent from below the high watermark.
+    pub(crate) fn on_sent(&mut self, bytes: usize) {
+        if self.rate.is_some() {
+            self.uncharged_bytes += bytes;
+        }
+    }
+
+    /// Counts the batches that were sent in the node's budget, and waits until they are within the rate.
+    pub(crate) fn charge(&mut self, node: &NodeCounters, now: Duration) {
+        let bytes = std::mem::take(&mut self.uncharged_bytes);
+        if let Some(rate) = self.rate
+            && bytes > 0
+        {
+            let paid_at = node.leader_budget.lock().charge(bytes, rate, now);
+            self.held_until = Some(paid_at.max(now));
+        }
+    }
+
+    /// Whether batches below the high watermark must wait.
+    pub(crate) fn is_holding(&self) -> bool {
+        self.uncharged_bytes > 0 || self.held_until.is_some()
+    }
+
+    /// When the wait ends.
+    pub(crate) fn due_at(&self) -> Option<Duration> {
+        self.held_until
     }
 }

@@ -36,7 +36,11 @@ impl<F: Faults> ReplicaLeader<F> {
             // A follower with a slow disk may join the ISR again.
             let slow_until = follower.slow_at.map(|at| at + timing.replica_lag_time_max);
             let returns = slow_until.filter(|at| *at > cx.now);
-            positions.into_iter().chain(lags).chain(returns).min()
+            let throttled = current.and_then(|subscription| subscription.pace.due_at());
+            [positions, lags, returns, throttled]
+                .into_iter()
+                .flatten()
+                .min()
         });
         let registration = &self.view.registration;
         let minimum = registration.effective_min_isr(&self.view.settings);

@@ -385,6 +385,12 @@ pub enum ProduceError {
         ahead_ms: u64,
         limit_ms: u64,
     },
+    /// A record's timestamp is too far behind the leader's clock.
+    #[error(
+        "a record's time, {time_ms}, is more than {limit_ms} ms in the past \
+         (message.timestamp.before.max.ms); times are milliseconds since 1970"
+    )]
+    TimestampTooOld { time_ms: i64, limit_ms: u64 },
     /// The sequence leaves a gap.
     #[error("sequence {got} leaves a gap: expected {expected}")]
     OutOfOrderSequence { expected: Sequence, got: Sequence },
@@ -465,7 +471,9 @@ impl ProduceError {
             Self::Throttled => ErrorCode::ThrottlingQuotaExceeded,
             Self::TooLarge { .. } => ErrorCode::MessageTooLarge,
             Self::InvalidRecord(_) => ErrorCode::InvalidRecord,
-            Self::InvalidTimestamp { .. } => ErrorCode::InvalidTimestamp,
+            Self::InvalidTimestamp { .. } | Self::TimestampTooOld { .. } => {
+                ErrorCode::InvalidTimestamp
+            }
             Self::OutOfOrderSequence { .. } => ErrorCode::OutOfOrderSequenceNumber,
             Self::DuplicateSequence { .. } => ErrorCode::DuplicateSequenceNumber,
             Self::UnknownProducer { .. } => ErrorCode::UnknownProducerId,

@@ -11,6 +11,7 @@ use quorate_types::{
     Timestamp,
 };
 
+use crate::copying::SendPace;
 use crate::divergence::{History, find_divergence, lacks_replaced_records, source_clean_end};
 use crate::events::{Action, Context, Peer, ProposalId, ReadPermit, RequestId, StreamId, Timing};
 use crate::messages::{
@@ -43,6 +44,7 @@ pub(crate) struct Subscription {
     pub(crate) is_reading: bool,
     pub(crate) sent_high_watermark: Offset,
     pub(crate) last_sent: Duration,
+    pub(crate) pace: SendPace,
     /// The log start that the follower knows.
     pub(crate) sent_log_start: Offset,
     /// When it began. A beat confirms it only if it was sent later.
@@ -84,6 +86,7 @@ impl Subscription {
             is_reading: false,
             sent_high_watermark: Offset::ZERO,
             last_sent: now,
+            pace: SendPace::default(),
             sent_log_start: log.log_start(),
             since: now,
             full_disk: subscribe.full_disk,

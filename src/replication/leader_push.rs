@@ -7,6 +7,7 @@ use quorate_log::{Compacted, Damage, Dir, LogSlice, PartitionLog, ReadError};
 use quorate_types::{ErrorCode, Faults, LeaderEpoch, Offset, TopicPartition};
 use tracing::error;
 
+use crate::copying::NodeCounters;
 use crate::events::{Action, Context, ReadDone, ReadPermit, ReadTicket, StreamId, Timing};
 use crate::leader::{Follower, MessageInFlight, ReplicaLeader, Subscription};
 use crate::messages::{Batches, Heartbeat, LeaderMessage, OutOfRange, SubscriptionError};
@@ -22,6 +23,7 @@ impl<F: Faults> ReplicaLeader<F> {
         partition: TopicPartition,
         log: &PartitionLog<D>,
         timing: &Timing,
+        counters: &NodeCounters,
         out: &mut Vec<Action<D>>,
     ) {
         let horizon = self.view.registration.tombstone_horizon;
@@ -32,7 +34,14 @@ impl<F: Faults> ReplicaLeader<F> {
             let lacks_tombstones = subscription.lacks_tombstones::<F>(horizon);
             if subscription.next >= log.start().batch && !lacks_tombstones {
                 let is_paced = self.view.registration.is_added_copy(*node);
+                let rate = if is_paced {
+                    self.view.throttles.leader
+                } else {
+                    None
+                };
+                subscription.pace.update(rate, cx.now);
                 subscription.push(cx, partition, log, timing, is_paced, out);
+                subscription.pace.charge(counters, cx.now);
                 continue;
             }
             // R15: this follower must begin anew.
@@ -165,6 +174,8 @@ impl Subscription {
             && !self.is_reading
             && self.bytes_in_flight < timing.window_bytes
             && free_bytes > 0
+            // Produces may wait for records above the high watermark, so no throttle delays those (R2).
+            && !(self.pace.is_holding() && self.next < log.high_watermark())
         {
             let reader = log.reader();
             let cached = reader.read_cached(self.next, up_to, max);
@@ -208,6 +219,9 @@ impl Subscription {
             source_clean_end: Offset::ZERO,
             ..known
         });
+        if from < log.high_watermark() {
+            self.pace.on_sent(bytes.len());
+        }
         self.next = to;
         self.in_flight.push_back(MessageInFlight {
             end: to,

@@ -82,4 +82,4 @@ pub use reads::{ReadHistory, ReadView, Readable};
 pub use replica::Replica;
 pub use settlement::Settlement;
 pub use tenure::Tenure;
-pub use view::PartitionView;
+pub use view::{MoveThrottles, PartitionView};

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_config::Throttle;
 use quorate_metadata::{AddPartitions, Command, DiskReport, DiskState, ReplicaChange};
 use quorate_types::{Acks, Offset, PartitionId, TopicPartition};
 
@@ -88,6 +89,83 @@ fn a_copy_keeps_the_limit_and_waits_for_space_while_producers_go_on() {
     limit(&mut cluster, 1 << 30);
     report(&mut cluster, DiskState::HasSpace);
     assert_eq!(cluster.isr(), [1, 2, 3]);
+}
+
+/// Sets the rate of one of Kafka's throttles for a broker, in batches a second, or removes it.
+fn set_rate(cluster: &mut Cluster, throttle: Throttle, broker: u32, batches: Option<usize>) {
+    let key = throttle.key(Some(node(broker)));
+    let batch_bytes = crate::test_cluster::batch(0, None).size();
+    cluster.apply(match batches {
+        Some(batches) => Command::AlterCluster {
+            set: [(key, (batches * batch_bytes).to_string())].into(),
+            unset: Vec::new(),
+        },
+        None => Command::AlterCluster {
+            set: [].into(),
+            unset: vec![key],
+        },
+    });
+}
+
+/// How many batches node 3 copies in the next five seconds.
+fn copied_in_five_seconds(cluster: &mut Cluster) -> u64 {
+    let before = copied(cluster);
+    cluster.pass(SECOND * 5);
+    copied(cluster) - before
+}
+
+#[test]
+fn a_throttle_slows_a_listed_copy_and_leaves_move_bytes_in_force() {
+    for (throttle, list, broker) in [
+        (Throttle::Leader, "leader.replication.throttled.replicas", 1),
+        (
+            Throttle::Follower,
+            "follower.replication.throttled.replicas",
+            3,
+        ),
+    ] {
+        let mut cluster = copying(250);
+        let assert_pace = |cluster: &mut Cluster, expected: u64, what: &str| {
+            let batches = copied_in_five_seconds(cluster);
+            assert!(batches.abs_diff(expected) <= 3, "{list}, {what}: {batches}");
+        };
+
+        set_rate(&mut cluster, throttle, broker, Some(2));
+        cluster.set_topic(list, "0:2");
+        assert_pace(&mut cluster, 50, "another replica is listed");
+
+        cluster.set_topic(list, &format!("0:{broker}"));
+        assert_pace(&mut cluster, 10, "listed");
+        let request = cluster.produce(1, 0, Acks::All, None);
+        assert_eq!(cluster.offset(request), 250, "producers do not wait");
+
+        set_rate(&mut cluster, throttle, broker, Some(1_000));
+        assert_pace(&mut cluster, 50, "a rate above move-bytes");
+
+        set_rate(&mut cluster, throttle, broker, Some(0));
+        assert_pace(&mut cluster, 0, "a rate of 0");
+
+        set_rate(&mut cluster, throttle, broker, None);
+        assert_pace(&mut cluster, 50, "removed");
+    }
+}
+
+/// Kafka's tool sets both throttles to the same rate. Their delays must not add up.
+#[test]
+fn both_throttles_together_keep_their_rate_even_if_the_copy_falls_behind() {
+    let mut cluster = copying(20);
+    cluster.set_topic("leader.replication.throttled.replicas", "*");
+    cluster.set_topic("follower.replication.throttled.replicas", "*");
+    set_rate(&mut cluster, Throttle::Leader, 1, Some(2));
+    set_rate(&mut cluster, Throttle::Follower, 3, Some(2));
+
+    for _ in 0..4 {
+        for _ in 0..15 {
+            cluster.produce(1, 0, Acks::All, None);
+        }
+        let batches = copied_in_five_seconds(&mut cluster);
+        assert!(batches.abs_diff(10) <= 2, "{batches}");
+    }
 }
 
 #[test]

@@ -325,7 +325,7 @@ impl<D: Dir> Replica<D> {
                     leader.acknowledge(&self.log, out);
                 }
                 leader.settle_start(&self.log);
-                leader.push(cx, self.id, &self.log, &self.timing, out);
+                leader.push(cx, self.id, &self.log, &self.timing, &self.counters, out);
             }
             Role::Follower(follower) => {
                 follower.ack_if_due(cx, self.id, &self.log, &self.timing, out);

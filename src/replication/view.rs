@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_config::TopicSettings;
+use quorate_config::{Throttle, TopicSettings};
 use quorate_metadata::{BrokerState, DiskState, MOVES_LEVEL, MetadataImage, Registration};
 use quorate_types::{BrokerEpoch, NodeId, RaftIndex, TopicPartition};
 
@@ -26,10 +26,21 @@ pub struct PartitionView {
     pub brokers: Vec<(NodeId, BrokerEpoch, BrokerState)>,
     /// `move-bytes`: bytes a second for all copies that moves add to this broker.
     pub move_bytes: u64,
+    /// Kafka's throttles for the partition's move.
+    pub throttles: MoveThrottles,
     /// Whether twice the reserve of this broker's disk is free (R19).
     pub has_disk_space: bool,
     /// Whether the cluster's feature level lists copies (OPS-8).
     pub lists_copies: bool,
+}
+
+/// The rates of Kafka's throttles that apply to the move of a partition, in bytes a second and at least 1 (OPS-30).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct MoveThrottles {
+    /// The rate of the partition's leader, if its replica is throttled.
+    pub leader: Option<u64>,
+    /// The rate of this broker, if its replica is throttled as a follower.
+    pub follower: Option<u64>,
 }
 
 impl PartitionView {
@@ -53,6 +64,13 @@ impl PartitionView {
             .filter_map(|replica| registered(replica.node))
             .map(|broker| (broker.node, broker.epoch, broker.state))
             .collect();
+        let throttles = match (&registration.moving, registration.leader) {
+            (Some(_), Some(leader)) => MoveThrottles {
+                leader: image.throttle(Throttle::Leader, id, leader),
+                follower: image.throttle(Throttle::Follower, id, me),
+            },
+            _ => MoveThrottles::default(),
+        };
         Some(Self {
             applied: image.applied().index,
             registration,
@@ -62,6 +80,7 @@ impl PartitionView {
             serving,
             brokers,
             move_bytes: image.settings().move_bytes,
+            throttles,
             has_disk_space: registered(me).is_some_and(|it| it.disk == DiskState::HasSpace),
             lists_copies: image.feature_level() >= MOVES_LEVEL,
         })

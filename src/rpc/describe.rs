@@ -55,6 +55,7 @@ pub(crate) fn topic(caller: &Caller, image: &MetadataImage, topic: &Topic) -> v1
                 name: setting.name.to_owned(),
                 value: value.to_owned(),
                 is_set,
+                has_no_effect: !setting.has_effect,
             })
             .collect(),
     }

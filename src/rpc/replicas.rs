@@ -1,5 +1,6 @@
 //! The `Replicas` service: moves, marks of brokers, and the settings of the cluster.
 
+use quorate_config::Throttle;
 use quorate_gateway::{ReassignOptions, Reassigned, Target};
 use quorate_insight::{Drain, MoveProgress};
 use quorate_metadata::{BrokerMark, MetadataImage, ReplicaChange};
@@ -96,6 +97,7 @@ impl Replicas for Edge {
         let targets: Vec<_> = each.collect();
         let options = ReassignOptions {
             force: asked.force,
+            allows_down: false,
             dry_run: asked.dry_run,
             keeps_factor: false,
         };
@@ -255,8 +257,18 @@ impl Replicas for Edge {
                 is_set: image.config().contains_key(name),
                 help: help.to_owned(),
             });
+        // Kafka's tools may leave throttles behind, so people must be able to see them.
+        let throttles = image.config().iter().filter_map(|(name, value)| {
+            let (throttle, _) = Throttle::from_key(name)?;
+            Some(v1::ClusterSetting {
+                name: name.clone(),
+                value: value.clone(),
+                is_set: true,
+                help: throttle.help().to_owned(),
+            })
+        });
         Ok(Response::new(v1::ClusterSettingsResponse {
-            settings: settings.into(),
+            settings: settings.into_iter().chain(throttles).collect(),
         }))
     }
 

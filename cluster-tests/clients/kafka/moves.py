@@ -409,10 +409,13 @@ def kafka_tool():
         def with_plan(replicas, *arguments):
             return tool("--reassignment-json-file", plan_file(folder, "data", {0: replicas}), *arguments)
 
-        def limit():
-            return ask("cluster", "set")["move-bytes"]
+        def rates():
+            """The rates of the throttles that are set. The tool must leave `move-bytes` alone."""
+            settings = ask("cluster", "set")
+            assert settings["move-bytes"] == "200MiB"
+            return {value for name, value in settings.items() if name.endswith("replication.throttled.rate")}
 
-        quorate("cluster", "set", "balance=off")
+        quorate("cluster", "set", "balance=off", "move-bytes=200MiB")
         create("data", 1)
         quorate("partition", "reassign", "data", "--to", "1,2,3", "--wait")
         write(cluster, "data", 40)
@@ -422,18 +425,18 @@ def kafka_tool():
         target = json.loads(proposed)["partitions"][0]["replicas"]
         assert sorted(target) == [2, 3, 4], proposed
         expect(with_plan(target, "--execute", "--throttle", "102400"), "Successfully started")
-        assert limit() == "100KiB"
+        assert rates() == {"102400"}
         expect(tool("--list"), "data-0", "adding: 4", "removing: 1")
         expect(with_plan(target, "--verify"), "still in progress")
         expect(with_plan([5, 2, 3], "--execute", "--additional"), "Successfully started")
         expect(tool("--list"), "adding: 5")
         expect(with_plan([5, 2, 3], "--cancel"), "Successfully cancelled")
-        assert partitions("data")[0]["replicas"] == [1, 2, 3] and limit() == "64MiB"
+        assert partitions("data")[0]["replicas"] == [1, 2, 3] and not rates()
         expect(with_plan(target, "--execute", "--throttle", str(50 * MIB)), "Successfully started")
         until("the end of the move", lambda: not moves())
         expect(with_plan(target, "--verify"), "is completed", "Clearing broker-level throttles")
         expect(tool("--list"), "No partition reassignments found")
-        assert partitions("data")[0]["replicas"] == target and limit() == "64MiB"
+        assert partitions("data")[0]["replicas"] == target and not rates()
         check_logs(cluster, ["data"])
 
 

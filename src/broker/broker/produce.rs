@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_config::TopicSettings;
 use quorate_record::{Batch, BatchError, RecordSummary};
 use quorate_replication::{ProduceError, Produced};
-use quorate_types::{Acks, TopicPartition};
+use quorate_types::{Acks, Timestamp, TimestampType, TopicPartition};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, timeout};
 
@@ -171,6 +172,7 @@ impl Broker {
             let why = "a record has no key, but the topic is compacted (cleanup.policy)";
             return Err(ProduceError::InvalidRecord(why.to_owned()));
         }
+        check_age(&topic.settings, found.min_timestamp)?;
         let codec = topic
             .settings
             .compression
@@ -220,6 +222,22 @@ impl Broker {
             .map_err(|_panicked| ProduceError::LeadershipLost)?;
         done.map_err(|error| invalid(&error))
     }
+}
+
+/// Refuses a batch whose oldest record is older than `message.timestamp.before.max.ms` allows (KIP-937).
+fn check_age(settings: &TopicSettings, oldest: Option<Timestamp>) -> Result<(), ProduceError> {
+    let limit_ms = settings.timestamp_before_max_ms;
+    let Some(oldest) = oldest else {
+        return Ok(());
+    };
+
+    let age_ms = Timestamp::now().millis().saturating_sub(oldest.millis());
+    let is_too_old = u64::try_from(age_ms).is_ok_and(|age_ms| age_ms > limit_ms);
+    if is_too_old && settings.timestamp_type == TimestampType::CreateTime {
+        let time_ms = oldest.millis();
+        return Err(ProduceError::TimestampTooOld { time_ms, limit_ms });
+    }
+    Ok(())
 }
 
 fn invalid(error: &BatchError) -> ProduceError {

@@ -1,18 +1,19 @@
-//! IncrementalAlterConfigs changes single settings of topics, and the throttle of moves. AlterConfigs, its predecessor, replaces all of them.
+//! IncrementalAlterConfigs changes single settings of topics, and the throttles of brokers (OPS-30). AlterConfigs, its
+//! predecessor, replaces all settings of a resource.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kafka_protocol::messages::alter_configs_response::AlterConfigsResourceResponse as AllAltered;
 use kafka_protocol::messages::incremental_alter_configs_response::AlterConfigsResourceResponse;
 use kafka_protocol::messages::{AlterConfigsResponse, IncrementalAlterConfigsResponse};
-use quorate_auth::{Operation, Resource};
-use quorate_config::{ClusterSettings, TopicSetting, list_items};
+use kafka_protocol::protocol::StrBytes;
+use quorate_auth::Operation;
+use quorate_config::{Throttle, TopicSetting, list_items};
 use quorate_gateway::TopicKey;
-use quorate_types::{ErrorCode, RequestError};
+use quorate_types::{ErrorCode, NodeId, RequestError};
 
-use crate::api::describe_configs::{BROKER, TOPIC};
-use crate::api::text;
-use crate::errors::{self, ErrorsOf, NONE};
+use crate::api::describe_configs::{BROKER, TOPIC, resource_of};
+use crate::api::{by_name, duplicates, named_twice, outcome, text};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
@@ -23,54 +24,23 @@ const DELETE: i8 = 1;
 const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;
 
-/// Two lists of replicas, which are always empty here.
-const THROTTLED: &str = ".replication.throttled.replicas";
-
-/// The settings of brokers with which Kafka's tool throttles moves. They set `move-bytes` for the whole cluster.
-const THROTTLES: [&str; 2] = [
-    "leader.replication.throttled.rate",
-    "follower.replication.throttled.rate",
-];
-/// The tool also sets and deletes this one. It has no effect, because a node has one log directory.
-const DIRECTORY_THROTTLE: &str = "replica.alter.log.dirs.io.max.bytes.per.second";
-
+/// The changes of one topic or broker.
 struct Alteration<'a> {
     kind: i8,
     name: &'a str,
-    set: BTreeMap<String, String>,
-    unset: Vec<String>,
-    /// A setting with an operation that it does not have.
-    refused: Option<&'a str>,
+    changes: Vec<Change<'a>>,
+    /// Whether all settings that are not named return to their defaults.
+    replaces_all: bool,
 }
 
-/// The value of a setting that is a list, after items were added or removed; `None` if it is no list.
-fn alter_list(
-    session: &Session,
-    name: &str,
-    key: &str,
+struct Change<'a> {
+    key: &'a str,
     operation: i8,
-    list: &str,
-) -> Option<String> {
-    let default = match TopicSetting::find(key) {
-        Some(setting) => setting.kind.is_list().then_some(setting.default),
-        None => key.ends_with(THROTTLED).then_some(""),
-    }?;
-    let topic = session
-        .caller
-        .topics()
-        .to(Operation::AlterConfigs)
-        .known(TopicKey::Name(name));
-    let config = topic.map(|known| known.config).unwrap_or_default();
-    let before = list_items(config.get(key).map_or(default, String::as_str));
-    let items = list_items(list);
-    let after = before.iter().filter(|item| !items.contains(item)).copied();
-    Some(
-        match operation {
-            APPEND => after.chain(items.iter().copied()).collect::<Vec<_>>(),
-            _ => after.collect(),
-        }
-        .join(","),
-    )
+    value: Option<&'a str>,
+}
+
+fn invalid_request(why: impl Into<String>) -> RequestError {
+    RequestError::new(ErrorCode::InvalidRequest, why.into())
 }
 
 pub(crate) async fn handle_incremental(
@@ -78,58 +48,33 @@ pub(crate) async fn handle_incremental(
     version: i16,
     mut request: Reader<'_>,
 ) -> Decoded<Body> {
-    // The changes of lists begin with the present settings, and a right may be new.
-    session.caller.fresh_metadata().await;
-    let resources = request.structs(|resource| {
-        let (kind, name) = (resource.i8()?, resource.string()?);
-        let changes = resource
-            .structs(|change| Ok((change.string()?, change.i8()?, change.nullable_string()?)))?;
-        let (mut set, mut unset) = (BTreeMap::new(), Vec::new());
-        let mut refused = None;
-        for (key, operation, requested) in changes {
-            let to_set = match (operation, requested) {
-                (SET | DELETE, None) | (DELETE, _) => {
-                    // As in Kafka, one that nobody knows can be deleted: MirrorMaker 2 does so.
-                    if kind == BROKER || TopicSetting::find(key).is_some() {
-                        unset.push(key.to_owned());
-                    }
-                    continue;
-                }
-                (APPEND | SUBTRACT, Some(items)) => {
-                    alter_list(session, name, key, operation, items)
-                }
-                (_, value) => value.filter(|_| operation == SET).map(str::to_owned),
-            };
-            match to_set {
-                Some(value) => {
-                    set.insert(key.to_owned(), value);
-                }
-                None => refused = Some(key),
-            }
-        }
+    let alterations = request.structs(|resource| {
         Ok(Alteration {
-            kind,
-            name,
-            set,
-            unset,
-            refused,
+            kind: resource.i8()?,
+            name: resource.string()?,
+            changes: resource.structs(|change| {
+                Ok(Change {
+                    key: change.string()?,
+                    operation: change.i8()?,
+                    value: change.nullable_string()?,
+                })
+            })?,
+            replaces_all: false,
         })
     })?;
     let validate_only = request.bool()?;
     request.tags()?;
-    let mut results = Vec::with_capacity(resources.len());
-    for resource in resources {
-        let (kind, name) = (resource.kind, text(resource.name));
-        let (code, message) = alter(session, resource, validate_only).await;
-        results.push(
-            AlterConfigsResourceResponse::default()
-                .with_resource_type(kind)
-                .with_resource_name(name)
-                .with_error_code(code)
-                .with_error_message(message.as_deref().map(text)),
-        );
-    }
-    let response = IncrementalAlterConfigsResponse::default().with_responses(results);
+
+    let outcomes = alter_all(session, &alterations, validate_only).await;
+    let results = alterations.iter().zip(outcomes);
+    let results = results.map(|(alteration, (code, message))| {
+        AlterConfigsResourceResponse::default()
+            .with_resource_type(alteration.kind)
+            .with_resource_name(text(alteration.name))
+            .with_error_code(code)
+            .with_error_message(message)
+    });
+    let response = IncrementalAlterConfigsResponse::default().with_responses(results.collect());
     Ok(Body::of(&response, version))
 }
 
@@ -138,119 +83,208 @@ pub(crate) async fn handle_all(
     version: i16,
     mut request: Reader<'_>,
 ) -> Decoded<Body> {
-    let resources = request.structs(|resource| {
-        let (kind, name) = (resource.i8()?, resource.string()?);
-        let set = resource.structs(|setting| {
-            let key = setting.string()?.to_owned();
-            Ok((key, setting.nullable_string()?.map(str::to_owned)))
-        })?;
-        Ok((kind, name, set))
+    let alterations = request.structs(|resource| {
+        Ok(Alteration {
+            kind: resource.i8()?,
+            name: resource.string()?,
+            changes: resource.structs(|setting| {
+                let key = setting.string()?;
+                let value = setting.nullable_string()?;
+                let operation = if value.is_some() { SET } else { DELETE };
+                Ok(Change {
+                    key,
+                    operation,
+                    value,
+                })
+            })?,
+            replaces_all: true,
+        })
     })?;
     let validate_only = request.bool()?;
     request.tags()?;
-    let mut results = Vec::with_capacity(resources.len());
-    for (kind, name, settings) in resources {
-        let set: BTreeMap<String, String> = settings
-            .into_iter()
-            .filter_map(|(key, value)| Some((key, value?)))
-            .collect();
-        // What is not named goes back to its default.
-        let topics = session.caller.topics().to(Operation::AlterConfigs);
-        let known = topics
-            .find(TopicKey::Name(name))
-            .await
-            .map(|topic| topic.config)
-            .unwrap_or_default();
-        let unset = known.into_keys().filter(|key| !set.contains_key(key));
-        let resource = Alteration {
-            kind,
-            name,
-            unset: unset.collect(),
-            set,
-            refused: None,
-        };
-        let (code, message) = alter(session, resource, validate_only).await;
-        results.push(
-            AllAltered::default()
-                .with_resource_type(kind)
-                .with_resource_name(text(name))
-                .with_error_code(code)
-                .with_error_message(message.as_deref().map(text)),
-        );
-    }
-    let response = AlterConfigsResponse::default().with_responses(results);
+
+    let outcomes = alter_all(session, &alterations, validate_only).await;
+    let results = alterations.iter().zip(outcomes);
+    let results = results.map(|(alteration, (code, message))| {
+        AllAltered::default()
+            .with_resource_type(alteration.kind)
+            .with_resource_name(text(alteration.name))
+            .with_error_code(code)
+            .with_error_message(message)
+    });
+    let response = AlterConfigsResponse::default().with_responses(results.collect());
     Ok(Body::of(&response, version))
 }
 
-async fn alter_throttle(
+/// Returns the error code and message of each alteration.
+async fn alter_all(
     session: &Session,
-    resource: Alteration<'_>,
+    alterations: &[Alteration<'_>],
     validate_only: bool,
-) -> Result<(), RequestError> {
-    let is_throttle = |key: &String| THROTTLES.contains(&key.as_str());
-    let keys: Vec<_> = resource.set.keys().chain(&resource.unset).collect();
-    let is_known = |key: &&String| is_throttle(key) || *key == DIRECTORY_THROTTLE;
-    if keys.is_empty() || !keys.iter().all(is_known) || resource.refused.is_some() {
-        let why =
-            "the settings of a broker are in its file, environment or flags: change them there";
-        return Err(RequestError::new(ErrorCode::InvalidRequest, why));
+) -> Vec<(i16, Option<StrBytes>)> {
+    // Changes of lists and replacements begin with the present settings.
+    session.caller.fresh_metadata().await;
+
+    let repeated = duplicates(alterations.iter().map(|it| (it.kind, it.name)));
+    let mut outcomes = Vec::with_capacity(alterations.len());
+    for alteration in alterations {
+        let result = if repeated.contains(&(alteration.kind, alteration.name)) {
+            Err(named_twice())
+        } else {
+            alter(session, alteration, validate_only).await
+        };
+        outcomes.push(outcome(result));
     }
-    let name = ClusterSettings::MOVE_BYTES.to_owned();
-    let is_set = session.caller.metadata().config().contains_key(&name);
-    let (set, unset) = match resource.set.iter().find(|(key, _)| is_throttle(key)) {
-        Some((_, rate)) => ([(name, rate.clone())].into(), Vec::new()),
-        None if is_set && resource.unset.iter().any(is_throttle) => (BTreeMap::new(), vec![name]),
-        None => return Ok(()),
-    };
-    session
-        .caller
-        .replicas()
-        .alter_settings(set, unset, validate_only)
-        .await
+    outcomes
 }
 
-/// Returns the error's code and message, if there is one.
 async fn alter(
     session: &Session,
-    resource: Alteration<'_>,
+    alteration: &Alteration<'_>,
     validate_only: bool,
-) -> (i16, Option<String>) {
-    let refused = |code, why: String| Err(RequestError::new(code, why));
-    let named = if resource.kind == TOPIC {
-        Resource::topic(resource.name)
-    } else {
-        Resource::CLUSTER
-    };
-    let allowed = session
-        .caller
-        .authorize(Operation::AlterConfigs, named)
-        .await;
-    let altered = match (resource.kind, resource.refused) {
-        _ if allowed.is_err() => allowed,
-        (TOPIC, None) if resource.set.is_empty() && resource.unset.is_empty() => Ok(()),
-        (TOPIC, None) => {
-            let Alteration {
-                name, set, unset, ..
-            } = resource;
-            let topics = session.caller.topics();
-            let altered = topics.alter(name, set, unset, validate_only).await;
-            altered.map(|_topic| ())
-        }
-        (TOPIC, Some(key)) => {
-            let why = format!("{key} is not a list: set it, or delete it");
-            refused(ErrorCode::InvalidConfig, why)
-        }
-        (BROKER, _) => alter_throttle(session, resource, validate_only).await,
-        (other, _) => {
-            let why = format!("resources of type {other} have no settings here");
-            refused(ErrorCode::InvalidRequest, why)
-        }
-    };
-    match altered {
-        Ok(()) => (NONE, None),
-        Err(error) => {
-            let (code, message) = errors::told(ErrorsOf::Admin, error);
-            (code, Some(message))
+) -> Result<(), RequestError> {
+    let resource = resource_of(alteration.kind, alteration.name);
+    let caller = &session.caller;
+    caller.authorize(Operation::AlterConfigs, resource).await?;
+
+    if !duplicates(alteration.changes.iter().map(|change| change.key)).is_empty() {
+        return Err(invalid_request(
+            "the request names a setting more than once",
+        ));
+    }
+    for change in &alteration.changes {
+        match (change.operation, change.value) {
+            (DELETE, _) | (SET | APPEND | SUBTRACT, Some(_)) => {}
+            (SET | APPEND | SUBTRACT, None) => {
+                return Err(invalid_request(
+                    "a value is null: use DELETE to remove a setting",
+                ));
+            }
+            (other, _) => return Err(invalid_request(format!("there is no operation {other}"))),
         }
     }
+
+    match alteration.kind {
+        TOPIC => alter_topic(session, alteration, validate_only).await,
+        BROKER => alter_throttles(session, alteration, validate_only).await,
+        other => Err(invalid_request(format!(
+            "resources of type {other} have no settings here"
+        ))),
+    }
+}
+
+async fn alter_topic(
+    session: &Session,
+    alteration: &Alteration<'_>,
+    validate_only: bool,
+) -> Result<(), RequestError> {
+    let topics = session.caller.topics().to(Operation::AlterConfigs);
+    let topic = topics.find(TopicKey::Name(alteration.name)).await?;
+
+    let mut set = BTreeMap::new();
+    let mut unset = BTreeSet::new();
+    if alteration.replaces_all {
+        unset.extend(topic.config.keys().cloned());
+    }
+    for change in &alteration.changes {
+        if change.operation == DELETE {
+            // As in Kafka, an unknown setting can be deleted: MirrorMaker 2 does so.
+            unset.extend(TopicSetting::find(change.key).map(|setting| setting.name.to_owned()));
+            continue;
+        }
+        let value = match change.operation {
+            SET => change.value.unwrap_or_default().to_owned(),
+            _ => altered_list(&topic.config, change)?,
+        };
+        unset.remove(change.key);
+        set.insert(change.key.to_owned(), value);
+    }
+
+    if set.is_empty() && unset.is_empty() {
+        return Ok(());
+    }
+    let unset = unset.into_iter().collect();
+    let altered = topics.alter(alteration.name, set, unset, validate_only);
+    altered.await.map(|_topic| ()).map_err(by_name)
+}
+
+/// The value of a list after items were appended or subtracted. The other items keep their order.
+///
+/// # Errors
+/// `INVALID_CONFIG` if the setting is not a list.
+fn altered_list(
+    config: &BTreeMap<String, String>,
+    change: &Change<'_>,
+) -> Result<String, RequestError> {
+    let setting = TopicSetting::find(change.key).filter(|setting| setting.kind.is_list());
+    let Some(setting) = setting else {
+        let why = "only lists have APPEND and SUBTRACT: set the value, or delete it";
+        return Err(RequestError::new(ErrorCode::InvalidConfig, why));
+    };
+    let before = config
+        .get(setting.name)
+        .map_or(setting.default, String::as_str);
+    let items = change.value.unwrap_or_default();
+
+    if change.operation == APPEND {
+        // The gateway removes repeated items.
+        return Ok(format!("{before},{items}"));
+    }
+    let subtracted: BTreeSet<&str> = items.split(',').map(str::trim).collect();
+    let mut remaining = list_items(before);
+    remaining.retain(|item| !subtracted.contains(item));
+    Ok(remaining.join(","))
+}
+
+/// Changes the throttles of a broker, or their defaults if the name is empty. A broker has no other dynamic settings.
+async fn alter_throttles(
+    session: &Session,
+    alteration: &Alteration<'_>,
+    validate_only: bool,
+) -> Result<(), RequestError> {
+    let broker = match alteration.name {
+        "" => None,
+        name => Some(name.parse::<NodeId>().map_err(|_| {
+            invalid_request("a broker is named by its id, and the default by an empty name")
+        })?),
+    };
+
+    let mut set = BTreeMap::new();
+    let mut unset = BTreeSet::new();
+    if alteration.replaces_all {
+        unset.extend(Throttle::ALL.map(|throttle| throttle.key(broker)));
+    }
+    for change in &alteration.changes {
+        match (Throttle::find(change.key), change.operation) {
+            (Some(throttle), SET) => {
+                let rate = change.value.unwrap_or_default().trim();
+                unset.remove(&throttle.key(broker));
+                set.insert(throttle.key(broker), rate.to_owned());
+            }
+            (Some(throttle), DELETE) => drop(unset.insert(throttle.key(broker))),
+            (Some(throttle), _) => {
+                let why = format!("{} is not a list", throttle.name());
+                return Err(RequestError::new(ErrorCode::InvalidConfig, why));
+            }
+            // It cannot have been set, so there is nothing to remove.
+            (None, DELETE) => {}
+            (None, _) => {
+                return Err(invalid_request(
+                    "only the throttles of replication can be set here: the other settings of a broker are in \
+                     its file, environment or flags",
+                ));
+            }
+        }
+    }
+
+    if set.is_empty() && unset.is_empty() {
+        return Ok(());
+    }
+    let replicas = session.caller.replicas();
+    let altered = replicas.alter_settings(set, unset.into_iter().collect(), validate_only);
+    altered.await.map_err(|error| match error.code {
+        // Kafka's brokers have this code for a wrong value and for an unknown broker.
+        ErrorCode::InvalidConfig => invalid_request(error.message),
+        _ => error,
+    })
 }

@@ -4,7 +4,7 @@ use kafka_protocol::messages::CreatePartitionsResponse;
 use kafka_protocol::messages::create_partitions_response::CreatePartitionsTopicResult;
 use quorate_types::{ErrorCode, RequestError};
 
-use crate::api::{nodes, text, topic_name};
+use crate::api::{by_name, duplicates, named_twice, nodes, text, topic_name};
 use crate::errors::{self, ErrorsOf};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
@@ -23,11 +23,14 @@ pub(crate) async fn handle(
     let _timeout = request.i32()?;
     let validate_only = request.bool()?;
     request.tags()?;
+
+    let repeated = duplicates(topics.iter().map(|(name, ..)| *name));
     let mut results = Vec::with_capacity(topics.len());
     for (name, requested, assignments) in topics {
         let count = u32::try_from(requested).unwrap_or(0);
         // Only null leaves the choice to the cluster.
         let chosen = match &assignments {
+            _ if repeated.contains(name) => Err(named_twice()),
             Some(none) if none.is_empty() => Err(RequestError::new(
                 ErrorCode::InvalidReplicaAssignment,
                 "the replicas of 0 partitions are named",
@@ -38,7 +41,7 @@ pub(crate) async fn handle(
             Ok(replicas) => {
                 let topics = session.caller.topics();
                 let added = topics.add_partitions(name, count, replicas, validate_only);
-                added.await
+                added.await.map_err(by_name)
             }
             Err(refused) => Err(refused),
         };

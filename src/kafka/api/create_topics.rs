@@ -7,20 +7,22 @@ use kafka_protocol::messages::CreateTopicsResponse;
 use kafka_protocol::messages::create_topics_response::{
     CreatableTopicConfigs, CreatableTopicResult,
 };
-use quorate_auth::Operation;
-use quorate_config::TopicSettings;
+use quorate_auth::{Operation, Resource};
 use quorate_gateway::NewTopic;
-use quorate_metadata::Topic;
-use quorate_types::{ErrorCode, PartitionId, RequestError, TopicPartition};
+use quorate_types::{ErrorCode, RequestError, TopicId};
 use tokio::time::timeout;
 
-use crate::api::describe_configs::source;
-use crate::api::{for_each, nodes, text, topic_name, uuid};
+use crate::api::describe_configs::topic_settings;
+use crate::api::{duplicates, for_each, named_twice, nodes, text, topic_name, uuid};
 use crate::errors::{self, ErrorsOf};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
 use crate::writer::Writer;
+
+/// The shortest time that a creation gets. In Kafka, the client's timeout only limits the wait in the controller's queue,
+/// so clients get their topics with a timeout of a few milliseconds.
+const MIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 struct RequestedTopic {
     new: NewTopic,
@@ -71,19 +73,17 @@ pub(crate) async fn handle(
         _ => request.bool()?,
     };
     request.tags()?;
-    let mut named = BTreeMap::new();
-    for topic in &topics {
-        *named.entry(topic.new.name.clone()).or_insert(0) += 1;
-    }
-    let limit = session.gateway().request_timeout(timeout_ms);
+
+    let repeated = duplicates(topics.iter().map(|topic| topic.new.name.as_str()));
+    let limit = session
+        .gateway()
+        .request_timeout(timeout_ms)
+        .max(MIN_TIMEOUT);
     let creating = for_each(&topics, |topic| async {
-        match named.get(&topic.new.name) {
-            Some(1) => create(session, topic, validate_only, limit).await,
-            _ => {
-                let why = "the request names the topic more than once";
-                Err(RequestError::new(ErrorCode::InvalidRequest, why))
-            }
+        if repeated.contains(topic.new.name.as_str()) {
+            return Err(named_twice());
         }
+        create(session, topic, validate_only, limit).await
     });
     let created = topics.iter().zip(creating.await);
     let described = created.map(|(requested, outcome)| {
@@ -91,8 +91,7 @@ pub(crate) async fn handle(
             .with_name(topic_name(&requested.new.name))
             .with_error_message(None);
         match outcome {
-            Ok(Some(topic)) => describe(session, version, &topic, result),
-            Ok(None) => result,
+            Ok((id, topic)) => describe(session, version, id, &topic, result),
             Err(error) => {
                 let (code, message) = errors::told(ErrorsOf::Admin, error);
                 result
@@ -123,21 +122,25 @@ fn old_response(version: i16, results: &[CreatableTopicResult]) -> Body {
     Body::new(out, None)
 }
 
+/// Returns the topic with its defaults, and its id unless the request was only validated.
 async fn create(
     session: &Session,
     requested: &RequestedTopic,
     validate_only: bool,
     limit: Duration,
-) -> Result<Option<Topic>, RequestError> {
+) -> Result<(Option<TopicId>, NewTopic), RequestError> {
     let mut new = requested.new.clone();
     if !requested.assignments.is_empty() {
         assign(&mut new, &requested.assignments)?;
     }
-    let created = timeout(limit, session.caller.topics().create(new, validate_only)).await;
-    created.unwrap_or_else(|_late| {
+
+    let topics = session.caller.topics();
+    let created = timeout(limit, topics.create(new.clone(), validate_only)).await;
+    let topic = created.unwrap_or_else(|_late| {
         let why = "the topic may still be created: ask for it before you try again";
         Err(RequestError::new(ErrorCode::RequestTimedOut, why))
-    })
+    })?;
+    Ok((topic.map(|topic| topic.id), topics.with_defaults(new)?))
 }
 
 /// Takes over the replicas that the client has chosen. As in Kafka, it may not give their numbers besides.
@@ -159,40 +162,37 @@ fn assign(new: &mut NewTopic, assignments: &[(i32, Vec<i32>)]) -> Result<(), Req
     Ok(())
 }
 
+/// Adds what the topic is like, or would be like (KIP-525).
 fn describe(
     session: &Session,
     version: i16,
-    topic: &Topic,
-    base: CreatableTopicResult,
+    id: Option<TopicId>,
+    topic: &NewTopic,
+    mut result: CreatableTopicResult,
 ) -> CreatableTopicResult {
-    let result = match version {
-        7.. => base.with_topic_id(uuid(topic.id)),
-        _ => base,
-    };
+    if version >= 7 {
+        result.topic_id = id.map(uuid).unwrap_or_default();
+    }
     if version < 5 {
         return result;
     }
-    let image = session.caller.metadata();
-    let first = TopicPartition::new(topic.id, PartitionId::ZERO);
-    let replicas = image
-        .partition(&first)
-        .map_or(0, |partition| partition.replicas.len());
-    let in_force = TopicSettings::in_force(&topic.config, image.feature_level());
-    let may_see = session
-        .caller
-        .topics()
-        .to(Operation::DescribeConfigs)
-        .shows(topic);
-    let configs = in_force
-        .filter(|_| may_see)
-        .map(|(setting, value, is_set)| {
-            CreatableTopicConfigs::default()
-                .with_name(text(setting.name))
-                .with_value(Some(text(value)))
-                .with_config_source(source(is_set))
-        });
+    let caller = &session.caller;
+    if !caller.may(Operation::DescribeConfigs, Resource::topic(&topic.name)) {
+        return result.with_topic_config_error_code(ErrorCode::TopicAuthorizationFailed.number());
+    }
+
+    let partitions = topic.partitions.unwrap_or_default();
+    let replicas = topic.replication_factor.unwrap_or_default();
+    let level = caller.metadata().feature_level();
+    let settings = topic_settings(&topic.config, replicas as usize, level);
+    let configs = settings.map(|(setting, value, source)| {
+        CreatableTopicConfigs::default()
+            .with_name(text(setting.name))
+            .with_value(Some(text(&value)))
+            .with_config_source(source)
+    });
     result
-        .with_num_partitions(i32::try_from(topic.partitions).unwrap_or(i32::MAX))
+        .with_num_partitions(i32::try_from(partitions).unwrap_or(i32::MAX))
         .with_replication_factor(i16::try_from(replicas).unwrap_or(i16::MAX))
         .with_configs(Some(configs.collect()))
 }

@@ -3,9 +3,10 @@
 use kafka_protocol::messages::DeleteTopicsResponse;
 use kafka_protocol::messages::delete_topics_response::DeletableTopicResult;
 use quorate_gateway::TopicKey;
-use quorate_types::TopicId;
+use quorate_metadata::Topic;
+use quorate_types::{ErrorCode, RequestError, TopicId};
 
-use crate::api::{text, topic_name, uuid};
+use crate::api::{by_name, duplicates, for_each, named_twice, text, topic_name, uuid};
 use crate::errors::{self, ErrorsOf};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
@@ -23,10 +24,18 @@ pub(crate) async fn handle(
     };
     let _timeout = request.i32()?;
     request.tags()?;
+
+    let repeated = duplicates(topics.iter().copied());
+    let outcomes = for_each(&topics, |topic| async {
+        if repeated.contains(topic) {
+            return Err(named_twice());
+        }
+        delete(session, topic.0, topic.1).await
+    })
+    .await;
+
     let mut results = Vec::with_capacity(topics.len());
-    for (name, id) in topics {
-        let key = id.map_or(TopicKey::Name(name.unwrap_or_default()), TopicKey::Id);
-        let deleted = session.caller.topics().delete(key).await;
+    for ((name, id), deleted) in topics.into_iter().zip(outcomes) {
         // Versions before 6 have no null here.
         let known = deleted.as_ref().map(|topic| topic.name.as_str()).ok();
         let mut result = DeletableTopicResult::default().with_name(known.or(name).map(topic_name));
@@ -54,4 +63,20 @@ pub(crate) async fn handle(
         &DeleteTopicsResponse::default().with_responses(results),
         version,
     ))
+}
+
+async fn delete(
+    session: &Session,
+    name: Option<&str>,
+    id: Option<TopicId>,
+) -> Result<Topic, RequestError> {
+    let topics = session.caller.topics();
+    match (name, id) {
+        (Some(name), None) => topics.delete(TopicKey::Name(name)).await.map_err(by_name),
+        (None, Some(id)) => topics.delete(TopicKey::Id(id)).await,
+        _ => {
+            let why = "give either the name of the topic or its id";
+            Err(RequestError::new(ErrorCode::InvalidRequest, why))
+        }
+    }
 }

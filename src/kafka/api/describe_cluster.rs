@@ -1,10 +1,10 @@
 //! DescribeCluster: the brokers, by their addresses of the client's listener.
 
+use kafka_protocol::ResponseError;
 use kafka_protocol::messages::describe_cluster_response::DescribeClusterBroker;
 use kafka_protocol::messages::{BrokerId, DescribeClusterResponse};
 use quorate_auth::Resource;
 use quorate_metadata::BrokerState;
-use quorate_types::ErrorCode;
 
 use crate::api::metadata::NOT_ASKED;
 use crate::api::text;
@@ -12,8 +12,9 @@ use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::{Session, node_number};
 
-/// The kind of addresses that clients use; the other kind is for controllers.
+/// The kinds of addresses that a client can ask for (KIP-919).
 const BROKERS: i8 = 1;
+const CONTROLLERS: i8 = 2;
 
 pub(crate) fn handle(session: &Session, version: i16, mut request: Reader<'_>) -> Decoded<Body> {
     let with_operations = request.bool()?;
@@ -28,8 +29,12 @@ pub(crate) fn handle(session: &Session, version: i16, mut request: Reader<'_>) -
     request.tags()?;
     if kind != BROKERS {
         let why = "controllers have no addresses for clients: connect to the brokers";
+        let error = match kind {
+            CONTROLLERS => ResponseError::MismatchedEndpointType,
+            _ => ResponseError::UnsupportedEndpointType,
+        };
         let refused = DescribeClusterResponse::default()
-            .with_error_code(ErrorCode::InvalidRequest.number())
+            .with_error_code(error.code())
             .with_error_message(Some(text(why)));
         return Ok(Body::of(&refused, version));
     }

@@ -1,15 +1,15 @@
 //! DescribeConfigs: the settings in force of topics and of this node.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kafka_protocol::messages::DescribeConfigsResponse;
 use kafka_protocol::messages::describe_configs_response::{
     DescribeConfigsResourceResult, DescribeConfigsResult, DescribeConfigsSynonym,
 };
 use quorate_auth::{Operation, Resource};
-use quorate_config::{TopicSettings, TopicValue};
+use quorate_config::{Throttle, TopicSetting, TopicSettings, TopicValue};
 use quorate_gateway::TopicKey;
-use quorate_types::{ErrorCode, PartitionId, RequestError, TopicPartition};
+use quorate_types::{ErrorCode, NodeId, PartitionId, RequestError, TopicPartition};
 
 use crate::api::text;
 use crate::errors::{self, ErrorsOf};
@@ -20,18 +20,43 @@ use crate::session::Session;
 /// The kinds of resources with settings.
 pub(crate) const TOPIC: i8 = 2;
 pub(crate) const BROKER: i8 = 4;
+const BROKER_LOGGER: i8 = 8;
+const CLIENT_METRICS: i8 = 16;
+const GROUP: i8 = 32;
 
-/// What `acks=all` needs.
-const MINIMUM: &str = "min.insync.replicas";
-
-/// Where a value comes from: the topic, the node's own settings, or the defaults.
+/// Where a value comes from: the topic, a change for one broker or for all, the node's own settings, or the defaults.
 const FROM_TOPIC: i8 = 1;
+const FROM_BROKER: i8 = 2;
+const FROM_ALL_BROKERS: i8 = 3;
 const FROM_NODE: i8 = 4;
 const FROM_DEFAULTS: i8 = 5;
 
-/// The source of a topic's setting.
-pub(crate) fn source(is_set: bool) -> i8 {
-    if is_set { FROM_TOPIC } else { FROM_DEFAULTS }
+/// The resource on which a caller needs a permission to describe or alter these settings.
+pub(crate) fn resource_of(kind: i8, name: &str) -> Resource<'_> {
+    match kind {
+        TOPIC => Resource::topic(name),
+        GROUP => Resource::group(name),
+        _ => Resource::CLUSTER,
+    }
+}
+
+/// The settings of a topic that has `replicas` replicas, each with its value and its source.
+pub(crate) fn topic_settings(
+    config: &BTreeMap<String, String>,
+    replicas: usize,
+    level: u32,
+) -> impl Iterator<Item = (&'static TopicSetting, String, i8)> {
+    TopicSettings::listed_by_kafka(config, level).map(move |(setting, value, is_set)| {
+        if is_set {
+            return (setting, value.to_owned(), FROM_TOPIC);
+        }
+        let value = match (setting.name, value.parse::<usize>()) {
+            // A topic with fewer replicas needs all of them. Tools compare this default with the ISR.
+            ("min.insync.replicas", Ok(minimum)) => minimum.min(replicas).to_string(),
+            _ => value.to_owned(),
+        };
+        (setting, value, FROM_DEFAULTS)
+    })
 }
 
 /// Kafka's number for the type of a value.
@@ -45,10 +70,13 @@ fn value_type(kind: &TopicValue) -> i8 {
     match kind {
         TopicValue::Bool => BOOLEAN,
         kind if kind.is_list() => LIST,
-        TopicValue::Word(_) => STRING,
+        TopicValue::Word(_) | TopicValue::Text | TopicValue::Replicas => STRING,
         TopicValue::Ratio => DOUBLE,
-        TopicValue::Count(_) | TopicValue::Level(_) => INT,
-        TopicValue::Bytes(_)
+        TopicValue::Count(range) if *range.end() <= i32::MAX as u64 => INT,
+        TopicValue::Level(_) => INT,
+        TopicValue::Count(_)
+        | TopicValue::Signed(_)
+        | TopicValue::Bytes(_)
         | TopicValue::Millis(_)
         | TopicValue::MaxBytes
         | TopicValue::MaxMillis => LONG,
@@ -58,8 +86,8 @@ fn value_type(kind: &TopicValue) -> i8 {
 struct RequestedSettings<'a> {
     kind: i8,
     name: &'a str,
-    /// `None` for all.
-    keys: Option<Vec<&'a str>>,
+    /// Empty for all.
+    keys: BTreeSet<&'a str>,
 }
 
 pub(crate) async fn handle(
@@ -71,7 +99,7 @@ pub(crate) async fn handle(
         Ok(RequestedSettings {
             kind: resource.i8()?,
             name: resource.string()?,
-            keys: resource.nullable_list(Reader::string)?,
+            keys: BTreeSet::from_iter(resource.nullable_list(Reader::string)?.unwrap_or_default()),
         })
     })?;
     let with_synonyms = request.bool()?;
@@ -80,6 +108,10 @@ pub(crate) async fn handle(
         _ => false,
     };
     request.tags()?;
+
+    // A client may have changed the settings through another node a moment ago.
+    session.caller.fresh_metadata().await;
+
     // A resource is described once, however often it is named.
     let mut named = BTreeSet::new();
     resources.retain(|resource| named.insert((resource.kind, resource.name)));
@@ -90,8 +122,8 @@ pub(crate) async fn handle(
             .with_resource_name(text(requested.name));
         results.push(match settings(session, &requested).await {
             Ok(mut settings) => {
-                if let Some(keys) = &requested.keys {
-                    settings.retain(|setting| keys.contains(&&*setting.name));
+                if !requested.keys.is_empty() {
+                    settings.retain(|setting| requested.keys.contains(&*setting.name));
                 }
                 for setting in &mut settings {
                     setting.documentation.take_if(|_| !with_documentation);
@@ -118,67 +150,105 @@ pub(crate) async fn handle(
     ))
 }
 
+fn synonym(name: &str, value: &str, source: i8) -> DescribeConfigsSynonym {
+    DescribeConfigsSynonym::default()
+        .with_name(text(name))
+        .with_value(Some(text(value)))
+        .with_source(source)
+}
+
+fn entry(name: &str, value: &str, source: i8, help: &str) -> DescribeConfigsResourceResult {
+    DescribeConfigsResourceResult::default()
+        .with_name(text(name))
+        .with_value(Some(text(value)))
+        .with_config_source(source)
+        .with_synonyms(vec![synonym(name, value, source)])
+        .with_documentation(Some(text(help)))
+}
+
 async fn settings(
     session: &Session,
     requested: &RequestedSettings<'_>,
 ) -> Result<Vec<DescribeConfigsResourceResult>, RequestError> {
-    let setting = |name: &str, value: &str, source: i8, help: &str| {
-        let synonym = DescribeConfigsSynonym::default()
-            .with_name(text(name))
-            .with_value(Some(text(value)))
-            .with_source(source);
-        DescribeConfigsResourceResult::default()
-            .with_name(text(name))
-            .with_value(Some(text(value)))
-            .with_config_source(source)
-            .with_synonyms(vec![synonym])
-            .with_documentation(Some(text(help)))
-    };
-    let me = session.gateway().me().to_string();
-    if requested.kind == BROKER {
-        let (operation, cluster) = (Operation::DescribeConfigs, Resource::CLUSTER);
-        session.caller.authorize(operation, cluster).await?;
+    if requested.kind == TOPIC {
+        return settings_of_topic(session, requested.name).await;
     }
+    let resource = resource_of(requested.kind, requested.name);
+    let caller = &session.caller;
+    caller
+        .authorize(Operation::DescribeConfigs, resource)
+        .await?;
+
+    let me = session.gateway().me();
+    let image = caller.metadata();
     match requested.kind {
-        TOPIC => {
-            let topics = session.caller.topics().to(Operation::DescribeConfigs);
-            let topic = topics.find(TopicKey::Name(requested.name)).await?;
-            // A topic with fewer replicas needs all of them. Tools compare this number with the ISR.
-            let image = session.caller.metadata();
-            let first = TopicPartition::new(topic.id, PartitionId::ZERO);
-            let replicas = image.partition(&first);
-            let effective_minimum = replicas
-                .map(|registration| registration.effective_min_isr(&topic.settings).to_string());
-            let effective = TopicSettings::in_force(&topic.config, image.feature_level());
-            let in_force = effective.map(|(key, value, is_set)| {
-                let minimum = effective_minimum.as_deref().filter(|_| key.name == MINIMUM);
-                setting(key.name, minimum.unwrap_or(value), source(is_set), key.help)
-                    .with_config_type(value_type(&key.kind))
-            });
-            Ok(in_force.collect())
-        }
-        // Settings that all brokers share, of which there are none.
-        BROKER if requested.name.is_empty() => Ok(Vec::new()),
-        BROKER if requested.name == me => {
-            let own = session.shared.broker_settings.iter().map(|entry| {
-                let source = if entry.is_set {
+        BROKER if requested.name.is_empty() => Ok(throttles(image.config(), None).collect()),
+        BROKER if requested.name == me.to_string() => {
+            let own = session.shared.broker_settings.iter().map(|setting| {
+                let source = if setting.is_set {
                     FROM_NODE
                 } else {
                     FROM_DEFAULTS
                 };
-                setting(entry.name, &entry.value, source, entry.help)
-                    .with_config_type(value_type(&TopicValue::Word(&[])))
+                entry(setting.name, &setting.value, source, setting.help)
+                    .with_config_type(value_type(&TopicValue::Text))
                     .with_read_only(true)
             });
-            Ok(own.collect())
+            Ok(own.chain(throttles(image.config(), Some(me))).collect())
         }
         BROKER => {
             let why = format!("this is broker {me}: ask broker {} itself", requested.name);
             Err(RequestError::new(ErrorCode::InvalidRequest, why))
         }
+        // These have no settings here. Tools that show everything about a cluster ask for them.
+        BROKER_LOGGER | CLIENT_METRICS | GROUP => Ok(Vec::new()),
         other => {
-            let why = format!("resources of type {other} have no settings here");
+            let why = format!("there are no resources of type {other}");
             Err(RequestError::new(ErrorCode::InvalidRequest, why))
         }
     }
+}
+
+async fn settings_of_topic(
+    session: &Session,
+    name: &str,
+) -> Result<Vec<DescribeConfigsResourceResult>, RequestError> {
+    let topics = session.caller.topics().to(Operation::DescribeConfigs);
+    let topic = topics.find(TopicKey::Name(name)).await?;
+
+    let image = session.caller.metadata();
+    let first = image.partition(&TopicPartition::new(topic.id, PartitionId::ZERO));
+    let replicas = first.map_or(usize::MAX, |first| first.nodes_before().count());
+
+    let settings = topic_settings(&topic.config, replicas, image.feature_level());
+    let entries = settings.map(|(setting, value, source)| {
+        entry(setting.name, &value, source, setting.help)
+            .with_config_type(value_type(&setting.kind))
+    });
+    Ok(entries.collect())
+}
+
+/// The throttles that are set for a broker or as the default for all; for `None`, only the latter. As in Kafka, a
+/// throttle that is not set is not listed: Cruise Control waits for that after it has removed one.
+fn throttles(
+    config: &BTreeMap<String, String>,
+    broker: Option<NodeId>,
+) -> impl Iterator<Item = DescribeConfigsResourceResult> {
+    Throttle::ALL.into_iter().filter_map(move |throttle| {
+        let own_rate = broker.and_then(|_| config.get(&throttle.key(broker)));
+        let default_rate = config.get(&throttle.key(None));
+        let rates: Vec<(&String, i8)> = [(own_rate, FROM_BROKER), (default_rate, FROM_ALL_BROKERS)]
+            .into_iter()
+            .filter_map(|(rate, source)| Some((rate?, source)))
+            .collect();
+
+        let (rate, source) = *rates.first()?;
+        let synonyms = rates
+            .iter()
+            .map(|(rate, source)| synonym(throttle.name(), rate, *source));
+        let entry = entry(throttle.name(), rate, source, throttle.help())
+            .with_synonyms(synonyms.collect())
+            .with_config_type(value_type(&TopicValue::MaxBytes));
+        Some(entry)
+    })
 }

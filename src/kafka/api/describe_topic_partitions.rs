@@ -4,13 +4,14 @@ use kafka_protocol::messages::describe_topic_partitions_response::{
     Cursor, DescribeTopicPartitionsResponsePartition, DescribeTopicPartitionsResponseTopic,
 };
 use kafka_protocol::messages::{BrokerId, DescribeTopicPartitionsResponse};
+use quorate_auth::Resource;
 use quorate_gateway::TopicKey;
 use quorate_metadata::{MetadataImage, Topic};
-use quorate_types::{ErrorCode, PartitionId, RequestError, TopicPartition};
+use quorate_types::{PartitionId, RequestError, TopicPartition};
 
 use crate::api::metadata::{NOT_ASKED, ids, leader, offline};
 use crate::api::{topic_name, uuid};
-use crate::errors::{self, ErrorsOf, NONE};
+use crate::errors::{self, ErrorsOf};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::{Session, node_number};
@@ -104,13 +105,13 @@ fn describe(
 ) -> DescribeTopicPartitionsResponseTopic {
     let partitions = numbers.map(PartitionId::new).filter_map(|number| {
         let partition = image.partition(&TopicPartition::new(topic.id, number))?;
+        // Unlike Metadata, this API reports a partition without a leader as leader -1 and no error.
         let leader = leader(session, image, partition);
         // Of interest only while no replica leads.
         let last_known = partition
             .last_known_leader
             .filter(|_| partition.leader.is_none());
         let described = DescribeTopicPartitionsResponsePartition::default()
-            .with_error_code(leader.err().map_or(NONE, ErrorCode::number))
             .with_partition_index(number.to_signed())
             .with_leader_id(BrokerId(node_number(leader.ok())))
             .with_leader_epoch(partition.leader_epoch.to_signed())
@@ -125,5 +126,9 @@ fn describe(
         .with_name(Some(topic_name(topic.name.as_str())))
         .with_topic_id(uuid(topic.id))
         .with_partitions(partitions.collect())
-        .with_topic_authorized_operations(NOT_ASKED)
+        .with_topic_authorized_operations(
+            session
+                .caller
+                .operations_on(Resource::topic(topic.name.as_str())),
+        )
 }

@@ -63,7 +63,10 @@ pub(crate) async fn alter(
     })?;
     request.tags()?;
     let targets = valid_targets(&topics);
+    // Kafka starts a move whose target is down or short of space. The copy then waits (OPS-9).
     let options = ReassignOptions {
+        force: true,
+        allows_down: true,
         keeps_factor: !may_change_factor,
         ..ReassignOptions::default()
     };

@@ -68,7 +68,7 @@ pub(crate) async fn admin(node: &Endpoint) {
         (
             "out of range",
             create("never", 1, 3, &[good, ("min.insync.replicas", "0")]),
-            config_of("from 1 to 32"),
+            config_of("from 1 to 2147483647"),
         ),
     ] {
         expected.check(

@@ -123,7 +123,10 @@ impl Probe<'_> {
     ) {
         let mut stream = self.connected().await;
         let response = call(&mut stream, self.version, &request).await;
-        let shown = format!("{response:?}").replace(" }", ", }");
+        // CreateTopics succeeds for a caller that may not see the new topic's settings.
+        let shown = format!("{response:?}")
+            .replace(" }", ", }")
+            .replace("topic_config_error_code", "settings");
         let is_refused = REFUSALS
             .iter()
             .any(|code| shown.contains(&format!("error_code: {code},")));
