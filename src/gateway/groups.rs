@@ -1,5 +1,6 @@
 //! Takes requests about consumer groups to their coordinators. This node's image says which node that is.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_auth::{Operation, Resource};
@@ -40,6 +41,12 @@ impl<'a> Groups<'a> {
         resources
             .into_iter()
             .any(|it| self.caller.may(Operation::Describe, it))
+    }
+
+    /// The classic groups that this node coordinates and that wait for their members to join. Includes groups that the
+    /// caller may not see.
+    pub async fn rebalancing(self) -> BTreeSet<GroupId> {
+        self.gateway.broker().groups().rebalancing().await
     }
 
     /// The timeouts of groups.

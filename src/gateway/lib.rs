@@ -38,6 +38,7 @@ pub use leaders::LeadersVersion;
 pub use logins::{Logins, ScramLogin};
 pub use logs::fetch_error;
 pub use node_producers::NodeProducer;
+pub use offsets::MAX_OFFSETS;
 pub use open_transactions::{DescribedTransaction, TransactionList};
 pub use produce::{StartedProduce, batch_error};
 pub use replicas::{ReassignOptions, Reassigned, Target};

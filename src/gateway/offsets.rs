@@ -14,7 +14,7 @@ use crate::caller::Groups;
 use crate::calls::{NamedOffset, Route};
 
 /// Most offsets in one commit.
-const MAX_OFFSETS: usize = 10_000;
+pub const MAX_OFFSETS: usize = 10_000;
 
 /// A commit whose offsets this node has checked against its image.
 struct CheckedCommit {

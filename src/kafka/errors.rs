@@ -26,6 +26,8 @@ pub(crate) enum ErrorsOf {
         knows_fenced: bool,
     },
     TxnOffsetCommit,
+    /// DeleteGroups and OffsetDelete.
+    GroupAdmin,
     /// Everything that changes or describes topics, settings and the cluster.
     Admin,
 }
@@ -150,6 +152,13 @@ pub(crate) fn code(api: ErrorsOf, code: ErrorCode) -> ErrorCode {
             }
             _ => of_transaction(code, false),
         },
+        // Kafka's coordinator answers a timeout like this, and its admin client retries only then.
+        ErrorsOf::GroupAdmin => match code {
+            E::RequestTimedOut | E::ThrottlingQuotaExceeded | E::LeaderNotAvailable => {
+                E::CoordinatorNotAvailable
+            }
+            _ => code,
+        },
         ErrorsOf::Admin => match code {
             E::ThrottlingQuotaExceeded | E::LeaderNotAvailable => E::RequestTimedOut,
             _ => code,
@@ -171,7 +180,7 @@ fn codes_of(api: ErrorsOf) -> Option<&'static [ErrorCode]> {
         ErrorsOf::OffsetCommit => Some(OFFSET_COMMIT),
         ErrorsOf::Group => Some(GROUP),
         // `code` names those of Metadata. The tools of Apache Kafka show every code with its message.
-        ErrorsOf::Metadata | ErrorsOf::Admin => None,
+        ErrorsOf::Metadata | ErrorsOf::GroupAdmin | ErrorsOf::Admin => None,
         // Clients end the transaction after any code that they do not retry.
         ErrorsOf::Transaction { .. } | ErrorsOf::TxnOffsetCommit => None,
     }
@@ -271,6 +280,12 @@ mod tests {
                 assert!(told.is_retriable(), "{api:?}: {error} became {told}");
             }
         }
+    }
+
+    #[test]
+    fn a_deletion_of_a_group_that_times_out_is_retried_at_the_coordinator() {
+        let translated = code(ErrorsOf::GroupAdmin, E::RequestTimedOut);
+        assert_eq!(translated, E::CoordinatorNotAvailable);
     }
 
     /// Java clients throw on these, which ends most applications.

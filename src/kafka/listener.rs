@@ -75,6 +75,7 @@ impl KafkaServer {
                 auto_create_topics: config.auto_create_topics,
                 broker_settings: config.broker_settings.clone(),
                 all_topics: AllTopics::default(),
+                log_limit: LogLimit::default(),
                 conversions: Conversions::default(),
             }),
             config,
@@ -105,7 +106,6 @@ impl KafkaServer {
             budget: ReceiveBudget::new(config.request_bytes),
             quota: ConnectionQuota::new(PORT, config.max_connections),
             config,
-            log_limit: LogLimit::default(),
             cancel: cancel.clone(),
         });
         let mut accepting = JoinSet::new();
@@ -157,7 +157,6 @@ struct Connections {
     handshakes: Handshakes,
     budget: ReceiveBudget,
     quota: Arc<ConnectionQuota>,
-    log_limit: LogLimit,
     cancel: CancellationToken,
 }
 
@@ -170,7 +169,11 @@ impl Connections {
             return true;
         }
         let why = "Kafka clients are served only on the ports of `kafka-listen` until every node runs this version";
-        if self.log_limit.allows(accepted.peer.address.ip(), why) {
+        if self
+            .shared
+            .log_limit
+            .allows(accepted.peer.address.ip(), why)
+        {
             warn!(peer = %accepted.peer.address, needed = SHARED_PORT_LEVEL, level, why, "closed a connection");
         }
         false
@@ -228,7 +231,7 @@ impl Connections {
         let frames = Frames::new(reader, limit, IDLE_TIMEOUT, self.budget.clone());
         let stop = self.cancel.cancelled();
         tokio::select! {
-            () = connection::serve(frames, writer, session, limit, &self.log_limit, stop) => {}
+            () = connection::serve(frames, writer, session, limit, &self.shared.log_limit, stop) => {}
             _ = accepted.displaced => {}
         }
     }

@@ -7,7 +7,7 @@ use quorate_auth::{Login, Operation, ScramMechanism, SecurityChange};
 use quorate_broker::FetchSet;
 use quorate_gateway::{Caller, Gateway, Logins, PartitionMetadata, ScramLogin, TopicKey};
 use quorate_metadata::{Broker, BrokerState, MetadataImage};
-use quorate_net::{OpenConnection, Peer};
+use quorate_net::{LogLimit, OpenConnection, Peer};
 use quorate_replication::ClientConnection;
 use quorate_types::{Endpoint, ErrorCode, NodeId, PartitionId, RequestError};
 
@@ -34,6 +34,7 @@ pub(crate) struct Shared {
     pub(crate) broker_settings: Vec<BrokerSetting>,
     pub(crate) all_topics: AllTopics,
     pub(crate) conversions: Conversions,
+    pub(crate) log_limit: LogLimit,
 }
 
 /// The SASL message that a connection waits for.

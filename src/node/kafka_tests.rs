@@ -47,6 +47,7 @@ use crate::tests::{
 /// A Kafka client that notes the API versions that it has used.
 pub(crate) struct KafkaClient {
     pub(crate) stream: TcpStream,
+    pub(crate) client_id: String,
     correlation: i32,
     used: BTreeSet<(i16, i16)>,
 }
@@ -59,6 +60,7 @@ impl KafkaClient {
         };
         Self {
             stream: eventually("the Kafka port is open", connect).await,
+            client_id: "a test".to_owned(),
             correlation: 0,
             used: BTreeSet::new(),
         }
@@ -70,7 +72,7 @@ impl KafkaClient {
             .with_request_api_key(R::KEY)
             .with_request_api_version(version)
             .with_correlation_id(self.correlation)
-            .with_client_id(Some(text("a test")));
+            .with_client_id(Some(text(&self.client_id)));
         let mut bytes = BytesMut::new();
         header
             .encode(&mut bytes, R::header_version(version))

@@ -28,9 +28,13 @@ mod group_tests;
 mod image_tests;
 mod kafka;
 #[cfg(test)]
+mod kafka_admin_tests;
+#[cfg(test)]
 mod kafka_commit_tests;
 #[cfg(test)]
 mod kafka_connection_tests;
+#[cfg(test)]
+mod kafka_group_tests;
 #[cfg(test)]
 mod kafka_member_tests;
 #[cfg(test)]

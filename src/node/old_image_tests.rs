@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use kafka_protocol::messages::{FindCoordinatorRequest, JoinGroupResponse};
 use quorate_metadata::Command;
 use quorate_proto::v1;
 use quorate_proto::v1::consumer_client::ConsumerClient;
@@ -20,6 +21,8 @@ use tokio::time::timeout;
 use tonic::Status;
 
 use crate::group_tests::{code, commit_of, committed, groups, profile, short_timeouts};
+use crate::kafka_group_tests;
+use crate::kafka_tests::{KafkaClient, text};
 use crate::producer_tests::{init, write};
 use crate::subscribe_tests::{Subscribed, join};
 use crate::tests::{
@@ -346,5 +349,55 @@ async fn a_node_with_an_old_image_does_not_deny_groups_and_topics_created_since(
         fetched.map_err(|status| status.to_string())
     })
     .await;
+    stop(replaced.running).await;
+}
+
+/// Joins group `g` as the static member `one`, at the coordinator that the node `via` names.
+async fn join_as_static_member(via: &Endpoint) -> JoinGroupResponse {
+    eventually("the static member has joined", async || {
+        let find = FindCoordinatorRequest::default().with_key(text("g"));
+        let coordinator = KafkaClient::connect(via).await.call(3, &find).await;
+        let coordinator = Endpoint {
+            host: coordinator.host.to_string(),
+            port: u16::try_from(coordinator.port).map_err(|error| error.to_string())?,
+        };
+
+        let join = kafka_group_tests::join(bytes::Bytes::new());
+        let join = join.with_group_instance_id(Some(text("one")));
+        let joined = KafkaClient::connect(&coordinator)
+            .await
+            .call(9, &join)
+            .await;
+        match joined.error_code {
+            0 => Ok(joined),
+            code => Err(format!("error {code}")),
+        }
+    })
+    .await
+}
+
+/// `FENCED_INSTANCE_ID` ends a consumer, so it must not rest on an image that still shows the consumer's predecessor.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_with_an_old_image_does_not_fence_a_static_member() {
+    let replaced = ReplacedLeader::new(async |former, _| {
+        join_as_static_member(former).await;
+        // Returns when the node's image shows the member.
+        let fetch = kafka_protocol::messages::OffsetFetchRequest::default();
+        let fetch = fetch.with_group_id(text("g").into());
+        KafkaClient::connect(former).await.call(5, &fetch).await;
+    })
+    .await;
+    let successor = join_as_static_member(&replaced.other).await;
+
+    let commit = kafka_group_tests::commit("g", 1)
+        .with_generation_id_or_member_epoch(successor.generation_id)
+        .with_member_id(successor.member_id)
+        .with_group_instance_id(Some(text("one")));
+    let mut client = KafkaClient::connect(&replaced.former).await;
+    let response = client.call(8, &commit).await;
+    let code = response.topics[0].partitions[0].error_code;
+    assert_eq!(code, ErrorCode::CoordinatorNotAvailable.number());
+
+    replaced.gate.open.send_replace(true);
     stop(replaced.running).await;
 }

@@ -10,6 +10,7 @@ use kafka_protocol::messages::{
 use quorate_group::{ClassicAnswer, ClassicCaller, ClassicRequest, Join, Joined};
 use quorate_metadata::{Assignment, ClassicMember};
 use quorate_types::{ErrorCode, GroupEpoch, InstanceId, MemberId, RequestError};
+use tracing::warn;
 
 use crate::api::{group_id, text};
 use crate::errors::{self, ErrorsOf, NONE};
@@ -17,8 +18,8 @@ use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
 
-/// Characters of a client's name that are kept, also in the ids of its members.
-const NAME_MAX: usize = 50;
+/// Bytes of a client id or an instance id with which a new member id begins. With a UUID, the id has 249 bytes at most.
+const MEMBER_PREFIX_BYTES: usize = 212;
 
 struct JoinRequest<'a> {
     group: &'a str,
@@ -61,6 +62,16 @@ fn code(error: &RequestError) -> i16 {
     errors::code(ErrorsOf::Group, error.code).number()
 }
 
+/// Logs that a group has reached `group-max-bytes`, because the response has no room for a message.
+fn log_if_too_large(session: &Session, error: &RequestError) {
+    let client = session.peer.address.ip();
+    if error.code == ErrorCode::MessageTooLarge
+        && session.shared.log_limit.allows(client, "group too large")
+    {
+        warn!(%client, reason = error.message, "a member of a group was refused");
+    }
+}
+
 /// The id of a member; `None` if it has none yet.
 fn member_id(name: &str) -> Result<Option<MemberId>, RequestError> {
     let invalid = |error| RequestError::new(ErrorCode::UnknownMemberId, format!("{error}"));
@@ -70,7 +81,9 @@ fn member_id(name: &str) -> Result<Option<MemberId>, RequestError> {
 
 fn instance_id(name: Option<&str>) -> Result<Option<InstanceId>, RequestError> {
     let invalid = |error| RequestError::new(ErrorCode::InvalidRequest, format!("{error}"));
-    name.map(|id| InstanceId::new(id).map_err(invalid))
+    // An empty instance id identifies nobody.
+    name.filter(|id| !id.is_empty())
+        .map(|id| InstanceId::new(id).map_err(invalid))
         .transpose()
 }
 
@@ -92,14 +105,15 @@ impl JoinRequest<'_> {
             .client_id
             .chars()
             .filter(|c| !c.is_control());
-        let client: String = visible.take(NAME_MAX).collect();
-        let name: String = instance
-            .as_ref()
-            .map_or(&client[..], InstanceId::as_str)
-            .chars()
-            .take(NAME_MAX)
-            .collect();
-        let new_id = format!("{name}-{}", uuid::Uuid::new_v4());
+        let client: String = visible.collect();
+        let name = instance.as_ref().map_or(&client[..], InstanceId::as_str);
+        let prefix_end = (0..=MEMBER_PREFIX_BYTES).rfind(|end| name.is_char_boundary(*end));
+        let prefix = &name[..prefix_end.unwrap_or(0)];
+        let new_id = format!("{prefix}-{}", uuid::Uuid::new_v4());
+        let rebalance_timeout_ms = match u32::try_from(self.rebalance_timeout_ms) {
+            Ok(millis @ 1..) => millis,
+            _ => session_timeout_ms,
+        };
         let protocols = self.protocols.iter();
         Ok(Join {
             group: group_id(self.group)?,
@@ -117,9 +131,7 @@ impl JoinRequest<'_> {
                 client_id: client,
                 client_host: session.caller.login().host.to_string(),
                 session_timeout_ms,
-                rebalance_timeout_ms: u32::try_from(self.rebalance_timeout_ms)
-                    .unwrap_or(0)
-                    .max(session_timeout_ms),
+                rebalance_timeout_ms,
                 metadata: Arc::default(),
                 assignment: Arc::default(),
             },
@@ -165,6 +177,7 @@ pub(crate) async fn join(
         Ok(ClassicAnswer::Joined(joined)) => joined_response(version, joined),
         Ok(_) => JoinGroupResponse::default(),
         Err(error) => {
+            log_if_too_large(session, &error);
             // A new member joins again with the id that it gets here.
             let member = new_id
                 .filter(|_| error.code == ErrorCode::MemberIdRequired)
@@ -273,7 +286,10 @@ pub(crate) async fn sync(
             }
         }
         Ok(_) => SyncGroupResponse::default(),
-        Err(error) => SyncGroupResponse::default().with_error_code(code(&error)),
+        Err(error) => {
+            log_if_too_large(session, &error);
+            SyncGroupResponse::default().with_error_code(code(&error))
+        }
     };
     Ok(Body::of(&response, version))
 }
@@ -335,12 +351,14 @@ pub(crate) async fn leave(
         left.push(response);
     }
     let base = LeaveGroupResponse::default();
-    // After these, the client looks for the coordinator again.
-    let moved = [
+    // These concern the whole request. After the first two, the client looks for the coordinator again.
+    let of_request = [
         ErrorCode::NotCoordinator.number(),
         ErrorCode::CoordinatorNotAvailable.number(),
+        ErrorCode::GroupAuthorizationFailed.number(),
+        ErrorCode::InvalidGroupId.number(),
     ];
-    let whole = |member: &&MemberResponse| version < 3 || moved.contains(&member.error_code);
+    let whole = |member: &&MemberResponse| version < 3 || of_request.contains(&member.error_code);
     let response = match left.iter().find(whole) {
         Some(refused) => base.with_error_code(refused.error_code),
         None => base.with_members(left),

@@ -6,7 +6,7 @@ use quorate_auth::Operation;
 use quorate_metadata::{group_shard, shard_of};
 use quorate_types::{Endpoint, ErrorCode, NodeId, RequestError};
 
-use crate::api::{for_each, group_id, text};
+use crate::api::{for_each, group_id_or_empty, text};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::{Session, node_number};
@@ -86,7 +86,7 @@ async fn find(session: &Session, kind: i8, key: &str) -> Result<(NodeId, Endpoin
     let shard = match kind {
         GROUP => {
             caller.groups().authorize(Operation::Describe, key).await?;
-            group_shard(&group_id(key)?)
+            group_shard(&group_id_or_empty(key)?)
         }
         TRANSACTION => {
             let allowed = caller
@@ -122,7 +122,7 @@ async fn find(session: &Session, kind: i8, key: &str) -> Result<(NodeId, Endpoin
     known.ok_or_else(|| {
         RequestError::new(
             ErrorCode::CoordinatorNotAvailable,
-            format!("no coordinator of the {kinds} {key} can be reached"),
+            format!("no coordinator of the {kinds} can be reached"),
         )
     })
 }

@@ -13,7 +13,7 @@ use quorate_auth::{Operation, Resource};
 use quorate_metadata::{Group, GroupMembers, Member, MetadataImage};
 use quorate_types::{ErrorCode, GroupId, TopicPartition};
 
-use crate::api::{for_each, group_id, text};
+use crate::api::{for_each, text};
 use crate::errors::{self, ErrorsOf, NONE};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
@@ -24,9 +24,10 @@ const NO_OPERATIONS: i32 = i32::MIN;
 /// The type of groups that the coordinator assigns, by what their members are to each other.
 const CONSUMERS: &str = "consumer";
 
-/// A group's state by Kafka's name.
-fn state(group: &Group) -> &'static str {
+/// A group's state by Kafka's name. Only its coordinator knows whether it waits for members to join.
+fn state(group: &Group, is_rebalancing: bool) -> &'static str {
     match &group.members {
+        _ if is_rebalancing => "PreparingRebalance",
         members if members.is_empty() => "Empty",
         GroupMembers::Classic(classic) if !classic.is_assigned => "CompletingRebalance",
         GroupMembers::Consumer(consumer)
@@ -77,6 +78,7 @@ pub(crate) async fn list(
         ));
     }
     let image = session.caller.newest_metadata().await;
+    let rebalancing = session.caller.groups().rebalancing().await;
     let me = session.gateway().me();
     let is_wanted = |wanted: &[&str], is: &str| {
         wanted.is_empty() || wanted.iter().any(|name| name.eq_ignore_ascii_case(is))
@@ -88,12 +90,13 @@ pub(crate) async fn list(
         };
         let here =
             image.coordinator(id).coordinator == Some(me) && session.caller.groups().shows(id);
-        let listed = here && is_wanted(&states, state(group)) && is_wanted(&types, kind);
+        let state = state(group, rebalancing.contains(id));
+        let listed = here && is_wanted(&states, state) && is_wanted(&types, kind);
         listed.then(|| {
             let entry = ListedGroup::default()
                 .with_group_id(KafkaGroupId(text(id.as_str())))
                 .with_protocol_type(text(protocol_type(group)))
-                .with_group_state(text(if version >= 4 { state(group) } else { "" }));
+                .with_group_state(text(if version >= 4 { state } else { "" }));
             entry.with_group_type(text(if version >= 5 { kind } else { "" }))
         })
     });
@@ -114,6 +117,7 @@ pub(crate) async fn describe(
         session.caller.groups().authorize(Operation::Describe, name)
     })
     .await;
+    let rebalancing = session.caller.groups().rebalancing().await;
     let groups = ids.iter().zip(rights).map(|(name, allowed)| {
         let mut described = DescribedGroup::default()
             .with_group_id(KafkaGroupId(text(name)))
@@ -128,8 +132,13 @@ pub(crate) async fn describe(
             let code = ErrorCode::CoordinatorNotAvailable.number();
             return described.with_error_code(code);
         };
-        match GroupId::new(name).ok().and_then(|id| image.group(&id)) {
-            Some(group) => describe_group(version, image, group, described),
+        let id = GroupId::new_or_empty(name).ok();
+        let is_rebalancing = id.as_ref().is_some_and(|id| rebalancing.contains(id));
+        match id.and_then(|id| image.group(&id)) {
+            Some(group) => describe_group(version, image, group, described)
+                .with_group_state(text(state(group, is_rebalancing))),
+            // Its first members are joining.
+            None if is_rebalancing => described.with_group_state(text("PreparingRebalance")),
             // Before version 6, a group that does not exist is a dead one.
             None if version < 6 => described.with_group_state(text("Dead")),
             None => described
@@ -185,7 +194,6 @@ fn describe_group(
         .classic()
         .map_or("", |classic| &classic.protocol);
     described
-        .with_group_state(text(state(group)))
         .with_protocol_type(text(protocol_type(group)))
         .with_protocol_data(text(protocol))
         .with_members(members)
@@ -225,13 +233,18 @@ pub(crate) async fn delete(
     request.tags()?;
     let mut results = Vec::with_capacity(ids.len());
     for name in ids {
-        let deleted = match group_id(name) {
-            Ok(id) => session.caller.groups().delete(&id).await,
-            Err(error) => Err(error),
+        let deleted = match GroupId::new_or_empty(name) {
+            Ok(id) => session
+                .caller
+                .groups()
+                .delete(&id)
+                .await
+                .map_err(|error| error.code),
+            Err(_) => Err(ErrorCode::GroupIdNotFound),
         };
         let code = deleted
             .err()
-            .map(|error| errors::code(ErrorsOf::Admin, error.code));
+            .map(|code| errors::code(ErrorsOf::GroupAdmin, code));
         let result = DeletableGroupResult::default()
             .with_group_id(KafkaGroupId(text(name)))
             .with_error_code(code.map_or(NONE, ErrorCode::number));

@@ -7,7 +7,7 @@ use kafka_protocol::messages::offset_commit_response::{
     OffsetCommitResponsePartition, OffsetCommitResponseTopic,
 };
 use quorate_auth::Operation;
-use quorate_gateway::{NamedOffset, TopicKey};
+use quorate_gateway::{MAX_OFFSETS, NamedOffset, TopicKey};
 use quorate_metadata::Committer;
 use quorate_replication::KeptRequest;
 use quorate_types::{
@@ -15,7 +15,7 @@ use quorate_types::{
 };
 
 use crate::api::transactions::{NEW_EPOCHS_FROM, read_key, required};
-use crate::api::{committed_position, group_id, leader_epoch, topic_name, with_topics};
+use crate::api::{committed_position, group_id_or_empty, leader_epoch, topic_name, with_topics};
 use crate::errors::{self, ErrorsOf, NONE};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
@@ -98,23 +98,40 @@ pub(crate) async fn handle(
         if checked.offsets.is_empty() {
             return Ok(checked.refused);
         }
-        let (groups, timeout) = (
-            session.caller.groups(),
-            session.gateway().request_timeout(0),
-        );
-        let more = groups
-            .commit(
-                &checked.group,
-                checked.by.clone(),
-                &checked.offsets,
-                timeout,
-            )
-            .await?;
+        let more = commit(
+            session,
+            &checked.group,
+            checked.by.as_ref(),
+            &checked.offsets,
+        )
+        .await?;
         Ok(checked.with_refused(more))
     };
     let response = respond(&request, committed.await, ErrorsOf::OffsetCommit);
     // The first three versions have the same response.
     Ok(Body::of(&response, version.max(2)))
+}
+
+/// Commits or deletes any number of offsets: Kafka has no limit on their number. Returns the refused ones by their index.
+pub(super) async fn commit(
+    session: &Session,
+    group: &GroupId,
+    by: Option<&Committer>,
+    offsets: &[NamedOffset<'_>],
+) -> CommitOutcome {
+    let groups = session.caller.groups();
+    let timeout = session.gateway().request_timeout(0);
+
+    let mut refused = Vec::new();
+    for (first, chunk) in (0..).step_by(MAX_OFFSETS).zip(offsets.chunks(MAX_OFFSETS)) {
+        let refusals = groups.commit(group, by.cloned(), chunk, timeout).await?;
+        refused.extend(
+            refusals
+                .into_iter()
+                .map(|(index, code)| (first + index, code)),
+        );
+    }
+    Ok(refused)
 }
 
 pub(crate) async fn in_transaction(
@@ -223,10 +240,18 @@ async fn check<'a>(
     request: &'a CommitRequest<'_>,
 ) -> Result<CheckedRequest<'a>, RequestError> {
     let invalid = |code, why: String| RequestError::new(code, why);
-    let group = group_id(request.group)?;
+    let group = group_id_or_empty(request.group)?;
+    let has_members = || {
+        let image = session.caller.metadata();
+        image
+            .group(&group)
+            .is_some_and(|group| !group.members.is_empty())
+    };
     // A consumer that assigns its partitions itself is no member.
     let by = match (request.epoch, request.member) {
         (..0, "") => None,
+        // Some clients keep their member id after they have left. Kafka ignores it if the group is empty.
+        (..0, _) if !has_members() => None,
         (epoch, id) => {
             let member = MemberId::new(id)
                 .map_err(|error| invalid(ErrorCode::UnknownMemberId, error.to_string()))?;
@@ -243,8 +268,15 @@ async fn check<'a>(
         .authorize(Operation::Read, request.group)
         .await?;
     if request.instance.is_some() && has_successor(session, &group, request) {
-        let why = "another member has joined with this instance id".to_owned();
-        return Err(invalid(ErrorCode::FencedInstanceId, why));
+        // The error ends the consumer, and an old image may still show this member's predecessor.
+        if session.caller.fresh_metadata().await.is_none() {
+            let groups = session.caller.groups();
+            return Err(groups.error(&group, ErrorCode::CoordinatorNotAvailable));
+        }
+        if has_successor(session, &group, request) {
+            let why = "another member has joined with this instance id".to_owned();
+            return Err(invalid(ErrorCode::FencedInstanceId, why));
+        }
     }
     let mut refused = Vec::new();
     // By partition, with the place in the request. Of a partition that is named twice, the last offset counts.

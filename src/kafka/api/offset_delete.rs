@@ -10,8 +10,9 @@ use quorate_auth::Operation;
 use quorate_gateway::{NamedOffset, TopicKey};
 use quorate_group::topics_of_all;
 use quorate_metadata::Committer;
-use quorate_types::{ErrorCode, GroupId, PartitionId, RequestError};
+use quorate_types::{ErrorCode, GroupId, PartitionId, RequestError, TopicName};
 
+use crate::api::offset_commit::commit;
 use crate::api::{group_id, topic_name, with_topics};
 use crate::errors::{self, ErrorsOf, NONE};
 use crate::reader::{Decoded, Reader};
@@ -33,7 +34,7 @@ pub(crate) async fn delete_offsets(
         Ok(id) => delete(session, &id, &with_topics(&requested)).await,
         Err(error) => Err(error),
     };
-    let told = |code| errors::code(ErrorsOf::Admin, code).number();
+    let told = |code| errors::code(ErrorsOf::GroupAdmin, code).number();
     let whole = deleted
         .as_ref()
         .err()
@@ -58,10 +59,10 @@ pub(crate) async fn delete_offsets(
     Ok(Body::of(&response, version))
 }
 
-async fn delete(
+async fn delete<'a>(
     session: &Session,
     id: &GroupId,
-    places: &[(&str, &i32)],
+    places: &[(&'a str, &i32)],
 ) -> Result<Refused, RequestError> {
     let groups = session.caller.groups();
     groups.authorize(Operation::Delete, id.as_str()).await?;
@@ -82,26 +83,30 @@ async fn delete(
     });
     let read = subscribed.transpose()?.unwrap_or_default();
     let mut refused = Refused::new();
-    let mut kept = Vec::new();
-    let mut offsets = Vec::new();
+    // The places in the request of each partition, which may be named more than once.
+    let mut partitions: BTreeMap<(&str, PartitionId), Vec<usize>> = BTreeMap::new();
     for (index, (topic, number)) in places.iter().enumerate() {
         if read.contains(topic) {
             refused.insert(index, ErrorCode::GroupSubscribedToTopic);
             continue;
         }
-        let Ok(partition) = PartitionId::from_signed(**number) else {
-            let why = "a partition has a negative number";
-            return Err(RequestError::new(ErrorCode::InvalidRequest, why));
-        };
-        kept.push(index);
-        offsets.push(NamedOffset {
-            topic: TopicKey::Name(topic),
-            partition,
-            offset: None,
-            leader_epoch: None,
-            metadata: "",
-        });
+        match (TopicName::new(topic), PartitionId::from_signed(**number)) {
+            (Ok(_), Ok(partition)) => partitions
+                .entry((topic, partition))
+                .or_default()
+                .push(index),
+            _ => drop(refused.insert(index, ErrorCode::UnknownTopicOrPartition)),
+        }
     }
+    let deletion = |(topic, partition): &(&'a str, PartitionId)| NamedOffset {
+        topic: TopicKey::Name(topic),
+        partition: *partition,
+        offset: None,
+        leader_epoch: None,
+        metadata: "",
+    };
+    let offsets: Vec<_> = partitions.keys().map(deletion).collect();
+    let indexes: Vec<_> = partitions.into_values().collect();
     // A tool that finds no such topic names no partition.
     if offsets.is_empty() {
         return Ok(refused);
@@ -113,8 +118,7 @@ async fn delete(
             seq: None,
         })
     });
-    let timeout = session.gateway().request_timeout(0);
-    let more = groups.commit(id, by, &offsets, timeout).await?;
+    let more = commit(session, id, by.as_ref(), &offsets).await?;
     for (index, code) in more {
         if matches!(
             code,
@@ -123,7 +127,13 @@ async fn delete(
             let why = format!("the members of group {id} changed in the meantime");
             return Err(RequestError::new(ErrorCode::CoordinatorLoadInProgress, why));
         }
-        refused.extend(kept.get(index).map(|place| (*place, code)));
+        refused.extend(
+            indexes
+                .get(index)
+                .into_iter()
+                .flatten()
+                .map(|place| (*place, code)),
+        );
     }
     Ok(refused)
 }

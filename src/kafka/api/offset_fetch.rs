@@ -96,7 +96,7 @@ fn fetch<'a>(
     image: Option<&MetadataImage>,
     requested: &RequestedGroup<'a>,
 ) -> GroupOffsets<'a> {
-    let found = match (GroupId::new(requested.id), image) {
+    let found = match (GroupId::new_or_empty(requested.id), image) {
         (Err(_), _) => Err(ErrorCode::InvalidGroupId),
         // Every client asks again after this one.
         (_, None) => Err(ErrorCode::CoordinatorLoadInProgress),
