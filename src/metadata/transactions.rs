@@ -82,11 +82,15 @@ impl TransactionalProducer {
     /// About the memory that its staged offsets take.
     pub(crate) fn staged_bytes(&self) -> usize {
         const OFFSET_BYTES: usize = 144;
-        let offsets = self
-            .offsets
-            .iter()
-            .flat_map(|staged| &staged.commit.offsets);
-        offsets.map(|it| OFFSET_BYTES + it.metadata.len()).sum()
+        let commits = self.offsets.iter().map(|staged| &staged.commit);
+        let sizes = commits.map(|commit| {
+            let offsets = commit.offsets.iter();
+            let bytes: usize = offsets
+                .map(|offset| OFFSET_BYTES + offset.metadata.len())
+                .sum();
+            bytes + commit.group.as_str().len()
+        });
+        sizes.sum()
     }
 
     /// Whether the image shows that the open transaction is in use. One that has only records, from a client with an epoch
@@ -104,13 +108,13 @@ impl TransactionalProducer {
         }
     }
 
-    fn staged_partitions(&self) -> impl Iterator<Item = (GroupId, TopicPartition, ProducerId)> {
+    fn staged_partitions(&self) -> impl Iterator<Item = (TopicPartition, GroupId, ProducerId)> {
         let id = self.open.producer();
         self.offsets.iter().flat_map(move |staged| {
             let group = &staged.commit.group;
             staged
                 .partitions()
-                .map(move |partition| (group.clone(), partition, id))
+                .map(move |partition| (partition, group.clone(), id))
         })
     }
 
@@ -188,7 +192,7 @@ pub struct Transactions {
     by_node: OrdSet<(NodeId, ProducerId)>,
     families: IdFamilies,
     ongoing: OrdSet<ProducerId>,
-    staged: OrdSet<(GroupId, TopicPartition, ProducerId)>,
+    staged: OrdSet<(TopicPartition, GroupId, ProducerId)>,
     /// See [`TransactionalProducer::staged_bytes`].
     pub(crate) staged_bytes: usize,
 }
@@ -283,8 +287,8 @@ impl Transactions {
         group: &GroupId,
         partition: TopicPartition,
     ) -> impl Iterator<Item = &Arc<TransactionalProducer>> {
-        let first = (group.clone(), partition, ProducerId::ZERO);
-        let last = (group.clone(), partition, ProducerId::new(u64::MAX));
+        let first = (partition, group.clone(), ProducerId::ZERO);
+        let last = (partition, group.clone(), ProducerId::new(u64::MAX));
         self.staged
             .range(first..=last)
             .filter_map(|(_, _, id)| self.producer(*id))

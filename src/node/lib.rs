@@ -28,11 +28,15 @@ mod group_tests;
 mod image_tests;
 mod kafka;
 #[cfg(test)]
+mod kafka_admin_tests;
+#[cfg(test)]
 mod kafka_commit_tests;
 #[cfg(test)]
 mod kafka_connection_tests;
 #[cfg(test)]
 mod kafka_exactly_once_tests;
+#[cfg(test)]
+mod kafka_group_tests;
 #[cfg(test)]
 mod kafka_member_tests;
 #[cfg(test)]

@@ -11,6 +11,7 @@ use quorate_gateway::Caller;
 use quorate_group::{ClassicAnswer, ClassicCaller, ClassicRequest, Join, Joined};
 use quorate_metadata::{Assignment, ClassicMember};
 use quorate_types::{ErrorCode, GroupEpoch, InstanceId, MemberId, RequestError};
+use tracing::warn;
 
 use crate::api::{group_id, text};
 use crate::errors::{self, ErrorsOf, NONE};
@@ -18,13 +19,13 @@ use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
 
-/// Characters of a client's name that are kept, also in the ids of its members.
-const NAME_MAX: usize = 50;
+/// Bytes of a client id or an instance id with which a new member id begins. With a UUID, the id has 249 bytes at most.
+const MEMBER_PREFIX_BYTES: usize = 212;
 
 /// The caller's client id as a group stores it for a member.
 pub(super) fn member_client_id(caller: &Caller) -> String {
     let visible = caller.login().client_id.chars().filter(|c| !c.is_control());
-    visible.take(NAME_MAX).collect()
+    visible.collect()
 }
 
 struct JoinRequest<'a> {
@@ -68,6 +69,16 @@ fn code(error: &RequestError) -> i16 {
     errors::code(ErrorsOf::Group, error.code).number()
 }
 
+/// Logs that a group has reached `group-max-bytes`, because the response has no room for a message.
+fn log_if_too_large(session: &Session, error: &RequestError) {
+    let client = session.peer.address.ip();
+    if error.code == ErrorCode::MessageTooLarge
+        && session.shared.log_limit.allows(client, "group too large")
+    {
+        warn!(%client, reason = error.message, "a member of a group was refused");
+    }
+}
+
 /// The id of a member; `None` if it has none yet.
 fn member_id(name: &str) -> Result<Option<MemberId>, RequestError> {
     let invalid = |error| RequestError::new(ErrorCode::UnknownMemberId, format!("{error}"));
@@ -77,7 +88,9 @@ fn member_id(name: &str) -> Result<Option<MemberId>, RequestError> {
 
 fn instance_id(name: Option<&str>) -> Result<Option<InstanceId>, RequestError> {
     let invalid = |error| RequestError::new(ErrorCode::InvalidRequest, format!("{error}"));
-    name.map(|id| InstanceId::new(id).map_err(invalid))
+    // An empty instance id identifies nobody.
+    name.filter(|id| !id.is_empty())
+        .map(|id| InstanceId::new(id).map_err(invalid))
         .transpose()
 }
 
@@ -94,13 +107,14 @@ impl JoinRequest<'_> {
         }
         let instance = instance_id(self.instance)?;
         let client = member_client_id(&session.caller);
-        let name: String = instance
-            .as_ref()
-            .map_or(&client[..], InstanceId::as_str)
-            .chars()
-            .take(NAME_MAX)
-            .collect();
-        let new_id = format!("{name}-{}", uuid::Uuid::new_v4());
+        let name = instance.as_ref().map_or(&client[..], InstanceId::as_str);
+        let prefix_end = (0..=MEMBER_PREFIX_BYTES).rfind(|end| name.is_char_boundary(*end));
+        let prefix = &name[..prefix_end.unwrap_or(0)];
+        let new_id = format!("{prefix}-{}", uuid::Uuid::new_v4());
+        let rebalance_timeout_ms = match u32::try_from(self.rebalance_timeout_ms) {
+            Ok(millis @ 1..) => millis,
+            _ => session_timeout_ms,
+        };
         let protocols = self.protocols.iter();
         Ok(Join {
             group: group_id(self.group)?,
@@ -118,9 +132,7 @@ impl JoinRequest<'_> {
                 client_id: client,
                 client_host: session.caller.login().host.to_string(),
                 session_timeout_ms,
-                rebalance_timeout_ms: u32::try_from(self.rebalance_timeout_ms)
-                    .unwrap_or(0)
-                    .max(session_timeout_ms),
+                rebalance_timeout_ms,
                 metadata: Arc::default(),
                 assignment: Arc::default(),
             },
@@ -166,6 +178,7 @@ pub(crate) async fn join(
         Ok(ClassicAnswer::Joined(joined)) => joined_response(version, joined),
         Ok(_) => JoinGroupResponse::default(),
         Err(error) => {
+            log_if_too_large(session, &error);
             // A new member joins again with the id that it gets here.
             let member = new_id
                 .filter(|_| error.code == ErrorCode::MemberIdRequired)
@@ -274,7 +287,10 @@ pub(crate) async fn sync(
             }
         }
         Ok(_) => SyncGroupResponse::default(),
-        Err(error) => SyncGroupResponse::default().with_error_code(code(&error)),
+        Err(error) => {
+            log_if_too_large(session, &error);
+            SyncGroupResponse::default().with_error_code(code(&error))
+        }
     };
     Ok(Body::of(&response, version))
 }
@@ -336,12 +352,14 @@ pub(crate) async fn leave(
         left.push(response);
     }
     let base = LeaveGroupResponse::default();
-    // After these, the client looks for the coordinator again.
-    let moved = [
+    // These concern the whole request. After the first two, the client looks for the coordinator again.
+    let of_request = [
         ErrorCode::NotCoordinator.number(),
         ErrorCode::CoordinatorNotAvailable.number(),
+        ErrorCode::GroupAuthorizationFailed.number(),
+        ErrorCode::InvalidGroupId.number(),
     ];
-    let whole = |member: &&MemberResponse| version < 3 || moved.contains(&member.error_code);
+    let whole = |member: &&MemberResponse| version < 3 || of_request.contains(&member.error_code);
     let response = match left.iter().find(whole) {
         Some(refused) => base.with_error_code(refused.error_code),
         None => base.with_members(left),

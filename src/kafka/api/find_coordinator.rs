@@ -5,7 +5,7 @@ use kafka_protocol::messages::{BrokerId, FindCoordinatorResponse};
 use quorate_auth::Operation;
 use quorate_types::{Endpoint, ErrorCode, NodeId, RequestError};
 
-use crate::api::{for_each, group_id, text};
+use crate::api::{for_each, group_id_or_empty, text};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::{Session, node_number};
@@ -85,7 +85,10 @@ async fn find(session: &Session, kind: i8, key: &str) -> Result<(NodeId, Endpoin
     let coordinator = match kind {
         GROUP => {
             caller.groups().authorize(Operation::Describe, key).await?;
-            caller.metadata().coordinator(&group_id(key)?).coordinator
+            caller
+                .metadata()
+                .coordinator(&group_id_or_empty(key)?)
+                .coordinator
         }
         TRANSACTION => {
             let allowed = caller
@@ -124,7 +127,7 @@ async fn find(session: &Session, kind: i8, key: &str) -> Result<(NodeId, Endpoin
     known.ok_or_else(|| {
         RequestError::new(
             ErrorCode::CoordinatorNotAvailable,
-            format!("no coordinator of the {kinds} {key} can be reached"),
+            format!("no coordinator of the {kinds} can be reached"),
         )
     })
 }

@@ -110,7 +110,7 @@ fn fetch<'a>(
     image: Option<&MetadataImage>,
     requested: &RequestedGroup<'a>,
 ) -> GroupOffsets<'a> {
-    let found = match (GroupId::new(requested.id), image) {
+    let found = match (GroupId::new_or_empty(requested.id), image) {
         (Err(_), _) => Err(ErrorCode::InvalidGroupId),
         // Every client asks again after this one.
         (_, None) => Err(ErrorCode::CoordinatorLoadInProgress),
@@ -158,7 +158,7 @@ fn withhold_unstable(
     image: &MetadataImage,
     require_stable: bool,
 ) {
-    let Ok(group) = GroupId::new(offsets.id) else {
+    let Ok(group) = GroupId::new_or_empty(offsets.id) else {
         return;
     };
 
