@@ -9,7 +9,9 @@ use quorate_record::{AbortedTransaction, Batch};
 use quorate_types::{Acks, LeaderEpoch, Offset, Timestamp, TopicPartition, TransactionKey};
 use tokio::sync::OwnedSemaphorePermit;
 
-pub use quorate_replication::{FetchError, FetchPosition, ListedOffset, OffsetPosition};
+pub use quorate_replication::{
+    FetchError, FetchPosition, FirstSequence, ListedOffset, OffsetPosition,
+};
 
 /// One batch to append to one partition.
 #[derive(Debug)]
@@ -24,6 +26,8 @@ pub struct ProduceCall {
     pub timeout: Duration,
     /// The leader epoch that the caller knows; another one is refused (R1).
     pub current_epoch: Option<LeaderEpoch>,
+    /// Where the batch's producer may begin if the partition does not know it (R11).
+    pub first_sequence: FirstSequence,
 }
 
 /// A streamed produce reserves at least this much memory with its leader. With the default of `produce-bytes`, 4,096

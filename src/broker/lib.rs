@@ -49,8 +49,9 @@ mod transport;
 
 pub use broker::{Broker, BrokerConfig, FetchSet, PendingProduce};
 pub use calls::{
-    AccountedBy, FetchError, FetchLimits, FetchPosition, Fetched, FetchedSet, Holder, ListedOffset,
-    LogDescription, MIN_STREAMED_PRODUCE, OffsetPosition, PartitionTransaction, ProduceCall,
+    AccountedBy, FetchError, FetchLimits, FetchPosition, Fetched, FetchedSet, FirstSequence,
+    Holder, ListedOffset, LogDescription, MIN_STREAMED_PRODUCE, OffsetPosition,
+    PartitionTransaction, ProduceCall,
 };
 pub use error::BrokerError;
 pub use fetch_budget::FetchBudget;

@@ -374,6 +374,7 @@ impl Plane {
             acks: call.acks,
             deadline,
             current_epoch: call.current_epoch,
+            first_sequence: call.first_sequence,
         };
         self.feed(partition, Event::Produce(produce));
     }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use quorate_auth::{Operation, QuotaKind};
 use quorate_broker::{AccountedBy, MIN_STREAMED_PRODUCE, PendingProduce, ProduceCall};
-use quorate_record::{BatchError, partition_for_key};
+use quorate_record::{BatchError, InvalidRecord, partition_for_key};
 use quorate_replication::{ProduceError, Produced};
 use quorate_types::words::nodes;
 use quorate_types::{ErrorCode, NodeId, Offset, PartitionId, RequestError, TopicPartition};
@@ -23,6 +23,11 @@ pub struct StartedProduce {
 }
 
 impl StartedProduce {
+    /// See [`PendingProduce::take_invalid_records`].
+    pub fn take_invalid_records(&mut self) -> Vec<InvalidRecord> {
+        self.pending.take_invalid_records()
+    }
+
     /// Waits for the leader's answer, which names the present leader if another node leads. Also returns the first offset
     /// of the log.
     pub async fn wait(self) -> (Result<Produced, RequestError>, Option<Offset>) {

@@ -17,6 +17,7 @@ pub(crate) enum ErrorsOf {
     /// With the version of the request.
     ListOffsets(i16),
     OffsetForLeaderEpoch,
+    DeleteRecords,
     Metadata,
     OffsetCommit,
     /// JoinGroup, SyncGroup, Heartbeat and LeaveGroup.
@@ -37,7 +38,6 @@ const PRODUCE: &[E] = &[
     E::UnknownLeaderEpoch,
     E::UnknownTopicOrPartition,
     E::UnknownTopicId,
-    E::InvalidTopic,
     E::RequestTimedOut,
     E::NotEnoughReplicas,
     E::KafkaStorageError,
@@ -49,9 +49,7 @@ const PRODUCE: &[E] = &[
     E::UnsupportedVersion,
     E::InvalidRequiredAcks,
     E::OutOfOrderSequenceNumber,
-    E::DuplicateSequenceNumber,
     E::InvalidProducerEpoch,
-    E::UnknownProducerId,
     E::TransactionalIdAuthorizationFailed,
     E::InvalidProducerIdMapping,
 ];
@@ -77,7 +75,17 @@ const OFFSETS: &[E] = &[
     E::OffsetNotAvailable,
     E::KafkaStorageError,
     E::RequestTimedOut,
-    E::InvalidRequest,
+    E::UnsupportedVersion,
+];
+const DELETE_RECORDS: &[E] = &[
+    E::TopicAuthorizationFailed,
+    E::NotLeaderOrFollower,
+    E::UnknownTopicOrPartition,
+    E::OffsetOutOfRange,
+    E::PolicyViolation,
+    E::KafkaStorageError,
+    E::RequestTimedOut,
+    E::UnsupportedVersion,
 ];
 const OFFSET_COMMIT: &[E] = &[
     E::GroupAuthorizationFailed,
@@ -122,14 +130,18 @@ pub(crate) fn code(api: ErrorsOf, code: ErrorCode) -> ErrorCode {
             _ => at_leader(api, code),
         },
         ErrorsOf::OffsetForLeaderEpoch => at_leader(api, code),
+        // The topic is compacted.
+        ErrorsOf::DeleteRecords if code == E::InvalidRequest => E::PolicyViolation,
+        ErrorsOf::DeleteRecords => at_leader(api, code),
         ErrorsOf::Metadata => match code {
             E::UnknownTopicOrPartition
             | E::UnknownTopicId
             | E::InvalidTopic
             | E::LeaderNotAvailable
             | E::ListenerNotFound
-            | E::TopicAuthorizationFailed
-            | E::InvalidReplicationFactor => code,
+            | E::TopicAuthorizationFailed => code,
+            // The topic cannot be created before more brokers have joined. Clients give up after the more exact code.
+            E::InvalidReplicationFactor => E::UnknownTopicOrPartition,
             // The topic may be there in a moment.
             _ => E::LeaderNotAvailable,
         },
@@ -168,6 +180,7 @@ fn codes_of(api: ErrorsOf) -> Option<&'static [ErrorCode]> {
         ErrorsOf::Produce(_) => Some(PRODUCE),
         ErrorsOf::Fetch(_) => Some(FETCH),
         ErrorsOf::ListOffsets(_) | ErrorsOf::OffsetForLeaderEpoch => Some(OFFSETS),
+        ErrorsOf::DeleteRecords => Some(DELETE_RECORDS),
         ErrorsOf::OffsetCommit => Some(OFFSET_COMMIT),
         ErrorsOf::Group => Some(GROUP),
         // `code` names those of Metadata. The tools of Apache Kafka show every code with its message.
@@ -179,7 +192,7 @@ fn codes_of(api: ErrorsOf) -> Option<&'static [ErrorCode]> {
 
 /// Codes of APIs that a partition's leader answers.
 fn at_leader(api: ErrorsOf, code: ErrorCode) -> ErrorCode {
-    match code {
+    let translated = match code {
         // Other codes of a missing leader are final for some clients.
         E::BrokerNotAvailable | E::LeaderNotAvailable | E::ReplicaNotAvailable => {
             E::NotLeaderOrFollower
@@ -192,13 +205,21 @@ fn at_leader(api: ErrorsOf, code: ErrorCode) -> ErrorCode {
         E::CoordinatorNotAvailable => E::NotEnoughReplicas,
         E::InconsistentTopicId => E::UnknownTopicId,
         // No topic can have such a name.
-        E::InvalidTopic if !matches!(api, ErrorsOf::Produce(_)) => E::UnknownTopicOrPartition,
+        E::InvalidTopic => E::UnknownTopicOrPartition,
+        // Kafka sends neither. Clients take the first for success, and some stop permanently after the second.
+        E::DuplicateSequenceNumber | E::UnknownProducerId => E::OutOfOrderSequenceNumber,
         // Older clients do not know it.
         E::KafkaStorageError if matches!(api, ErrorsOf::Produce(..=3) | ErrorsOf::Fetch(..=5)) => {
             E::NotLeaderOrFollower
         }
         _ => code,
+    };
+    // A temporary error must not become `UNKNOWN_SERVER_ERROR`, which most clients do not retry.
+    if translated.is_retriable() && codes_of(api).is_some_and(|codes| !codes.contains(&translated))
+    {
+        return E::NotLeaderOrFollower;
     }
+    translated
 }
 
 fn of_coordinator(code: ErrorCode) -> ErrorCode {
@@ -242,18 +263,10 @@ mod tests {
             ErrorsOf::ListOffsets(1),
             ErrorsOf::ListOffsets(10),
             ErrorsOf::OffsetForLeaderEpoch,
-        ];
-        let of_leaders = [
-            E::NotLeaderOrFollower,
-            E::LeaderNotAvailable,
-            E::BrokerNotAvailable,
-            E::FencedLeaderEpoch,
-            E::UnknownLeaderEpoch,
-            E::KafkaStorageError,
-            E::UnknownTopicOrPartition,
+            ErrorsOf::DeleteRecords,
         ];
         for api in apis {
-            for error in of_leaders {
+            for error in E::ALL.iter().copied().filter(|error| error.is_retriable()) {
                 let told = code(api, error);
                 assert!(told.is_retriable(), "{api:?}: {error} became {told}");
             }
@@ -270,6 +283,36 @@ mod tests {
                 let told = code(api, error);
                 assert!(told.is_retriable(), "{api:?}: {error} became {told}");
             }
+        }
+    }
+
+    #[test]
+    fn codes_that_decide_what_clients_do_next_are_those_of_kafka() {
+        let cases = [
+            // Java looks for the leader only after this code.
+            (
+                ErrorsOf::DeleteRecords,
+                E::LeaderNotAvailable,
+                E::NotLeaderOrFollower,
+            ),
+            (
+                ErrorsOf::Metadata,
+                E::InvalidReplicationFactor,
+                E::UnknownTopicOrPartition,
+            ),
+            (
+                ErrorsOf::Produce(9),
+                E::InvalidTopic,
+                E::UnknownTopicOrPartition,
+            ),
+            (
+                ErrorsOf::Produce(12),
+                E::UnknownProducerId,
+                E::OutOfOrderSequenceNumber,
+            ),
+        ];
+        for (api, error, expected) in cases {
+            assert_eq!(code(api, error), expected, "{api:?}: {error}");
         }
     }
 

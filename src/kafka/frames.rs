@@ -215,6 +215,11 @@ impl<R: AsyncRead + Unpin> Frames<R> {
         self.length - self.left
     }
 
+    /// The bytes of the current request that have not been taken yet.
+    pub(crate) fn remaining(&self) -> usize {
+        self.left
+    }
+
     async fn number<const N: usize>(&mut self) -> Result<[u8; N], ReadError> {
         self.fill(N).await?;
         let mut number = [0; N];
@@ -276,6 +281,7 @@ impl<R: AsyncRead + Unpin> Frames<R> {
         Ok(count)
     }
 
+    /// Like Kafka, replaces bytes that are not UTF-8. Clients in C send the client id in whatever encoding they were given.
     pub(crate) async fn nullable_string(
         &mut self,
         flexible: bool,
@@ -293,9 +299,7 @@ impl<R: AsyncRead + Unpin> Frames<R> {
             return Err(self.malformed("a string is too long").into());
         }
         self.fill(length).await?;
-        let text = std::str::from_utf8(&self.buffer[..length])
-            .map(str::to_owned)
-            .map_err(|_| self.malformed("a string is not UTF-8"))?;
+        let text = String::from_utf8_lossy(&self.buffer[..length]).into_owned();
         self.buffer.advance(length);
         self.left -= length;
         Ok(Some(text))

@@ -6,6 +6,7 @@
 
 mod all_topics;
 mod api;
+mod batch_order;
 mod connection;
 mod conversion;
 mod errors;

@@ -221,6 +221,7 @@ impl Connections {
             noted: None,
             is_established: false,
             refresh: None,
+            batch_order: Arc::default(),
             open: accepted.open,
         };
         let limit = self.config.receive_timeout;

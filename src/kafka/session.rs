@@ -12,6 +12,7 @@ use quorate_replication::ClientConnection;
 use quorate_types::{Endpoint, ErrorCode, NodeId, PartitionId, RequestError};
 
 use crate::all_topics::AllTopics;
+use crate::batch_order::BatchOrder;
 use crate::conversion::Conversions;
 use crate::refresh::RefreshPrompt;
 
@@ -72,6 +73,8 @@ pub(crate) struct Session {
     pub(crate) is_established: bool,
     /// Present if the client is built on librdkafka.
     pub(crate) refresh: Option<RefreshPrompt>,
+    /// The batches of idempotent producers that are not acknowledged yet.
+    pub(crate) batch_order: Arc<BatchOrder>,
     /// Orders the client's connections (TX-13).
     pub(crate) connection: ClientConnection,
     /// The partitions that the client reads.

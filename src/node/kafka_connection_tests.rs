@@ -77,6 +77,27 @@ async fn a_connection_that_breaks_the_protocol_is_closed() {
     stop(running).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requests_that_kafka_tolerates_are_answered() {
+    let root = tempfile::tempdir().unwrap();
+    let (running, at, _) = start_kafka(root.path()).await;
+    let mut client = KafkaClient::connect(&at).await;
+
+    let latin1_client_id = [0, 0, 0, 11, 0, 18, 0, 0, 0, 0, 0, 1, 0, 1, 0xe9];
+    client.stream.write_all(&latin1_client_id).await.unwrap();
+    assert_eq!(
+        client.receive::<ApiVersionsRequest>(0, 1).await.error_code,
+        0
+    );
+
+    let header = [0, 0, 0, 23, 0, 0, 0, 3, 0, 0, 0, 2, 255, 255];
+    let produce_without_topics = [255, 255, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0];
+    let with_trailing_byte = [&header[..], &produce_without_topics, &[0]].concat();
+    client.stream.write_all(&with_trailing_byte).await.unwrap();
+    client.receive::<ProduceRequest>(3, 2).await;
+    stop(running).await;
+}
+
 /// It learns the addresses of this port only, which it can reach.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_kafka_client_may_use_the_port_of_all_other_clients() {

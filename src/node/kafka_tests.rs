@@ -181,7 +181,7 @@ pub(crate) fn produce(version: i16, id: uuid::Uuid, records: Bytes) -> ProduceRe
         .with_topic_data(vec![topic])
 }
 
-fn fetch(version: i16, id: uuid::Uuid, offset: i64) -> FetchRequest {
+pub(crate) fn fetch(version: i16, id: uuid::Uuid, offset: i64) -> FetchRequest {
     let partition = FetchPartition::default()
         .with_fetch_offset(offset)
         .with_partition_max_bytes(1 << 20);

@@ -34,6 +34,8 @@ mod kafka_connection_tests;
 #[cfg(test)]
 mod kafka_member_tests;
 #[cfg(test)]
+mod kafka_produce_tests;
+#[cfg(test)]
 mod kafka_restart_tests;
 #[cfg(test)]
 mod kafka_security_tests;

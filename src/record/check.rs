@@ -9,6 +9,7 @@ use crate::batch::Batch;
 use crate::compression::CORRUPT;
 use crate::decompression::{has_linked_blocks, reader};
 use crate::header::{BatchError, BatchHeader, HEADER_LEN};
+use crate::record::Record;
 use crate::record_codec::{read_int, read_long, skip};
 
 /// What the records of a batch say together.
@@ -20,7 +21,61 @@ pub struct RecordSummary {
     pub has_all_keys: bool,
 }
 
+/// The most invalid records that are listed for one batch. By default, librdkafka puts no more into a batch.
+const MAX_INVALID_RECORDS: usize = 10_000;
+
+/// A record because of which a topic refuses the whole batch (KIP-467).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct InvalidRecord {
+    /// Its position in the batch, from 0.
+    pub index: u32,
+    /// The reason why the topic refuses it.
+    pub defect: RecordDefect,
+}
+
+/// Why a topic refuses a well-formed record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RecordDefect {
+    /// It has no key, and the topic is compacted.
+    NoKey,
+    /// Its timestamp is too far in the future (KIP-937).
+    Timestamp,
+}
+
+impl RecordDefect {
+    /// The message for the producer.
+    pub fn message(self) -> &'static str {
+        match self {
+            Self::NoKey => "a record has no key, but the topic is compacted (cleanup.policy)",
+            Self::Timestamp => {
+                "a record's timestamp is too far in the future (message.timestamp.after.max.ms)"
+            }
+        }
+    }
+}
+
 impl Batch {
+    /// The first 10,000 records in which `find_defect` finds a defect, in their order. Decompresses the whole batch.
+    ///
+    /// # Errors
+    /// Those of [`Self::iter`], and [`BatchError::Records`] for a malformed record.
+    pub fn invalid_records(
+        &self,
+        limit: usize,
+        find_defect: impl Fn(&Record) -> Option<RecordDefect>,
+    ) -> Result<Vec<InvalidRecord>, BatchError> {
+        let mut invalid_records = Vec::new();
+        for (index, record) in (0..).zip(self.iter(limit)?) {
+            if let Some(defect) = find_defect(&record?) {
+                invalid_records.push(InvalidRecord { index, defect });
+            }
+            if invalid_records.len() == MAX_INVALID_RECORDS {
+                break;
+            }
+        }
+        Ok(invalid_records)
+    }
+
     /// Checks the records of a produced batch.
     ///
     /// # Errors

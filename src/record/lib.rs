@@ -24,7 +24,7 @@ mod tests;
 
 pub use batch::Batch;
 pub use builder::BatchBuilder;
-pub use check::RecordSummary;
+pub use check::{InvalidRecord, RecordDefect, RecordSummary};
 pub use epochs::LeaderEpochCache;
 pub use filter::{Filter, FilterError};
 pub use header::{BatchError, BatchHeader, HEADER_LEN, MARKER_LEN, Marker, ProducerTag};
@@ -33,6 +33,7 @@ pub use message_set::to_message_set;
 pub use partitioner::{StickyPartitioner, murmur2, partition_for_key};
 pub use producers::{
     OpenTransaction, ProducerState, ProducerStates, SILENT_ROUNDS, SequenceCheck, SequenceError,
+    is_ahead,
 };
 pub use quorate_types::{Compression, UnknownCompression};
 pub use record::{Record, RecordHeader};

@@ -19,6 +19,13 @@ const PRODUCERS_MAX: usize = 100_000;
 /// A producer is forgotten after this many whole rounds without a batch ([`ProducerStates::age`]).
 pub const SILENT_ROUNDS: u8 = 24;
 
+/// Whether `sequence` comes after `other`. Sequences wrap after 2³¹−1, so the 2³⁰−1 numbers that follow `other` count as
+/// later, and the rest as earlier.
+pub fn is_ahead(sequence: Sequence, other: Sequence) -> bool {
+    let distance = sequence.get().wrapping_sub(other.get()) & 0x7fff_ffff;
+    (1..1 << 30).contains(&distance)
+}
+
 /// A batch that is in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct BatchMetadata {
@@ -92,7 +99,7 @@ pub enum SequenceCheck {
 /// Why a producer's batch is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SequenceError {
-    /// There is a gap before its sequence: an earlier batch is missing.
+    /// An earlier batch is missing, or the batch has both old and new sequences.
     #[error("sequence {got} is not the expected {expected}")]
     OutOfOrder {
         /// The next sequence.
@@ -100,13 +107,13 @@ pub enum SequenceError {
         /// The batch's sequence.
         got: Sequence,
     },
-    /// The sequence is older than the last five batches.
+    /// All its sequences are old, but it is not one of the last five batches.
     #[error("sequence {got} is older than the last {WINDOW} batches")]
     Duplicate {
         /// The batch's sequence.
         got: Sequence,
     },
-    /// The producer is unknown or forgotten, and this is not its first batch.
+    /// The producer is unknown or forgotten, and this is not its first batch. The leader may append it nevertheless (R11).
     #[error("sequence {got} of an unknown producer: a new one starts with sequence 0")]
     UnknownProducer {
         /// The batch's sequence.
@@ -142,8 +149,8 @@ pub struct ProducerState {
 /// producers on its own, and may be later than the others. It starts counting again when the log is
 /// opened, and does not count while the process is paused.
 ///
-/// This is harmless. A leader that has forgotten a producer accepts only a batch with sequence 0
-/// from it. When such a batch is appended, every replica forgets the producer's earlier batches.
+/// A leader that has forgotten a producer may append a batch that does not continue the producer's
+/// sequence. The other replicas then drop the producer's earlier batches, so that all agree again.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ProducerStates {
     /// By [`ProducerId::first`].
@@ -169,8 +176,7 @@ impl ProducerStates {
     ) -> Result<SequenceCheck, SequenceError> {
         let got = tag.base_sequence;
         let Some(producer) = self.producers.get(&tag.id.first()) else {
-            // The producer is new, or was forgotten, or its batches were deleted. Kafka accepts any
-            // sequence then, so a late duplicate of a forgotten batch gets into the log twice.
+            // The producer is new, or was forgotten, or its batches were deleted.
             return if got == Sequence::ZERO {
                 Ok(SequenceCheck::Append)
             } else {
@@ -207,10 +213,7 @@ impl ProducerStates {
         if got == expected {
             return Ok(SequenceCheck::Append);
         }
-        // Sequences wrap after 2^31 - 1. Those in the half before `expected` are old, and those in
-        // the half after it leave a gap.
-        let behind = (expected.get().wrapping_sub(got.get())) & 0x7fff_ffff;
-        if behind < 1 << 30 {
+        if is_ahead(expected, got) && !is_ahead(got.plus(offset_count), expected) {
             Err(SequenceError::Duplicate { got })
         } else {
             Err(SequenceError::OutOfOrder { expected, got })
@@ -229,11 +232,14 @@ impl ProducerStates {
         let mut producer = self
             .remove(id)
             .unwrap_or_else(|| ProducerEntry::new(tag.key()));
-        // Sequence 0 begins anew under another epoch, and under the same one if the leader had forgotten the producer.
-        // The sequences of the earlier batches would make the next batches look like duplicates.
+        // The sequence starts over under a new epoch, or anywhere if the leader had forgotten the producer. The earlier
+        // batches would then make the next ones look like duplicates. Only the sequence of a transactional client may
+        // continue under a new epoch (TX-12).
         let is_same = producer.key == tag.key();
-        let wraps = is_same && producer.next_sequence() == Sequence::ZERO;
-        if tag.base_sequence == Sequence::ZERO && !wraps {
+        let spans_epochs =
+            tag.id.transactional_number().is_some() && tag.base_sequence != Sequence::ZERO;
+        let continues = tag.base_sequence == producer.next_sequence() && (is_same || spans_epochs);
+        if !continues {
             producer.batches.clear();
         }
         if producer.batches.len() == WINDOW {

@@ -174,6 +174,17 @@ pub struct Produce {
     pub deadline: Duration,
     /// The leader epoch that the client knows.
     pub current_epoch: Option<LeaderEpoch>,
+    pub first_sequence: FirstSequence,
+}
+
+/// The sequence with which a producer may begin if the partition does not know it (R11).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FirstSequence {
+    /// Only 0. Any other gets [`ProduceError::UnknownProducer`].
+    Zero,
+    /// Any, as in Kafka. Use it only for the producer's oldest unacknowledged batch: an older one could not be appended
+    /// after it.
+    Any,
 }
 
 /// Reads batches for a follower that needs older ones than the log keeps in memory (S9).
@@ -385,8 +396,8 @@ pub enum ProduceError {
         ahead_ms: u64,
         limit_ms: u64,
     },
-    /// The sequence leaves a gap.
-    #[error("sequence {got} leaves a gap: expected {expected}")]
+    /// The sequence leaves a gap, or the batch has both old and new sequences.
+    #[error("sequence {got} is out of order: expected {expected}")]
     OutOfOrderSequence { expected: Sequence, got: Sequence },
     /// The sequence is older than the batches that the leader remembers.
     #[error("sequence {got} is older than the last five batches")]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_types::Acks;
 
 use crate::test_cluster::Cluster;
-use crate::{ProduceError, Timing};
+use crate::{FirstSequence, ProduceError, Timing};
 
 /// Long for a test, but short for its steps of 50 ms.
 const EXPIRATION: Duration = Duration::from_secs(12);
@@ -60,6 +60,30 @@ fn every_replica_forgets_a_silent_producer_on_time() {
     for id in 1..=3 {
         assert_eq!(known(&cluster, id), [7, 8]);
     }
+}
+
+#[test]
+fn a_forgotten_producer_may_continue_its_sequence_if_the_request_allows_it() {
+    let mut cluster = cluster();
+    cluster.first_sequence = FirstSequence::Any;
+    cluster.produce(1, 0, Acks::All, Some((7, 0)));
+    cluster.pass(EXPIRATION + ROUND * 3);
+    assert!(known(&cluster, 1).is_empty());
+
+    let next = cluster.produce(1, 1, Acks::All, Some((7, 1)));
+    assert_eq!(cluster.offset(next), 1);
+
+    // From then on the usual checks apply, on the next leader too.
+    cluster.kill(1);
+    cluster.fence(1);
+    let leader = cluster.leader();
+    let repeat = cluster.produce(leader, 1, Acks::All, Some((7, 1)));
+    assert_eq!(cluster.offset(repeat), 1);
+    let gap = cluster.produce(leader, 3, Acks::All, Some((7, 3)));
+    assert!(matches!(
+        refused(&cluster, gap),
+        ProduceError::OutOfOrderSequence { .. }
+    ));
 }
 
 #[test]

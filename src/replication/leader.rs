@@ -196,6 +196,8 @@ pub(crate) struct ReplicaLeader<F> {
     pub(crate) view: PartitionView,
     pub(crate) followers: BTreeMap<NodeId, Follower>,
     pub(crate) delayed_produces: BTreeMap<(Offset, RequestId), DelayedProduce>,
+    /// Requests with `acks=1` that wait for this replica's flush, because it is the only in-sync replica (R3).
+    pub(crate) unflushed_produces: BTreeMap<(Offset, RequestId), DelayedProduce>,
     /// No request times out before.
     pub(crate) expires_at: Option<Duration>,
     pub(crate) proposal: Option<Proposal>,
@@ -223,6 +225,7 @@ impl<F: Faults> ReplicaLeader<F> {
             view,
             followers: BTreeMap::new(),
             delayed_produces: BTreeMap::new(),
+            unflushed_produces: BTreeMap::new(),
             expires_at: None,
             proposal: None,
             proposed_members: BTreeSet::new(),

@@ -2,11 +2,14 @@
 
 use std::time::Duration;
 
+use quorate_config::TopicSettings;
 use quorate_log::{Dir, DiskFull, LogError, PartitionLog};
-use quorate_record::{BatchHeader, SequenceCheck, SequenceError};
+use quorate_record::{SequenceCheck, SequenceError};
 use quorate_types::{Acks, Fault, Faults, Offset, Timestamp, TimestampType};
 
-use crate::events::{Action, Context, Produce, ProduceError, Produced, RequestId, Timing};
+use crate::events::{
+    Action, Context, FirstSequence, Produce, ProduceError, Produced, RequestId, Timing,
+};
 use crate::leader::{DelayedProduce, ReplicaLeader};
 
 /// The result of an append.
@@ -17,6 +20,29 @@ pub(crate) enum AppendOutcome {
     Refused(ProduceError),
     /// The disk failed.
     Failed(String),
+}
+
+/// Checks the timestamp of a produced record (KIP-937). A single record from the far future would be the answer to every
+/// later lookup by time.
+///
+/// # Errors
+/// [`ProduceError::InvalidTimestamp`] if it is further ahead of `now` than the topic allows.
+pub fn check_timestamp(
+    settings: &TopicSettings,
+    now: Timestamp,
+    timestamp: Timestamp,
+) -> Result<(), ProduceError> {
+    let time_ms = timestamp.millis();
+    let ahead_ms = u64::try_from(time_ms.saturating_sub(now.millis())).unwrap_or(0);
+    let limit_ms = settings.timestamp_after_max_ms;
+    if settings.timestamp_type == TimestampType::LogAppendTime || ahead_ms <= limit_ms {
+        return Ok(());
+    }
+    Err(ProduceError::InvalidTimestamp {
+        time_ms,
+        ahead_ms,
+        limit_ms,
+    })
 }
 
 impl<F: Faults> ReplicaLeader<F> {
@@ -125,46 +151,40 @@ impl<F: Faults> ReplicaLeader<F> {
             self.check_min_isr()?;
         }
         let sequence = match &header.producer {
-            None => SequenceCheck::Append,
-            Some(tag) => log
-                .producers()
-                .check(tag, header.offset_count(), since.unwrap_or(tag.key()))
-                .map_err(|error| match error {
-                    SequenceError::OutOfOrder { expected, got } => {
-                        ProduceError::OutOfOrderSequence { expected, got }
-                    }
-                    SequenceError::Duplicate { got } => ProduceError::DuplicateSequence { got },
-                    SequenceError::UnknownProducer { got } => ProduceError::UnknownProducer { got },
-                    SequenceError::StaleEpoch { current, .. } => {
-                        ProduceError::StaleProducerEpoch { current }
-                    }
-                })?,
+            None => Ok(SequenceCheck::Append),
+            Some(tag) => {
+                let since = since.unwrap_or(tag.key());
+                log.producers().check(tag, header.offset_count(), since)
+            }
         };
+        let sequence = sequence.or_else(|error| match error {
+            SequenceError::UnknownProducer { got } => match produce.first_sequence {
+                FirstSequence::Any => Ok(SequenceCheck::Append),
+                FirstSequence::Zero => Err(ProduceError::UnknownProducer { got }),
+            },
+            SequenceError::OutOfOrder { expected, got } => {
+                Err(ProduceError::OutOfOrderSequence { expected, got })
+            }
+            SequenceError::Duplicate { got } => Err(ProduceError::DuplicateSequence { got }),
+            SequenceError::StaleEpoch { current, .. } => {
+                Err(ProduceError::StaleProducerEpoch { current })
+            }
+        })?;
         // A duplicate of an appended batch is answered whatever the clock says now.
         if sequence == SequenceCheck::Append {
-            self.check_time(cx.time().max(cx.wall), header)?;
+            let now = cx.time().max(cx.wall);
+            check_timestamp(&self.view.settings, now, header.max_timestamp)?;
         }
         Ok(sequence)
     }
 
-    /// KIP-937: a single record from the far future would be the answer to every later lookup by
-    /// time.
-    fn check_time(&self, now: Timestamp, header: &BatchHeader) -> Result<(), ProduceError> {
-        let settings = &self.view.settings;
-        let time_ms = header.max_timestamp.millis();
-        let ahead = u64::try_from(time_ms.saturating_sub(now.millis())).unwrap_or(0);
-        let limit_ms = settings.timestamp_after_max_ms;
-        if settings.timestamp_type == TimestampType::LogAppendTime || ahead <= limit_ms {
-            return Ok(());
-        }
-        Err(ProduceError::InvalidTimestamp {
-            time_ms,
-            ahead_ms: ahead,
-            limit_ms,
-        })
+    /// Whether the high watermark depends on this replica alone.
+    fn commits_alone(&self) -> bool {
+        let registration = &self.view.registration;
+        registration.isr.len() == 1 && registration.effective_min_isr(&self.view.settings) <= 1
     }
 
-    /// Answers according to `acks`: now, or when the high watermark reaches `end`.
+    /// Answers according to `acks`: now, after this replica's flush, or when the high watermark reaches `end`.
     #[allow(clippy::too_many_arguments)]
     fn answer_or_delay<D: Dir>(
         &mut self,
@@ -182,10 +202,16 @@ impl<F: Faults> ReplicaLeader<F> {
             deadline,
             append_time,
         };
-        if acks == Acks::All && log.high_watermark() < end && !F::has(Fault::AckEarly) {
+        let waiting = match acks {
+            _ if end <= log.high_watermark() => None,
+            Acks::All if !F::has(Fault::AckEarly) => Some(&mut self.delayed_produces),
+            Acks::Leader if self.commits_alone() => Some(&mut self.unflushed_produces),
+            _ => None,
+        };
+        if let Some(waiting) = waiting {
+            waiting.insert((end, id), delayed);
             let earliest = self.expires_at.map_or(deadline, |at| at.min(deadline));
             self.expires_at = Some(earliest);
-            self.delayed_produces.insert((end, id), delayed);
             return;
         }
         let base_offset = (acks != Acks::None).then_some(base);
@@ -228,30 +254,46 @@ impl<F: Faults> ReplicaLeader<F> {
         }
     }
 
+    /// Answers the requests with `acks=1` that have waited for this replica. Call it after the high watermark was advanced,
+    /// so that their records can be read. They never wait for a follower that has joined in the meantime.
+    pub(crate) fn acknowledge_flushed<D: Dir>(
+        &mut self,
+        log: &PartitionLog<D>,
+        out: &mut Vec<Action<D>>,
+    ) {
+        let position = self.own_position(log);
+        while let Some(entry) = self.unflushed_produces.first_entry()
+            && entry.key().0 <= position
+        {
+            let ((end, id), delayed) = entry.remove_entry();
+            let result = Ok(self.build_answer(log, end, &delayed));
+            out.push(Action::Answer { id, result });
+        }
+    }
+
     /// Answers the requests that have timed out. Their outcome is unknown.
     pub(crate) fn expire<D: Dir>(&mut self, now: Duration, out: &mut Vec<Action<D>>) {
         if self.expires_at.is_none_or(|at| at > now) {
             return;
         }
-        let late: Vec<_> = self
-            .delayed_produces
-            .iter()
-            .filter(|(_, delayed)| delayed.deadline <= now)
-            .map(|(key, _)| *key)
-            .collect();
-        for key in late {
-            self.delayed_produces.remove(&key);
-            out.push(Action::Answer {
-                id: key.1,
-                result: Err(ProduceError::TimedOut),
+        for waiting in [&mut self.delayed_produces, &mut self.unflushed_produces] {
+            waiting.retain(|&(_, id), delayed| {
+                let is_late = delayed.deadline <= now;
+                if is_late {
+                    let result = Err(ProduceError::TimedOut);
+                    out.push(Action::Answer { id, result });
+                }
+                !is_late
             });
         }
-        let left = self.delayed_produces.values();
-        self.expires_at = left.map(|delayed| delayed.deadline).min();
+        let remaining = self.delayed_produces.values();
+        let remaining = remaining.chain(self.unflushed_produces.values());
+        self.expires_at = remaining.map(|delayed| delayed.deadline).min();
     }
 
     /// Answers all waiting requests when the leadership ends, never with success (R3).
     pub(crate) fn abandon<D: Dir>(&mut self, out: &mut Vec<Action<D>>) {
+        self.delayed_produces.append(&mut self.unflushed_produces);
         for ((_, id), delayed) in std::mem::take(&mut self.delayed_produces) {
             let result = if F::has(Fault::SuccessAfterLoss) {
                 Ok(Produced {

@@ -68,12 +68,14 @@ mod watched_transactions;
 pub use beats::{Beats, DueBeats};
 pub use copying::NodeCounters;
 pub use events::{
-    Action, Context, Event, NoStreams, Peer, Produce, ProduceError, Produced, ProposalId,
-    ProposalResult, ReadDone, ReadPermit, ReadTicket, RequestId, Status, StreamId, Streams, Timing,
+    Action, Context, Event, FirstSequence, NoStreams, Peer, Produce, ProduceError, Produced,
+    ProposalId, ProposalResult, ReadDone, ReadPermit, ReadTicket, RequestId, Status, StreamId,
+    Streams, Timing,
 };
 pub use fetch::{FetchError, FetchPosition, ListedOffset, OffsetPosition};
 pub use hosting::{Hosting, HostingAction, OpenFailure};
 pub use kept_epochs::{ClientConnection, KeptEpochError, KeptEpochs, KeptRequest};
+pub use leader_produce::check_timestamp;
 pub use messages::{
     Accepted, Ack, Batches, Beat, BeatAnswer, Diverged, FollowerMessage, Heartbeat, LeaderMessage,
     OutOfRange, Subscribe, SubscriptionError, ToFollower, ToLeader, Unsubscribe,

@@ -72,6 +72,33 @@ fn too_few_in_sync_replicas_refuse_before_anything_is_appended() {
 }
 
 #[test]
+fn the_only_in_sync_replica_answers_acks_1_when_the_record_is_readable() {
+    let mut cluster = Cluster::new();
+    cluster.set_topic("min.insync.replicas", "1");
+    for id in [2, 3] {
+        cluster.kill(id);
+        cluster.fence(id);
+    }
+    let flushed = cluster.produce(1, 0, Acks::Leader, None);
+    assert_eq!(cluster.answers[&flushed].clone().unwrap().fsynced, 1);
+    assert_eq!(cluster.replica(1).log().high_watermark(), Offset::new(1));
+
+    cluster.node_mut(1).flushes = false;
+    let unflushed = cluster.produce(1, 1, Acks::Leader, None);
+    assert!(!cluster.answers.contains_key(&unflushed));
+    assert_eq!(cluster.replica(1).log().high_watermark(), Offset::new(1));
+    cluster.pass(Duration::from_millis(1_100));
+    assert_eq!(cluster.answers[&unflushed], Err(ProduceError::TimedOut));
+
+    let abandoned = cluster.produce(1, 2, Acks::Leader, None);
+    cluster.fence(1);
+    assert_eq!(
+        cluster.answers[&abandoned],
+        Err(ProduceError::LeadershipLost)
+    );
+}
+
+#[test]
 fn without_controller_contact_only_acks_all_is_accepted() {
     let mut cluster = Cluster::new();
     cluster.controller_silent = true;

@@ -324,6 +324,7 @@ impl<D: Dir> Replica<D> {
                 if leader.advance_high_watermark(cx, &mut self.log, &self.timing) {
                     leader.acknowledge(&self.log, out);
                 }
+                leader.acknowledge_flushed(&self.log, out);
                 leader.settle_start(&self.log);
                 leader.push(cx, self.id, &self.log, &self.timing, out);
             }

@@ -25,8 +25,8 @@ use quorate_types::{
 use tempfile::TempDir;
 
 use crate::{
-    Action, Context, Event, FollowerMessage, NodeCounters, PartitionView, Peer, Produce,
-    ProduceError, Produced, ProposalResult, Replica, RequestId, StreamId, Streams, Timing,
+    Action, Context, Event, FirstSequence, FollowerMessage, NodeCounters, PartitionView, Peer,
+    Produce, ProduceError, Produced, ProposalResult, Replica, RequestId, StreamId, Streams, Timing,
 };
 
 const TOPIC: TopicId = TopicId::from_bytes([3; 16]);
@@ -88,6 +88,8 @@ pub(crate) struct Cluster {
     pub(crate) events: VecDeque<(NodeId, Event)>,
     pub(crate) answers: BTreeMap<u64, Result<Produced, ProduceError>>,
     requests: u64,
+    /// Applies to every produce request.
+    pub(crate) first_sequence: FirstSequence,
     /// While set, acks are kept here instead of being delivered.
     pub(crate) kept_acks: Option<Vec<(NodeId, Event)>>,
     /// Nodes that reach the quorum but no other replica.
@@ -157,6 +159,7 @@ impl Cluster {
             events: VecDeque::new(),
             answers: BTreeMap::new(),
             requests: 0,
+            first_sequence: FirstSequence::Zero,
             kept_acks: None,
             cut_off: BTreeSet::new(),
             lose_proposals: false,
@@ -526,6 +529,7 @@ impl Cluster {
             acks,
             deadline: self.now + Duration::from_secs(1),
             current_epoch: None,
+            first_sequence: self.first_sequence,
         };
         self.step(node(to), Event::Produce(produce));
         self.run();

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use prost::Message;
 use quorate_auth::Operation;
-use quorate_broker::{AccountedBy, ProduceCall};
+use quorate_broker::{AccountedBy, FirstSequence, ProduceCall};
 use quorate_gateway::{Caller, PartitionMetadata, Retry, Route, TopicKey, batch_error};
 use quorate_proto::v1;
 use quorate_record::Batch;
@@ -123,6 +123,7 @@ impl Edge {
             acks,
             timeout: self.gateway().request_timeout(request.timeout_ms),
             current_epoch,
+            first_sequence: FirstSequence::Zero,
         })
     }
 

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use quorate_record::{BatchBuilder, Compression, ProducerTag};
-use quorate_replication::{Event, Produce, ProduceError, Produced, RequestId};
+use quorate_replication::{Event, FirstSequence, Produce, ProduceError, Produced, RequestId};
 use quorate_types::{
     Acks, LeaderEpoch, NodeId, ProducerEpoch, ProducerId, Sequence, Timestamp, TopicPartition,
 };
@@ -227,6 +227,12 @@ impl World {
         let Some(batch) = op.map(|pending| pending.batch.clone()) else {
             return;
         };
+        // Every other producer is a Kafka client. Its connection tells the node which batch is its oldest (R11).
+        let first_sequence = if request.client % 2 == 1 && producer.waits_for(request.batch_id) {
+            FirstSequence::Any
+        } else {
+            FirstSequence::Zero
+        };
         if self.process(node).is_none() {
             return;
         }
@@ -243,6 +249,7 @@ impl World {
             acks: request.acks,
             deadline: self.clock_of(node) + PATIENCE,
             current_epoch: request.epoch,
+            first_sequence,
         };
         self.step_replica(node, to, Event::Produce(produce));
     }

@@ -3,14 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_record::{Batch, BatchError, RecordSummary};
-use quorate_replication::{ProduceError, Produced};
+use quorate_config::TopicSettings;
+use quorate_record::{Batch, BatchError, InvalidRecord, Record, RecordDefect, RecordSummary};
+use quorate_replication::{ProduceError, Produced, check_timestamp};
 use quorate_types::{Acks, TopicPartition};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, timeout};
 
 use super::Broker;
 use crate::calls::{AccountedBy, ProduceCall};
+use crate::clock::Clock;
 use crate::mailbox::Mail;
 use crate::metrics::count_error;
 
@@ -32,9 +34,16 @@ pub struct PendingProduce {
     broker: Broker,
     /// The lease under which a write with `acks=1` was queued: its partition, its end, and the write's deadline.
     lease: Option<(TopicPartition, Duration, Duration)>,
+    invalid_records: Vec<InvalidRecord>,
 }
 
 impl PendingProduce {
+    /// The records to blame if the answer is [`ProduceError::InvalidRecord`] or [`ProduceError::InvalidTimestamp`] (KIP-467).
+    /// Empty if the batch as a whole is malformed.
+    pub fn take_invalid_records(&mut self) -> Vec<InvalidRecord> {
+        std::mem::take(&mut self.invalid_records)
+    }
+
     /// Waits for the answer, not much longer than the call's timeout.
     ///
     /// # Errors
@@ -114,9 +123,16 @@ impl Broker {
         let deadline = inner.clock.now() + call.timeout;
         let until = Instant::now() + call.timeout + ANSWER_GRACE;
         let mut lease = None;
+        let mut invalid_records = Vec::new();
         let prepared = async {
             let ready = self
-                .prepare(&call.partition, call.batch, memory, deadline)
+                .prepare(
+                    &call.partition,
+                    call.batch,
+                    memory,
+                    deadline,
+                    &mut invalid_records,
+                )
                 .await?;
             if call.acks != Acks::All {
                 let held = self.wait_for_lease(&call.partition, deadline).await?;
@@ -149,6 +165,7 @@ impl Broker {
             until,
             broker: self.clone(),
             lease,
+            invalid_records,
         }
     }
 
@@ -160,6 +177,7 @@ impl Broker {
         received: Batch,
         held: OwnedSemaphorePermit,
         deadline: Duration,
+        invalid_records: &mut Vec<InvalidRecord>,
     ) -> Result<(Batch, OwnedSemaphorePermit), ProduceError> {
         let (batch, found) = self.check_records(received).await?;
         let image = self.inner.quorum.image();
@@ -167,10 +185,8 @@ impl Broker {
             return Ok((batch, held));
         };
         let limit = topic.settings.max_message_bytes;
-        if topic.settings.cleanup.compacts && !found.has_all_keys {
-            let why = "a record has no key, but the topic is compacted (cleanup.policy)";
-            return Err(ProduceError::InvalidRecord(why.to_owned()));
-        }
+        self.check_for_topic(&batch, found, &topic.settings, invalid_records)
+            .await?;
         let codec = topic
             .settings
             .compression
@@ -195,6 +211,46 @@ impl Broker {
             }
         };
         Ok((batch, permit))
+    }
+
+    /// Refuses a batch with records that lack a key that the topic needs. Lists these records, and those with a timestamp
+    /// too far in the future. The leader refuses the latter, because it acknowledges a duplicate whatever its time.
+    async fn check_for_topic(
+        &self,
+        batch: &Batch,
+        summary: RecordSummary,
+        settings: &TopicSettings,
+        invalid_records: &mut Vec<InvalidRecord>,
+    ) -> Result<(), ProduceError> {
+        let lacks_keys = settings.cleanup.compacts && !summary.has_all_keys;
+        let wall = Clock::wall();
+        if !lacks_keys && check_timestamp(settings, wall, summary.max_timestamp).is_ok() {
+            return Ok(());
+        }
+
+        let now = self.time().max(wall);
+        let find_defect = {
+            let settings = settings.clone();
+            move |record: &Record| {
+                if lacks_keys && record.key.is_none() {
+                    return Some(RecordDefect::NoKey);
+                }
+                let refusal = check_timestamp(&settings, now, record.timestamp).err();
+                refusal.map(|_| RecordDefect::Timestamp)
+            }
+        };
+        let batch = batch.clone();
+        let list = move || batch.invalid_records(DECOMPRESSED_MAX, find_defect);
+        // The answer does not depend on the list, so a batch that is too large to decompress gets none.
+        *invalid_records = self.run_blocking(list).await.unwrap_or_default();
+
+        if lacks_keys {
+            // As in Kafka, an invalid timestamp determines the error code.
+            check_timestamp(settings, now, summary.max_timestamp)?;
+            let why = RecordDefect::NoKey.message();
+            return Err(ProduceError::InvalidRecord(why.to_owned()));
+        }
+        Ok(())
     }
 
     async fn check_records(&self, received: Batch) -> Result<(Batch, RecordSummary), ProduceError> {

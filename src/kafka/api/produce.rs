@@ -6,9 +6,9 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all, ready};
 use quorate_auth::{Operation, QuotaKind};
-use quorate_broker::ProduceCall;
+use quorate_broker::{FirstSequence, ProduceCall};
 use quorate_gateway::{Caller, PartitionMetadata, StartedProduce, TopicKey, batch_error};
-use quorate_record::{Batch, ProducerTag};
+use quorate_record::{Batch, BatchHeader, InvalidRecord, ProducerTag};
 use quorate_replication::{KeptRequest, Produced};
 use quorate_types::{
     Acks, Compression, Endpoint, ErrorCode, NodeId, Offset, RequestError, TopicId,
@@ -17,6 +17,7 @@ use tokio::io::AsyncRead;
 use tokio::sync::Semaphore;
 
 use crate::api::for_each;
+use crate::batch_order::{BatchOrder, TrackedBatch};
 use crate::errors::{self, ErrorsOf, NONE};
 use crate::frames::{Frames, ReadError};
 use crate::response::{Answer, Body, MAX_PENDING_BYTES};
@@ -30,6 +31,8 @@ const ZSTD_FROM: i16 = 7;
 const BATCHES_FROM: i16 = 3;
 /// The first version whose clients take a new epoch for each transaction (KIP-890).
 const NEW_EPOCHS_FROM: i16 = 12;
+/// Invalid records of a response that are listed with a message. For the others, clients use the message of their batch.
+const MAX_RECORD_MESSAGES: usize = 1_000;
 
 pub(crate) struct ProduceRequest {
     transactional_id: Option<String>,
@@ -85,6 +88,8 @@ pub(crate) async fn read<R: AsyncRead + Unpin>(
         });
     }
     frames.tags(flexible).await?;
+    // Kafka ignores what follows the last field.
+    frames.take(frames.remaining()).await?;
     Ok(request)
 }
 
@@ -104,6 +109,20 @@ pub(crate) async fn begin(
         prepare(session, version, &request, topic, *number, records.clone())
     })
     .await;
+
+    let mut tracked = Vec::with_capacity(partitions.len());
+    for ((topic, (number, records)), prepared) in partitions.iter().zip(&mut prepared) {
+        let partition = (&topic.name, topic.id, number);
+        let tag = continuing_producer(version, records);
+        let batch = tag.map(|tag| session.batch_order.begin(partition, tag));
+        if let Ok((_, call)) = prepared
+            && batch.is_some_and(|batch| batch.is_oldest)
+        {
+            call.first_sequence = FirstSequence::Any;
+        }
+        tracked.push(batch);
+    }
+
     if let Some(name) = request
         .transactional_id
         .as_deref()
@@ -143,6 +162,8 @@ pub(crate) async fn begin(
         listener: Arc::clone(&session.listener),
         version,
         topics,
+        batch_order: Arc::clone(&session.batch_order),
+        tracked,
     };
     async move {
         let results = response.wait(begun).await;
@@ -154,6 +175,16 @@ pub(crate) async fn begin(
         }
     }
     .boxed()
+}
+
+/// The producer of a batch, if it may continue a sequence that the partition does not know (R11). As in Kafka, a client with
+/// a new epoch for each transaction may not: the beginning of its transaction would be missing.
+fn continuing_producer(version: i16, records: &[u8]) -> Option<ProducerTag> {
+    let header = BatchHeader::read(records).ok()?;
+    if header.is_transactional && version >= NEW_EPOCHS_FROM {
+        return None;
+    }
+    header.producer
 }
 
 fn acks(number: i16) -> Option<Acks> {
@@ -257,6 +288,7 @@ async fn prepare(
         acks: required_acks,
         timeout: session.gateway().request_timeout(timeout_ms),
         current_epoch: None,
+        first_sequence: FirstSequence::Zero,
     };
     Ok((found, call))
 }
@@ -285,26 +317,62 @@ struct PendingResponse {
     listener: Arc<str>,
     version: i16,
     topics: Vec<TopicResult>,
+    batch_order: Arc<BatchOrder>,
+    /// One item for each batch of the request.
+    tracked: Vec<Option<TrackedBatch>>,
 }
 
 /// What became of a batch, with the partition's log start.
-type PartitionResult = Result<(Produced, Offset), (RequestError, Option<Offset>)>;
+type PartitionResult = Result<(Produced, Offset), Refusal>;
+
+/// Why a batch was not acknowledged.
+struct Refusal {
+    error: RequestError,
+    log_start: Option<Offset>,
+    /// The records that caused the error (KIP-467).
+    invalid_records: Vec<InvalidRecord>,
+}
+
+async fn wait_for_batch(started: Result<StartedProduce, RequestError>) -> PartitionResult {
+    let mut started = started.map_err(|error| Refusal {
+        error,
+        log_start: None,
+        invalid_records: Vec::new(),
+    })?;
+    let mut invalid_records = started.take_invalid_records();
+
+    match started.wait().await {
+        (Ok(produced), log_start) => Ok((produced, log_start.unwrap_or_default())),
+        (Err(error), log_start) => {
+            use ErrorCode::{InvalidRecord, InvalidTimestamp};
+            if !matches!(error.code, InvalidRecord | InvalidTimestamp) {
+                invalid_records.clear();
+            }
+            Err(Refusal {
+                error,
+                log_start,
+                invalid_records,
+            })
+        }
+    }
+}
 
 impl PendingResponse {
     async fn wait(&self, begun: Vec<Result<StartedProduce, RequestError>>) -> Vec<PartitionResult> {
-        let wait = |begun: Result<StartedProduce, RequestError>| async move {
-            match begun.map_err(|error| (error, None))?.wait().await {
-                (Ok(produced), log_start) => Ok((produced, log_start.unwrap_or_default())),
-                (Err(error), log_start) => Err((error, log_start)),
-            }
-        };
         let mut begun = begun;
         // Most requests have one partition.
-        match begun.len() {
-            1 => vec![wait(begun.remove(0)).await],
-            0 => ready(Vec::new()).await,
-            _ => join_all(begun.into_iter().map(wait)).await,
+        let mut results = match begun.len() {
+            1 => vec![wait_for_batch(begun.remove(0)).await],
+            _ => join_all(begun.into_iter().map(wait_for_batch)).await,
+        };
+
+        for (batch, result) in self.tracked.iter().zip(&mut results) {
+            if let Some(batch) = batch {
+                let error = result.as_mut().err().map(|refusal| &mut refusal.error);
+                self.batch_order.end(*batch, error);
+            }
         }
+        results
     }
 
     fn encode(&self, results: Vec<PartitionResult>) -> Body {
@@ -312,6 +380,7 @@ impl PendingResponse {
         let flexible = ApiKey::Produce.is_flexible(version);
         let mut out = Writer::new(flexible);
         let mut leaders: Vec<NodeId> = Vec::new();
+        let mut messages_left = MAX_RECORD_MESSAGES;
         let mut remaining = results.into_iter();
         out.count(Some(self.topics.len()));
         for topic in &self.topics {
@@ -322,7 +391,7 @@ impl PendingResponse {
             out.count(Some(topic.partitions.len()));
             for (number, result) in topic.partitions.iter().zip(remaining.by_ref()) {
                 out.i32(*number);
-                leaders.extend(encode_result(&mut out, version, result));
+                leaders.extend(encode_result(&mut out, version, result, &mut messages_left));
             }
             out.tags(&[]);
         }
@@ -336,18 +405,22 @@ impl PendingResponse {
 }
 
 /// Returns the leader that the client is sent to, if any (KIP-951).
-fn encode_result(out: &mut Writer, version: i16, result: PartitionResult) -> Option<NodeId> {
+fn encode_result(
+    out: &mut Writer,
+    version: i16,
+    result: PartitionResult,
+    messages_left: &mut usize,
+) -> Option<NodeId> {
     let (code, offset, append_time, log_start, refusal) = match result {
         Ok((produced, log_start)) => {
             let offset = produced.base_offset.map_or(-1, Offset::to_signed);
             let append_time = produced.append_time.map_or(-1, |time| time.millis());
             (NONE, offset, append_time, log_start.to_signed(), None)
         }
-        Err((error, start)) => {
-            let code = errors::code(ErrorsOf::Produce(version), error.code);
-            // Without the log start, a Java client would send a batch of a forgotten producer again and again.
-            let log_start = start.map_or(-1, Offset::to_signed);
-            (code.number(), -1, -1, log_start, Some(error))
+        Err(refusal) => {
+            let code = errors::code(ErrorsOf::Produce(version), refusal.error.code);
+            let log_start = refusal.log_start.map_or(-1, Offset::to_signed);
+            (code.number(), -1, -1, log_start, Some(refusal))
         }
     };
     out.i16(code);
@@ -359,12 +432,17 @@ fn encode_result(out: &mut Writer, version: i16, result: PartitionResult) -> Opt
         out.i64(log_start);
     }
     if version >= 8 {
-        out.count(Some(0));
-        out.nullable_string(refusal.as_ref().map(|error| error.message.as_str()));
+        let records = refusal.as_ref().map(|refusal| &refusal.invalid_records[..]);
+        encode_invalid_records(out, records.unwrap_or_default(), messages_left);
+        out.nullable_string(
+            refusal
+                .as_ref()
+                .map(|refusal| refusal.error.message.as_str()),
+        );
     }
     let not_leader = code == ErrorCode::NotLeaderOrFollower.number();
     let hint = refusal
-        .and_then(|error| error.leader)
+        .and_then(|refusal| refusal.error.leader)
         .filter(|_| not_leader && version >= 10);
     let Some(leader) = hint else {
         out.tags(&[]);
@@ -372,6 +450,16 @@ fn encode_result(out: &mut Writer, version: i16, result: PartitionResult) -> Opt
     };
     out.tags(&[(0, current_leader(leader.node, leader.epoch.to_signed()))]);
     Some(leader.node)
+}
+
+fn encode_invalid_records(out: &mut Writer, records: &[InvalidRecord], messages_left: &mut usize) {
+    out.count(Some(records.len()));
+    for record in records {
+        out.i32(i32::try_from(record.index).unwrap_or(i32::MAX));
+        out.nullable_string((*messages_left > 0).then_some(record.defect.message()));
+        out.tags(&[]);
+        *messages_left = messages_left.saturating_sub(1);
+    }
 }
 
 /// How long the client's next request will wait, in milliseconds (KIP-219).

@@ -78,6 +78,19 @@ fn a_duplicate_within_the_window_gets_its_original_offsets() {
 }
 
 #[test]
+fn a_batch_with_old_and_new_sequences_is_no_duplicate() {
+    for first in [0, i32::MAX as u32 - 1] {
+        let mut states = ProducerStates::default();
+        append(&mut states, tag(0, first), 3, 0);
+        let overlap = SequenceError::OutOfOrder {
+            expected: Sequence::new(first).plus(3),
+            got: Sequence::new(first + 1),
+        };
+        assert_eq!(check(&states, tag(0, first + 1), 3), Err(overlap));
+    }
+}
+
+#[test]
 fn a_newer_epoch_begins_at_zero_and_fences_the_older() {
     let mut states = ProducerStates::default();
     append(&mut states, tag(0, 0), 3, 0);
@@ -150,6 +163,21 @@ fn a_repeated_first_sequence_drops_the_earlier_batches() {
     assert_eq!(follower, leader);
     // This is a new batch, not a duplicate of the one at offset 1.
     assert_eq!(check(&follower, tag(0, 1), 1), Ok(SequenceCheck::Append));
+}
+
+#[test]
+fn replicas_agree_after_a_forgotten_producer_has_begun_anywhere() {
+    for (epoch, sequence) in [(0, 2), (0, 9), (1, 2), (1, 5)] {
+        let mut leader = ProducerStates::default();
+        let mut follower = ProducerStates::default();
+        for earlier in 0..5 {
+            append(&mut follower, tag(0, earlier), 1, u64::from(earlier));
+        }
+
+        append(&mut leader, tag(epoch, sequence), 1, 5);
+        append(&mut follower, tag(epoch, sequence), 1, 5);
+        assert_eq!(follower, leader, "epoch {epoch}, sequence {sequence}");
+    }
 }
 
 #[test]

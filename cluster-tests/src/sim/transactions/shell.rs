@@ -3,8 +3,8 @@
 use quorate_metadata::{Command, Outcome, TransactionChange, TransactionResult};
 use quorate_record::ProducerTag;
 use quorate_replication::{
-    ClientConnection, Event, KeptEpochError, KeptRequest, Produce, ProduceError, Produced,
-    RequestId, Settlement,
+    ClientConnection, Event, FirstSequence, KeptEpochError, KeptRequest, Produce, ProduceError,
+    Produced, RequestId, Settlement,
 };
 use quorate_types::{Acks, ErrorCode, Fault, Faults, NodeId, TransactionKey};
 use rand::Rng;
@@ -135,6 +135,7 @@ impl World {
                     acks: Acks::All,
                     deadline,
                     current_epoch: None,
+                    first_sequence: FirstSequence::Zero,
                 };
                 self.step_replica(node, to, Event::Produce(produce));
             }
