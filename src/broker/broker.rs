@@ -169,7 +169,7 @@ impl Broker {
         let state = hosted.state();
         state.check_leading(current_epoch)?;
         let found = match position {
-            OffsetPosition::Earliest | OffsetPosition::Latest => None,
+            OffsetPosition::Earliest | OffsetPosition::Latest | OffsetPosition::RecordsEnd => None,
             OffsetPosition::Timestamp(_) | OffsetPosition::MaxTimestamp => {
                 let (reader, up_to) = (hosted.reader.clone(), state.end_for(isolation));
                 let look_up = move || match position {

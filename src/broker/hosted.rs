@@ -9,7 +9,7 @@ use parking_lot::{Mutex, RwLock};
 use quorate_balance::ReplicaLoad;
 use quorate_log::LogReader;
 use quorate_replication::{ReadHistory, ReadView};
-use quorate_types::{Offset, TopicPartition};
+use quorate_types::{Isolation, Offset, TopicPartition};
 
 use crate::Disk;
 use crate::changes::Changes;
@@ -27,6 +27,8 @@ pub struct HostedPartition {
     pub log_end: Offset,
     /// High watermark, as far as this node knows.
     pub high_watermark: Offset,
+    /// The high watermark without the markers and aborted records directly before it. Lag counts up to here (TX-7).
+    pub lag_end: Offset,
 }
 
 /// A hosted partition as the fetch path reads it.
@@ -182,6 +184,7 @@ impl HostedReplicas {
                 log_start: state.log_start,
                 log_end: state.log_end,
                 high_watermark: state.high_watermark,
+                lag_end: state.lag_end(Isolation::Uncommitted),
             }
         };
         partitions.iter().map(describe).collect()

@@ -495,6 +495,16 @@ impl<'a> Logs<'a> {
         logs.ask_leaders(topic, partitions, ask).await
     }
 
+    /// The offsets up to which lag is counted ([`OffsetPosition::RecordsEnd`]), in the order of `partitions`; `None` if the
+    /// leader does not answer within a second.
+    pub async fn lag_ends(self, topic: &Topic, partitions: &[PartitionId]) -> Vec<Option<Offset>> {
+        let caller = self.caller.forwarding();
+        let logs = caller.logs();
+        let position = OffsetPosition::RecordsEnd;
+        let ask = |partition| async move { logs.end_of_log(&partition, position).await };
+        logs.ask_leaders(topic, partitions, ask).await
+    }
+
     /// Either end of a log, as its leader knows it.
     async fn end_of_log(
         self,

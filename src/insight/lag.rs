@@ -2,9 +2,8 @@
 //! committed offsets, so this takes no calls to others.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 
-use quorate_broker::Broker;
+use quorate_broker::{Broker, HostedPartition};
 use quorate_metadata::{CommittedPosition, MetadataImage};
 use quorate_types::{GroupId, Offset, TopicPartition};
 
@@ -20,16 +19,15 @@ pub struct PartitionLag<'a> {
     pub partition: TopicPartition,
     /// The offset that the group reads next.
     pub next: Offset,
-    /// Records from that offset to the high watermark.
+    /// Offsets from there to the last record below the high watermark (TX-7).
     pub lag: u64,
 }
 
-/// The logs that this node leads, each from its start to its high watermark.
-pub fn led_logs(broker: &Broker) -> BTreeMap<TopicPartition, Range<Offset>> {
+/// The logs that this node leads.
+pub fn led_logs(broker: &Broker) -> BTreeMap<TopicPartition, HostedPartition> {
     let hosted = broker.hosted().into_iter();
     let led = hosted.filter(|partition| partition.leading);
-    led.map(|log| (log.id, log.log_start..log.high_watermark))
-        .collect()
+    led.map(|log| (log.id, log)).collect()
 }
 
 /// The committed offsets of all groups. Groups with members come first; of very many offsets, the rest is left out.
@@ -50,12 +48,12 @@ pub(crate) fn offsets(
 /// The lag of every group in the partitions of `logs`, as far as [`offsets`] has them.
 pub fn lags<'a>(
     image: &'a MetadataImage,
-    logs: &'a BTreeMap<TopicPartition, Range<Offset>>,
+    logs: &'a BTreeMap<TopicPartition, HostedPartition>,
 ) -> impl Iterator<Item = PartitionLag<'a>> {
     offsets(image).filter_map(|(group, partition, committed)| {
         let log = logs.get(&partition)?;
-        let next = committed.next_in(log);
-        let lag = log.end.since(next);
+        let next = committed.next_in(&(log.log_start..log.high_watermark));
+        let lag = log.lag_end.since(next);
         Some(PartitionLag {
             group,
             partition,

@@ -2,10 +2,9 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::time::Duration;
 
-use quorate_broker::{FetchLimits, FetchPosition, Holder, Totals};
+use quorate_broker::{FetchLimits, FetchPosition, Holder, HostedPartition, Totals};
 use quorate_record::Batch;
 use quorate_types::{GroupId, Offset, Timestamp, TopicPartition};
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -26,7 +25,7 @@ type NewSamples = BTreeMap<Quantity, f32>;
 struct Before {
     at: Instant,
     totals: Totals,
-    logs: BTreeMap<TopicPartition, Range<Offset>>,
+    logs: BTreeMap<TopicPartition, HostedPartition>,
     /// The last 10 s of which topics and groups have a sample.
     ended: i64,
     topics_at: Instant,
@@ -100,7 +99,7 @@ impl Insight {
             |quantity: Quantity, value: f32| *samples.entry(quantity).or_default() += value;
         for (id, log) in &logs {
             let earlier = before.logs.get(id);
-            let grown = earlier.map(|known| log.end.since(known.end));
+            let grown = earlier.map(|earlier| log.high_watermark.since(earlier.high_watermark));
             if let (Some(written @ 1..), Some(topic)) = (grown, image.topic(id.topic_id)) {
                 let rate = written as f32 / seconds;
                 add(Quantity::TopicRecords(topic.name.clone()), rate);
@@ -152,11 +151,7 @@ impl Insight {
         let read = broker.fetch(partition, position, limits, Holder::Response);
         let (fetched, _memory) = read.await.ok()?;
         let batches = Batch::split(fetched.bytes).ok()?;
-        // A consumer that has read a transaction's last record stands before its marker.
-        let first = batches
-            .first()
-            .filter(|it| !it.header().is_control || it.end_offset() < fetched.last_stable)?;
-        let written = first.header().base_timestamp;
+        let written = batches.first()?.header().base_timestamp;
         let age = broker.time().millis() - written.millis();
         Some(Duration::from_millis(
             u64::try_from(age).unwrap_or_default(),

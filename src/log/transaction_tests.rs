@@ -150,3 +150,21 @@ fn a_reader_notices_that_aborted_transactions_went_with_deleted_segments() {
     assert_eq!((before.0, aborted(&log, 0, 1)), (vec![0], vec![]));
     assert_ne!(log.reader().rewrites(), before.1);
 }
+
+#[test]
+fn the_end_of_the_records_excludes_markers_and_aborted_records() {
+    let root = TempDir::new().unwrap();
+    let records_end = |log: &Log| log.producers().records_end().get();
+    let mut log = mixed(&root);
+    assert_eq!(records_end(&log), 2);
+
+    end(&mut log, 3, 3, true);
+    assert_eq!(records_end(&log), 4);
+
+    log.close().unwrap();
+    let (mut log, _) = open(&root, AFTER_KILL);
+    assert_eq!(records_end(&log), 4);
+
+    log.truncate_to(Offset::new(7)).unwrap();
+    assert_eq!(records_end(&log), 2);
+}

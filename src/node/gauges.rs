@@ -218,7 +218,7 @@ impl Gauges {
     fn groups(&self, text: &mut Text, image: &MetadataImage) {
         text.gauge(
             "quorate_group_lag",
-            "Records between a group's committed offset and the high watermark. Reported by each \
+            "Records between a group's committed offset and the last record of the log. Reported by each \
              partition's leader, for at most 2000 pairs of group and partition, groups with members first",
         );
         let logs = led_logs(&self.broker);

@@ -160,6 +160,7 @@ pub struct ProducerStates {
     /// The others, ordered by the first offset of the transaction.
     open: BTreeSet<(Offset, ProducerId)>,
     markers_end: Offset,
+    records_end: Offset,
 }
 
 impl ProducerStates {
@@ -220,14 +221,17 @@ impl ProducerStates {
         }
     }
 
-    /// Notes a batch that was appended. `header` has its final offset. Ignores batches without an
-    /// idempotent producer.
+    /// Notes a batch that was appended. `header` has its final offset.
     pub fn update(&mut self, header: &BatchHeader) {
+        if !header.is_transactional && !header.is_control && header.record_count > 0 {
+            self.records_end = header.end_offset();
+        }
         let Some(tag) = header.producer else { return };
         let id = tag.id.first();
         if header.is_control {
             self.markers_end = header.end_offset();
-            return self.close(id);
+            let is_aborted = header.marker.is_some_and(|marker| !marker.commits);
+            return self.close(id, is_aborted);
         }
         let mut producer = self
             .remove(id)
@@ -280,8 +284,11 @@ impl ProducerStates {
         Some(producer)
     }
 
-    fn close(&mut self, id: ProducerId) {
+    fn close(&mut self, id: ProducerId, is_aborted: bool) {
         if let Some(producer) = self.remove(id) {
+            if producer.open_from.is_some() && !is_aborted {
+                self.records_end = self.records_end.max(producer.last_end());
+            }
             self.insert(ProducerEntry {
                 open_from: None,
                 ..producer
@@ -292,7 +299,7 @@ impl ProducerStates {
     /// Takes all open transactions for ended, because compaction has made ordinary batches of theirs (TX-10).
     pub fn close_all(&mut self) {
         for (_, id) in self.open.clone() {
-            self.close(id);
+            self.close(id, false);
         }
     }
 
@@ -321,6 +328,12 @@ impl ProducerStates {
     /// The offset after the last marker; 0 if there was none.
     pub fn markers_end(&self) -> Offset {
         self.markers_end
+    }
+
+    /// The offset after the last record that is neither a marker nor part of an aborted or open transaction; 0 if there
+    /// was none. A consumer that has reached it has no lag (TX-7).
+    pub fn records_end(&self) -> Offset {
+        self.records_end
     }
 
     /// Ends a round. Forgets the producers that have appended nothing for [`SILENT_ROUNDS`] whole
@@ -379,7 +392,7 @@ impl ProducerStates {
                 out.extend_from_slice(&batch.base_offset.get().to_be_bytes());
             }
         }
-        // Without transactions, versions before feature level 8 can read the snapshot.
+        out.extend_from_slice(&self.records_end.get().to_be_bytes());
         if self.markers_end > Offset::ZERO || !self.open.is_empty() {
             let open = self
                 .open
@@ -423,6 +436,7 @@ impl ProducerStates {
             states.insert(producer);
         }
         let offset = |bytes: [u8; 8]| Offset::from_signed(i64::from_be_bytes(bytes)).ok();
+        states.records_end = offset(take(&mut rest)?)?;
         if !rest.is_empty() {
             states.markers_end = offset(take(&mut rest)?)?;
         }

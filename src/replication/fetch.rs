@@ -27,6 +27,8 @@ pub enum OffsetPosition {
     Earliest,
     /// Where reads end: the last stable offset or the high watermark.
     Latest,
+    /// Like [`Self::Latest`], but before the markers and aborted records with which the log ends. Lag counts up to it (TX-7).
+    RecordsEnd,
     /// The offset of the first record with this timestamp or a later one.
     Timestamp(Timestamp),
     /// The offset of the first record with the highest timestamp (KIP-734).

@@ -29,6 +29,8 @@ pub struct ReadView {
     pub high_watermark: Offset,
     /// Every transaction with records below it has a marker (TX-6).
     pub last_stable: Offset,
+    /// Only markers, and the records of aborted and open transactions, follow this offset.
+    pub records_end: Offset,
     /// Whether a read may meet transaction markers.
     pub has_markers: bool,
     /// Leader epoch of the last unclean election, and the newest loss on record.
@@ -77,6 +79,7 @@ impl<D: Dir> Replica<D> {
             } else {
                 log.last_stable()
             },
+            records_end: log.producers().records_end(),
             has_markers: log.producers().markers_end() > log.start().batch,
             unclean: registration
                 .and_then(|known| Some((known.unclean_epoch?, known.losses.last().copied()))),
@@ -117,6 +120,17 @@ impl ReadView {
             Isolation::Committed => self.last_stable,
             Isolation::Uncommitted => self.high_watermark,
         }
+    }
+
+    /// The offset up to which lag is counted: where reads end, without the markers and aborted records directly before that
+    /// (TX-7).
+    pub fn lag_end(&self, isolation: Isolation) -> Offset {
+        let end = self.end_for(isolation);
+        if end > self.last_stable {
+            // The records of an open transaction count.
+            return end;
+        }
+        self.records_end.max(self.log_start).min(end)
     }
 
     /// Decides what a reader may read next. Calls `history` only if the decision depends on it.
@@ -195,6 +209,7 @@ impl ReadView {
             (OffsetPosition::Earliest, _) => Some(self.log_start),
             (_, Some((offset, _))) => Some(offset),
             (OffsetPosition::Latest, None) => Some(self.latest()?.min(self.end_for(isolation))),
+            (OffsetPosition::RecordsEnd, None) => Some(self.latest()?.min(self.lag_end(isolation))),
             // There may be committed records above the high watermark.
             (_, None) => self.latest().map(|_| None)?,
         };

@@ -128,13 +128,13 @@ impl Edge {
         let position = match &request.position {
             Some(Position::Earliest(_)) => OffsetPosition::Earliest,
             Some(Position::Latest(_)) => OffsetPosition::Latest,
+            Some(Position::RecordsEnd(_)) => OffsetPosition::RecordsEnd,
             Some(Position::MaxTimestamp(_)) => OffsetPosition::MaxTimestamp,
             Some(Position::TimestampMs(millis)) => {
                 OffsetPosition::Timestamp(Timestamp::from_millis(*millis))
             }
             None => {
-                let message =
-                    "a position is needed: earliest, latest, timestamp_ms or max_timestamp";
+                let message = "a position is needed: earliest, latest, records_end, timestamp_ms or max_timestamp";
                 return Err(ErrorInfo::new(ErrorCode::InvalidRequest, message));
             }
         };

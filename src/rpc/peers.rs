@@ -251,10 +251,11 @@ impl Forward for Peers {
         lookup: OffsetLookup,
         client: &Login,
     ) -> Result<ListedOffset, ForwardError> {
-        use v1::list_offsets_request::{Earliest, Latest, MaxTimestamp, Position};
+        use v1::list_offsets_request::{Earliest, Latest, MaxTimestamp, Position, RecordsEnd};
         let position = match lookup.position {
             OffsetPosition::Earliest => Position::Earliest(Earliest {}),
             OffsetPosition::Latest => Position::Latest(Latest {}),
+            OffsetPosition::RecordsEnd => Position::RecordsEnd(RecordsEnd {}),
             OffsetPosition::MaxTimestamp => Position::MaxTimestamp(MaxTimestamp {}),
             OffsetPosition::Timestamp(time) => Position::TimestampMs(time.millis()),
         };

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use maud::{Markup, html};
 use quorate_config::ConsoleMode;
 use quorate_group::{GroupState, partition_owners};
@@ -95,13 +95,15 @@ struct Position {
     committed: Option<CommittedPosition>,
     /// The readable records; `None` if the leader has not answered.
     log: Option<Range<Offset>>,
+    /// The offset up to which lag is counted; `None` if the leader has not answered.
+    lag_end: Option<Offset>,
 }
 
 impl Position {
     /// Records that the group has not read; `None` if that is not known.
     fn lag(&self) -> Option<u64> {
         let (committed, log) = (self.committed?, self.log.as_ref()?);
-        Some(log.end.since(committed.next_in(log)))
+        Some(self.lag_end?.min(log.end).since(committed.next_in(log)))
     }
 }
 
@@ -125,16 +127,27 @@ async fn positions(
         let (committed, members) = (&offsets, &owners);
         async move {
             let topic = image.topic(topic_id)?;
-            let logs = console.caller().logs().log_ranges(topic, &partitions).await;
-            let positions = partitions.into_iter().zip(logs).map(|(number, log)| {
-                let partition = TopicPartition::new(topic_id, number);
-                Position {
-                    partition,
-                    member: members.get(&partition).map(|member| (*member).clone()),
-                    committed: committed.get(&partition).map(|at| at.offset),
-                    log,
-                }
-            });
+            let caller = console.caller();
+            let logs = caller.logs();
+            let (lag_ends, ranges) = join(
+                logs.lag_ends(topic, &partitions),
+                logs.log_ranges(topic, &partitions),
+            )
+            .await;
+            let ends = ranges.into_iter().zip(lag_ends);
+            let positions = partitions
+                .into_iter()
+                .zip(ends)
+                .map(|(number, (log, lag_end))| {
+                    let partition = TopicPartition::new(topic_id, number);
+                    Position {
+                        partition,
+                        member: members.get(&partition).map(|member| (*member).clone()),
+                        committed: committed.get(&partition).map(|at| at.offset),
+                        log,
+                        lag_end,
+                    }
+                });
             Some((topic.name.clone(), positions.collect()))
         }
     });
@@ -216,7 +229,7 @@ pub(crate) async fn page(console: &Console, name: &str) -> Result<Page, Missing>
     let positions = positions(console, &image, &id, group).await;
     let mut read = positions.iter().flat_map(|(_, each)| each);
     let total: u64 = read.clone().filter_map(Position::lag).sum();
-    let lag = if read.all(|position| position.log.is_some()) {
+    let lag = if read.all(|position| position.log.is_some() && position.lag_end.is_some()) {
         format!("{} not read yet", counted(total, "record", "records"))
     } else {
         "lag unknown".to_owned()

@@ -70,6 +70,10 @@ impl Reader {
 
 /// The groups that read a topic, the latest first. Only the first few know their ages.
 pub(super) async fn readers(console: &Console, topic: &Topic, logs: &Logs) -> Vec<Reader> {
+    let numbers: Vec<PartitionId> = logs.keys().copied().collect();
+    let lag_ends = console.caller().logs().lag_ends(topic, &numbers).await;
+    let lag_ends: BTreeMap<_, _> = numbers.into_iter().zip(lag_ends).collect();
+
     let image = console.caller().metadata();
     let is_visible = |id: &GroupId| {
         console
@@ -86,7 +90,8 @@ pub(super) async fn readers(console: &Console, topic: &Topic, logs: &Logs) -> Ve
         let each = offsets.filter_map(|(partition, committed)| {
             let log = logs.get(&partition.partition)?.range();
             let next = committed.offset.next_in(&log);
-            Some((partition.partition, (next, log.end.since(next))))
+            let end = lag_ends[&partition.partition].map_or(log.end, |end| end.min(log.end));
+            Some((partition.partition, (next, end.since(next))))
         });
         let next: BTreeMap<_, _> = each.collect();
         Some(Reader {

@@ -41,7 +41,7 @@ fn numbers_that_no_batch_can_have_are_rejected() {
     append(&mut states, tag(0, 0), 1, 5);
     let good = states.encode();
     assert_eq!(ProducerStates::decode(&good), Some(states));
-    let offset = good.len() - 8;
+    let offset = good.len() - 16;
     let sequence = offset - 8;
     for (at, bytes) in [
         (offset, &u64::MAX.to_be_bytes()[..]),
@@ -138,7 +138,11 @@ fn only_producers_that_are_silent_for_all_rounds_are_forgotten() {
         "a new instance is always accepted"
     );
     assert_eq!(silence(&mut states, SILENT_ROUNDS), 1);
-    assert_eq!(states, ProducerStates::default());
+    let without_producers = ProducerStates {
+        records_end: Offset::new(3),
+        ..ProducerStates::default()
+    };
+    assert_eq!(states, without_producers);
 }
 
 #[test]

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use futures::StreamExt;
+use futures::future::join;
 use futures::stream;
 use quorate_auth::Operation;
 use quorate_gateway::Caller;
@@ -211,8 +212,14 @@ async fn group_lag(
                 return Vec::new();
             };
             let numbers: Vec<_> = partitions.iter().map(|id| id.partition).collect();
-            let logs = caller.logs().log_ranges(topic, &numbers).await;
-            let described = partitions.iter().zip(logs).map(|(id, range)| {
+            let logs = caller.logs();
+            let (lag_ends, ranges) = join(
+                logs.lag_ends(topic, &numbers),
+                logs.log_ranges(topic, &numbers),
+            )
+            .await;
+            let ends = ranges.into_iter().zip(lag_ends);
+            let described = partitions.iter().zip(ends).map(|(id, (range, lag_end))| {
                 let commit = committed.get(id);
                 let both = commit.zip(range.as_ref());
                 let next = both.map(|(last, log)| last.offset.next_in(log));
@@ -221,10 +228,9 @@ async fn group_lag(
                     _ => next,
                 };
                 let owner = owners.get(id);
-                let lag = range
-                    .as_ref()
-                    .zip(next)
-                    .map(|(log, from)| log.end.since(from));
+                // The two lookups may see different states of the log.
+                let lag_end = lag_end.min(range.as_ref().map(|log| log.end));
+                let lag = lag_end.zip(next).map(|(end, next)| end.since(next));
                 v1::GroupOffset {
                     topic: topic.name.to_string(),
                     topic_id: id.topic_id.as_bytes().to_vec().into(),

@@ -94,7 +94,7 @@ pub(crate) async fn fetches(node: &Endpoint, epoch: i32) {
         (
             "no position",
             list(&|r| r.position = None),
-            invalid("earliest, latest, timestamp_ms or max_timestamp"),
+            invalid("earliest, latest, records_end, timestamp_ms or max_timestamp"),
         ),
         (
             "newer",
