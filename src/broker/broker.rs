@@ -200,6 +200,17 @@ impl Broker {
         state.end_of_epoch(epoch, current_epoch, &hosted.history.read())
     }
 
+    /// The leader epoch at which the record at this offset was appended; `None` if this node does not know it.
+    pub fn epoch_at(&self, partition: &TopicPartition, offset: Offset) -> Option<LeaderEpoch> {
+        let hosted = self.inner.hosted.get(partition)?;
+        let state = hosted.state();
+        // The published history lacks the current epoch until it has records.
+        match state.leading? {
+            (epoch, epoch_start) if offset >= epoch_start => Some(epoch),
+            _ => hosted.history.read().epochs.epoch_at(offset),
+        }
+    }
+
     fn hosted_replica(&self, id: &TopicPartition) -> Result<Arc<HostedReplica>, FetchError> {
         self.inner.hosted.get(id).ok_or(FetchError::NotLeader)
     }

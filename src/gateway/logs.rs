@@ -294,6 +294,11 @@ impl<'a> Logs<'a> {
         Ok(end)
     }
 
+    /// The leader epoch of the record at an offset, in a partition that this node leads.
+    pub fn epoch_at(self, partition: &PartitionMetadata, offset: Offset) -> Option<LeaderEpoch> {
+        self.gateway.broker().epoch_at(&partition.id, offset)
+    }
+
     /// The batch with an offset, from the partition's leader, or the next one if compaction has removed it. `None` if there
     /// is neither, if the caller may not read it, or if the leader does not answer within a second.
     pub async fn batch_at(self, partition: &PartitionMetadata, offset: Offset) -> Option<Batch> {

@@ -31,6 +31,14 @@ impl Conversions {
         converted.await.unwrap_or(stopped)
     }
 
+    /// Whether converting these batches gives any message from offset `from` on. Also true if they cannot be converted,
+    /// so that the client gets the error.
+    pub(crate) async fn has_messages(&self, batches: Bytes, from: Offset) -> bool {
+        let _permit = self.0.acquire().await;
+        let converted = spawn_blocking(move || to_message_set(batches, from, 0, MAX_BYTES));
+        !matches!(converted.await, Ok(Ok(set)) if set.is_empty())
+    }
+
     /// Replaces the batches of a response by message sets, from the requested offsets on. Returns the memory reserved
     /// for them.
     pub(crate) async fn message_sets(

@@ -17,6 +17,7 @@ mod reader;
 mod refresh;
 mod response;
 mod session;
+mod skipping;
 mod versions;
 mod writer;
 

@@ -19,6 +19,7 @@ use crate::connection;
 use crate::conversion::Conversions;
 use crate::frames::{Frames, ReceiveBudget};
 use crate::session::{BrokerSetting, CLIENT_PORT, SaslState, Session, Shared};
+use crate::skipping::SkippedBatches;
 
 /// The port's name in metrics and logs.
 const PORT: &str = "kafka";
@@ -222,6 +223,7 @@ impl Connections {
             is_established: false,
             refresh: None,
             batch_order: Arc::default(),
+            skipped: SkippedBatches::default(),
             open: accepted.open,
         };
         let limit = self.config.receive_timeout;

@@ -15,6 +15,7 @@ use crate::all_topics::AllTopics;
 use crate::batch_order::BatchOrder;
 use crate::conversion::Conversions;
 use crate::refresh::RefreshPrompt;
+use crate::skipping::SkippedBatches;
 
 /// A setting of this node by Kafka's name, for `DescribeConfigs`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,6 +76,8 @@ pub(crate) struct Session {
     pub(crate) refresh: Option<RefreshPrompt>,
     /// The batches of idempotent producers that are not acknowledged yet.
     pub(crate) batch_order: Arc<BatchOrder>,
+    /// The batches without records that the client's last fetch has skipped.
+    pub(crate) skipped: SkippedBatches,
     /// Orders the client's connections (TX-13).
     pub(crate) connection: ClientConnection,
     /// The partitions that the client reads.

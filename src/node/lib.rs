@@ -36,6 +36,8 @@ mod kafka_member_tests;
 #[cfg(test)]
 mod kafka_produce_tests;
 #[cfg(test)]
+mod kafka_read_tests;
+#[cfg(test)]
 mod kafka_restart_tests;
 #[cfg(test)]
 mod kafka_security_tests;

@@ -86,6 +86,27 @@ fn message(offset: i64, format: u8) -> Vec<u8> {
     message
 }
 
+/// Fetches as little as possible in message format 1. Returns the offset of the first message, if there is one.
+pub(crate) async fn first_message(
+    stream: &mut TcpStream,
+    offset: i64,
+    wait_ms: i32,
+) -> Option<i64> {
+    let mut head = vec![0xff; 4];
+    head.put_i32(wait_ms);
+    head.put_i32(1);
+    let mut body = partition(&head);
+    body.put_i64(offset);
+    body.put_i32(1);
+
+    let mut fetched = call(stream, (1, 2), &body).await;
+    let _throttle_time = fetched.get_i32();
+    of_partition(&mut fetched);
+    assert_eq!(fetched.get_i16(), 0);
+    let _high_watermark = fetched.get_i64();
+    (fetched.get_i32() > 0).then(|| fetched.get_i64())
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn old_clients_write_and_read_their_message_formats() {
     let root = tempfile::tempdir().unwrap();

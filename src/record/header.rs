@@ -284,6 +284,15 @@ impl BatchHeader {
         })
     }
 
+    /// The headers of consecutive batches, up to the first one that is invalid. Does not check CRCs.
+    pub fn read_all(mut bytes: &[u8]) -> impl Iterator<Item = Self> {
+        std::iter::from_fn(move || {
+            let header = Self::read(bytes).ok()?;
+            bytes = bytes.get(header.size..)?;
+            Some(header)
+        })
+    }
+
     /// The highest timestamp of the records. The leader corrects it in each batch, but those of earlier versions may have
     /// what the producer wrote: IBM/sarama before 1.45.1 left out all but the first one.
     pub fn newest(&self) -> Timestamp {

@@ -16,6 +16,8 @@ pub struct FetchPosition {
     /// The newest leader epoch that the caller knows. The fetch fails if later unclean elections have
     /// lost records that the caller has read or would read next (R7).
     pub seen_epoch: Option<LeaderEpoch>,
+    /// Set for Kafka's clients, which have no error for lost records. They only learn where their history diverges.
+    pub ignores_losses: bool,
     /// Whether the read ends at the last stable offset or at the high watermark.
     pub isolation: Isolation,
 }

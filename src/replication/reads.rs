@@ -156,6 +156,7 @@ impl ReadView {
                 .filter(|_| !F::has(Fault::MissDivergence))
                 .and_then(|epoch| diverges_at(&past.epochs, epoch, offset, log_start, log_end));
             if let Some((unclean_epoch, _)) = self.unclean
+                && !position.ignores_losses
                 && !F::has(Fault::HideLosses)
             {
                 if let Some(known) = position.seen_epoch.max(last) {
@@ -358,6 +359,39 @@ mod tests {
         assert_eq!(check(&lost, 4, 50, None), Ok(Some(60)));
         assert_eq!(check(&lost, 4, 70, None), Err((70, 130)));
         assert_eq!(check(&lost, 5, 70, None), Ok(Some(100)));
+    }
+
+    #[test]
+    fn a_reader_that_ignores_losses_reads_on_or_learns_where_it_diverges() {
+        let unclean = LeaderEpoch::new(7);
+        let mut past = history(&[loss(7, 100, Some(130))]);
+        past.epochs
+            .note_records(LeaderEpoch::new(6), Offset::ZERO, Offset::new(100));
+        past.epochs
+            .note_records(unclean, Offset::new(100), Offset::new(110));
+        let view = ReadView {
+            leading: Some((unclean, Offset::new(100))),
+            leader_epoch: unclean,
+            log_end: Offset::new(110),
+            high_watermark: Offset::new(110),
+            last_stable: Offset::new(110),
+            unclean: Some((unclean, past.losses.last().copied())),
+            ..ReadView::default()
+        };
+        let readable = |offset| {
+            let position = FetchPosition {
+                offset: Offset::new(offset),
+                last_fetched_epoch: Some(LeaderEpoch::new(6)),
+                ignores_losses: true,
+                ..FetchPosition::default()
+            };
+            view.readable::<quorate_types::NoFaults, _>(&position, || &past)
+        };
+
+        assert_eq!(readable(100), Ok(Readable::UpTo(Offset::new(110))));
+        let diverging = Readable::Diverging(LeaderEpoch::new(6), Offset::new(100));
+        assert_eq!(readable(105), Ok(diverging));
+        assert_eq!(readable(120), Ok(diverging));
     }
 
     #[test]

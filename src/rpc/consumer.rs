@@ -86,6 +86,7 @@ impl Edge {
             current_epoch: leader_epoch(request.current_leader_epoch)?,
             last_fetched_epoch: leader_epoch(request.last_fetched_epoch)?,
             seen_epoch: leader_epoch(request.seen_leader_epoch)?,
+            ignores_losses: false,
             isolation: isolation(request.isolation).map_err(invalid_request)?,
         };
         let limits = FetchLimits {

@@ -50,7 +50,11 @@ impl Broker {
         let hosted = self.hosted_replica(&partition)?;
         let state = hosted.state();
         let (epoch, _) = state.check_leading(None)?;
-        let committed = state.latest()?;
+        // A new leader may not know the latest offset yet, but everything below its high watermark is committed (R10).
+        let committed = match before {
+            Some(offset) if offset <= state.high_watermark => state.high_watermark,
+            _ => state.latest()?,
+        };
         let offset = before.unwrap_or(committed);
         if offset > committed {
             return Err(FetchError::OutOfRange {

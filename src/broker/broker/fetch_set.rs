@@ -3,11 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use quorate_log::LogSlice;
-use quorate_record::AbortedTransaction;
+use quorate_log::{LogSlice, ReadError};
+use quorate_record::{AbortedTransaction, BatchHeader};
 use quorate_replication::{ReadView, Readable};
 use quorate_types::{Isolation, LeaderEpoch, NoFaults, Offset, TopicPartition};
 use tokio::sync::OwnedSemaphorePermit;
@@ -16,9 +17,14 @@ use tokio::time::{Instant, timeout_at};
 use super::Broker;
 use crate::calls::{FetchError, FetchLimits, FetchPosition, Fetched, FetchedSet, Holder};
 use crate::changes::Changes;
-use crate::fetch::{REPAIR_WAIT, read};
+use crate::fetch::{REPAIR_WAIT, blocking, read};
 use crate::fetch_budget::shrink;
 use crate::hosted::HostedReplica;
+
+/// Bytes that [`FetchSet::find_batch`] reads at a time.
+const SEARCH_BLOCK: usize = 256 << 10;
+/// The most blocks that one call of it reads.
+const MAX_SEARCH_BLOCKS: usize = 64;
 
 /// The partitions that one client reads. Keep it from fetch to fetch: only partitions that are new to the
 /// set cost anything then.
@@ -123,6 +129,63 @@ impl FetchSet {
             }
             self.partitions.insert(id, Reader { position, hosted });
         }
+    }
+
+    /// Where the next read of a partition begins; `None` if the partition is not in the set.
+    pub fn position(&self, id: &TopicPartition) -> Option<FetchPosition> {
+        self.partitions.get(id).map(|reader| reader.position)
+    }
+
+    /// Sets the offset at which the next read of a partition begins.
+    pub fn seek(&mut self, id: &TopicPartition, offset: Offset) {
+        if let Some(reader) = self.partitions.get_mut(id) {
+            reader.position.offset = offset;
+        }
+    }
+
+    /// An answer for a partition that has its watermarks, but no records.
+    ///
+    /// # Errors
+    /// [`FetchError::NotLeader`], also if the partition is not in the set.
+    pub fn without_records(&self, id: &TopicPartition) -> Result<Fetched, FetchError> {
+        let reader = self.partitions.get(id).ok_or(FetchError::NotLeader)?;
+        let state = reader.hosted.as_ref().ok_or(FetchError::NotLeader)?.state();
+        state.check_leading(None)?;
+        Ok(Read::nothing(state, reader.position.offset).into_fetched())
+    }
+
+    /// The offset of the first batch in `range` for which `is_wanted` holds. If there is none, returns how far the search
+    /// has come: to the end of the range, or about 16 MiB.
+    ///
+    /// # Errors
+    /// [`FetchError::NotLeader`] if this node does not host the partition, or [`FetchError::Storage`].
+    pub async fn find_batch(
+        &self,
+        id: &TopicPartition,
+        range: Range<Offset>,
+        is_wanted: impl Fn(&BatchHeader) -> bool + Send + 'static,
+    ) -> Result<Offset, FetchError> {
+        if range.is_empty() {
+            return Ok(range.start);
+        }
+        let reader = self.broker.hosted_replica(id)?.reader.clone();
+        let search = move || -> Result<Offset, ReadError> {
+            let mut next = range.start;
+            for _ in 0..MAX_SEARCH_BLOCKS {
+                let slice = reader.read(next, range.end, SEARCH_BLOCK)?;
+                if let Some(header) = BatchHeader::read_all(&slice.bytes).find(&is_wanted) {
+                    return Ok(header.base_offset.max(next));
+                }
+                next = next.max(slice.to);
+                if next >= range.end {
+                    break;
+                }
+            }
+            Ok(next)
+        };
+
+        let _running = self.broker.inner.timestamp_lookups.acquire().await;
+        blocking(search).await
     }
 
     /// Reads from all partitions of the set, and waits for records as the limits say. An error of a
@@ -312,22 +375,17 @@ impl FetchSet {
     fn finish(&self, mut answer: Answer) -> FetchedSet {
         let is_silent = || self.broker.silence() > self.broker.inner.session_timeout;
         let cut_off = answer.bytes == 0 && !answer.is_complete && is_silent();
-        let result = |(id, reader): (&TopicPartition, &Reader)| {
-            let read = match answer.partitions.remove(id) {
-                Some(Err(error)) => return (*id, Err(error)),
+        let result = |id: &TopicPartition| {
+            let fetched = match answer.partitions.remove(id) {
+                Some(Err(error)) => Err(error),
                 // There may be a new leader with more records (R6).
-                _ if cut_off => return (*id, Err(FetchError::ControllerSilent)),
-                Some(Ok(read)) => read,
-                None => match reader.hosted.as_ref().map(|hosted| hosted.state()) {
-                    Some(state) if state.leading.is_some() => {
-                        Read::nothing(state, reader.position.offset)
-                    }
-                    _ => return (*id, Err(FetchError::NotLeader)),
-                },
+                _ if cut_off => Err(FetchError::ControllerSilent),
+                Some(Ok(read)) => Ok(read.into_fetched()),
+                None => self.without_records(id),
             };
-            (*id, Ok(read.into_fetched()))
+            (*id, fetched)
         };
-        let partitions = self.partitions.iter().map(result).collect();
+        let partitions = self.partitions.keys().map(result).collect();
         let memory = answer.memory;
         FetchedSet { partitions, memory }
     }

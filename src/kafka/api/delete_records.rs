@@ -46,7 +46,10 @@ pub(crate) async fn handle(
         let results = outcomes.map(|((number, _), deleted)| {
             let (start, code) = match deleted {
                 Ok(start) => (start.to_signed(), NONE),
-                Err(error) => (UNKNOWN, errors::told(ErrorsOf::Admin, error).0),
+                Err(error) => (
+                    UNKNOWN,
+                    errors::code(ErrorsOf::DeleteRecords, error.code).number(),
+                ),
             };
             DeleteRecordsPartitionResult::default()
                 .with_partition_index(*number)
@@ -68,15 +71,15 @@ async fn delete(
     requested: i64,
     timeout: Duration,
 ) -> Result<Offset, RequestError> {
+    let partition = session
+        .find_partition(Operation::Delete, TopicKey::Name(topic), number)
+        .await?;
     let out_of_range =
         |error| RequestError::new(ErrorCode::OffsetOutOfRange, format!("{requested}: {error}"));
     let before = match requested {
         ALL_COMMITTED => None,
         before => Some(Offset::from_signed(before).map_err(out_of_range)?),
     };
-    let partition = session
-        .find_partition(Operation::Delete, TopicKey::Name(topic), number)
-        .await?;
     let logs = session.caller.logs();
     logs.delete_records(&partition, before, timeout).await
 }

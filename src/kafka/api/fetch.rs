@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_auth::{Operation, QuotaKind};
-use quorate_broker::{FetchLimits, FetchPosition, Fetched};
+use quorate_broker::{FetchError, FetchLimits, FetchPosition, Fetched};
 use quorate_gateway::{Caller, PartitionMetadata, TopicKey};
 use quorate_record::AbortedTransaction;
 use quorate_types::{ErrorCode, Isolation, NodeId, Offset, RequestError, TopicId};
@@ -16,6 +16,7 @@ use crate::errors::{self, ErrorsOf, NONE};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
+use crate::skipping::RecordFormat;
 use crate::versions::ApiKey;
 use crate::writer::Writer;
 
@@ -31,7 +32,8 @@ const BATCHES_FROM: i16 = 4;
 struct FetchRequest<'a> {
     limits: FetchLimits,
     reads_committed: bool,
-    session: i32,
+    /// Whether the request lists only what has changed since the last one of a fetch session (KIP-227).
+    is_incremental: bool,
     topics: Vec<FetchTopic<'a>>,
 }
 
@@ -66,10 +68,13 @@ fn decode<'a>(version: i16, request: &mut Reader<'a>) -> Decoded<FetchRequest<'a
     } else {
         0
     });
-    let session = match version {
-        7.. => (request.i32()?, request.i32()?).0,
-        _ => 0,
-    };
+    let mut is_incremental = false;
+    if version >= 7 {
+        let session_id = request.i32()?;
+        // With the epochs 0 and −1, a request ends its session and lists all partitions.
+        let session_epoch = request.i32()?;
+        is_incremental = session_id != 0 && !matches!(session_epoch, 0 | -1);
+    }
     let topics = request.structs(|topic| {
         let (name, id) = match version {
             13.. => ("", topic.topic_id()?),
@@ -98,7 +103,7 @@ fn decode<'a>(version: i16, request: &mut Reader<'a>) -> Decoded<FetchRequest<'a
     Ok(FetchRequest {
         limits,
         reads_committed: level == Isolation::Committed,
-        session,
+        is_incremental,
         topics,
     })
 }
@@ -131,6 +136,7 @@ fn decode_partition(
             current_epoch,
             last_fetched_epoch,
             seen_epoch: None,
+            ignores_losses: true,
             isolation,
         },
     })
@@ -141,14 +147,15 @@ async fn find(
     topic: &FetchTopic<'_>,
     requested: &FetchPartition,
 ) -> Result<PartitionMetadata, RequestError> {
+    let key = topic.id.map_or(TopicKey::Name(topic.name), TopicKey::Id);
+    let partition = session
+        .find_partition(Operation::Read, key, requested.number)
+        .await?;
     if requested.offset < 0 {
         let why = format!("offset {} must not be negative", requested.offset);
         return Err(RequestError::new(ErrorCode::OffsetOutOfRange, why));
     }
-    let key = topic.id.map_or(TopicKey::Name(topic.name), TopicKey::Id);
-    session
-        .find_partition(Operation::Read, key, requested.number)
-        .await
+    Ok(partition)
 }
 
 pub(crate) async fn handle(
@@ -159,10 +166,10 @@ pub(crate) async fn handle(
     let FetchRequest {
         mut limits,
         reads_committed,
-        session: fetch_session,
+        is_incremental,
         topics,
     } = decode(version, &mut request)?;
-    if fetch_session != 0 {
+    if is_incremental {
         return Ok(unknown_session(version));
     }
     let caller = session.caller.clone();
@@ -175,21 +182,33 @@ pub(crate) async fn handle(
     for ((_, requested), lookup) in partitions.iter().zip(&found) {
         match lookup {
             Ok(partition) => {
-                positions.insert(partition.id, requested.position);
+                positions.entry(partition.id).or_insert(requested.position);
             }
             // An error is told at once.
             Err(_) => limits.max_wait = Duration::ZERO,
         }
     }
     session.fetching.replace(positions);
-    let mut fetched = session.fetching.read(limits).await;
+    let format = match version {
+        BATCHES_FROM.. => RecordFormat::Batches,
+        _ => RecordFormat::MessageSets,
+    };
+    let conversions = &session.shared.conversions;
+    let mut fetched = session
+        .skipped
+        .read(&mut session.fetching, limits, format, conversions)
+        .await;
     let mut results = Vec::with_capacity(found.len());
     for lookup in found {
         results.push(match lookup {
             Ok(partition) => {
-                let read = fetched.partitions.remove(&partition.id);
-                // A partition that is named twice is answered once.
-                let result = read.unwrap_or(Err(quorate_broker::FetchError::Throttled));
+                let result = match fetched.partitions.remove(&partition.id) {
+                    // The partition is named twice, or memory is short. Without records, clients ask again.
+                    None | Some(Err(FetchError::Throttled)) => {
+                        session.fetching.without_records(&partition.id)
+                    }
+                    Some(result) => result,
+                };
                 caller.logs().check_fetched(&partition, result).await
             }
             Err(error) => Err(error),
@@ -204,7 +223,6 @@ pub(crate) async fn handle(
             .zip(&mut results)
             .collect();
         let format = if version < 2 { 0 } else { 1 };
-        let conversions = &session.shared.conversions;
         memory = conversions
             .message_sets(caller.logs().fetch_memory(), format, with_offsets)
             .await;
@@ -293,8 +311,6 @@ impl FetchResponse<'_> {
         let version = self.version;
         let (code, fetched, known_leader) = match result {
             Ok(fetched) => (NONE, Some(fetched), None),
-            // Clients give up a fetch with this error. Without records they ask again.
-            Err(error) if error.code == ErrorCode::ThrottlingQuotaExceeded => (NONE, None, None),
             Err(error) => {
                 let code = errors::code(ErrorsOf::Fetch(version), error.code).number();
                 (code, None, error.leader)
@@ -339,9 +355,9 @@ impl FetchResponse<'_> {
             diverging.tags(&[]);
             tags.push((0, diverging));
         }
-        let hint = known_leader
-            .filter(|_| code == ErrorCode::NotLeaderOrFollower.number())
-            .filter(|_| version >= 12);
+        let names_leader = code == ErrorCode::NotLeaderOrFollower.number() && version >= 12
+            || code == ErrorCode::FencedLeaderEpoch.number() && version >= 16;
+        let hint = known_leader.filter(|_| names_leader);
         if let Some(leader) = &hint {
             tags.push((1, current_leader(leader.node, leader.epoch.to_signed())));
         }

@@ -108,6 +108,13 @@ async fn look_up(
     requested: &RequestedOffset,
     isolation: Isolation,
 ) -> Result<Option<ListedOffset>, RequestError> {
+    let partition = session
+        .find_partition(
+            Operation::Describe,
+            TopicKey::Name(topic),
+            requested.partition,
+        )
+        .await?;
     let position = match requested.time {
         -1 => OffsetPosition::Latest,
         // All records are on this node's disk, so the local log starts where the log does (KIP-405).
@@ -118,23 +125,25 @@ async fn look_up(
         time if time >= 0 => OffsetPosition::Timestamp(Timestamp::from_millis(time)),
         other => {
             let why = format!("{other} stands for no offset");
-            return Err(RequestError::new(ErrorCode::InvalidRequest, why));
+            return Err(RequestError::new(ErrorCode::UnsupportedVersion, why));
         }
     };
-    let partition = session
-        .find_partition(
-            Operation::Describe,
-            TopicKey::Name(topic),
-            requested.partition,
-        )
-        .await?;
     let lookup = OffsetLookup {
         current_epoch: requested.current_epoch,
         isolation,
         ..OffsetLookup::of(position)
     };
-    let listed = session.caller.logs().list_offset(&partition, lookup);
-    Ok(Some(listed.await?))
+    let logs = session.caller.logs();
+    let mut listed = logs.list_offset(&partition, lookup).await?;
+
+    // Except for the latest offset, Kafka returns the epoch of the record. Consumers detect truncation with it (KIP-320).
+    if position != OffsetPosition::Latest
+        && let Some(offset) = listed.offset
+        && let Some(epoch) = logs.epoch_at(&partition, offset)
+    {
+        listed.leader_epoch = epoch;
+    }
+    Ok(Some(listed))
 }
 
 fn describe(

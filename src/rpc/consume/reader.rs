@@ -308,6 +308,7 @@ impl PartitionReader {
             current_epoch: None,
             last_fetched_epoch: self.last_epoch,
             seen_epoch: self.seen_epoch,
+            ignores_losses: false,
             isolation: self.isolation,
         };
         let limits = FetchLimits {

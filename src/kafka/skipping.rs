@@ -1,0 +1,159 @@
+//! Reads past batches in which a client finds no record.
+//!
+//! Some clients advance only by the records that they receive, and would fetch the same batches forever. The old message
+//! formats cannot carry transaction markers or empty batches at all, and kafkajs ignores the batches that compaction has
+//! emptied. So a fetch that would return nothing else continues at the next record.
+//!
+//! Bounds: a request searches until its wait ends, or for [`SEARCH_TIME`] if that is longer. The connection remembers how far
+//! the search has come, so a longer run takes several requests.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quorate_broker::{FetchLimits, FetchSet, Fetched, FetchedSet};
+use quorate_record::BatchHeader;
+use quorate_types::{Isolation, LeaderEpoch, Offset, TopicPartition};
+use tokio::time::Instant;
+
+use crate::conversion::Conversions;
+
+/// How long a request may search even if it asks not to wait.
+const SEARCH_TIME: Duration = Duration::from_secs(1);
+
+/// The form in which a client receives records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RecordFormat {
+    /// The message formats 0 and 1, up to version 3 of Fetch.
+    MessageSets,
+    Batches,
+}
+
+impl RecordFormat {
+    /// Whether the client finds a record in this batch. A marker counts if the client receives it.
+    fn shows_record(self, header: &BatchHeader) -> bool {
+        header.record_count > 0 && (self == Self::Batches || !header.is_control)
+    }
+}
+
+/// For each partition of a connection's last fetch, the offsets that were skipped.
+#[derive(Default)]
+pub(crate) struct SkippedBatches(BTreeMap<TopicPartition, Skip>);
+
+struct Skip {
+    /// The offset that the client asks for.
+    from: Offset,
+    to: Offset,
+    format: RecordFormat,
+    /// Another leader's log may have records there.
+    leader_epoch: LeaderEpoch,
+}
+
+impl SkippedBatches {
+    /// [`FetchSet::read`], repeated after the batches in which the client would find no record.
+    pub(crate) async fn read(
+        &mut self,
+        set: &mut FetchSet,
+        mut limits: FetchLimits,
+        format: RecordFormat,
+        conversions: &Conversions,
+    ) -> FetchedSet {
+        let waits_until = Instant::now() + limits.max_wait;
+        let searches_until = waits_until.max(Instant::now() + SEARCH_TIME);
+        self.resume(set, format);
+
+        loop {
+            let answer = set.read(limits).await;
+            let mut has_skipped = false;
+            for (id, fetched) in &answer.partitions {
+                if let Ok(fetched) = fetched
+                    && !fetched.bytes.is_empty()
+                    && Instant::now() < searches_until
+                {
+                    has_skipped |= self.skip(set, id, fetched, format, conversions).await;
+                }
+            }
+            if !has_skipped {
+                return answer;
+            }
+            limits.max_wait = waits_until.saturating_duration_since(Instant::now());
+        }
+    }
+
+    /// Continues the searches of the last request in the partitions in which the client has not moved.
+    fn resume(&mut self, set: &mut FetchSet, format: RecordFormat) {
+        self.0.retain(|id, skip| {
+            let is_same_fetch = set.position(id).is_some_and(|position| {
+                position.offset == skip.from && position.last_fetched_epoch.is_none()
+            });
+            let leader_epoch = set.without_records(id).map(|state| state.leader_epoch);
+            let applies =
+                is_same_fetch && skip.format == format && leader_epoch == Ok(skip.leader_epoch);
+            if applies {
+                set.seek(id, skip.to);
+            }
+            applies
+        });
+    }
+
+    /// Moves a partition towards its next record if `fetched` has none for the client. Returns whether it has moved.
+    async fn skip(
+        &mut self,
+        set: &mut FetchSet,
+        id: &TopicPartition,
+        fetched: &Fetched,
+        format: RecordFormat,
+        conversions: &Conversions,
+    ) -> bool {
+        // The epoch belongs to the requested offset. Clients that send one advance by batches.
+        let position = set.position(id);
+        let Some(position) = position.filter(|position| position.last_fetched_epoch.is_none())
+        else {
+            return false;
+        };
+        if has_record(fetched, position.offset, format, conversions).await {
+            return false;
+        }
+
+        let end = match position.isolation {
+            Isolation::Committed => fetched.last_stable,
+            Isolation::Uncommitted => fetched.high_watermark,
+        };
+        let is_wanted = move |header: &BatchHeader| format.shows_record(header);
+        // After an error, an ordinary read finds the damage and reports it.
+        let next = set.find_batch(id, fetched.next..end, is_wanted).await;
+        let next = next.unwrap_or(fetched.next);
+        // Most clients need the empty batches at the end of a log to reach that end.
+        if next <= position.offset || next >= end && format == RecordFormat::Batches {
+            return false;
+        }
+
+        let skip = self.0.entry(*id).or_insert(Skip {
+            from: position.offset,
+            to: next,
+            format,
+            leader_epoch: fetched.leader_epoch,
+        });
+        skip.to = next;
+        set.seek(id, next);
+        true
+    }
+}
+
+/// Whether a client that asks for offset `from` advances with these batches.
+async fn has_record(
+    fetched: &Fetched,
+    from: Offset,
+    format: RecordFormat,
+    conversions: &Conversions,
+) -> bool {
+    let mut is_uncertain = false;
+    for header in BatchHeader::read_all(&fetched.bytes).filter(|header| format.shows_record(header))
+    {
+        if format == RecordFormat::Batches || header.is_dense() || header.base_offset >= from {
+            return true;
+        }
+        // Compaction may have removed all records of this batch that the client has not read yet.
+        is_uncertain = true;
+    }
+    is_uncertain && conversions.has_messages(fetched.bytes.clone(), from).await
+}
