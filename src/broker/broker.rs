@@ -169,7 +169,7 @@ impl Broker {
         let state = hosted.state();
         state.check_leading(current_epoch)?;
         let found = match position {
-            OffsetPosition::Earliest | OffsetPosition::Latest => None,
+            OffsetPosition::Earliest | OffsetPosition::Latest | OffsetPosition::RecordsEnd => None,
             OffsetPosition::Timestamp(_) | OffsetPosition::MaxTimestamp => {
                 let (reader, up_to) = (hosted.reader.clone(), state.end_for(isolation));
                 let look_up = move || match position {
@@ -198,6 +198,17 @@ impl Broker {
         let hosted = self.hosted_replica(partition)?;
         let state = hosted.state();
         state.end_of_epoch(epoch, current_epoch, &hosted.history.read())
+    }
+
+    /// The leader epoch at which the record at this offset was appended; `None` if this node does not know it.
+    pub fn epoch_at(&self, partition: &TopicPartition, offset: Offset) -> Option<LeaderEpoch> {
+        let hosted = self.inner.hosted.get(partition)?;
+        let state = hosted.state();
+        // The published history lacks the current epoch until it has records.
+        match state.leading? {
+            (epoch, epoch_start) if offset >= epoch_start => Some(epoch),
+            _ => hosted.history.read().epochs.epoch_at(offset),
+        }
     }
 
     fn hosted_replica(&self, id: &TopicPartition) -> Result<Arc<HostedReplica>, FetchError> {

@@ -294,6 +294,11 @@ impl<'a> Logs<'a> {
         Ok(end)
     }
 
+    /// The leader epoch of the record at an offset, in a partition that this node leads.
+    pub fn epoch_at(self, partition: &PartitionMetadata, offset: Offset) -> Option<LeaderEpoch> {
+        self.gateway.broker().epoch_at(&partition.id, offset)
+    }
+
     /// The batch with an offset, from the partition's leader, or the next one if compaction has removed it. `None` if there
     /// is neither, if the caller may not read it, or if the leader does not answer within a second.
     pub async fn batch_at(self, partition: &PartitionMetadata, offset: Offset) -> Option<Batch> {
@@ -492,6 +497,16 @@ impl<'a> Logs<'a> {
             .await;
             Some(start?..end?)
         };
+        logs.ask_leaders(topic, partitions, ask).await
+    }
+
+    /// The offsets up to which lag is counted ([`OffsetPosition::RecordsEnd`]), in the order of `partitions`; `None` if the
+    /// leader does not answer within a second.
+    pub async fn lag_ends(self, topic: &Topic, partitions: &[PartitionId]) -> Vec<Option<Offset>> {
+        let caller = self.caller.forwarding();
+        let logs = caller.logs();
+        let position = OffsetPosition::RecordsEnd;
+        let ask = |partition| async move { logs.end_of_log(&partition, position).await };
         logs.ask_leaders(topic, partitions, ask).await
     }
 

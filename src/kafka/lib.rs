@@ -6,6 +6,7 @@
 
 mod all_topics;
 mod api;
+mod batch_order;
 mod connection;
 mod conversion;
 mod errors;
@@ -16,6 +17,7 @@ mod reader;
 mod refresh;
 mod response;
 mod session;
+mod skipping;
 mod versions;
 mod writer;
 

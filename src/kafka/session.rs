@@ -12,8 +12,10 @@ use quorate_replication::ClientConnection;
 use quorate_types::{Endpoint, ErrorCode, NodeId, PartitionId, RequestError};
 
 use crate::all_topics::AllTopics;
+use crate::batch_order::BatchOrder;
 use crate::conversion::Conversions;
 use crate::refresh::RefreshPrompt;
+use crate::skipping::SkippedBatches;
 
 /// A setting of this node by Kafka's name, for `DescribeConfigs`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -73,6 +75,10 @@ pub(crate) struct Session {
     pub(crate) is_established: bool,
     /// Present if the client is built on librdkafka.
     pub(crate) refresh: Option<RefreshPrompt>,
+    /// The batches of idempotent producers that are not acknowledged yet.
+    pub(crate) batch_order: Arc<BatchOrder>,
+    /// The batches without records that the client's last fetch has skipped.
+    pub(crate) skipped: SkippedBatches,
     /// Orders the client's connections (TX-13).
     pub(crate) connection: ClientConnection,
     /// The partitions that the client reads.

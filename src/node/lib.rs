@@ -40,6 +40,10 @@ mod kafka_group_tests;
 #[cfg(test)]
 mod kafka_member_tests;
 #[cfg(test)]
+mod kafka_produce_tests;
+#[cfg(test)]
+mod kafka_read_tests;
+#[cfg(test)]
 mod kafka_restart_tests;
 #[cfg(test)]
 mod kafka_security_tests;

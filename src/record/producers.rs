@@ -19,6 +19,13 @@ const PRODUCERS_MAX: usize = 100_000;
 /// A producer is forgotten after this many whole rounds without a batch ([`ProducerStates::age`]).
 pub const SILENT_ROUNDS: u8 = 24;
 
+/// Whether `sequence` comes after `other`. Sequences wrap after 2³¹−1, so the 2³⁰−1 numbers that follow `other` count as
+/// later, and the rest as earlier.
+pub fn is_ahead(sequence: Sequence, other: Sequence) -> bool {
+    let distance = sequence.get().wrapping_sub(other.get()) & 0x7fff_ffff;
+    (1..1 << 30).contains(&distance)
+}
+
 /// A batch that is in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct BatchMetadata {
@@ -92,7 +99,7 @@ pub enum SequenceCheck {
 /// Why a producer's batch is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SequenceError {
-    /// There is a gap before its sequence: an earlier batch is missing.
+    /// An earlier batch is missing, or the batch has both old and new sequences.
     #[error("sequence {got} is not the expected {expected}")]
     OutOfOrder {
         /// The next sequence.
@@ -100,13 +107,13 @@ pub enum SequenceError {
         /// The batch's sequence.
         got: Sequence,
     },
-    /// The sequence is older than the last five batches.
+    /// All its sequences are old, but it is not one of the last five batches.
     #[error("sequence {got} is older than the last {WINDOW} batches")]
     Duplicate {
         /// The batch's sequence.
         got: Sequence,
     },
-    /// The producer is unknown or forgotten, and this is not its first batch.
+    /// The producer is unknown or forgotten, and this is not its first batch. The leader may append it nevertheless (R11).
     #[error("sequence {got} of an unknown producer: a new one starts with sequence 0")]
     UnknownProducer {
         /// The batch's sequence.
@@ -142,8 +149,8 @@ pub struct ProducerState {
 /// producers on its own, and may be later than the others. It starts counting again when the log is
 /// opened, and does not count while the process is paused.
 ///
-/// This is harmless. A leader that has forgotten a producer accepts only a batch with sequence 0
-/// from it. When such a batch is appended, every replica forgets the producer's earlier batches.
+/// A leader that has forgotten a producer may append a batch that does not continue the producer's
+/// sequence. The other replicas then drop the producer's earlier batches, so that all agree again.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ProducerStates {
     /// By [`ProducerId::first`].
@@ -153,6 +160,7 @@ pub struct ProducerStates {
     /// The others, ordered by the first offset of the transaction.
     open: BTreeSet<(Offset, ProducerId)>,
     markers_end: Offset,
+    records_end: Offset,
 }
 
 impl ProducerStates {
@@ -169,8 +177,7 @@ impl ProducerStates {
     ) -> Result<SequenceCheck, SequenceError> {
         let got = tag.base_sequence;
         let Some(producer) = self.producers.get(&tag.id.first()) else {
-            // The producer is new, or was forgotten, or its batches were deleted. Kafka accepts any
-            // sequence then, so a late duplicate of a forgotten batch gets into the log twice.
+            // The producer is new, or was forgotten, or its batches were deleted.
             return if got == Sequence::ZERO {
                 Ok(SequenceCheck::Append)
             } else {
@@ -207,33 +214,36 @@ impl ProducerStates {
         if got == expected {
             return Ok(SequenceCheck::Append);
         }
-        // Sequences wrap after 2^31 - 1. Those in the half before `expected` are old, and those in
-        // the half after it leave a gap.
-        let behind = (expected.get().wrapping_sub(got.get())) & 0x7fff_ffff;
-        if behind < 1 << 30 {
+        if is_ahead(expected, got) && !is_ahead(got.plus(offset_count), expected) {
             Err(SequenceError::Duplicate { got })
         } else {
             Err(SequenceError::OutOfOrder { expected, got })
         }
     }
 
-    /// Notes a batch that was appended. `header` has its final offset. Ignores batches without an
-    /// idempotent producer.
+    /// Notes a batch that was appended. `header` has its final offset.
     pub fn update(&mut self, header: &BatchHeader) {
+        if !header.is_transactional && !header.is_control && header.record_count > 0 {
+            self.records_end = header.end_offset();
+        }
         let Some(tag) = header.producer else { return };
         let id = tag.id.first();
         if header.is_control {
             self.markers_end = header.end_offset();
-            return self.close(id);
+            let is_aborted = header.marker.is_some_and(|marker| !marker.commits);
+            return self.close(id, is_aborted);
         }
         let mut producer = self
             .remove(id)
             .unwrap_or_else(|| ProducerEntry::new(tag.key()));
-        // Sequence 0 begins anew under another epoch, and under the same one if the leader had forgotten the producer.
-        // The sequences of the earlier batches would make the next batches look like duplicates.
+        // The sequence starts over under a new epoch, or anywhere if the leader had forgotten the producer. The earlier
+        // batches would then make the next ones look like duplicates. Only the sequence of a transactional client may
+        // continue under a new epoch (TX-12).
         let is_same = producer.key == tag.key();
-        let wraps = is_same && producer.next_sequence() == Sequence::ZERO;
-        if tag.base_sequence == Sequence::ZERO && !wraps {
+        let spans_epochs =
+            tag.id.transactional_number().is_some() && tag.base_sequence != Sequence::ZERO;
+        let continues = tag.base_sequence == producer.next_sequence() && (is_same || spans_epochs);
+        if !continues {
             producer.batches.clear();
         }
         if producer.batches.len() == WINDOW {
@@ -274,8 +284,11 @@ impl ProducerStates {
         Some(producer)
     }
 
-    fn close(&mut self, id: ProducerId) {
+    fn close(&mut self, id: ProducerId, is_aborted: bool) {
         if let Some(producer) = self.remove(id) {
+            if producer.open_from.is_some() && !is_aborted {
+                self.records_end = self.records_end.max(producer.last_end());
+            }
             self.insert(ProducerEntry {
                 open_from: None,
                 ..producer
@@ -286,7 +299,7 @@ impl ProducerStates {
     /// Takes all open transactions for ended, because compaction has made ordinary batches of theirs (TX-10).
     pub fn close_all(&mut self) {
         for (_, id) in self.open.clone() {
-            self.close(id);
+            self.close(id, false);
         }
     }
 
@@ -315,6 +328,12 @@ impl ProducerStates {
     /// The offset after the last marker; 0 if there was none.
     pub fn markers_end(&self) -> Offset {
         self.markers_end
+    }
+
+    /// The offset after the last record that is neither a marker nor part of an aborted or open transaction; 0 if there
+    /// was none. A consumer that has reached it has no lag (TX-7).
+    pub fn records_end(&self) -> Offset {
+        self.records_end
     }
 
     /// Ends a round. Forgets the producers that have appended nothing for [`SILENT_ROUNDS`] whole
@@ -373,7 +392,7 @@ impl ProducerStates {
                 out.extend_from_slice(&batch.base_offset.get().to_be_bytes());
             }
         }
-        // Without transactions, versions before feature level 8 can read the snapshot.
+        out.extend_from_slice(&self.records_end.get().to_be_bytes());
         if self.markers_end > Offset::ZERO || !self.open.is_empty() {
             let open = self
                 .open
@@ -417,6 +436,7 @@ impl ProducerStates {
             states.insert(producer);
         }
         let offset = |bytes: [u8; 8]| Offset::from_signed(i64::from_be_bytes(bytes)).ok();
+        states.records_end = offset(take(&mut rest)?)?;
         if !rest.is_empty() {
             states.markers_end = offset(take(&mut rest)?)?;
         }

@@ -16,6 +16,8 @@ pub struct FetchPosition {
     /// The newest leader epoch that the caller knows. The fetch fails if later unclean elections have
     /// lost records that the caller has read or would read next (R7).
     pub seen_epoch: Option<LeaderEpoch>,
+    /// Set for Kafka's clients, which have no error for lost records. They only learn where their history diverges.
+    pub ignores_losses: bool,
     /// Whether the read ends at the last stable offset or at the high watermark.
     pub isolation: Isolation,
 }
@@ -27,6 +29,8 @@ pub enum OffsetPosition {
     Earliest,
     /// Where reads end: the last stable offset or the high watermark.
     Latest,
+    /// Like [`Self::Latest`], but before the markers and aborted records with which the log ends. Lag counts up to it (TX-7).
+    RecordsEnd,
     /// The offset of the first record with this timestamp or a later one.
     Timestamp(Timestamp),
     /// The offset of the first record with the highest timestamp (KIP-734).

@@ -29,6 +29,8 @@ pub struct ReadView {
     pub high_watermark: Offset,
     /// Every transaction with records below it has a marker (TX-6).
     pub last_stable: Offset,
+    /// Only markers, and the records of aborted and open transactions, follow this offset.
+    pub records_end: Offset,
     /// Whether a read may meet transaction markers.
     pub has_markers: bool,
     /// Leader epoch of the last unclean election, and the newest loss on record.
@@ -77,6 +79,7 @@ impl<D: Dir> Replica<D> {
             } else {
                 log.last_stable()
             },
+            records_end: log.producers().records_end(),
             has_markers: log.producers().markers_end() > log.start().batch,
             unclean: registration
                 .and_then(|known| Some((known.unclean_epoch?, known.losses.last().copied()))),
@@ -119,6 +122,17 @@ impl ReadView {
         }
     }
 
+    /// The offset up to which lag is counted: where reads end, without the markers and aborted records directly before that
+    /// (TX-7).
+    pub fn lag_end(&self, isolation: Isolation) -> Offset {
+        let end = self.end_for(isolation);
+        if end > self.last_stable {
+            // The records of an open transaction count.
+            return end;
+        }
+        self.records_end.max(self.log_start).min(end)
+    }
+
     /// Decides what a reader may read next. Calls `history` only if the decision depends on it.
     ///
     /// # Errors
@@ -142,6 +156,7 @@ impl ReadView {
                 .filter(|_| !F::has(Fault::MissDivergence))
                 .and_then(|epoch| diverges_at(&past.epochs, epoch, offset, log_start, log_end));
             if let Some((unclean_epoch, _)) = self.unclean
+                && !position.ignores_losses
                 && !F::has(Fault::HideLosses)
             {
                 if let Some(known) = position.seen_epoch.max(last) {
@@ -195,6 +210,7 @@ impl ReadView {
             (OffsetPosition::Earliest, _) => Some(self.log_start),
             (_, Some((offset, _))) => Some(offset),
             (OffsetPosition::Latest, None) => Some(self.latest()?.min(self.end_for(isolation))),
+            (OffsetPosition::RecordsEnd, None) => Some(self.latest()?.min(self.lag_end(isolation))),
             // There may be committed records above the high watermark.
             (_, None) => self.latest().map(|_| None)?,
         };
@@ -343,6 +359,39 @@ mod tests {
         assert_eq!(check(&lost, 4, 50, None), Ok(Some(60)));
         assert_eq!(check(&lost, 4, 70, None), Err((70, 130)));
         assert_eq!(check(&lost, 5, 70, None), Ok(Some(100)));
+    }
+
+    #[test]
+    fn a_reader_that_ignores_losses_reads_on_or_learns_where_it_diverges() {
+        let unclean = LeaderEpoch::new(7);
+        let mut past = history(&[loss(7, 100, Some(130))]);
+        past.epochs
+            .note_records(LeaderEpoch::new(6), Offset::ZERO, Offset::new(100));
+        past.epochs
+            .note_records(unclean, Offset::new(100), Offset::new(110));
+        let view = ReadView {
+            leading: Some((unclean, Offset::new(100))),
+            leader_epoch: unclean,
+            log_end: Offset::new(110),
+            high_watermark: Offset::new(110),
+            last_stable: Offset::new(110),
+            unclean: Some((unclean, past.losses.last().copied())),
+            ..ReadView::default()
+        };
+        let readable = |offset| {
+            let position = FetchPosition {
+                offset: Offset::new(offset),
+                last_fetched_epoch: Some(LeaderEpoch::new(6)),
+                ignores_losses: true,
+                ..FetchPosition::default()
+            };
+            view.readable::<quorate_types::NoFaults, _>(&position, || &past)
+        };
+
+        assert_eq!(readable(100), Ok(Readable::UpTo(Offset::new(110))));
+        let diverging = Readable::Diverging(LeaderEpoch::new(6), Offset::new(100));
+        assert_eq!(readable(105), Ok(diverging));
+        assert_eq!(readable(120), Ok(diverging));
     }
 
     #[test]

@@ -4,14 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_config::TopicSettings;
-use quorate_record::{Batch, BatchError, RecordSummary};
-use quorate_replication::{ProduceError, Produced};
+use quorate_record::{Batch, BatchError, InvalidRecord, Record, RecordDefect, RecordSummary};
+use quorate_replication::{ProduceError, Produced, check_timestamp};
 use quorate_types::{Acks, Timestamp, TimestampType, TopicPartition};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, timeout};
 
 use super::Broker;
 use crate::calls::{AccountedBy, ProduceCall};
+use crate::clock::Clock;
 use crate::mailbox::Mail;
 use crate::metrics::count_error;
 
@@ -33,9 +34,16 @@ pub struct PendingProduce {
     broker: Broker,
     /// The lease under which a write with `acks=1` was queued: its partition, its end, and the write's deadline.
     lease: Option<(TopicPartition, Duration, Duration)>,
+    invalid_records: Vec<InvalidRecord>,
 }
 
 impl PendingProduce {
+    /// The records to blame if the answer is [`ProduceError::InvalidRecord`] or [`ProduceError::InvalidTimestamp`] (KIP-467).
+    /// Empty if the batch as a whole is malformed.
+    pub fn take_invalid_records(&mut self) -> Vec<InvalidRecord> {
+        std::mem::take(&mut self.invalid_records)
+    }
+
     /// Waits for the answer, not much longer than the call's timeout.
     ///
     /// # Errors
@@ -115,9 +123,16 @@ impl Broker {
         let deadline = inner.clock.now() + call.timeout;
         let until = Instant::now() + call.timeout + ANSWER_GRACE;
         let mut lease = None;
+        let mut invalid_records = Vec::new();
         let prepared = async {
             let ready = self
-                .prepare(&call.partition, call.batch, memory, deadline)
+                .prepare(
+                    &call.partition,
+                    call.batch,
+                    memory,
+                    deadline,
+                    &mut invalid_records,
+                )
                 .await?;
             if call.acks != Acks::All {
                 let held = self.wait_for_lease(&call.partition, deadline).await?;
@@ -150,6 +165,7 @@ impl Broker {
             until,
             broker: self.clone(),
             lease,
+            invalid_records,
         }
     }
 
@@ -161,6 +177,7 @@ impl Broker {
         received: Batch,
         held: OwnedSemaphorePermit,
         deadline: Duration,
+        invalid_records: &mut Vec<InvalidRecord>,
     ) -> Result<(Batch, OwnedSemaphorePermit), ProduceError> {
         let (batch, found) = self.check_records(received).await?;
         let image = self.inner.quorum.image();
@@ -168,11 +185,8 @@ impl Broker {
             return Ok((batch, held));
         };
         let limit = topic.settings.max_message_bytes;
-        if topic.settings.cleanup.compacts && !found.has_all_keys {
-            let why = "a record has no key, but the topic is compacted (cleanup.policy)";
-            return Err(ProduceError::InvalidRecord(why.to_owned()));
-        }
-        check_age(&topic.settings, found.min_timestamp)?;
+        self.check_for_topic(&batch, found, &topic.settings, invalid_records)
+            .await?;
         let codec = topic
             .settings
             .compression
@@ -197,6 +211,55 @@ impl Broker {
             }
         };
         Ok((batch, permit))
+    }
+
+    /// Refuses a batch with records that are too old or lack a key that the topic needs. Lists these records, and those with
+    /// a timestamp too far in the future. The leader refuses the latter, because it acknowledges a duplicate whatever its time.
+    async fn check_for_topic(
+        &self,
+        batch: &Batch,
+        summary: RecordSummary,
+        settings: &TopicSettings,
+        invalid_records: &mut Vec<InvalidRecord>,
+    ) -> Result<(), ProduceError> {
+        let lacks_keys = settings.cleanup.compacts && !summary.has_all_keys;
+        let wall = Clock::wall();
+        let age = check_age(settings, wall, summary.min_timestamp);
+        if !lacks_keys
+            && age.is_ok()
+            && check_timestamp(settings, wall, summary.max_timestamp).is_ok()
+        {
+            return Ok(());
+        }
+
+        let now = self.time().max(wall);
+        let find_defect = {
+            let settings = settings.clone();
+            move |record: &Record| {
+                if lacks_keys && record.key.is_none() {
+                    return Some(RecordDefect::NoKey);
+                }
+                // A timestamp of -1 means that the record has none.
+                let timestamp = Some(record.timestamp).filter(|time| time.millis() != -1);
+                let refusal = check_timestamp(&settings, now, record.timestamp)
+                    .and(check_age(&settings, wall, timestamp))
+                    .err();
+                refusal.map(|_| RecordDefect::Timestamp)
+            }
+        };
+        let batch = batch.clone();
+        let list = move || batch.invalid_records(DECOMPRESSED_MAX, find_defect);
+        // The answer does not depend on the list, so a batch that is too large to decompress gets none.
+        *invalid_records = self.run_blocking(list).await.unwrap_or_default();
+
+        // As in Kafka, an invalid timestamp determines the error code.
+        age?;
+        if lacks_keys {
+            check_timestamp(settings, now, summary.max_timestamp)?;
+            let why = RecordDefect::NoKey.message();
+            return Err(ProduceError::InvalidRecord(why.to_owned()));
+        }
+        Ok(())
     }
 
     async fn check_records(&self, received: Batch) -> Result<(Batch, RecordSummary), ProduceError> {
@@ -225,13 +288,17 @@ impl Broker {
 }
 
 /// Refuses a batch whose oldest record is older than `message.timestamp.before.max.ms` allows (KIP-937).
-fn check_age(settings: &TopicSettings, oldest: Option<Timestamp>) -> Result<(), ProduceError> {
+fn check_age(
+    settings: &TopicSettings,
+    now: Timestamp,
+    oldest: Option<Timestamp>,
+) -> Result<(), ProduceError> {
     let limit_ms = settings.timestamp_before_max_ms;
     let Some(oldest) = oldest else {
         return Ok(());
     };
 
-    let age_ms = Timestamp::now().millis().saturating_sub(oldest.millis());
+    let age_ms = now.millis().saturating_sub(oldest.millis());
     let is_too_old = u64::try_from(age_ms).is_ok_and(|age_ms| age_ms > limit_ms);
     if is_too_old && settings.timestamp_type == TimestampType::CreateTime {
         let time_ms = oldest.millis();

@@ -41,7 +41,7 @@ fn numbers_that_no_batch_can_have_are_rejected() {
     append(&mut states, tag(0, 0), 1, 5);
     let good = states.encode();
     assert_eq!(ProducerStates::decode(&good), Some(states));
-    let offset = good.len() - 8;
+    let offset = good.len() - 16;
     let sequence = offset - 8;
     for (at, bytes) in [
         (offset, &u64::MAX.to_be_bytes()[..]),
@@ -75,6 +75,19 @@ fn a_duplicate_within_the_window_gets_its_original_offsets() {
         got: Sequence::new(14),
     };
     assert_eq!(check(&states, tag(0, 14), 2), Err(gap));
+}
+
+#[test]
+fn a_batch_with_old_and_new_sequences_is_no_duplicate() {
+    for first in [0, i32::MAX as u32 - 1] {
+        let mut states = ProducerStates::default();
+        append(&mut states, tag(0, first), 3, 0);
+        let overlap = SequenceError::OutOfOrder {
+            expected: Sequence::new(first).plus(3),
+            got: Sequence::new(first + 1),
+        };
+        assert_eq!(check(&states, tag(0, first + 1), 3), Err(overlap));
+    }
 }
 
 #[test]
@@ -125,7 +138,11 @@ fn only_producers_that_are_silent_for_all_rounds_are_forgotten() {
         "a new instance is always accepted"
     );
     assert_eq!(silence(&mut states, SILENT_ROUNDS), 1);
-    assert_eq!(states, ProducerStates::default());
+    let without_producers = ProducerStates {
+        records_end: Offset::new(3),
+        ..ProducerStates::default()
+    };
+    assert_eq!(states, without_producers);
 }
 
 #[test]
@@ -150,6 +167,21 @@ fn a_repeated_first_sequence_drops_the_earlier_batches() {
     assert_eq!(follower, leader);
     // This is a new batch, not a duplicate of the one at offset 1.
     assert_eq!(check(&follower, tag(0, 1), 1), Ok(SequenceCheck::Append));
+}
+
+#[test]
+fn replicas_agree_after_a_forgotten_producer_has_begun_anywhere() {
+    for (epoch, sequence) in [(0, 2), (0, 9), (1, 2), (1, 5)] {
+        let mut leader = ProducerStates::default();
+        let mut follower = ProducerStates::default();
+        for earlier in 0..5 {
+            append(&mut follower, tag(0, earlier), 1, u64::from(earlier));
+        }
+
+        append(&mut leader, tag(epoch, sequence), 1, 5);
+        append(&mut follower, tag(epoch, sequence), 1, 5);
+        assert_eq!(follower, leader, "epoch {epoch}, sequence {sequence}");
+    }
 }
 
 #[test]
