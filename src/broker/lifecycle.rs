@@ -97,6 +97,7 @@ impl Lifecycle {
             self.note_seen(RaftIndex::new(epoch.get())).await;
             self.epoch.send_replace(Some(epoch));
             tokio::select! {
+                why = self.wait_until_replaced(epoch) => self.quorum.fail(why),
                 () = self.keep_session(epoch) => {}
                 () = self.note_seen_regularly(epoch) => {}
                 () = self.keep_listeners_registered() => {}
@@ -123,9 +124,12 @@ impl Lifecycle {
         loop {
             let node = self.registration.node;
             let missing = images.wait_for(|image| {
-                let registered = image.broker(node).map(|broker| &broker.listeners);
+                // A displaced process must not take the registration back.
                 image.feature_level() >= RegisterBroker::LISTENERS_LEVEL
-                    && registered.is_some_and(|known| known != listeners)
+                    && image.broker(node).is_some_and(|broker| {
+                        broker.incarnation == self.registration.incarnation
+                            && broker.listeners != *listeners
+                    })
             });
             if missing.await.is_err() {
                 // The quorum has stopped, and so does this node.
@@ -155,7 +159,8 @@ impl Lifecycle {
                         debug!(%refusal.message, "registration waits until the old session has ended");
                     }
                     Some(Outcome::Refused(refusal))
-                        if refusal.code == ErrorCode::StaleBrokerEpoch =>
+                        // A proposal is stale if a copy of this directory was started more often.
+                        if matches!(refusal.code, ErrorCode::StaleBrokerEpoch | ErrorCode::StaleProposal) =>
                     {
                         self.quorum.mark_older_copy(refusal.message);
                     }
@@ -205,10 +210,6 @@ impl Lifecycle {
         let mut backoff = Backoff::new();
         let mut hint = None;
         loop {
-            if let Some(why) = self.replaced(epoch) {
-                self.quorum.fail(why);
-                return;
-            }
             let target = hint
                 .take()
                 .or_else(|| leadership.borrow_and_update().leader)
@@ -250,11 +251,23 @@ impl Lifecycle {
         });
     }
 
-    /// The reason to stop if another process has registered under this node's id since.
-    fn replaced(&self, epoch: BrokerEpoch) -> Option<String> {
-        let image = self.quorum.image();
-        let registered = image.broker(self.registration.node)?;
-        replaced_by(&self.registration, epoch, registered)
+    /// Returns the reason to stop once another process has registered under this node's id (M14).
+    async fn wait_until_replaced(&self, epoch: BrokerEpoch) -> String {
+        let mut images = self.quorum.images();
+        loop {
+            let image = images.borrow_and_update().clone();
+            if let Some(registered) = image.broker(self.registration.node)
+                && let Some(why) = replaced_by(&self.registration, epoch, registered)
+            {
+                return why;
+            }
+
+            drop(image);
+            if images.changed().await.is_err() {
+                // The quorum has stopped, and so does this node.
+                std::future::pending::<()>().await;
+            }
+        }
     }
 
     fn endpoint(&self, node: NodeId) -> Option<Endpoint> {

@@ -32,6 +32,11 @@ impl Caller {
             UnknownTopicOrPartition | UnknownTopicId | InconsistentTopicId => {}
             _ => return Err(missing),
         }
+        // M33: the client probably means the other cluster, where its topic still exists.
+        if let Some(conflict) = self.gateway.quorum().second_cluster() {
+            let message = format!("{} ({})", conflict.headline(), missing.message);
+            return Err(RequestError::new(ErrorCode::LeaderNotAvailable, message));
+        }
         if self.fresh_metadata().await.is_some() {
             return look_up();
         }

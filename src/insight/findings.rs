@@ -1,6 +1,7 @@
 //! Findings: what is wrong with the cluster at present, since when, why, and what to do about it. The console and
 //! `quorate cluster status` show the same ones.
 
+mod conflicts;
 mod disks;
 mod moves;
 mod pulses;
@@ -14,7 +15,7 @@ use quorate_group::MANY_GROUPS_PERCENT;
 use quorate_metadata::{Broker, BrokerState, ClusterEvent, EventKind, MetadataImage, PROCESS_GONE};
 use quorate_quorum::{MissingNodes, QuorumDescription};
 use quorate_types::words::{
-    counted, duration, grouped, nodes, plain, sentence, topics as topics_in_words,
+    counted, duration, grouped, nodes, sentence, topics as topics_in_words,
 };
 use quorate_types::{GroupId, NodeId, Timestamp, TransactionKey};
 
@@ -133,7 +134,10 @@ impl Evidence<'_> {
 
     fn check_quorum(&mut self) {
         if let Some(missing) = &self.missing {
-            self.add_missing_nodes(&missing.clone());
+            // Otherwise the conflict with the other cluster is the finding.
+            if missing.foreign.is_empty() {
+                self.add_missing_nodes(&missing.clone());
+            }
         } else if let Some(reason) = &self.quorum.outage {
             let what = "The metadata quorum has no leader".to_owned();
             let why = format!(
@@ -283,9 +287,7 @@ impl Evidence<'_> {
         let (severity, state, advice) = absence(broker.state, broker.starting, event.as_ref());
         let own_words = self.insight.known_reason(node).filter(|_| broker.starting);
         let reason = own_words.or_else(|| event.map(|last| last.cause));
-        let cause = reason
-            .map(|text| sentence(&plain(&text)))
-            .unwrap_or_default();
+        let cause = reason.map(|text| sentence(&text)).unwrap_or_default();
         let replicas = self.counts.node(node).replicas;
         let missing = match replicas {
             0 => String::new(),
@@ -502,6 +504,7 @@ impl Insight {
             now: Timestamp::now(),
             found: Vec::new(),
         };
+        evidence.check_conflicts();
         evidence.check_quorum();
         if evidence.missing.is_none() {
             evidence.check_offline_partitions();

@@ -50,6 +50,12 @@ impl Insight {
         self.state.quorum.missing_nodes()
     }
 
+    /// One sentence if this node cannot serve clients properly: too many controllers are missing, or it belongs to a
+    /// second cluster (M33).
+    pub fn outage_headline(&self) -> Option<String> {
+        self.state.quorum.outage_headline()
+    }
+
     /// The state of a broker. During an outage of the quorum, the metadata has dead ones as active.
     pub fn state_of(&self, broker: &Broker) -> BrokerState {
         let outage = self.state.quorum.outage();

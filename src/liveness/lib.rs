@@ -9,6 +9,7 @@
 //!   For the previous leader of the quorum, the same finding by the quorum counts as well.
 //! - A new controller gives every broker that has not vanished one full session.
 
+mod admission;
 mod liveness;
 mod messages;
 #[cfg(test)]
@@ -22,6 +23,9 @@ mod session;
 #[cfg(test)]
 mod tests;
 
+pub use admission::{
+    Admission, Candidate, Claims, Location, Sighting, displaced_by, takeover_delay,
+};
 pub use liveness::Liveness;
 pub use messages::{
     Action, ConnectionId, Heartbeat, HeartbeatAnswer, LivenessTiming, Probe, ProbeResult,

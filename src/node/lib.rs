@@ -25,6 +25,8 @@ mod group_read_tests;
 #[cfg(test)]
 mod group_tests;
 #[cfg(test)]
+mod identity_tests;
+#[cfg(test)]
 mod image_tests;
 mod kafka;
 #[cfg(test)]

@@ -145,7 +145,7 @@ fn gateway_and_insight(
     tls: &TlsKeeper,
 ) -> (Gateway, Insight, Arc<Peers>) {
     let (me, config) = (settings.node_id, gateway_config(settings, &tls.tls));
-    let peers = Arc::new(Peers::new(quorum.images(), &tls.tls));
+    let peers = Arc::new(Peers::new(quorum.clone(), &tls.tls));
     let gateway = Gateway::new(me, broker.clone(), quorum.clone(), peers.clone(), config);
     let sources = (tls.clone(), gateway.clone(), quorum.clone());
     let security = move || sources.0.report(&sources.1, &sources.2.image());
@@ -205,13 +205,14 @@ impl Node {
             Arc::clone(&directory),
             handle.clone(),
             Arc::new(ReplicationLink::new(me, handle.clone(), tls)),
-            Arc::new(ControlLink::new(tls)),
+            Arc::new(ControlLink::new(handle.clone(), tls)),
         )?;
         tls.set_clock(broker.cluster_clock());
         let (gateway, insight, peers) = gateway_and_insight(&settings, &broker, &handle, &keeper);
         let limits = edge_config(&settings, tools.log_level.clone());
         let edge = Edge::new(gateway.clone(), insight.clone(), peers.clone(), limits);
         let services = NodeServices {
+            quorum: handle.clone(),
             raft: quorum.service.clone(),
             controller: ControllerService::new(controller),
             replication: ReplicationService::new(me, broker.clone(), handle.clone()),

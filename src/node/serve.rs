@@ -17,10 +17,10 @@ use quorate_proto::v1::producer_server::ProducerServer;
 use quorate_proto::v1::replicas_server::ReplicasServer;
 use quorate_proto::v1::security_server::SecurityServer;
 use quorate_proto::v1::transactions_server::TransactionsServer;
-use quorate_quorum::RaftService;
+use quorate_quorum::{QuorumHandle, RaftService};
 use quorate_rpc::{
     AdmissionLimits, ControllerService, Edge, ReplicationService, with_access_control,
-    with_admission_control,
+    with_admission_control, with_cluster_check,
 };
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -168,6 +168,7 @@ pub(crate) async fn serve_clients<H: Health>(
 
 /// The services that nodes offer to each other.
 pub(crate) struct NodeServices {
+    pub(crate) quorum: QuorumHandle,
     pub(crate) raft: RaftService,
     pub(crate) controller: ControllerService,
     pub(crate) replication: ReplicationService,
@@ -189,7 +190,8 @@ pub(crate) async fn serve_nodes(
         .prepare()
         .into_axum_router()
         .reset_fallback();
-    let router = forwarded.merge(own).merge(services.replication.router());
+    let router = with_cluster_check(forwarded.merge(own), services.quorum);
+    let router = router.merge(services.replication.router());
     let handshakes = Handshakes::with_nodes(services.edge.gateway().config().tls.clone());
     let incoming = accept(listener, port.name, port.connections, handshakes, None);
     let streams = port.streams_per_connection;

@@ -8,7 +8,7 @@ use crate::parse::setting_pair;
 /// `quorate cluster`.
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
-    /// Show whether the cluster is healthy; exit with 1 if a partition or the quorum is offline
+    /// Show whether the cluster is healthy; exit with 1 if a partition or the quorum is offline, or two clusters are mixed up
     #[command(after_help = "Example:\n  quorate cluster status")]
     Status,
     /// List the brokers: state, addresses, and how many partitions each leads and replicates

@@ -45,7 +45,9 @@ impl StatusCounts {
             let partitions = topic.partitions.iter();
             partitions
                 .filter(|p| {
-                    !is_offline(p) && in_sync(p) < min.min(p.replicas.len() - p.adding.len())
+                    // Without a quorum, a dead replica stays in the ISR and holds up every write.
+                    let needed = min.min(p.replicas.len() - p.adding.len()).max(p.isr.len());
+                    !is_offline(p) && in_sync(p) < needed
                 })
                 .count()
         });
@@ -66,14 +68,16 @@ impl StatusCounts {
     }
 }
 
-/// Prints the status. Fails if the quorum is offline, or a partition is or refuses writes.
+/// Prints the status. Fails if the quorum is offline, the node belongs to a second cluster (M33), or a partition is
+/// offline or refuses writes.
 pub(crate) fn run(global: &Global, cluster: &v1::DescribeClusterResponse) -> Outcome {
     let counts = StatusCounts::new(cluster);
     match global.output {
         OutputFormat::Json => print_json(cluster, &counts)?,
         OutputFormat::Text => print_text(cluster, &counts)?,
     }
-    if counts.offline + counts.under_min_isr == 0 && cluster.controller.is_some() {
+    let has_controller = cluster.controller.is_some() && cluster.outage.is_none();
+    if counts.offline + counts.under_min_isr == 0 && has_controller {
         Ok(())
     } else {
         Err(Failure::Reported)
@@ -104,7 +108,7 @@ fn print_json(cluster: &v1::DescribeClusterResponse, counts: &StatusCounts) -> O
     output::json(&json!({
         "cluster_id": cluster.cluster_id,
         "controller": cluster.controller,
-        "outage": quorum.and_then(|known| known.outage.as_ref()),
+        "outage": quorum.and_then(|known| known.outage.as_ref()).or(cluster.outage.as_ref()),
         "lists_differ": quorum.and_then(|known| known.lists_differ.as_ref()),
         "warnings": cluster.warnings,
         "feature_level": cluster.feature_level,

@@ -45,6 +45,10 @@ impl Addresses {
         true
     }
 
+    pub(crate) fn is_member(&self, id: RaftId) -> bool {
+        self.members.contains_key(&id)
+    }
+
     /// The address to dial.
     pub(crate) fn of(&self, member: RaftId) -> Option<&str> {
         let registered = self.members.get(&member).map(|node| &node.address);

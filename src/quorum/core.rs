@@ -9,7 +9,7 @@ use bytes::Bytes;
 use openraft::errors::{ClientWriteError, ForwardToLeader, LinearizableReadError, RaftError};
 use openraft::{ReadPolicy, ServerState};
 use parking_lot::Mutex;
-use quorate_liveness::{PulseTiming, Pulses};
+use quorate_liveness::{Claims, PulseTiming, Pulses};
 use quorate_types::{BrokerEpoch, DirectoryId, NodeId, RaftIndex, Term};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -70,6 +70,8 @@ pub struct Outage {
     pub silent: Vec<NodeId>,
     /// Whether one of them lets calls wait instead of refusing them: its process may be frozen, or cut off.
     pub hangs: bool,
+    /// Those of the silent voters at whose address a node of another cluster answers (M33).
+    pub foreign: Vec<NodeId>,
 }
 
 impl From<String> for Outage {
@@ -101,6 +103,8 @@ pub(crate) struct Core {
     /// Held while this node, as the leader, changes the membership: Raft allows one change at a
     /// time.
     pub(crate) membership_change: tokio::sync::Mutex<()>,
+    /// The processes that this member has admitted (M32).
+    pub(crate) claims: Mutex<Claims>,
     /// The last one that this node found.
     pub(crate) dead_leader: watch::Sender<Option<DeadLeader>>,
     /// The leader that has vanished according to the pulses (M27). `None` once it is heard again or replaced.
@@ -169,6 +173,7 @@ impl Core {
             removal: watch::Sender::new(None),
             new_directory_id: watch::Sender::new(None),
             membership_change: tokio::sync::Mutex::default(),
+            claims: Mutex::default(),
             dead_leader: watch::Sender::new(None),
             vanished_leader: watch::Sender::new(None),
             outage: Mutex::default(),
@@ -218,6 +223,12 @@ impl Core {
             }
             first
         });
+    }
+
+    /// Stops taking part because another process acts as this node (M32).
+    pub(crate) fn give_way(&self, reason: String) {
+        self.peers.standing.set_admitted(false);
+        self.fail(reason);
     }
 
     /// Writes an entry if this node leads, and waits until it is applied.

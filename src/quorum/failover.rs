@@ -51,15 +51,18 @@ pub(crate) async fn watch_leader(core: Arc<Core>) {
             () = wait_for_disconnect(&core, other.as_ref()) => false,
             () = wait_for_silence(&core, other.as_ref()) => false,
         };
-        if let Some(leader) = other.filter(|_| !has_leader && core.is_voter()) {
-            tokio::select! {
-                () = core.cancel.cancelled() => return,
-                () = replace_if_gone(&core, &leader) => {}
-                () = wait_for_silence(&core, Some(&leader)) => {
-                    let replaced = replace_vanished(&core, &leader);
-                    core.cancel.run_until_cancelled(replaced).await;
+        if let Some(leader) = other.filter(|_| !has_leader) {
+            if core.is_voter() {
+                tokio::select! {
+                    () = core.cancel.cancelled() => return,
+                    () = replace_if_gone(&core, &leader) => {}
+                    () = wait_for_silence(&core, Some(&leader)) => {
+                        let replaced = replace_vanished(&core, &leader);
+                        core.cancel.run_until_cancelled(replaced).await;
+                    }
                 }
             }
+            // An observer pauses, too. Otherwise it would call a dead leader in a busy loop.
             tokio::select! {
                 () = core.cancel.cancelled() => return,
                 _ = leaders.changed() => {}

@@ -73,7 +73,12 @@ async fn repair_voters(core: &Core) {
     let matched = metrics.replication.unwrap_or_default();
     let last = metrics.last_log_index.unwrap_or_default();
     let membership = metrics.membership_config.membership();
-    let Some((members, why)) = plan_voter_change(membership, &matched, last) else {
+    let image = core.view.image();
+    let is_registered = |id: RaftId| {
+        let broker = image.broker(id.node);
+        broker.is_some_and(|broker| broker.directory == id.directory)
+    };
+    let Some((members, why)) = plan_voter_change(membership, is_registered, &matched, last) else {
         return;
     };
     tracing::info!(?members, "{why}");
@@ -85,9 +90,10 @@ async fn repair_voters(core: &Core) {
 
 /// The voters that should replace the present ones, and why. `None` if nothing is to change.
 /// `progress` has the last entry that each member shares with the leader, `last` is the leader's
-/// last index.
+/// last index. A vote moves only to the directory with which its node is registered (M1).
 fn plan_voter_change(
     membership: &Membership,
+    is_registered: impl Fn(RaftId) -> bool,
     progress: &BTreeMap<RaftId, Option<RaftLogId>>,
     last: u64,
 ) -> Option<(BTreeSet<RaftId>, String)> {
@@ -101,7 +107,7 @@ fn plan_voter_change(
     membership.learner_ids().find_map(|new| {
         let old = voters.iter().find(|old| old.node == new.node)?;
         let matched = progress.get(&new).copied().flatten()?;
-        if matched.index + CAUGHT_UP_ENTRIES < last {
+        if !is_registered(new) || matched.index + CAUGHT_UP_ENTRIES < last {
             return None;
         }
         let mut members = voters.clone();
@@ -145,17 +151,18 @@ mod tests {
     }
 
     #[test]
-    fn a_new_disk_gets_the_old_ones_vote_once_it_has_caught_up() {
+    fn a_new_disk_gets_the_old_ones_vote_once_it_is_registered_and_has_caught_up() {
         let [one, two, three] = [member(1, 1), member(2, 2), member(3, 3)];
         let (new, observer) = (member(3, 9), member(7, 7));
         let seen = membership(&[&[one, two, three]], &[new, observer]);
         let far = BTreeMap::from([(new, at(99)), (observer, at(1_000))]);
-        assert_eq!(plan_voter_change(&seen, &far, 200), None);
+        assert_eq!(plan_voter_change(&seen, |_| true, &far, 200), None);
         let near = BTreeMap::from([(new, at(100)), (observer, at(1_000))]);
-        let (members, _) = plan_voter_change(&seen, &near, 200).unwrap();
+        let (members, _) = plan_voter_change(&seen, |_| true, &near, 200).unwrap();
         assert_eq!(members, BTreeSet::from([one, two, new]));
+        assert_eq!(plan_voter_change(&seen, |id| id != new, &near, 200), None);
         let healthy = membership(&[&[one, two, new]], &[observer]);
-        assert_eq!(plan_voter_change(&healthy, &near, 200), None);
+        assert_eq!(plan_voter_change(&healthy, |_| true, &near, 200), None);
     }
 
     #[test]
@@ -164,7 +171,7 @@ mod tests {
         let (new, newer) = (member(3, 8), member(3, 9));
         let seen = membership(&[&[one, two, three], &[one, two, new]], &[newer]);
         let matched = BTreeMap::from([(newer, at(200))]);
-        let (members, _) = plan_voter_change(&seen, &matched, 200).unwrap();
+        let (members, _) = plan_voter_change(&seen, |_| true, &matched, 200).unwrap();
         assert_eq!(members, BTreeSet::from([one, two, new]));
     }
 }

@@ -5,12 +5,15 @@
 //! Invariants:
 //! - A vote or entry is on the disk before anyone relies on it.
 //! - A member is identified by (node id, directory id), and refuses calls for any other member.
+//! - A process takes part only after it has checked in, so that a node has one process at a time.
 //! - Only applied entries change an image.
 
 mod addresses;
 mod append_stream;
+mod check_in;
 mod codec;
 mod config;
+mod conflicts;
 mod controller_lists;
 mod core;
 mod directory_age;
@@ -33,6 +36,7 @@ mod membership;
 mod missing_nodes;
 mod network;
 mod older_copy;
+mod other_clusters;
 mod outage;
 mod outcomes;
 mod peers;
@@ -45,6 +49,7 @@ mod service;
 mod sled_guard;
 mod sled_tail;
 mod snapshots;
+mod standing;
 mod state_machine;
 mod summary;
 mod view;
@@ -56,6 +61,7 @@ pub(crate) mod store_tests;
 mod sync_trace_tests;
 
 pub use config::{QuorumConfig, QuorumError};
+pub use conflicts::{Conflict, ConflictKind};
 pub use core::Outage;
 pub use core::{DeadLeader, Leadership};
 pub use handle::{QuorumDescription, QuorumHandle, QuorumMember};

@@ -1,7 +1,8 @@
 //! How a node becomes a member of the quorum, and how members find each other after they have moved
 //! to new addresses.
 //!
-//! The listed controllers create the quorum. The leader adds every other node.
+//! Every process first checks in (M32). The listed controllers create the quorum. The leader adds
+//! every other node.
 //!
 //! Invariant: a quorum is created only after every listed controller has answered that it has no
 //! log and belongs to no cluster. Only the controller with the lowest id creates it, so there is
@@ -13,15 +14,20 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use openraft::errors::{InitializeError, RaftError};
+use quorate_liveness::takeover_delay;
 use quorate_proto::internal as proto;
 use quorate_types::{ClusterId, Endpoint, NodeId};
+use tokio::time::{Instant, sleep};
 
+use crate::check_in::{CheckInResult, check_in, check_in_again};
 use crate::config::QuorumConfig;
 use crate::core::Core;
 use crate::ids::{Peer, RaftId};
 use crate::peers::{Identity, Peers, to_proto, within};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// The shortest time between two attempts of a member to confirm its membership.
+const CONFIRM_INTERVAL: Duration = Duration::from_millis(500);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The other listed controllers, and the identity of the member that answers at each address.
@@ -62,7 +68,7 @@ pub(crate) async fn find_members(core: Arc<Core>) {
             if core.peers.find_silent_members().await {
                 core.on_metrics(&core.metrics());
             }
-            tokio::time::sleep(RETRY_INTERVAL).await;
+            sleep(RETRY_INTERVAL).await;
         }
     };
     core.cancel.run_until_cancelled(search).await;
@@ -72,18 +78,40 @@ enum JoinProgress {
     Member,
     /// Not a member yet, for this reason.
     Waiting(String),
-    /// A member, but the leader does not know its new address or `--controllers` yet.
+    /// A member, but it has not checked in, or the leader does not know its new address or
+    /// `--controllers` yet.
     Updating,
 }
 
-/// Runs until this node is a member and the leader knows its address, or until the member is
-/// stopped.
+/// Makes this node a member and keeps it one, until the member is stopped.
 pub(crate) async fn join_quorum(core: Arc<Core>) {
+    let membership = async {
+        become_member(&core).await;
+        confirm_membership(&core).await;
+    };
+    let mut failure = core.failure.subscribe();
+    tokio::select! {
+        () = core.cancel.cancelled() => {}
+        _ = failure.wait_for(Option::is_some) => {}
+        () = membership => {}
+    }
+}
+
+/// Runs until this node is a member and the leader knows its address.
+async fn become_member(core: &Core) {
     let mut reported = String::new();
+    let mut postponed_since = None;
     loop {
-        match try_join(&core).await {
+        let progress = match try_check_in(core, &mut postponed_since).await {
+            Some(progress) => progress,
+            None => try_join(core).await,
+        };
+        match progress {
             JoinProgress::Member => {
-                core.outage.lock().take();
+                // The explanation of an older copy stays until the node restarts.
+                if !reported.is_empty() && core.peers.age.refuse_older().is_ok() {
+                    core.outage.lock().take();
+                }
                 return;
             }
             JoinProgress::Waiting(why) if why != reported => {
@@ -94,14 +122,84 @@ pub(crate) async fn join_quorum(core: Arc<Core>) {
             }
             JoinProgress::Waiting(_) | JoinProgress::Updating => {}
         }
-        tokio::select! {
-            () = core.cancel.cancelled() => return,
-            () = tokio::time::sleep(RETRY_INTERVAL) => {}
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Asks the leader again whenever this process may have lost its place. The leader then stops it if another process
+/// has taken over, and otherwise adds it again.
+async fn confirm_membership(core: &Core) {
+    loop {
+        core.peers.standing.in_doubt.notified().await;
+        check_in_again(core).await;
+        // An older copy is already joining under a new id.
+        if core.peers.age.refuse_older().is_ok() {
+            join(core, core.me()).await;
+        }
+        sleep(CONFIRM_INTERVAL).await;
+    }
+}
+
+/// Checks in, unless that is done. Returns `None` once this process is admitted.
+async fn try_check_in(core: &Core, postponed_since: &mut Option<Instant>) -> Option<JoinProgress> {
+    let standing = &core.peers.standing;
+    if standing.is_admitted() {
+        return None;
+    }
+
+    let began = Instant::now();
+    let delay = takeover_delay(core.config.session_timeout);
+    let has_waited = postponed_since.is_some_and(|since| began >= since + delay);
+    let was_member = core.peers.is_member(core.me());
+    match check_in(core, has_waited).await {
+        CheckInResult::Admitted {
+            older_copy,
+            must_join,
+        } => {
+            if let Some(why) = older_copy {
+                core.peers.age.mark_older(why);
+            } else if must_join && was_member && !join(core, core.me()).await {
+                // Another directory has replaced this one for a while. The voters would refuse its Raft calls.
+                return Some(JoinProgress::Updating);
+            }
+            standing.take_contacts();
+            standing.set_admitted(true);
+            None
+        }
+        CheckInResult::Refused(why) => {
+            core.give_way(why);
+            Some(JoinProgress::Updating)
+        }
+        CheckInResult::Postponed(why) => {
+            postponed_since.get_or_insert(began);
+            Some(JoinProgress::Waiting(why))
+        }
+        // `outage` explains which voters a member is missing.
+        CheckInResult::Unanswered if was_member => Some(JoinProgress::Updating),
+        CheckInResult::Unanswered => {
+            let answers = ask_controllers(&core.config, &core.peers).await;
+            Some(
+                refuse_foreign_controller(core, &answers)
+                    .unwrap_or_else(|| wait_for_leader(core, &answers)),
+            )
         }
     }
 }
 
+/// Stops a node that is not a member if a listed controller belongs to another cluster.
+fn refuse_foreign_controller(core: &Core, answers: &ControllerAnswers) -> Option<JoinProgress> {
+    let ours = core.peers.cluster()?;
+    let (theirs, who) = find_foreign_controller(ours, answers)?;
+    let why = format!("this node belongs to cluster {ours}, but {who} belongs to {theirs}");
+    core.fail(why.clone());
+    Some(JoinProgress::Waiting(why))
+}
+
 async fn try_join(core: &Core) -> JoinProgress {
+    // An older copy joins under a new id instead, and must not remove that one by joining under its old id.
+    if core.peers.age.refuse_older().is_err() {
+        return JoinProgress::Member;
+    }
     let me = core.me();
     let Ok(initialized) = core.raft.is_initialized().await else {
         return JoinProgress::Waiting("Raft has stopped".to_owned());
@@ -118,12 +216,8 @@ async fn try_join(core: &Core) -> JoinProgress {
         };
     }
     let answers = ask_controllers(&core.config, &core.peers).await;
-    if let Some(ours) = core.peers.cluster()
-        && let Some((theirs, who)) = find_foreign_controller(ours, &answers)
-    {
-        let why = format!("this node belongs to cluster {ours}, but {who} belongs to {theirs}");
-        core.fail(why.clone());
-        return JoinProgress::Waiting(why);
+    if let Some(progress) = refuse_foreign_controller(core, &answers) {
+        return progress;
     }
     let cluster_exists = initialized
         || core.peers.cluster().is_some()
@@ -136,6 +230,10 @@ async fn try_join(core: &Core) -> JoinProgress {
     if join(core, me).await {
         return JoinProgress::Member;
     }
+    wait_for_leader(core, &answers)
+}
+
+fn wait_for_leader(core: &Core, answers: &ControllerAnswers) -> JoinProgress {
     let silent = answers
         .iter()
         .filter(|(_, _, who)| who.is_none())
@@ -203,7 +301,7 @@ fn first_members(
 }
 
 /// Asks the leader to add this node under `id`, or to note its new address and `--controllers`.
-/// Returns whether the leader has done so.
+/// Returns whether the leader has done so. Stops this process if another one acts as its node.
 ///
 /// Any member can name the leader. So this asks the last known leader, the listed controllers and
 /// the voters.
@@ -228,6 +326,7 @@ pub(crate) async fn join(core: &Core, id: RaftId) -> bool {
             sender: Some(to_proto(id)),
             address: own.address.clone(),
             cluster_id: core.peers.cluster_bytes(),
+            sender_process: Some(core.peers.process()),
             controllers: own
                 .controllers
                 .iter()
@@ -238,10 +337,17 @@ pub(crate) async fn join(core: &Core, id: RaftId) -> bool {
             continue;
         };
         match within(JOIN_TIMEOUT, client.join(request)).await {
-            Ok(reply) => match reply.into_inner().leader_address {
-                None => return true,
-                Some(leader) => addresses.push_front(leader),
-            },
+            Ok(reply) => {
+                let reply = reply.into_inner();
+                if let Some(why) = reply.refusal {
+                    core.give_way(why);
+                    return false;
+                }
+                match reply.leader_address {
+                    None => return true,
+                    Some(leader) => addresses.push_front(leader),
+                }
+            }
             Err(status) => tracing::debug!(%address, %status, "the join request failed"),
         }
     }

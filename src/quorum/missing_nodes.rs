@@ -2,7 +2,7 @@
 //! active, leading and in sync.
 
 use quorate_types::NodeId;
-use quorate_types::words::counted;
+use quorate_types::words::{counted, nodes};
 
 use crate::handle::QuorumHandle;
 
@@ -17,17 +17,20 @@ pub struct MissingNodes {
     has_others: bool,
     /// Whether a process may be frozen, or cut off, and need not be started.
     hangs: bool,
+    /// Those of them at whose address a node of another cluster answers (M33).
+    pub foreign: Vec<NodeId>,
 }
 
 impl MissingNodes {
     /// `None` if the controllers that are up can elect a leader.
-    pub fn new(down: Vec<NodeId>, all: usize, nodes: usize) -> Option<Self> {
+    pub fn new(down: Vec<NodeId>, all: usize, cluster_size: usize) -> Option<Self> {
         let has_majority = all.saturating_sub(down.len()) > all / 2;
         (!has_majority && !down.is_empty()).then_some(Self {
             down,
             all,
-            has_others: nodes > all,
+            has_others: cluster_size > all,
             hangs: false,
+            foreign: Vec::new(),
         })
     }
 
@@ -39,6 +42,13 @@ impl MissingNodes {
 
     /// One sentence for people: `2 of 3 nodes are down. Start one of them`.
     pub fn describe(&self) -> String {
+        if !self.foreign.is_empty() {
+            let foreign = nodes(self.foreign.iter().copied(), "and");
+            return format!(
+                "Another cluster answers instead of {foreign}, so there is no controller"
+            );
+        }
+
         let down = self.down.len();
         let to_start = down - (self.all - self.all / 2 - 1);
         let kind = if self.has_others {
@@ -58,8 +68,8 @@ impl MissingNodes {
             (all, _) if all == down => "them".to_owned(),
             (some, _) => format!("{some} of them"),
         };
-        let nodes = counted(self.all as u64, kind, &format!("{kind}s"));
-        format!("{down} of {nodes} {state}. {remedy} {start}")
+        let all = counted(self.all as u64, kind, &format!("{kind}s"));
+        format!("{down} of {all} {state}. {remedy} {start}")
     }
 
     /// The same with what follows from it. In a cluster with other nodes, some partitions may still take writes.
@@ -82,7 +92,19 @@ impl QuorumHandle {
         let outage = self.outage()?;
         let voters = self.describe().voters.len();
         let missing = MissingNodes::new(outage.silent, voters, self.image().brokers().len());
-        missing.map(|nodes| nodes.hanging(outage.hangs))
+        missing.map(|missing| MissingNodes {
+            foreign: outage.foreign,
+            ..missing.hanging(outage.hangs)
+        })
+    }
+
+    /// One sentence for clients if this node cannot serve them properly: too many controllers are missing, or it
+    /// belongs to a second cluster (M33).
+    pub fn outage_headline(&self) -> Option<String> {
+        match self.second_cluster() {
+            Some(conflict) => Some(conflict.headline()),
+            None => self.missing_nodes().map(|missing| missing.headline()),
+        }
     }
 }
 

@@ -16,11 +16,12 @@ use openraft::raft::{
 use openraft::{OptionalSend, Snapshot};
 use quorate_proto::internal as proto;
 use serde::de::DeserializeOwned;
-use tonic::{Response, Status};
+use tonic::{Code, Response, Status};
 
 use crate::append_stream::Appender;
 use crate::codec::{self, SnapshotHead};
 use crate::ids::{Peer, RaftId, TypeConfig, Vote};
+use crate::other_clusters::refusing_cluster;
 use crate::peers::{Client, Peers, to_proto, within};
 
 /// Long enough for a follower whose disk is slow for a moment. openraft has its own, shorter limit
@@ -71,6 +72,7 @@ impl PeerConnection {
             sender_seen,
             receiver_seen,
             sender_address: self.peers.own_address(),
+            sender_process: Some(self.peers.process()),
         }
     }
 
@@ -86,7 +88,7 @@ impl PeerConnection {
     {
         let address = self.peers.address_of(self.target, &self.registered);
         let sending = async {
-            self.peers.age.refuse_older()?;
+            self.peers.may_take_part().await?;
             let client = self.peers.client(&address)?;
             within(limit, call(client, self.request(payload))).await
         };
@@ -104,10 +106,25 @@ impl PeerConnection {
         });
         let failed = sent.as_ref().err();
         if let Some(status) = failed {
-            self.peers.on_refusal(status);
+            self.on_refusal(address, status);
         }
         self.peers.on_call_ended(self.target, address, failed);
         sent.map_err(|status| unreachable(&status))
+    }
+
+    /// Acts on a refusal that concerns the identity of this process or of the receiver.
+    fn on_refusal(&self, address: &str, status: &Status) {
+        let peers = &self.peers;
+        match status.code() {
+            Code::DataLoss => peers.age.mark_older(status.message().to_owned()),
+            Code::AlreadyExists => {
+                peers.standing.add_contact(address);
+                peers.standing.in_doubt.notify_one();
+            }
+            _ => {
+                peers.note_if_foreign(self.target.node, address, refusing_cluster(status));
+            }
+        }
     }
 
     async fn send_snapshot(&self, vote: Vote, snapshot: SnapshotOf) -> Result<Vote, Status> {
@@ -115,7 +132,7 @@ impl PeerConnection {
             meta,
             snapshot: data,
         } = snapshot;
-        self.peers.age.refuse_older()?;
+        self.peers.may_take_part().await?;
         let length = data.len() as u64;
         let head = SnapshotHead { vote, meta, length };
         let first = proto::SnapshotChunk {
@@ -149,7 +166,7 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         let message = self.request(codec::encode_append(&request));
         let address = self.peers.address_of(self.target, &self.registered);
         let sending = async {
-            self.peers.age.refuse_older()?;
+            self.peers.may_take_part().await?;
             let append = self.appender.append(&self.peers, &address, message);
             within(APPEND_TIMEOUT, append).await
         };

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use quorate_proto::internal as proto;
 use quorate_types::DirectoryId;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use crate::core::Core;
 use crate::ids::RaftId;
@@ -34,6 +34,12 @@ impl Peers {
             .broker(member.node)
             .filter(|broker| broker.directory == member.directory);
         broker.map_or(0, |known| known.seen.get())
+    }
+
+    /// An explanation if a member's directory has seen less than it once had.
+    pub(crate) fn explain_if_older(&self, member: RaftId, seen: u64) -> Option<String> {
+        let known = self.known_seen(member);
+        (seen < known).then(|| explain_older_copy(seen, known, self.me()))
     }
 
     /// `sender_seen` and `receiver_seen` of a call to `receiver`.
@@ -56,9 +62,7 @@ impl Peers {
                 .mark_older(explain_older_copy(mine, request.receiver_seen, sender));
         }
         self.age.refuse_older()?;
-        let known = self.known_seen(sender);
-        if request.sender_seen < known {
-            let why = explain_older_copy(request.sender_seen, known, self.me());
+        if let Some(why) = self.explain_if_older(sender, request.sender_seen) {
             return Err(Status::data_loss(why));
         }
         let image = self.image();
@@ -72,14 +76,6 @@ impl Peers {
             return Err(Status::data_loss(why));
         }
         Ok(())
-    }
-
-    /// If another member has refused a call because this node's directory is an older copy, notes
-    /// that.
-    pub(crate) fn on_refusal(&self, status: &Status) {
-        if status.code() == Code::DataLoss {
-            self.age.mark_older(status.message().to_owned());
-        }
     }
 }
 
@@ -116,7 +112,7 @@ async fn join_under_new_id(core: &Core) {
         node: core.config.node,
         directory: DirectoryId::from(uuid::Uuid::new_v4()),
     };
-    while !join(core, new).await {
+    while !(core.peers.standing.is_admitted() && join(core, new).await) {
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
     tracing::info!(%new, "joined as a new member, because the data directory is an older copy");

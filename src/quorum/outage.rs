@@ -11,10 +11,12 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorate_net::aligned_interval;
+use quorate_proto::internal as proto;
 use quorate_types::NodeId;
 use tokio::time::{Instant, timeout};
 use tonic::Code;
 
+use crate::conflicts::ConflictKind;
 use crate::core::{Core, Outage};
 use crate::ids::RaftId;
 
@@ -33,6 +35,8 @@ enum VoterState {
     OlderCopy,
     /// Another member answers at its address: the same node with another disk, or another node.
     Replaced(RaftId),
+    /// A node of another cluster answers at its address.
+    Foreign,
 }
 
 /// A voter, its address and its state.
@@ -48,19 +52,38 @@ async fn watch_for_outages(core: &Core) {
     let mut confirmed = Instant::now();
     let mut reported: Option<Outage> = None;
     let mut ticks = aligned_interval(CHECK_INTERVAL);
+    let mut leadership = core.leadership.subscribe();
     loop {
-        ticks.tick().await;
+        // Readiness depends on the outage, so its end must be noticed at once.
+        tokio::select! {
+            _ = ticks.tick() => {}
+            Ok(()) = leadership.changed(), if reported.is_some() => {}
+        }
         // Raft may still name a leader that is gone, or this node although it has lost its
         // followers.
         if timeout(CONFIRM_TIMEOUT, core.has_confirmed_leader()).await == Ok(true) {
             confirmed = Instant::now();
-            if reported.take().is_some() {
+            if let Some(outage) = reported.take() {
+                for node in outage.foreign {
+                    core.peers
+                        .conflicts
+                        .resolve(ConflictKind::ForeignMember, node);
+                }
                 core.outage.lock().take();
                 tracing::info!("the metadata quorum has a leader again");
             }
             continue;
         }
-        let voters = check_voters(core).await;
+        // The leader may be refusing this process.
+        core.peers.standing.in_doubt.notify_one();
+
+        let voters = tokio::select! {
+            voters = check_voters(core) => voters,
+            Ok(()) = leadership.changed(), if reported.is_some() => {
+                leadership.mark_changed();
+                continue;
+            }
+        };
         // `membership` and `older_copy` report what a node waits for that is no member yet (it
         // knows no voters), or whose directory is an older copy.
         if voters.is_empty()
@@ -69,16 +92,21 @@ async fn watch_for_outages(core: &Core) {
         {
             continue;
         }
+        let foreign = voters
+            .iter()
+            .filter(|(.., state)| *state == VoterState::Foreign);
         let outage = Outage {
+            foreign: foreign.map(|(voter, ..)| voter.node).collect(),
             why: explain(&voters),
             silent: silent(&voters),
             hangs: voters.iter().any(|(.., state)| *state == VoterState::Hangs),
         };
         if reported.as_ref() != Some(&outage) {
             tracing::warn!(why = %outage.why, "the metadata quorum has no leader");
-            *core.outage.lock() = Some(outage.clone());
-            reported = Some(outage);
         }
+        // In every round, because `membership` clears it when this node becomes a member.
+        *core.outage.lock() = Some(outage.clone());
+        reported = Some(outage);
     }
 }
 
@@ -96,7 +124,18 @@ async fn check_voters(core: &Core) -> Vec<VoterCheck> {
         let state = if voter == core.me() {
             VoterState::Up
         } else {
-            match core.peers.identify(&address).await {
+            let request = proto::IdentifyRequest {
+                missing_voter: Some(voter.node.get()),
+                ..core.peers.introduction()
+            };
+            match core.peers.identify_with(&address, request).await {
+                Ok(identity)
+                    if core
+                        .peers
+                        .note_if_foreign(voter.node, &address, identity.cluster) =>
+                {
+                    VoterState::Foreign
+                }
                 Ok(identity) if identity.id == voter && identity.older_copy => {
                     VoterState::OlderCopy
                 }
@@ -114,7 +153,7 @@ async fn check_voters(core: &Core) -> Vec<VoterCheck> {
 /// The nodes that are down, as far as this one can tell.
 fn silent(voters: &[VoterCheck]) -> Vec<NodeId> {
     let is_silent = |voter: &RaftId, state: &VoterState| match state {
-        VoterState::Silent | VoterState::Hangs => true,
+        VoterState::Silent | VoterState::Hangs | VoterState::Foreign => true,
         VoterState::Replaced(other) => other.node != voter.node,
         VoterState::Up | VoterState::OlderCopy => false,
     };
@@ -150,6 +189,10 @@ fn explain(voters: &[VoterCheck]) -> String {
                 down.push(node.to_string());
                 why.push_str(&format!("; node {node} at {address} does not answer"));
             }
+            VoterState::Foreign => why.push_str(&format!(
+                "; the process at {address} belongs to another cluster: stop it, and start node {node} \
+                 with its original data directory"
+            )),
             VoterState::OlderCopy => why.push_str(&format!(
                 "; node {node} came back with an older copy of its data directory, and only a \
                  leader can give it a vote again"

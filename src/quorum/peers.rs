@@ -15,15 +15,17 @@ use quorate_metadata::MetadataImage;
 use quorate_net::{Conn, Connector, Reached};
 use quorate_proto::internal as proto;
 use quorate_proto::internal::raft_client::RaftClient;
-use quorate_types::{ClusterId, DirectoryId, Endpoint, NodeId};
+use quorate_types::{ClusterId, DirectoryId, Endpoint, Incarnation, NodeId};
 use tokio::sync::Notify;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use crate::addresses::Addresses;
 use crate::config::QuorumConfig;
+use crate::conflicts::Conflicts;
 use crate::directory_age::DirectoryAge;
 use crate::ids::{Membership, RaftId};
+use crate::standing::Standing;
 use crate::view::View;
 
 /// Enough for two round trips between nodes that are far apart.
@@ -51,6 +53,8 @@ pub(crate) struct Peers {
     config: Arc<QuorumConfig>,
     view: Arc<View>,
     pub(crate) age: Arc<DirectoryAge>,
+    pub(crate) standing: Arc<Standing>,
+    pub(crate) conflicts: Arc<Conflicts>,
     addresses: Arc<Mutex<Addresses>>,
     connector: Arc<Connector>,
     /// Members whose last call failed. Logged once, until they answer again.
@@ -68,6 +72,9 @@ pub(crate) struct Identity {
     pub(crate) pristine: bool,
     /// It does not vote, because its data directory is an older copy of itself.
     pub(crate) older_copy: bool,
+    pub(crate) incarnation: Incarnation,
+    /// The process has passed its check-in (M32).
+    pub(crate) admitted: bool,
 }
 
 impl Peers {
@@ -78,6 +85,8 @@ impl Peers {
             connector: Arc::new(Connector::between_nodes(&config.tls)),
             config: Arc::new(config),
             view,
+            standing: Arc::default(),
+            conflicts: Arc::default(),
             addresses: Arc::default(),
             silent: Arc::default(),
             call_failed: Arc::default(),
@@ -100,6 +109,36 @@ impl Peers {
     pub(crate) fn cluster_bytes(&self) -> Option<Bytes> {
         self.cluster()
             .map(|id| Bytes::copy_from_slice(id.as_bytes()))
+    }
+
+    /// This process as its calls name it.
+    pub(crate) fn process(&self) -> proto::Process {
+        let incarnation = self.config.incarnation;
+        let epoch = &self.standing.epoch;
+        if epoch.get().is_none()
+            && let Some(broker) = self.image().broker(self.me.node)
+            && broker.incarnation == incarnation
+        {
+            epoch.get_or_init(|| broker.epoch);
+        }
+
+        proto::Process {
+            incarnation_start: incarnation.start,
+            incarnation_random: incarnation.random,
+            broker_epoch: epoch.get().map(|epoch| epoch.get()),
+        }
+    }
+
+    /// Fails if this process must not send or receive Raft calls: it is not admitted (M32), or its directory is an
+    /// older copy (M2).
+    pub(crate) async fn may_take_part(&self) -> Result<(), Status> {
+        self.standing.wait_until_admitted().await?;
+        self.age.refuse_older()
+    }
+
+    /// Whether the newest membership that this node knows has this member.
+    pub(crate) fn is_member(&self, id: RaftId) -> bool {
+        self.addresses.lock().is_member(id)
     }
 
     /// Where other nodes reach this one.
@@ -193,14 +232,37 @@ impl Peers {
 
     /// Asks the member at `address` for its id and state.
     pub(crate) async fn identify(&self, address: &str) -> Result<Identity, Status> {
+        self.identify_with(address, self.introduction()).await
+    }
+
+    /// A request that names only this node and its cluster.
+    pub(crate) fn introduction(&self) -> proto::IdentifyRequest {
+        proto::IdentifyRequest {
+            node_id: self.me.node.get(),
+            cluster_id: self.cluster_bytes(),
+            ..proto::IdentifyRequest::default()
+        }
+    }
+
+    /// [`Self::identify`] with a request that says why this node asks.
+    pub(crate) async fn identify_with(
+        &self,
+        address: &str,
+        request: proto::IdentifyRequest,
+    ) -> Result<Identity, Status> {
         let mut client = self.client(address)?;
-        let call = client.identify(proto::IdentifyRequest {});
+        let call = client.identify(request);
         let reply = within(IDENTIFY_TIMEOUT, call).await?.into_inner();
         Ok(Identity {
             id: raft_id(reply.id)?,
             cluster: cluster_id(reply.cluster_id.as_deref())?,
             pristine: reply.pristine,
             older_copy: reply.older_copy,
+            incarnation: Incarnation {
+                start: reply.incarnation_start,
+                random: reply.incarnation_random,
+            },
+            admitted: reply.admitted,
         })
     }
 }
@@ -265,7 +327,10 @@ pub(crate) fn cluster_id(bytes: Option<&[u8]>) -> Result<Option<ClusterId>, Stat
 pub(crate) fn had_no_effect(status: &Status) -> bool {
     if matches!(
         status.code(),
-        Code::FailedPrecondition | Code::InvalidArgument | Code::Unimplemented
+        Code::FailedPrecondition
+            | Code::InvalidArgument
+            | Code::Unimplemented
+            | Code::AlreadyExists
     ) {
         return true;
     }

@@ -173,6 +173,10 @@ impl Core {
     }
 
     async fn try_propose_at(&self, target: &Leader, envelope: Bytes) -> WriteResult {
+        // One proposal from a copy of a directory would make all later ones of the original stale (M5).
+        if let Err(status) = self.peers.standing.wait_until_admitted().await {
+            return WriteResult::NotWritten(status.message().to_owned());
+        }
         if target.id == self.me() {
             return self.write(envelope).await;
         }
@@ -188,6 +192,7 @@ impl Core {
             sender: Some(to_proto(self.me())),
             cluster_id: self.peers.cluster_bytes(),
             envelope,
+            sender_process: Some(self.peers.process()),
         };
         let mut client = self.peers.client(&target.address)?;
         let reply = client.propose(request).await?.into_inner();
@@ -241,15 +246,21 @@ impl Core {
         }
     }
 
+    pub(crate) fn read_index_request(&self) -> proto::ReadIndexRequest {
+        proto::ReadIndexRequest {
+            sender: Some(to_proto(self.me())),
+            cluster_id: self.peers.cluster_bytes(),
+            sender_process: Some(self.peers.process()),
+        }
+    }
+
     async fn read_index_at(&self, target: &Leader) -> Result<RaftIndex, String> {
         if target.id == self.me() {
             return self.confirm().await.map_err(|error| error.to_string());
         }
-        let request = proto::ReadIndexRequest {
-            sender: Some(to_proto(self.me())),
-        };
+        let request = self.read_index_request();
         let text = |status: Status| match status.code() {
-            Code::FailedPrecondition => format!("node {} does not lead", target.id.node),
+            Code::FailedPrecondition => format!("node {}: {}", target.id.node, status.message()),
             _ => status.to_string(),
         };
         let mut client = self.peers.client(&target.address).map_err(text)?;

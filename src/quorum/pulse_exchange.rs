@@ -18,6 +18,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::{Status, Streaming};
 
 use crate::core::{Core, set_if_changed};
+use crate::peers::cluster_id;
 
 /// Pulses that wait for the connection. More would only be old.
 const QUEUE: usize = 2;
@@ -174,6 +175,8 @@ pub(crate) async fn receive(
         random: sender.incarnation_random,
     };
     let cluster = Some(sender.cluster_id).filter(|id: &Bytes| !id.is_empty());
+    core.peers
+        .require_same_cluster(from, cluster_id(cluster.as_deref())?)?;
     if sender.receiver != core.config.node.get() || cluster != core.peers.cluster_bytes() {
         let why = "these pulses are for another node";
         return Err(Status::failed_precondition(why));

@@ -5,12 +5,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use openraft::ChangeMembers;
-use quorate_proto::internal as proto;
 use tonic::{Code, Status};
 
 use crate::core::Core;
 use crate::ids::RaftId;
-use crate::peers::{to_proto, within};
+use crate::peers::within;
 
 /// A removed observer gets entries for this long, so that it finds its removal in its own image.
 const NOTICE: Duration = Duration::from_secs(10);
@@ -38,14 +37,8 @@ async fn ask_voters(core: &Core) -> Option<Status> {
     let membership = core.metrics().membership_config;
     let voters: Vec<_> = membership.voter_ids().collect();
     for voter in voters.iter().filter(|_| !voters.contains(&core.me())) {
-        let sender = Some(to_proto(core.me()));
         let mut client = core.peers.client(&core.peers.address_of(*voter, "")).ok()?;
-        match within(
-            ASK_TIMEOUT,
-            client.read_index(proto::ReadIndexRequest { sender }),
-        )
-        .await
-        {
+        match within(ASK_TIMEOUT, client.read_index(core.read_index_request())).await {
             Ok(_) => return None,
             Err(status) if status.code() == Code::NotFound => return Some(status),
             Err(_) => {}

@@ -1,7 +1,7 @@
 //! The gRPC service that other members call.
 //!
-//! Invariant: Raft never gets a vote, an entry or a snapshot that comes from another cluster or is
-//! meant for another member.
+//! Invariant: Raft never gets a vote, an entry or a snapshot that comes from another cluster or
+//! from a displaced process, or that is meant for another member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,6 +11,7 @@ use futures::stream::BoxStream;
 use openraft::errors::RaftError;
 use openraft::{ChangeMembers, Snapshot};
 use quorate_proto::internal as proto;
+use quorate_proto::internal::check_in_reply::Objection;
 use quorate_proto::internal::propose_reply;
 use quorate_proto::internal::raft_server::{Raft as RaftRpc, RaftServer};
 use quorate_types::NodeId;
@@ -19,9 +20,13 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::append_stream::answer_appends;
+use crate::check_in::{
+    answer_check_in, explain_displacement, note_own_duplicate, refuse_other_process,
+};
 use crate::codec::{self, SnapshotHead};
 use crate::core::{ConfirmError, Core, Leader, WriteResult};
 use crate::ids::{Peer, RaftId, TypeConfig};
+use crate::other_clusters::Expectation;
 use crate::peers::{MESSAGE_BYTES, cluster_id, raft_id, to_proto};
 use crate::pulse_exchange;
 use crate::removal::refuse_removed;
@@ -52,25 +57,44 @@ impl RaftService {
         Ok(call)
     }
 
-    fn check_cluster(&self, sent: Option<&[u8]>) -> Result<(), Status> {
-        match (self.core.peers.cluster(), cluster_id(sent)?) {
-            (Some(ours), Some(theirs)) if ours != theirs => Err(Status::failed_precondition(
-                format!("this node belongs to cluster {ours}, but the caller belongs to {theirs}"),
-            )),
-            _ => Ok(()),
+    /// Checks the sender of a proposal or a read. It must be the current process of a member of this cluster.
+    fn check_member(
+        &self,
+        sender: RaftId,
+        cluster: Option<&[u8]>,
+        process: Option<proto::Process>,
+    ) -> Result<(), Status> {
+        let peers = &self.core.peers;
+        peers.require_same_cluster(sender.node, cluster_id(cluster)?)?;
+        refuse_removed(&self.core, sender)?;
+        refuse_other_process(&self.core, sender.node, process)?;
+        if !peers.is_member(sender) {
+            let why = format!("{sender} is not a member of the metadata quorum");
+            return Err(Status::failed_precondition(why));
         }
+        Ok(())
     }
 
-    fn check_request(&self, request: proto::RaftRequest) -> Result<Bytes, Status> {
+    async fn check_request(&self, request: proto::RaftRequest) -> Result<Bytes, Status> {
+        let peers = &self.core.peers;
         let sender = raft_id(request.sender.clone())?;
         let receiver = raft_id(request.receiver.clone())?;
+        let cluster = cluster_id(request.cluster_id.as_deref())?;
+        peers.refuse_other_cluster(sender.node, cluster, Expectation::Member(receiver.node))?;
         let me = self.core.me();
         if receiver != me {
             return Err(Status::failed_precondition(format!(
                 "this call is for {receiver}, but {me} received it"
             )));
         }
-        self.check_cluster(request.cluster_id.as_deref())?;
+
+        if !peers.standing.is_admitted() {
+            // After all nodes have moved, the caller may be the only member that this process can find.
+            peers.standing.add_contact(&request.sender_address);
+            peers.standing.wait_until_admitted().await?;
+        }
+        refuse_other_process(&self.core, sender.node, request.sender_process)?;
+
         let is_member = || {
             let membership = self.core.metrics().membership_config;
             membership.get_node(&sender).is_some()
@@ -80,6 +104,27 @@ impl RaftService {
             .refuse_older_copies(sender, is_member, &request)?;
         self.core.note_address(sender, &request.sender_address);
         Ok(request.payload)
+    }
+
+    /// Records why a caller asks for this node's identity, if that shows a conflict. The caller gets its answer
+    /// anyway, and finds the conflict there.
+    fn note_conflicts(&self, request: &proto::IdentifyRequest) -> Result<(), Status> {
+        let caller = NodeId::new(request.node_id);
+        let cluster = cluster_id(request.cluster_id.as_deref())?;
+        let expectation = match request.missing_voter {
+            Some(node) => Expectation::MissingVoter(NodeId::new(node)),
+            None => Expectation::AnyNode,
+        };
+
+        let peers = &self.core.peers;
+        if peers
+            .refuse_other_cluster(caller, cluster, expectation)
+            .is_ok()
+            && let Some(candidate) = &request.candidate
+        {
+            note_own_duplicate(&self.core, candidate);
+        }
+        Ok(())
     }
 
     /// The leader's address, or `None` if this node leads.
@@ -100,11 +145,13 @@ impl RaftService {
     /// Adds a member as an observer, or updates its address and `--controllers`.
     async fn add_or_update_member(&self, id: RaftId, peer: Peer) -> Result<(), Status> {
         let _one_change = self.core.membership_change.lock().await;
-        let metrics = self.core.metrics();
-        let membership = metrics.membership_config;
         if peer.address.is_empty() {
             return Err(Status::invalid_argument("a member needs an address"));
         }
+        self.remove_other_directories(id).await?;
+
+        let metrics = self.core.metrics();
+        let membership = metrics.membership_config;
         if let Some(registered) = membership.get_node(&id) {
             if *registered == peer {
                 let committed = metrics
@@ -122,21 +169,6 @@ impl RaftService {
             let changed = self.core.raft.change_membership(change, true).await;
             return changed.map(drop).map_err(membership_error);
         }
-        // Removes the node's former disks, which will not come back. If one is a voter,
-        // `leader_duties` moves its vote once the new disk has caught up.
-        let nodes = membership.nodes().map(|(other, _)| *other);
-        let outdated: BTreeSet<RaftId> = nodes
-            .filter(|other| other.node == id.node)
-            .filter(|other| membership.voter_ids().all(|voter| voter != *other))
-            .collect();
-        if !outdated.is_empty() {
-            let change = ChangeMembers::RemoveNodes(outdated);
-            self.core
-                .raft
-                .change_membership(change, false)
-                .await
-                .map_err(membership_error)?;
-        }
         tracing::info!(%id, address = peer.address, "adding an observer to the metadata quorum");
         self.core
             .raft
@@ -145,6 +177,31 @@ impl RaftService {
             .map_err(membership_error)?;
         Ok(())
     }
+
+    /// Removes the observers with the node id of `id` and another directory, none of which has a running process.
+    /// A voter stays until `leader_duties` has moved its vote.
+    async fn remove_other_directories(&self, id: RaftId) -> Result<(), Status> {
+        let membership = self.core.metrics().membership_config;
+        let outdated: BTreeSet<RaftId> = membership
+            .membership()
+            .learner_ids()
+            .filter(|other| other.node == id.node && *other != id)
+            .collect();
+        if outdated.is_empty() {
+            return Ok(());
+        }
+
+        let change = ChangeMembers::RemoveNodes(outdated);
+        let changed = self.core.raft.change_membership(change, false).await;
+        changed.map(drop).map_err(membership_error)
+    }
+}
+
+fn refuse_join(why: String) -> Response<proto::JoinReply> {
+    Response::new(proto::JoinReply {
+        leader_address: None,
+        refusal: Some(why),
+    })
 }
 
 fn membership_error<E: std::error::Error>(error: RaftError<TypeConfig, E>) -> Status {
@@ -172,7 +229,7 @@ impl RaftRpc for RaftService {
         request: Request<proto::RaftRequest>,
     ) -> Result<Response<proto::RaftReply>, Status> {
         let _call = self.begin_call()?;
-        let payload = self.check_request(request.into_inner())?;
+        let payload = self.check_request(request.into_inner()).await?;
         let append = codec::decode_append(payload).map_err(unreadable)?;
         let answer = self
             .core
@@ -197,7 +254,7 @@ impl RaftRpc for RaftService {
         request: Request<proto::RaftRequest>,
     ) -> Result<Response<proto::RaftReply>, Status> {
         let _call = self.begin_call()?;
-        let payload = self.check_request(request.into_inner())?;
+        let payload = self.check_request(request.into_inner()).await?;
         let vote = codec::from_json(&payload).map_err(unreadable)?;
         Ok(reply(
             &self.core.raft.vote(vote).await.map_err(raft_stopped)?,
@@ -209,7 +266,7 @@ impl RaftRpc for RaftService {
         request: Request<proto::RaftRequest>,
     ) -> Result<Response<proto::RaftReply>, Status> {
         let _call = self.begin_call()?;
-        let payload = self.check_request(request.into_inner())?;
+        let payload = self.check_request(request.into_inner()).await?;
         let vote = codec::from_json(&payload).map_err(unreadable)?;
         Ok(reply(
             &self.core.raft.pre_vote(vote).await.map_err(raft_stopped)?,
@@ -221,7 +278,7 @@ impl RaftRpc for RaftService {
         request: Request<proto::RaftRequest>,
     ) -> Result<Response<proto::RaftReply>, Status> {
         let _call = self.begin_call()?;
-        let payload = self.check_request(request.into_inner())?;
+        let payload = self.check_request(request.into_inner()).await?;
         let transfer = codec::from_json(&payload).map_err(unreadable)?;
         let answer = self.core.raft.handle_transfer_leader(transfer).await;
         Ok(reply(&answer.map_err(raft_stopped)?))
@@ -236,7 +293,7 @@ impl RaftRpc for RaftService {
         let head = first
             .and_then(|chunk| chunk.head)
             .ok_or_else(|| Status::invalid_argument("a snapshot must begin with its head"))?;
-        let payload = self.check_request(head)?;
+        let payload = self.check_request(head).await?;
         let head: SnapshotHead = codec::from_json(&payload).map_err(unreadable)?;
         if head.length > MAX_SNAPSHOT_BYTES {
             return Err(Status::invalid_argument("the snapshot is too large"));
@@ -274,8 +331,12 @@ impl RaftRpc for RaftService {
     ) -> Result<Response<proto::ProposeReply>, Status> {
         let _call = self.begin_call()?;
         let proposal = request.into_inner();
-        raft_id(proposal.sender)?;
-        self.check_cluster(proposal.cluster_id.as_deref())?;
+        let sender = raft_id(proposal.sender)?;
+        self.check_member(
+            sender,
+            proposal.cluster_id.as_deref(),
+            proposal.sender_process,
+        )?;
         // Once committed, an unreadable envelope would stop every node.
         quorate_metadata::Envelope::decode(&proposal.envelope)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
@@ -298,7 +359,9 @@ impl RaftRpc for RaftService {
         request: Request<proto::ReadIndexRequest>,
     ) -> Result<Response<proto::ReadIndexReply>, Status> {
         let _call = self.begin_call()?;
-        refuse_removed(&self.core, raft_id(request.into_inner().sender)?)?;
+        let read = request.into_inner();
+        let sender = raft_id(read.sender)?;
+        self.check_member(sender, read.cluster_id.as_deref(), read.sender_process)?;
         match self.core.confirm().await {
             Ok(index) => Ok(Response::new(proto::ReadIndexReply { index: index.get() })),
             Err(error @ ConfirmError::NotLeader) => {
@@ -314,30 +377,78 @@ impl RaftRpc for RaftService {
     ) -> Result<Response<proto::JoinReply>, Status> {
         let _call = self.begin_call()?;
         let join = request.into_inner();
-        let id = raft_id(join.sender)?;
-        self.check_cluster(join.cluster_id.as_deref())?;
+        let id = raft_id(join.sender.clone())?;
+        let cluster = cluster_id(join.cluster_id.as_deref())?;
+        self.core.peers.require_same_cluster(id.node, cluster)?;
         refuse_removed(&self.core, id)?;
-        // An older copy may still lead until the others elect another leader, and would add itself.
-        self.core.peers.age.refuse_older()?;
-        let leader_address = self.other_leader()?;
-        if leader_address.is_none() {
-            let controllers = join.controllers.into_iter();
-            let peer = Peer {
-                address: join.address,
-                controllers: controllers
-                    .map(|(node, at)| (NodeId::new(node), at))
-                    .collect(),
-            };
-            self.add_or_update_member(id, peer).await?;
+        if let Some(why) = explain_displacement(&self.core, id.node, join.sender_process) {
+            return Ok(refuse_join(why));
         }
-        Ok(Response::new(proto::JoinReply { leader_address }))
+        // An older copy may still lead until the others elect another leader, and would add itself.
+        self.core.peers.may_take_part().await?;
+        if let Some(address) = self.other_leader()? {
+            return Ok(Response::new(proto::JoinReply {
+                leader_address: Some(address),
+                refusal: None,
+            }));
+        }
+
+        // Two processes may have passed their check-ins with different members. The leader decides between them.
+        let check_in = proto::CheckInRequest {
+            sender: join.sender,
+            sender_process: join.sender_process,
+            address: join.address.clone(),
+            admitted: true,
+            ..proto::CheckInRequest::default()
+        };
+        match answer_check_in(&self.core, &check_in).await?.objection {
+            Some(Objection::Refusal(why)) => return Ok(refuse_join(why)),
+            Some(Objection::Wait(why)) => return Err(Status::aborted(why)),
+            None => {}
+        }
+
+        let controllers = join.controllers.into_iter();
+        let peer = Peer {
+            address: join.address,
+            controllers: controllers
+                .map(|(node, at)| (NodeId::new(node), at))
+                .collect(),
+        };
+        self.add_or_update_member(id, peer).await?;
+        Ok(Response::new(proto::JoinReply::default()))
+    }
+
+    async fn check_in(
+        &self,
+        request: Request<proto::CheckInRequest>,
+    ) -> Result<Response<proto::CheckInReply>, Status> {
+        let _call = self.begin_call()?;
+        let check_in = request.into_inner();
+        // The former address of another member may now be the sender's own.
+        if check_in.sender == Some(to_proto(self.core.me()))
+            && check_in.sender_process == Some(self.core.peers.process())
+        {
+            return Err(Status::failed_precondition(
+                "this process has called itself",
+            ));
+        }
+
+        let answer = answer_check_in(&self.core, &check_in);
+        let reply = self.core.cancel.run_until_cancelled(answer).await;
+        let reply = reply.ok_or_else(|| Status::unavailable("this node is stopping"))??;
+        Ok(Response::new(reply))
     }
 
     async fn identify(
         &self,
-        _request: Request<proto::IdentifyRequest>,
+        request: Request<proto::IdentifyRequest>,
     ) -> Result<Response<proto::IdentifyReply>, Status> {
         let _call = self.begin_call()?;
+        if self.core.failure.borrow().is_some() {
+            return Err(Status::unavailable("this node is stopping"));
+        }
+        self.note_conflicts(&request.into_inner())?;
+
         // In a task of its own, so that it ends even if the caller gives up. Otherwise openraft
         // logs an error, because nobody receives its answer.
         let raft = self.core.raft.clone();
@@ -352,6 +463,7 @@ impl RaftRpc for RaftService {
             incarnation_start: self.core.config.incarnation.start,
             incarnation_random: self.core.config.incarnation.random,
             older_copy: self.core.peers.age.refuse_older().is_err(),
+            admitted: self.core.peers.standing.is_admitted(),
         }))
     }
 

@@ -126,7 +126,6 @@ impl Cluster for Edge {
         let topics = requested_topics(&image, &message, &caller).into_iter();
         let described = topics.map(|topic| describe::topic(&caller, &image, topic));
         let counts = self.insight().counts(&image);
-        let missing = self.insight().missing_nodes();
         let shared = image.shared_addresses();
         let failure_detection = reports.as_ref().map(|_| self.insight().failure_detection());
         let moves = OptionFuture::from(wants_reports.then(|| self.summarize_moves(&image))).await;
@@ -156,7 +155,7 @@ impl Cluster for Edge {
             warnings: shared.iter().map(ToString::to_string).collect(),
             findings: findings.collect(),
             failure_detection: failure_detection.unwrap_or_default(),
-            outage: missing.map(|nodes| nodes.headline()),
+            outage: self.insight().outage_headline(),
             leaders: Some(v1::LeadersVersion {
                 applied_index: image.applied().index.to_signed(),
                 epochs: version(&image).epochs,

@@ -16,11 +16,14 @@ use quorate_proto::internal as proto;
 use quorate_proto::internal::controller_client::ControllerClient;
 use quorate_proto::internal::controller_server::Controller;
 use quorate_proto::internal::raft_client::RaftClient;
+use quorate_quorum::QuorumHandle;
 use quorate_types::{BrokerEpoch, Endpoint, Incarnation, NodeId, RaftIndex, Timestamp};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
+
+use crate::cluster_check::ClusterHeader;
 
 /// A probe takes three round trips, and nodes may be far apart.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -131,14 +134,15 @@ impl Controller for ControllerService {
 
 /// Opens sessions with the controller, on a connection that carries nothing else.
 pub struct ControlLink {
+    quorum: QuorumHandle,
     connector: Connector,
 }
 
 impl ControlLink {
     /// Calls with this node's certificate, if it has one.
-    pub fn new(tls: &NodeTls) -> Self {
+    pub fn new(quorum: QuorumHandle, tls: &NodeTls) -> Self {
         let connector = Connector::between_nodes(tls);
-        Self { connector }
+        Self { quorum, connector }
     }
 }
 
@@ -156,7 +160,8 @@ impl ControllerLink for ControlLink {
             .map_err(|error| failed(error.to_string()))?;
         let (outgoing, mut heartbeats) = mpsc::channel::<Heartbeat>(QUEUE_LENGTH);
         let (to_connection, requests) = mpsc::channel(QUEUE_LENGTH);
-        let request = Request::new(ReceiverStream::new(requests));
+        let mut request = Request::new(ReceiverStream::new(requests));
+        ClusterHeader::new(&self.quorum).add_to(&mut request);
         let mut client = ControllerClient::new(channel);
         let answer = timeout(OPEN_TIMEOUT, client.session(request))
             .await
@@ -256,7 +261,7 @@ impl TcpProber {
             return ProbeResult::Silent;
         };
         let mut client = RaftClient::new(channel);
-        let Ok(answer) = client.identify(proto::IdentifyRequest {}).await else {
+        let Ok(answer) = client.identify(proto::IdentifyRequest::default()).await else {
             return ProbeResult::Silent;
         };
         let identity = answer.into_inner();

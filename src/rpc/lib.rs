@@ -9,6 +9,7 @@ mod admin;
 mod admission;
 mod body;
 mod cluster;
+mod cluster_check;
 mod consume;
 mod consumer;
 mod control;
@@ -42,6 +43,7 @@ mod transactions;
 
 pub use access::with_access_control;
 pub use admission::{AdmissionLimits, with_admission_control};
+pub use cluster_check::with_cluster_check;
 pub use control::{ControlLink, ControllerService, TcpProber};
 pub use edge::{Edge, EdgeConfig, LogControl};
 pub use metrics::describe as describe_metrics;

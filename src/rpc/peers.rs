@@ -1,7 +1,7 @@
 //! Sends requests of clients to other nodes, which answer them themselves.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use http::uri::PathAndQuery;
@@ -18,7 +18,7 @@ use quorate_net::tls::NodeTls;
 use quorate_net::{Connector, MESSAGE_BYTES};
 use quorate_proto::v1;
 use quorate_proto::v1::producer_client::ProducerClient;
-use quorate_quorum::QuorumDescription;
+use quorate_quorum::{QuorumDescription, QuorumHandle};
 use quorate_types::{Endpoint, ErrorCode, LeaderEpoch, NodeId, Offset, RequestError, Timestamp};
 use quorate_wire::{FORWARDED, FORWARDED_LOGIN, isolation_to_proto, was_not_sent};
 use tokio::sync::watch;
@@ -29,6 +29,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 use tonic_prost::ProstCodec;
 
+use crate::cluster_check::ClusterHeader;
 use crate::describe;
 use crate::history;
 use crate::open_transactions::partitions_of;
@@ -52,8 +53,9 @@ pub(crate) const NETWORK_TIMEOUT: Duration = Duration::from_secs(5);
 type Addresses = BTreeSet<Endpoint>;
 
 /// Connections to the internal addresses of other nodes, for the requests of clients.
-#[derive(Debug)]
 pub struct Peers {
+    quorum: QuorumHandle,
+    cluster_header: OnceLock<ClusterHeader>,
     connector: Connector,
     /// The addresses of the nodes that serve.
     serving: watch::Receiver<Addresses>,
@@ -75,7 +77,8 @@ fn bytes_of(number: usize) -> u32 {
 }
 
 /// Marks a request as passed on for a client: the node that receives it has to answer it itself.
-pub(crate) fn mark_forwarded<T>(request: &mut Request<T>, client: &Login) {
+pub(crate) fn mark_forwarded<T>(request: &mut Request<T>, client: &Login, cluster: ClusterHeader) {
+    cluster.add_to(request);
     let metadata = request.metadata_mut();
     // Nodes of older versions read the host from it.
     let host = MetadataValue::try_from(client.host.to_string());
@@ -89,6 +92,13 @@ pub(crate) fn mark_forwarded<T>(request: &mut Request<T>, client: &Login) {
 /// Why a forwarded request failed.
 pub(crate) fn forward_error(status: &Status) -> ForwardError {
     match from_status(status) {
+        // For the client, the node that was meant is down.
+        Some(refused) if refused.code == ErrorCode::InconsistentClusterId => {
+            ForwardError::Unanswered {
+                was_sent: false,
+                why: refused.message,
+            }
+        }
         Some(refused) => ForwardError::Refused(refused.into()),
         None => ForwardError::Unanswered {
             was_sent: !was_not_sent(status),
@@ -105,8 +115,9 @@ fn serving(image: &MetadataImage) -> Addresses {
 }
 
 impl Peers {
-    /// Connects to no node yet. `images` tells which nodes serve.
-    pub fn new(mut images: watch::Receiver<Arc<MetadataImage>>, tls: &NodeTls) -> Self {
+    /// Connects to no node yet. `quorum` tells which nodes serve.
+    pub fn new(quorum: QuorumHandle, tls: &NodeTls) -> Self {
+        let mut images = quorum.images();
         let (sender, receiver) = watch::channel(Addresses::default());
         let follow = async move {
             loop {
@@ -122,10 +133,23 @@ impl Peers {
             }
         };
         Self {
+            quorum,
+            cluster_header: OnceLock::new(),
             connector: Connector::between_nodes(tls),
             serving: receiver,
             _follower: AbortOnDropHandle::new(tokio::spawn(follow)),
         }
+    }
+
+    /// Names this node's cluster, which never changes once it is known.
+    pub(crate) fn cluster_header(&self) -> ClusterHeader {
+        if self.cluster_header.get().is_none() && self.quorum.cluster().is_none() {
+            return ClusterHeader::default();
+        }
+        let header = self
+            .cluster_header
+            .get_or_init(|| ClusterHeader::new(&self.quorum));
+        header.clone()
     }
 
     /// Returns when a node that serves is fenced. It may never answer, but others have taken over its partitions and groups.
@@ -171,7 +195,7 @@ impl Peers {
             why: error.to_string(),
         })?;
         let mut request = Request::new(message);
-        mark_forwarded(&mut request, client);
+        mark_forwarded(&mut request, client, self.cluster_header());
         request.set_timeout(limit);
         let path = PathAndQuery::from_static(method);
         let answer = tokio::select! {

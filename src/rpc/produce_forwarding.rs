@@ -25,6 +25,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Request, Status, Streaming};
 
+use crate::cluster_check::ClusterHeader;
 use crate::peers::{Peers, REPLACED, forward_error, mark_forwarded};
 
 /// Requests that may wait between two tasks. Their memory is reserved already.
@@ -53,6 +54,14 @@ struct SentProduce {
     _memory: RequestMemory,
 }
 
+/// What the stream to a leader needs besides its connection.
+struct StreamContext {
+    requested_by: Login,
+    cluster: ClusterHeader,
+    /// Ends when the leader is fenced.
+    fenced: BoxFuture<'static, ()>,
+}
+
 /// Forwards requests to any number of leaders. Dropping it ends the tasks that do so.
 #[derive(Default)]
 pub(crate) struct ProduceForwarder {
@@ -72,7 +81,7 @@ impl LeaderForwarders {
         &mut self,
         leader: Endpoint,
         client: ProducerClient<Channel>,
-        (requested_by, fenced): (Login, BoxFuture<'static, ()>),
+        context: StreamContext,
     ) -> mpsc::Sender<QueuedProduce> {
         // A task that has ended has answered all of its requests, so a new one can take over.
         self.queues.retain(|_, queue| !queue.is_closed());
@@ -80,7 +89,7 @@ impl LeaderForwarders {
         let queue = self.queues.entry(leader).or_insert_with(|| {
             let (sender, requests) = mpsc::channel(QUEUE);
             self.tasks
-                .spawn(LeaderForwarder::new(requests).run(client, requested_by, fenced));
+                .spawn(LeaderForwarder::new(requests).run(client, context));
             sender
         });
         queue.clone()
@@ -111,8 +120,12 @@ impl ProduceForwarder {
             result,
             memory: Arc::new(memory),
         };
-        let by = (caller.login().clone(), peers.fenced(&leader).boxed());
-        self.queue(leader, client, by, queued).await;
+        let context = StreamContext {
+            requested_by: caller.login().clone(),
+            cluster: peers.cluster_header(),
+            fenced: peers.fenced(&leader).boxed(),
+        };
+        self.queue(leader, client, context, queued).await;
         pending
     }
 
@@ -120,10 +133,10 @@ impl ProduceForwarder {
         &self,
         leader: Endpoint,
         client: ProducerClient<Channel>,
-        by: (Login, BoxFuture<'static, ()>),
+        context: StreamContext,
         request: QueuedProduce,
     ) {
-        let queue = self.leaders.lock().queue_to(leader, client, by);
+        let queue = self.leaders.lock().queue_to(leader, client, context);
         // This does not block for long: the leader's task accepts everything at once. If the task has just
         // ended, the result's sender is dropped with the request.
         let _ended = queue.send(request).await;
@@ -150,16 +163,11 @@ impl LeaderForwarder {
         }
     }
 
-    /// Runs until there is nothing more to forward, or until the leader is `fenced`.
-    async fn run(
-        mut self,
-        client: ProducerClient<Channel>,
-        requested_by: Login,
-        fenced: BoxFuture<'static, ()>,
-    ) {
+    /// Runs until there is nothing more to forward, or until the leader is fenced.
+    async fn run(mut self, client: ProducerClient<Channel>, context: StreamContext) {
         let status = tokio::select! {
-            status = self.forward_requests(client, &requested_by) => status,
-            () = fenced => Status::unavailable(REPLACED),
+            status = self.forward_requests(client, &context.requested_by, context.cluster) => status,
+            () = context.fenced => Status::unavailable(REPLACED),
         };
         let error = |retry| ErrorInfo::from(forward_error(&status).of_leader(retry));
         self.requests.close();
@@ -179,12 +187,13 @@ impl LeaderForwarder {
         &mut self,
         mut client: ProducerClient<Channel>,
         requested_by: &Login,
+        cluster: ClusterHeader,
     ) -> Status {
         let (outgoing, queued) = mpsc::channel::<(v1::ProduceStreamRequest, RequestMemory)>(QUEUE);
         // A request that is taken from here goes into the connection's buffers.
         let stream = ReceiverStream::new(queued).map(|(request, _memory)| request);
         let mut request = Request::new(stream);
-        mark_forwarded(&mut request, requested_by);
+        mark_forwarded(&mut request, requested_by, cluster);
         let mut opening = pin!(client.produce_stream(request));
         let mut responses: Option<Streaming<_>> = None;
         let mut tick = interval(TIMEOUT_CHECK_INTERVAL);
@@ -320,8 +329,12 @@ mod tests {
                 memory: Arc::new(Arc::clone(&memory).try_acquire_owned().unwrap()),
             };
             let client = ProducerClient::new(channel.clone());
-            let by = (Login::node(), std::future::pending().boxed());
-            let queued = forwarder.queue(leader.clone(), client, by, request);
+            let context = StreamContext {
+                requested_by: Login::node(),
+                cluster: ClusterHeader::default(),
+                fenced: std::future::pending().boxed(),
+            };
+            let queued = forwarder.queue(leader.clone(), client, context, request);
             queued.await;
             results.push(pending);
         }

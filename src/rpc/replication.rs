@@ -32,7 +32,7 @@ use quorate_proto::internal as proto;
 use quorate_proto::internal::replication_client::ReplicationClient;
 use quorate_quorum::QuorumHandle;
 use quorate_replication::{LeaderMessage, ToFollower};
-use quorate_types::{Endpoint, Incarnation, NodeId, Offset, TopicPartition};
+use quorate_types::{ClusterId, Endpoint, Incarnation, NodeId, Offset, TopicPartition};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -70,7 +70,7 @@ pub struct Identity {
 }
 
 fn hello(me: Identity, receiver: NodeId, quorum: &QuorumHandle) -> proto::Hello {
-    let cluster = quorum.image().cluster_id();
+    let cluster = quorum.cluster();
     proto::Hello {
         node_id: me.node.get(),
         incarnation_start: me.incarnation.start,
@@ -100,15 +100,14 @@ fn check_greeting(
     quorum: &QuorumHandle,
 ) -> Result<NodeId, String> {
     let node = NodeId::new(hello.node_id);
+    let cluster = ClusterId::from_slice(&hello.cluster_id)
+        .ok_or_else(|| format!("node {node} has not joined a cluster yet"))?;
+    quorum.check_cluster(node, cluster)?;
     if hello.receiver != me.node.get() {
         return Err(format!("this is node {}, not {}", me.node, hello.receiver));
     }
+
     let image = quorum.image();
-    if let Some(ours) = image.cluster_id()
-        && hello.cluster_id != ours.as_bytes().as_slice()
-    {
-        return Err(format!("node {node} belongs to another cluster"));
-    }
     let incarnation = Incarnation {
         start: hello.incarnation_start,
         random: hello.incarnation_random,

@@ -103,6 +103,8 @@ pub enum Fault {
     AnswerRemovedMember,
     /// A broker stays alive as long as it sends heartbeats, even if its partitions are stuck.
     IgnoreStalls,
+    /// A second process with the id of a running node is admitted (against M32).
+    AdmitDuplicate,
     /// The controller fences a broker that it does not hear, without other witnesses (against M28).
     OneWitness,
     /// A node that stood still takes the others for silent (against M27).

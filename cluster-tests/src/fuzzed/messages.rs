@@ -50,6 +50,7 @@ pub const DECODERS: &[super::Target] = decoders! {
     internal {
         RaftRequest, RaftReply, SnapshotChunk, ProposeRequest, ProposeReply,
         ReadIndexRequest, ReadIndexReply, JoinRequest, JoinReply,
+        Process, CheckInRequest, CheckInReply,
         IdentifyRequest, IdentifyReply, HoldRequest, HoldReply, PulseMessage, PulseReply,
         FollowerMessage, LeaderMessage, Heartbeat, HeartbeatAnswer,
         CopyRequest, CopyResponse,

@@ -114,6 +114,26 @@ fn of_batches() -> Vec<Vec<u8>> {
     all.into_iter().map(sealed).collect()
 }
 
+fn snapshot_chunk() -> internal::SnapshotChunk {
+    let sender = internal::RaftId {
+        node_id: 1,
+        directory_id: vec![2; 16].into(),
+    };
+    internal::SnapshotChunk {
+        head: Some(internal::RaftRequest {
+            sender: Some(sender.clone()),
+            receiver: Some(sender),
+            cluster_id: Some(vec![3; 16].into()),
+            payload: vec![4; 9].into(),
+            sender_seen: 5,
+            receiver_seen: 6,
+            sender_address: "host:7071".to_owned(),
+            sender_process: Some(internal::Process::default()),
+        }),
+        data: vec![5; 9].into(),
+    }
+}
+
 fn of_messages() -> Vec<Vec<u8>> {
     let record = v1::Record {
         key: Some("key".into()),
@@ -167,22 +187,7 @@ fn of_messages() -> Vec<Vec<u8>> {
         }],
         ..v1::DescribeClusterResponse::default()
     };
-    let sender = internal::RaftId {
-        node_id: 1,
-        directory_id: vec![2; 16].into(),
-    };
-    let chunk = internal::SnapshotChunk {
-        head: Some(internal::RaftRequest {
-            sender: Some(sender.clone()),
-            receiver: Some(sender),
-            cluster_id: Some(vec![3; 16].into()),
-            payload: vec![4; 9].into(),
-            sender_seen: 5,
-            receiver_seen: 6,
-            sender_address: "host:7071".to_owned(),
-        }),
-        data: vec![5; 9].into(),
-    };
+    let chunk = snapshot_chunk();
     let follower = internal::FollowerMessage {
         message: Some(internal::follower_message::Message::Subscribe(
             internal::Subscribe {

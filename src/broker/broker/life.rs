@@ -26,12 +26,25 @@ const LOG_CLOSE_MAX: Duration = Duration::from_secs(3);
 const EXTRA_CLOSE_TIME: Duration = Duration::from_secs(5);
 
 impl Broker {
-    /// Whether this node serves: it is registered and unfenced, nothing blocks it, and the controller
-    /// answers its heartbeats.
+    /// Whether this node serves: it is registered and unfenced, nothing blocks it, the controller
+    /// answers its heartbeats, and `cluster status` reports no outage at this node.
     ///
     /// # Errors
     /// The reason why it does not serve.
     pub fn ready(&self) -> Result<(), String> {
+        let quorum = &self.inner.quorum;
+        if let Some(conflict) = quorum.second_cluster() {
+            return Err(conflict.describe());
+        }
+
+        match (self.has_session(), quorum.outage()) {
+            (session, None) => session,
+            (Ok(()), Some(outage)) => Err(format!("no controller: {}", outage.why)),
+            (Err(why), Some(outage)) => Err(format!("{why}: {}", outage.why)),
+        }
+    }
+
+    fn has_session(&self) -> Result<(), String> {
         let inner = &self.inner;
         if let Some(stall) = self.stall() {
             return Err(stall.to_string());

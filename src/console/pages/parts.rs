@@ -107,16 +107,19 @@ pub(crate) async fn start_missing(console: &Console, missing: &MissingNodes) -> 
     start_button(console, &report, missing)
 }
 
-/// Says that too few nodes are up to write, and what to do. Empty if there are enough.
+/// Says that too few nodes are up to write, or that this node belongs to a second cluster. Otherwise empty.
 pub(crate) async fn outage(console: &Console) -> Markup {
-    let Some(missing) = console.insight().missing_nodes() else {
+    let Some(headline) = console.insight().outage_headline() else {
         return html! {};
     };
-    let start = start_missing(console, &missing).await;
+    let start = match console.insight().missing_nodes() {
+        Some(missing) => start_missing(console, &missing).await,
+        None => html! {},
+    };
     html! {
         ul.panel.needs { li {
             (icon(Mood::Bad))
-            p role="status" { b { (missing.headline()) } }
+            p role="status" { b { (headline) } }
             div.do { (start) }
         } }
     }

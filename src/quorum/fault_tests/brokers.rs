@@ -17,30 +17,26 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A node in one of its lives.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub(crate) struct Member {
     pub(crate) node: NodeId,
     pub(crate) directory: DirectoryId,
-    /// How often it has started, this time included.
-    pub(crate) start: u64,
+    pub(crate) incarnation: Incarnation,
+    pub(crate) endpoint: Endpoint,
     /// How far the directory had seen the metadata log when this life began.
     pub(crate) seen: Option<RaftIndex>,
 }
 
-/// The registration of a broker with unreachable endpoints.
 pub(crate) fn registration(member: Member) -> RegisterBroker {
-    let endpoint = Endpoint {
-        host: "h".to_owned(),
-        port: 1,
-    };
-    let incarnation = Incarnation {
-        start: member.start,
-        random: 1,
-    };
     RegisterBroker {
         seen: member.seen,
         max_level: quorate_metadata::MAX_LEVEL,
-        ..RegisterBroker::new(member.node, member.directory, incarnation, endpoint)
+        ..RegisterBroker::new(
+            member.node,
+            member.directory,
+            member.incarnation,
+            member.endpoint,
+        )
     }
 }
 
@@ -48,7 +44,7 @@ pub(crate) fn registration(member: Member) -> RegisterBroker {
 pub(crate) async fn register(handle: QuorumHandle, member: Member, seen: Arc<AtomicU64>) {
     let node = member.node;
     let epoch = loop {
-        let command = Command::RegisterBroker(registration(member));
+        let command = Command::RegisterBroker(registration(member.clone()));
         match propose_one(&handle, command).await {
             Some(Outcome::Registered { epoch }) => break epoch,
             Some(Outcome::Refused(why)) if why.code == ErrorCode::StaleBrokerEpoch => {

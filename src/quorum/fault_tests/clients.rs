@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_metadata::{Command, CreateTopic, MetadataImage, Outcome};
-use quorate_types::{BrokerEpoch, DirectoryId, NodeId, TopicId, TopicName};
+use quorate_types::{BrokerEpoch, DirectoryId, Endpoint, Incarnation, NodeId, TopicId, TopicName};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -65,7 +65,14 @@ pub(crate) async fn register_a_broker(handle: &QuorumHandle) {
     let register = Command::RegisterBroker(registration(Member {
         node: BROKER,
         directory: DirectoryId::from_bytes([5; 16]),
-        start: 1,
+        incarnation: Incarnation {
+            start: 1,
+            random: 1,
+        },
+        endpoint: Endpoint {
+            host: "h".to_owned(),
+            port: 1,
+        },
         seen: None,
     }));
     let outcomes = handle.propose(vec![register], TEST_TIMEOUT).await.unwrap();

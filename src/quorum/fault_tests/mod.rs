@@ -16,6 +16,7 @@
 //! - A wiped voter comes back with an empty directory, as another member.
 //! - The calls to a voter, from it, or both are refused, get lost, or lose their answers ([`net`]).
 //! - A directory is restored from a backup.
+//! - A second process starts with the id of a voter, on an empty disk or a copy of its directory.
 //!
 //! Not tested here: writes after the last sync that reach the disk in part or in another order,
 //! disks that lose synced data, and directory entries lost with the power (for those see
@@ -26,6 +27,7 @@
 
 mod brokers;
 mod clients;
+mod duplicates;
 mod joining;
 mod mutants;
 mod net;

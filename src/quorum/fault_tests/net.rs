@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use quorate_proto::internal as proto;
 use quorate_proto::internal::raft_server::Raft as RaftRpc;
 use quorate_types::NodeId;
+use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::record::Record;
@@ -27,21 +28,36 @@ pub(crate) enum Cut {
     AnswerLost,
 }
 
-/// By caller and receiver. Other calls pass.
 #[derive(Debug, Default)]
-pub(crate) struct FaultyNetwork(Mutex<HashMap<(NodeId, NodeId), Cut>>);
+pub(crate) struct FaultyNetwork {
+    /// By caller and receiver. Other calls pass.
+    cuts: Mutex<HashMap<(NodeId, NodeId), Cut>>,
+    /// The random part of the incarnation of a frozen process.
+    frozen: watch::Sender<Option<u64>>,
+}
 
 impl FaultyNetwork {
     pub(crate) fn cut(&self, from: NodeId, to: NodeId, how: Cut) {
-        self.0.lock().insert((from, to), how);
+        self.cuts.lock().insert((from, to), how);
+    }
+
+    /// Holds all calls from and to a process until [`Self::heal`].
+    pub(crate) fn freeze(&self, process_id: u64) {
+        self.frozen.send_replace(Some(process_id));
+    }
+
+    async fn wait_while_frozen(&self, process_id: u64) {
+        let mut frozen = self.frozen.subscribe();
+        drop(frozen.wait_for(|id| *id != Some(process_id)).await);
     }
 
     pub(crate) fn heal(&self) {
-        self.0.lock().clear();
+        self.frozen.send_replace(None);
+        self.cuts.lock().clear();
     }
 
     fn cut_between(&self, from: NodeId, to: NodeId) -> Option<Cut> {
-        self.0.lock().get(&(from, to)).copied()
+        self.cuts.lock().get(&(from, to)).copied()
     }
 }
 
@@ -58,11 +74,22 @@ fn node_of(sender: Option<&proto::RaftId>) -> NodeId {
 }
 
 impl InterceptedService {
+    async fn wait_while_frozen(&self) {
+        let process_id = self.inner.core.config.incarnation.random;
+        self.net.wait_while_frozen(process_id).await;
+    }
+
     async fn pass<T>(
         &self,
         from: NodeId,
+        process: Option<proto::Process>,
         call: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
+        if let Some(process) = process {
+            self.net.wait_while_frozen(process.incarnation_random).await;
+        }
+        self.wait_while_frozen().await;
+
         match self.net.cut_between(from, self.me.node) {
             None => call.await,
             Some(Cut::Refused) => Err(Status::unavailable("cut off by the test")),
@@ -78,7 +105,10 @@ impl InterceptedService {
 macro_rules! pass {
     ($self:ident, $request:ident, $method:ident) => {{
         let from = node_of($request.get_ref().sender.as_ref());
-        $self.pass(from, $self.inner.$method($request)).await
+        let process = $request.get_ref().sender_process;
+        $self
+            .pass(from, process, $self.inner.$method($request))
+            .await
     }};
 }
 
@@ -113,6 +143,7 @@ impl RaftRpc for InterceptedService {
         request: Request<proto::RaftRequest>,
     ) -> Result<Response<proto::RaftReply>, Status> {
         let from = node_of(request.get_ref().sender.as_ref());
+        let process = request.get_ref().sender_process;
         let vote_request: Result<VoteRequest<TypeConfig>, _> =
             codec::from_json(&request.get_ref().payload);
         let answered = async {
@@ -128,7 +159,7 @@ impl RaftRpc for InterceptedService {
             }
             Ok(reply)
         };
-        self.pass(from, answered).await
+        self.pass(from, process, answered).await
     }
 
     async fn pre_vote(
@@ -174,10 +205,18 @@ impl RaftRpc for InterceptedService {
         pass!(self, request, join)
     }
 
+    async fn check_in(
+        &self,
+        request: Request<proto::CheckInRequest>,
+    ) -> Result<Response<proto::CheckInReply>, Status> {
+        pass!(self, request, check_in)
+    }
+
     async fn identify(
         &self,
         request: Request<proto::IdentifyRequest>,
     ) -> Result<Response<proto::IdentifyReply>, Status> {
+        self.wait_while_frozen().await;
         self.inner.identify(request).await
     }
 
@@ -187,13 +226,15 @@ impl RaftRpc for InterceptedService {
         &self,
         request: Request<proto::HoldRequest>,
     ) -> Result<Response<Self::HoldStream>, Status> {
-        pass!(self, request, hold)
+        let from = node_of(request.get_ref().sender.as_ref());
+        self.pass(from, None, self.inner.hold(request)).await
     }
 
+    /// Never passes, so that only Raft's timers replace a silent leader.
     async fn pulse(
         &self,
-        request: Request<Streaming<proto::PulseMessage>>,
+        _request: Request<Streaming<proto::PulseMessage>>,
     ) -> Result<Response<proto::PulseReply>, Status> {
-        self.inner.pulse(request).await
+        Err(Status::unavailable("these tests have no pulses"))
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_metadata::MetadataImage;
+use quorate_metadata::{BrokerState, MetadataImage};
 use quorate_types::DirectoryId;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -16,7 +16,7 @@ use super::clients::{Clients, Running, allocate, register_a_broker};
 use super::net::{Cut, FaultyNetwork};
 use super::power::End;
 use super::record::Record;
-use super::voter::{Controllers, Voter};
+use super::voter::{Controllers, Disk, Voter};
 use crate::handle::QuorumHandle;
 
 const STEPS: usize = 8;
@@ -117,6 +117,18 @@ impl Script {
             })
         };
         eventually("every voter to vote under its current id", all).await;
+    }
+
+    /// Waits until the running process of a voter is registered and unfenced.
+    pub(crate) async fn wait_until_active(&self, at: usize) {
+        let handle = self.handle(at);
+        let config = &handle.core.config;
+        eventually("a voter's broker to be active", || {
+            handle.image().broker(config.node).is_some_and(|broker| {
+                broker.incarnation == config.incarnation && broker.state == BrokerState::Active
+            })
+        })
+        .await;
     }
 
     /// Waits until all have applied the same entries, and checks that their images have equal
@@ -229,7 +241,7 @@ impl Script {
     async fn inject_fault(&mut self, rng: &mut StdRng) -> String {
         let at = rng.random_range(0..3);
         let pause = Duration::from_millis(rng.random_range(0..600));
-        match rng.random_range(0..12) {
+        match rng.random_range(0..14) {
             kind @ 0..=4 => {
                 let end = match kind {
                     0 => End::KilledBeforeSync,
@@ -272,6 +284,17 @@ impl Script {
                 self.start(at).await;
                 self.wait_until_settled().await;
                 format!("older copy of {}", at + 1)
+            }
+            12 | 13 => {
+                self.net.heal();
+                self.wait_until_settled().await;
+                self.back_up(at).await;
+                let disk = [Disk::Empty, Disk::OlderCopy, Disk::RecentCopy][rng.random_range(0..3)];
+                let mut duplicate = self.voters[at].duplicate(disk);
+                duplicate.advertise = rng.random_bool(0.3).then(|| self.voters[at].endpoint());
+                duplicate.start(&self.controllers).await;
+                duplicate.wait_until_refused().await;
+                format!("duplicate of {} ({disk:?})", at + 1)
             }
             _ => {
                 let how = [Cut::Refused, Cut::Swallowed, Cut::AnswerLost][rng.random_range(0..3)];

@@ -35,9 +35,24 @@ const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(crate) type Controllers = Vec<(NodeId, Endpoint)>;
 
+/// The disk of a second process of a voter.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Disk {
+    Empty,
+    /// The voter's backup.
+    OlderCopy,
+    /// The voter's backup with current notes, like a copy of a running node: nothing but its log is outdated.
+    RecentCopy,
+}
+
 pub(crate) struct Voter {
     pub(crate) node: NodeId,
     pub(crate) directory: DirectoryId,
+    /// The random part of its incarnations, which distinguishes it from its duplicates.
+    pub(crate) process_id: u64,
+    pub(crate) session_timeout: Duration,
+    /// Advertised instead of its own address.
+    pub(crate) advertise: Option<Endpoint>,
     address: SocketAddr,
     cluster_id: Option<ClusterId>,
     dir: TempDir,
@@ -89,6 +104,9 @@ impl Voter {
         Self {
             node: NodeId::new(node),
             directory: DirectoryId::from(uuid::Uuid::new_v4()),
+            process_id: rand::random(),
+            session_timeout: Duration::from_secs(3),
+            advertise: None,
             address: listener.local_addr().unwrap(),
             cluster_id: None,
             dir: tempfile::tempdir().unwrap(),
@@ -103,6 +121,37 @@ impl Voter {
             net: Arc::clone(net),
             record: Arc::clone(record),
         }
+    }
+
+    /// A second process with this voter's node id, at another address. A copy needs [`Self::back_up`] first.
+    pub(crate) fn duplicate(&self, disk: Disk) -> Self {
+        let mut duplicate = Self::new(self.node.get(), &self.net, &self.record);
+        // Shortens its wait for the original.
+        duplicate.session_timeout = Duration::from_millis(300);
+        let seen = match disk {
+            Disk::Empty => return duplicate,
+            Disk::OlderCopy => self.backup_seen().expect("it was backed up"),
+            Disk::RecentCopy => self.seen.load(Ordering::Relaxed),
+        };
+
+        let backup = self.backup.as_ref().expect("it was backed up");
+        copy_metadata(&backup.dir.path().join("metadata"), &duplicate.path());
+        duplicate.directory = self.directory;
+        duplicate.cluster_id = self.cluster_id;
+        duplicate.seen = Arc::new(AtomicU64::new(seen));
+        duplicate.starts = self.starts;
+        duplicate
+    }
+
+    /// Waits until the process must stop, ends it, and returns the reason.
+    pub(crate) async fn wait_until_refused(&mut self) -> String {
+        let mut failure = self.handle().expect("it runs").failure();
+        let failed = timeout(TEST_TIMEOUT, failure.wait_for(Option::is_some)).await;
+        let why = failed.expect("it is refused").unwrap().clone().unwrap();
+
+        self.schedule_end(End::KilledAfterSync);
+        self.end_within(Duration::ZERO).await;
+        why
     }
 
     pub(crate) fn endpoint(&self) -> Endpoint {
@@ -132,23 +181,25 @@ impl Voter {
 
     pub(crate) async fn start(&mut self, controllers: &Controllers) {
         self.starts += 1;
+        let incarnation = Incarnation {
+            start: self.starts,
+            random: self.process_id,
+        };
+        let advertise = self.advertise.clone().unwrap_or(self.endpoint());
         let config = QuorumConfig {
             tls: quorate_net::tls::NodeTls::default(),
             node: self.node,
             directory: self.directory,
-            incarnation: Incarnation {
-                start: self.starts,
-                random: u64::from(self.node.get()),
-            },
+            incarnation,
             cluster_id: self.cluster_id,
             seen: self.seen(),
             path: self.path(),
             controllers: controllers.clone(),
-            advertise: self.endpoint(),
+            advertise: advertise.clone(),
             heartbeat: Duration::from_millis(100),
             election_min: Duration::from_millis(500),
             election_max: Duration::from_millis(1000),
-            session_timeout: Duration::from_secs(3),
+            session_timeout: self.session_timeout,
             snapshot_every: 100,
             snapshot_every_bytes: 64 << 20,
             snapshot_keep: 10,
@@ -198,7 +249,8 @@ impl Voter {
         let me = Member {
             node: self.node,
             directory: self.directory,
-            start: self.starts,
+            incarnation,
+            endpoint: advertise,
             seen: self.seen(),
         };
         let broker = tokio::spawn(register(quorum.handle.clone(), me, Arc::clone(&self.seen)));
@@ -227,10 +279,14 @@ impl Voter {
 
     /// Waits until this life has ended. Call [`Self::schedule_end`] before.
     pub(crate) async fn wait_until_ended(&mut self) {
+        self.end_within(IDLE_TIMEOUT).await;
+    }
+
+    async fn end_within(&mut self, limit: Duration) {
         let Some(life) = self.life.take() else {
             return;
         };
-        let until = Instant::now() + IDLE_TIMEOUT;
+        let until = Instant::now() + limit;
         while !life.power.is_off() && Instant::now() < until {
             sleep(Duration::from_millis(1)).await;
         }

@@ -8,11 +8,11 @@ use common::{
     Member, TEST_TIMEOUT, allocate, check_agreement, controllers, endpoint, leader, start_three,
     wait_until_all_found,
 };
-use quorate_metadata::{Command, Outcome};
+use quorate_metadata::{Command, MAX_LEVEL, Outcome, RegisterBroker};
 use quorate_proto::internal::IdentifyRequest;
 use quorate_proto::internal::raft_server::Raft;
 use quorate_quorum::{ProposeError, QuorumError};
-use quorate_types::{ClusterId, Term};
+use quorate_types::{ClusterId, Incarnation, Term};
 use tonic::Request;
 
 const WORKER_THREADS: usize = 2;
@@ -284,6 +284,27 @@ fn a_voter_with_another_disk_gets_its_vote_back_under_a_new_id() {
         members[2].kill().await;
         members[2].wipe();
         members[2].start(&list).await;
+        // A vote moves only to a registered directory.
+        let wiped = &members[2];
+        let incarnation = Incarnation {
+            start: 2,
+            random: 3,
+        };
+        let registration = RegisterBroker {
+            max_level: MAX_LEVEL,
+            ..RegisterBroker::new(
+                wiped.node,
+                wiped.directory,
+                incarnation,
+                endpoint(wiped.address),
+            )
+        };
+        let register = vec![Command::RegisterBroker(registration)];
+        wiped
+            .handle()
+            .propose(register, TEST_TIMEOUT)
+            .await
+            .unwrap();
         let until = Instant::now() + TEST_TIMEOUT;
         loop {
             let seen = members[2].handle().describe();
@@ -433,7 +454,7 @@ fn a_stopped_member_refuses_calls_before_they_reach_raft() {
         members[0].start(&list).await;
         common::wait_for_cluster(&members[0].handle()).await;
         let service = members[0].service();
-        let identify = || service.identify(Request::new(IdentifyRequest {}));
+        let identify = || service.identify(Request::new(IdentifyRequest::default()));
         assert!(identify().await.is_ok());
         members[0].kill().await;
         let refused = identify().await.unwrap_err();

@@ -1,0 +1,70 @@
+//! Whether this process may act as its node (M32). Until it has passed its check-in, it sends and receives no
+//! Raft calls and proposes nothing.
+
+use std::collections::BTreeSet;
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quorate_types::BrokerEpoch;
+use tokio::sync::{Notify, watch};
+use tokio::time::timeout;
+use tonic::Status;
+
+/// How long a call waits for the check-in, which normally takes two round trips.
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(1);
+/// More members than a process needs for its check-in.
+const MAX_CONTACTS: usize = 16;
+
+#[derive(Default)]
+pub(crate) struct Standing {
+    admitted: watch::Sender<bool>,
+    /// The broker epoch of this process, once an image has shown it.
+    pub(crate) epoch: OnceLock<BrokerEpoch>,
+    /// Further addresses for the next check-in.
+    contacts: Mutex<BTreeSet<String>>,
+    /// Notified when this process may have lost its place in the cluster.
+    pub(crate) in_doubt: Notify,
+}
+
+impl Standing {
+    pub(crate) fn is_admitted(&self) -> bool {
+        *self.admitted.borrow()
+    }
+
+    pub(crate) fn set_admitted(&self, is_admitted: bool) {
+        self.admitted.send_replace(is_admitted);
+    }
+
+    /// Fails unless this process is admitted within [`ADMISSION_TIMEOUT`].
+    pub(crate) async fn wait_until_admitted(&self) -> Result<(), Status> {
+        if self.is_admitted() {
+            return Ok(());
+        }
+
+        let mut admitted = self.admitted.subscribe();
+        match timeout(ADMISSION_TIMEOUT, admitted.wait_for(|now| *now)).await {
+            Ok(Ok(_)) => Ok(()),
+            _ => Err(Status::failed_precondition(
+                "this process has not been admitted as its node",
+            )),
+        }
+    }
+
+    /// Notes a member to check in with: it has called this process before its admission, or has refused a call
+    /// in favor of another process.
+    pub(crate) fn add_contact(&self, address: &str) {
+        let mut contacts = self.contacts.lock();
+        if contacts.len() < MAX_CONTACTS {
+            contacts.insert(address.to_owned());
+        }
+    }
+
+    pub(crate) fn contacts(&self) -> BTreeSet<String> {
+        self.contacts.lock().clone()
+    }
+
+    pub(crate) fn take_contacts(&self) -> BTreeSet<String> {
+        std::mem::take(&mut self.contacts.lock())
+    }
+}
