@@ -2,8 +2,8 @@
 
 use cluster_tests::sim::{
     first_failure, seeds_with_compaction, seeds_with_compaction_and_losses,
-    seeds_with_compaction_and_moves, seeds_with_groups, seeds_with_moves, seeds_with_pulses,
-    seeds_with_transactions,
+    seeds_with_compaction_and_moves, seeds_with_duplicates, seeds_with_groups, seeds_with_moves,
+    seeds_with_pulses, seeds_with_transactions,
 };
 use quorate_types::Fault;
 
@@ -70,6 +70,9 @@ mutants! {
         an_isr_that_fencing_empties: DropLastMember,
         durability_that_stays_established_without_syncs: KeepEstablished,
         a_controller_that_counts_the_heartbeats_of_a_blocked_broker: IgnoreStalls,
+    }
+    seeds_with_duplicates() => {
+        a_second_process_of_a_running_node_that_is_admitted: AdmitDuplicate,
     }
     seeds_with_pulses() => {
         a_controller_that_is_its_own_witness: OneWitness,

@@ -20,6 +20,10 @@ pub struct Counts {
     pub truncations: u64,
     /// Processes started.
     pub starts: u64,
+    /// Second processes started with the id of a node (M32).
+    pub duplicates: u64,
+    /// Those of them that registered.
+    pub takeovers: u64,
     /// Replicas found damaged.
     pub damaged: u64,
     /// Damaged segments repaired.
@@ -53,6 +57,8 @@ impl Counts {
         self.unclean += other.unclean;
         self.truncations += other.truncations;
         self.starts += other.starts;
+        self.duplicates += other.duplicates;
+        self.takeovers += other.takeovers;
         self.damaged += other.damaged;
         self.repaired += other.repaired;
         self.deleted += other.deleted;

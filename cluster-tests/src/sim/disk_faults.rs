@@ -101,7 +101,7 @@ impl World {
         self.disk_replaced(node);
     }
 
-    fn may_be_replaced(&self, node: NodeId) -> bool {
+    pub(super) fn may_be_replaced(&self, node: NodeId) -> bool {
         let others = self.nodes.values().any(|other| other.replaced);
         self.others_hold_all(node) && !others
     }

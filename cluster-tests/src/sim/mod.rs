@@ -5,7 +5,8 @@
 //! members are the shipped code. Network, disks, clocks, the quorum's log, the broker's shell and the clients are
 //! simulated, together with their faults: messages are late, lost, repeated and reordered; processes
 //! crash and pause; a power loss takes what was not synced; syncs fail and stall; disks fill up, flip
-//! bits and are replaced; clocks drift. Clients also ask former leaders that do not know it yet.
+//! bits and are replaced; clocks drift. Clients also ask former leaders that do not know it yet. Second
+//! processes start with the ids of nodes.
 //!
 //! Not simulated: Raft itself (the quorum is one log that all nodes agree on), expiry of groups, the
 //! removal of brokers, and the shell's threads.
@@ -24,6 +25,7 @@ mod disk_faults;
 #[cfg(test)]
 mod disk_tests;
 mod disk_work;
+mod duplicates;
 mod events;
 mod faults;
 mod final_answers;
@@ -61,6 +63,6 @@ pub use counts::Counts;
 pub use disk::SimDisk;
 pub use seeds::{
     Failure, Run, Totals, first_failure, run, seeds_from_environment, seeds_with_compaction,
-    seeds_with_compaction_and_losses, seeds_with_compaction_and_moves, seeds_with_groups,
-    seeds_with_moves, seeds_with_pulses, seeds_with_transactions,
+    seeds_with_compaction_and_losses, seeds_with_compaction_and_moves, seeds_with_duplicates,
+    seeds_with_groups, seeds_with_moves, seeds_with_pulses, seeds_with_transactions,
 };

@@ -29,6 +29,7 @@ impl World {
             if !self.run_next_event(Duration::MAX) {
                 break;
             }
+            self.maybe_start_duplicate();
         }
         self.counts.faulty = self.counts.steps - begun;
         self.settle();

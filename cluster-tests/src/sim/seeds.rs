@@ -17,7 +17,7 @@ use super::plan::Plan;
 use super::planted::Planted;
 use super::trace::{Line, excerpt, short_name};
 use super::transactions::has_transactions;
-use super::world::World;
+use super::world::{World, has_duplicates};
 
 /// Steps of a run while faults strike, unless `STEPS` says otherwise.
 const STEPS: u64 = 500;
@@ -105,6 +105,11 @@ fn explain(fault: Option<Fault>, seed: u64) -> Failure {
 /// The seeds whose runs have consumer groups.
 pub fn seeds_with_groups() -> impl Iterator<Item = u64> {
     (0..).filter(|seed| GroupsPlan::has_groups(*seed))
+}
+
+/// The seeds whose runs start second processes of nodes.
+pub fn seeds_with_duplicates() -> impl Iterator<Item = u64> {
+    (0..).filter(|seed| has_duplicates(*seed))
 }
 
 /// The seeds whose runs have transactions.
@@ -206,6 +211,8 @@ impl std::fmt::Display for Totals {
             unclean,
             truncations,
             starts,
+            duplicates,
+            takeovers,
             damaged,
             repaired,
             deleted,
@@ -221,6 +228,7 @@ impl std::fmt::Display for Totals {
             f,
             "{} seeds, each: {:.0} steps with faults, {:.0} in all, {:.0} events; {:.1} faults, \
              {:.1} acknowledged, {:.2} elections, {:.3} unclean, {:.2} truncations, {:.2} starts, \
+             {:.2} duplicates, {:.3} takeovers, \
              {:.3} damaged, {:.3} repaired, {:.3} topics and {:.3} groups deleted, {:.1} commits, {:.1} partitions \
              taken by members, {:.3} final answers, {:.3} fencings for silence, {:.2} transactions, {:.2} moves",
             self.seeds,
@@ -233,6 +241,8 @@ impl std::fmt::Display for Totals {
             each(unclean),
             each(truncations),
             each(starts),
+            each(duplicates),
+            each(takeovers),
             each(damaged),
             each(repaired),
             each(deleted),

@@ -45,6 +45,8 @@ pub(super) struct World {
     pub(super) groups: Option<Box<Groups>>,
     /// None in runs without transactions.
     pub(super) transactions: Option<Box<Transactions>>,
+    /// None in runs without second processes of nodes.
+    pub(super) duplicates: Option<StdRng>,
     /// Faults are over: the cluster must converge.
     pub(super) settling: bool,
     pub(super) actions: Vec<Action<SimDisk>>,
@@ -60,6 +62,17 @@ pub(super) struct World {
     /// The current event changed something, so it counts as a step.
     pub(super) made_progress: bool,
     pub(super) next_fault: u64,
+}
+
+/// Whether the run of a seed starts second processes of nodes.
+pub(super) fn has_duplicates(seed: u64) -> bool {
+    seed % 5 == 3
+}
+
+/// The random numbers for duplicates. They are a separate stream, so that a duplicate that is refused does not
+/// change the rest of the run.
+fn duplicates_rng(seed: u64) -> Option<StdRng> {
+    has_duplicates(seed).then(|| StdRng::seed_from_u64(seed ^ 0x6475_7073))
 }
 
 impl World {
@@ -95,6 +108,7 @@ impl World {
             damage_marks: BTreeSet::new(),
             groups,
             transactions,
+            duplicates: duplicates_rng(seed),
             settling: false,
             actions: Vec::new(),
             actions_taken: 0,
