@@ -17,6 +17,8 @@ pub struct NodeCounts {
     pub replicas: u32,
     /// Replicas that are not in sync.
     pub out_of_sync: u32,
+    /// The partitions that it leads, by their state.
+    pub led: PartitionCounts,
 }
 
 /// Partitions by their state. One partition may count several times.
@@ -84,6 +86,10 @@ impl ClusterCounts {
             let of_topic = counts.topics.entry(id.topic_id).or_default();
             of_topic.add(registration, min_isr, down);
             counts.all.add(registration, min_isr, down);
+            if let Some(leader) = leader_of(registration, down) {
+                let of_leader = counts.nodes.entry(leader).or_default();
+                of_leader.led.add(registration, min_isr, down);
+            }
             for replica in &registration.replicas {
                 let of_node = counts.nodes.entry(replica.node).or_default();
                 of_node.replicas += 1;

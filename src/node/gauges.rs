@@ -1,14 +1,17 @@
 //! The metrics that are looked up for each request of `/metrics`, rather than counted: the state of the
 //! partitions, the quorum, the queues and the disk.
+//!
+//! The state of the cluster comes from [`Insight`], like that in `cluster status` and the console. The image alone is
+//! not enough: without a quorum, it still shows dead nodes as active, leading and in sync.
 
 use std::fmt::Write;
 use std::sync::Arc;
 
 use quorate_broker::{Broker, HostedPartition};
-use quorate_insight::{lags, led_logs};
+use quorate_insight::{Insight, lags, led_logs};
 use quorate_log::DataDirectory;
 use quorate_metadata::{BrokerState, MetadataImage};
-use quorate_quorum::QuorumHandle;
+use quorate_quorum::{ConflictKind, QuorumHandle};
 use quorate_types::NodeId;
 
 /// A node that leads more partitions than this reports only their sums, not each partition.
@@ -22,6 +25,7 @@ pub(crate) struct Gauges {
     directory: Arc<DataDirectory>,
     broker: Broker,
     quorum: QuorumHandle,
+    insight: Insight,
 }
 
 /// Metrics in the text format of Prometheus.
@@ -60,12 +64,14 @@ impl Gauges {
         directory: Arc<DataDirectory>,
         broker: Broker,
         quorum: QuorumHandle,
+        insight: Insight,
     ) -> Self {
         Self {
             me,
             directory,
             broker,
             quorum,
+            insight,
         }
     }
 
@@ -85,6 +91,7 @@ impl Gauges {
         self.partitions(&mut text, &image);
         self.groups(&mut text, &image);
         self.raft(&mut text, &image);
+        self.conflicts(&mut text);
         self.queues(&mut text);
         self.disk(&mut text);
         text.0
@@ -120,30 +127,22 @@ impl Gauges {
             "Partitions that this node leads",
             led.len(),
         );
-        let registered = |partition: &&&HostedPartition| image.partition(&partition.id);
-        let under = led.iter().filter(|partition| {
-            registered(partition).is_some_and(|r| r.out_of_sync().next().is_some())
-        });
+        let counts = self.insight.counts(image);
+        let led_here = counts.node(self.me).led;
         text.single(
             "quorate_partitions_under_replicated",
             "Partitions led by this node with a replica out of sync",
-            under.count(),
+            led_here.under_replicated,
         );
-        let below = led.iter().filter(|partition| {
-            registered(partition)
-                .zip(image.topic(partition.id.topic_id))
-                .is_some_and(|(r, topic)| r.isr.len() < r.effective_min_isr(&topic.settings))
-        });
         text.single(
             "quorate_partitions_under_min_isr",
             "Partitions led by this node that refuse acks=all: too few in-sync replicas",
-            below.count(),
+            led_here.below_min_isr,
         );
-        let offline = image.partitions().values().filter(|r| r.leader.is_none());
         text.single(
             "quorate_partitions_offline",
             "Partitions of the cluster without a leader, as far as this node knows",
-            offline.count(),
+            counts.all.offline,
         );
         let registrations = image.partitions().values();
         let unclean = registrations.filter(|registration| registration.unclean_epoch.is_some());
@@ -209,7 +208,7 @@ impl Gauges {
             "Replicas in the ISR",
             &|partition| {
                 let registered = image.partition(&partition.id);
-                registered.map_or(0, |r| r.isr.len() as u64)
+                registered.map_or(0, |r| self.insight.as_seen(r).isr.len() as u64)
             },
         );
     }
@@ -237,17 +236,16 @@ impl Gauges {
     fn raft(&self, text: &mut Text, image: &MetadataImage) {
         let quorum = self.quorum.describe();
         text.single("quorate_raft_term", "Raft term", quorum.term);
-        let leads = quorum.leader.is_some_and(|leader| leader.node == self.me);
+        let controller = self.insight.controller();
         text.single(
             "quorate_controller_active",
             "Whether this node is the active controller",
-            u8::from(leads),
+            u8::from(controller == Some(self.me)),
         );
-        let known = u8::from(quorum.leader.is_some());
         text.single(
             "quorate_raft_leader_known",
-            "Whether this node knows a leader of the metadata quorum",
-            known,
+            "Whether this node knows a leader of the metadata quorum that a majority follows",
+            u8::from(controller.is_some()),
         );
         let index = |index: Option<quorate_types::RaftIndex>| index.unwrap_or_default();
         text.single(
@@ -274,8 +272,26 @@ impl Gauges {
             (BrokerState::ShuttingDown, "shutting-down"),
         ] {
             let brokers = image.brokers().values();
-            let count = brokers.filter(|broker| broker.state == state).count();
+            let count = brokers
+                .filter(|broker| self.insight.state_of(broker) == state)
+                .count();
             text.value("quorate_brokers", &format!("state=\"{name}\""), count);
+        }
+    }
+
+    fn conflicts(&self, text: &mut Text) {
+        let name = "quorate_identity_conflicts";
+        text.gauge(
+            name,
+            "Recent conflicts with a second process of a node or with nodes of another cluster, by kind",
+        );
+        let conflicts = self.quorum.conflicts();
+        for kind in ConflictKind::ALL {
+            let count = conflicts
+                .iter()
+                .filter(|conflict| conflict.kind == kind)
+                .count();
+            text.value(name, &format!("kind=\"{}\"", kind.name()), count);
         }
     }
 

@@ -127,12 +127,14 @@ fn computed_metrics(
     directory: &Arc<DataDirectory>,
     broker: &Broker,
     quorum: &QuorumHandle,
+    insight: &Insight,
 ) -> quorate_console::ComputedMetrics {
     let gauges = Gauges::new(
         settings.node_id,
         Arc::clone(directory),
         broker.clone(),
         quorum.clone(),
+        insight.clone(),
     );
     Arc::new(move || gauges.render())
 }
@@ -233,7 +235,7 @@ impl Node {
             spawn_until_cancelled(&mut helpers, &cancel, count_events(handle.clone()));
             (
                 metrics,
-                computed_metrics(&settings, &directory, &broker, &handle),
+                computed_metrics(&settings, &directory, &broker, &handle, &insight),
             )
         });
         let endpoints = quorate_console::router(gateway.clone(), readiness, metrics);

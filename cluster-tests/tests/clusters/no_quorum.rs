@@ -3,12 +3,13 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
-use cluster_tests::{Cluster, acknowledged_after, eventually, produce_raw, raw_key};
+use cluster_tests::{Cluster, acknowledged_after, eventually, metric, produce_raw, raw_key, ready};
 use quorate_proto::v1::Acks;
 use quorate_proto::v1::list_offsets_request::{Earliest, Latest, Position};
-use quorate_types::{ErrorCode, NodeId, PartitionId};
+use quorate_types::{Endpoint, ErrorCode, NodeId, PartitionId};
 use quorate_workload::SentRecord;
 use tokio::time::Instant;
 
@@ -42,6 +43,38 @@ async fn is_told_why(cluster: &Cluster) {
         "{:?}",
         asked.elapsed()
     );
+}
+
+/// The metrics and the readiness of the last node agree with `cluster status`.
+async fn monitoring_shows_the_outage(survivor: &Endpoint) {
+    let status = eventually("the status to show two missing nodes", || async {
+        let output = Command::new(BINARY)
+            .args(["cluster", "status", "--output", "json", "--bootstrap"])
+            .arg(survivor.to_string())
+            .output()
+            .unwrap();
+        let status: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        let is_reported = output.status.code() == Some(1) && status["active_brokers"] == 1;
+        is_reported
+            .then(|| status.clone())
+            .ok_or(status.to_string())
+    })
+    .await;
+
+    let offline = status["offline_partitions"].as_u64().unwrap();
+    let refusing = status["under_min_isr_partitions"].as_u64().unwrap();
+    assert!(offline > 0 && refusing > 0, "{status}");
+    for (name, expected) in [
+        ("quorate_partitions_offline", offline),
+        ("quorate_partitions_under_min_isr", refusing),
+        ("quorate_partitions_under_replicated", refusing),
+        ("quorate_raft_leader_known", 0),
+        ("quorate_controller_active", 0),
+        ("quorate_ready", 0),
+    ] {
+        assert_eq!(metric(survivor, name).await.unwrap(), expected, "{name}");
+    }
+    assert!(!ready(survivor).await.unwrap());
 }
 
 /// A consumer can start to read where the leader is up, and the description names no dead leader.
@@ -109,6 +142,7 @@ async fn without_a_quorum_nothing_is_acknowledged_and_with_one_it_goes_on() {
     }
     assert!(!writer.all_acknowledged_after(killed + Duration::from_millis(100)));
     is_told_why(&cluster).await;
+    monitoring_shows_the_outage(&address).await;
     can_be_read(&cluster, node).await;
     let back = Instant::now();
     cluster.processes.start_node(dead[0]).unwrap();
@@ -133,4 +167,22 @@ async fn without_a_quorum_nothing_is_acknowledged_and_with_one_it_goes_on() {
     let ended = cluster.processes.wait_down(node, TO_STOP).await.unwrap();
     assert!(ended.is_some_and(|status| status.success()), "{ended:?}");
     println!("the last node stopped in {} ms", told.elapsed().as_millis());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_controller_whose_followers_are_frozen_reports_the_outage() {
+    let mut cluster = Cluster::start(Path::new(BINARY)).await;
+    let writer = cluster.write_to(TOPIC).await;
+    acknowledged_after(&writer, Instant::now(), "every partition to be written").await;
+    writer.finish().await.unwrap();
+    let controller = cluster.controller().await;
+    let nodes = cluster.processes.node_ids();
+    let position = nodes.iter().position(|node| *node == controller).unwrap();
+    let address = cluster.processes.addresses()[position].clone();
+
+    // At once: otherwise the controller could fence the first one with the vote of the second.
+    for node in nodes.into_iter().filter(|node| *node != controller) {
+        cluster.processes.pause(node).unwrap();
+    }
+    monitoring_shows_the_outage(&address).await;
 }

@@ -7,7 +7,6 @@ pub const LONG: &[(&str, usize, &str)] = &[
     ("cluster-tests/src/sim/run.rs handle", 198, "an arm for each event"),
     ("src/broker/broker/start.rs start", 145, "puts the broker together, in order"),
     ("src/broker/lifecycle.rs send_heartbeats", 105, "one select loop"),
-    ("src/node/gauges.rs partitions", 104, "a list of metrics"),
     ("src/rpc/subscribe/call/task.rs serve", 101, "one select loop"),
 ];
 
