@@ -14,12 +14,12 @@ use quorate_config::TopicSettings;
 use quorate_gateway::{NewTopic, TopicKey};
 use quorate_metadata::Topic;
 use quorate_record::RecordHeader;
-use quorate_types::words::sentence;
 use quorate_types::{ErrorCode, GroupId, PartitionId, ProducerEpoch, ProducerId, TransactionKey};
 
 use crate::address::{PageAddress, segment};
 use crate::console::Console;
 use crate::form::{Form, Refused};
+use crate::format::error_sentence;
 use crate::layout::{Page, Regions, Tab, document, heading};
 use crate::pages::{forms, is_unclean};
 
@@ -67,7 +67,7 @@ async fn create_topic(console: &Console, form: &PageAddress) -> Result<String, R
             ErrorCode::InvalidReplicationFactor => Some("replicas"),
             _ => None,
         },
-        why: error.message,
+        why: error_sentence(error.code, &error.message),
     })?;
     Ok(path)
 }
@@ -99,7 +99,7 @@ async fn produce(console: &Console, form: &PageAddress) -> Result<String, Refuse
             .caller()
             .topics()
             .known_partition(topic.clone(), partition);
-        found.map_err(|error| Refused::at("partition", error.message))?;
+        found.map_err(|error| Refused::from(error).at_field("partition"))?;
     }
     let record = ProducerRecord {
         key,
@@ -136,7 +136,7 @@ async fn alter_topic(console: &Console, form: &PageAddress) -> Result<String, Re
     let altered = topics.alter(topic.name.as_str(), set, Vec::new(), false);
     altered
         .await
-        .map_err(|error| Refused::at("to", error.message))?;
+        .map_err(|error| Refused::from(error).at_field("to"))?;
     Ok(topic_path(topic.name.as_str()) + "/settings")
 }
 
@@ -150,7 +150,7 @@ async fn add_partitions(console: &Console, form: &PageAddress) -> Result<String,
     let added = topics.add_partitions(topic.name.as_str(), count, Vec::new(), false);
     added
         .await
-        .map_err(|error| Refused::at("to", error.message))?;
+        .map_err(|error| Refused::from(error).at_field("to"))?;
     Ok(topic_path(topic.name.as_str()))
 }
 
@@ -201,9 +201,9 @@ async fn abort_transaction(console: &Console, form: &PageAddress) -> Result<(), 
         .await?)
 }
 
-/// A page that says why something was not done.
+/// A page that says why something was not done. `why` is a complete sentence.
 pub(crate) fn refusal(console: &Console, why: &str, back: &str) -> Response {
-    let below = html! { (sentence(why)) " " a href=(back) { "Back" } };
+    let below = html! { (why) " " a href=(back) { "Back" } };
     let body = heading(&html! { "That did not work" }, &below, None);
     let page = Page {
         tab: None,

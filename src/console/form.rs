@@ -6,12 +6,14 @@ use quorate_types::RequestError;
 use quorate_types::words::sentence;
 
 use crate::address::PageAddress;
+use crate::format::error_sentence;
 
 /// Why a change was not carried out.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Refused {
     /// The field that is wrong; `None` if the reason lies elsewhere.
     pub(crate) field: Option<&'static str>,
+    /// A complete sentence.
     pub(crate) why: String,
 }
 
@@ -19,7 +21,15 @@ impl Refused {
     pub(crate) fn at(field: &'static str, why: impl Into<String>) -> Self {
         Self {
             field: Some(field),
-            why: why.into(),
+            why: sentence(&why.into()),
+        }
+    }
+
+    /// The same refusal, shown at a field.
+    pub(crate) fn at_field(self, field: &'static str) -> Self {
+        Self {
+            field: Some(field),
+            ..self
         }
     }
 }
@@ -28,7 +38,7 @@ impl From<RequestError> for Refused {
     fn from(error: RequestError) -> Self {
         Self {
             field: None,
-            why: error.message,
+            why: error_sentence(error.code, &error.message),
         }
     }
 }
@@ -36,8 +46,8 @@ impl From<RequestError> for Refused {
 impl From<ClientError> for Refused {
     fn from(error: ClientError) -> Self {
         let why = match error {
-            ClientError::Refused(refusal) => refusal.message,
-            other => other.to_string(),
+            ClientError::Refused(refusal) => error_sentence(refusal.code, &refusal.message),
+            other => sentence(&other.to_string()),
         };
         Self { field: None, why }
     }
@@ -47,7 +57,7 @@ impl From<&str> for Refused {
     fn from(why: &str) -> Self {
         Self {
             field: None,
-            why: why.to_owned(),
+            why: sentence(why),
         }
     }
 }
@@ -97,7 +107,7 @@ impl Form {
         html! {
             label {
                 (label) (input)
-                @if let Some(refused) = here { span.bad role="alert" { (sentence(&refused.why)) } }
+                @if let Some(refused) = here { span.bad role="alert" { (refused.why) } }
             }
         }
     }
@@ -106,13 +116,25 @@ impl Form {
     pub(crate) fn problem(&self) -> Markup {
         let problem = self.refused.as_ref();
         let whole = problem.filter(|refused| refused.field.is_none());
-        html! { @if let Some(refused) = whole { p.bad role="alert" { (sentence(&refused.why)) } } }
+        html! { @if let Some(refused) = whole { p.bad role="alert" { (refused.why) } } }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_denial_keeps_the_name_of_the_user() {
+        let code = quorate_types::ErrorCode::TopicAuthorizationFailed;
+        let denial = RequestError::new(code, "alice may not write to topic orders");
+        let form = Form::refused(PageAddress::default(), denial.into());
+        let shown = form.problem().into_string();
+        assert!(
+            shown.contains("alice may not write to topic orders."),
+            "{shown}"
+        );
+    }
 
     #[test]
     fn a_refused_form_keeps_what_was_typed() {

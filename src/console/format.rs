@@ -4,8 +4,23 @@ use std::time::Duration;
 
 use chrono::{DateTime, SecondsFormat, Utc};
 use maud::{Markup, html};
-use quorate_types::words::{duration, grouped};
-use quorate_types::{ByteSize, Timestamp};
+use quorate_types::words::{duration, grouped, sentence};
+use quorate_types::{ByteSize, ErrorCode, Timestamp};
+
+/// The message of an error as a sentence. A denial begins with the user's name, which must not be capitalized.
+pub(crate) fn error_sentence(code: ErrorCode, message: &str) -> String {
+    use ErrorCode::{
+        ClusterAuthorizationFailed, GroupAuthorizationFailed, TopicAuthorizationFailed,
+        TransactionalIdAuthorizationFailed,
+    };
+    match code {
+        ClusterAuthorizationFailed
+        | GroupAuthorizationFailed
+        | TopicAuthorizationFailed
+        | TransactionalIdAuthorizationFailed => format!("{message}."),
+        _ => sentence(message),
+    }
+}
 
 /// Bytes with three digits: `248 GB`, `5.91 TB`.
 pub(crate) fn size(bytes: u64) -> String {

@@ -1,7 +1,7 @@
 //! Explains the state of a partition: in one sentence, and with what would change it.
 
 use quorate_metadata::{BrokerState, MetadataImage, Registration, Topic};
-use quorate_types::words::{counted, node_list, nodes, plain};
+use quorate_types::words::{counted, node_list, nodes};
 use quorate_types::{NodeId, PartitionId, TopicPartition};
 
 use crate::counts::is_up;
@@ -68,13 +68,7 @@ fn summary(registration: &Registration) -> String {
     };
     let target: Vec<_> = registration.target().collect();
     let moving = registration.moving.as_ref();
-    let moves = moving.map(|it| {
-        plain(&format!(
-            "; it moves to {} ({})",
-            node_list(&target),
-            it.reason
-        ))
-    });
+    let moves = moving.map(|it| format!("; it moves to {} ({})", node_list(&target), it.reason));
     format!(
         "is led by node {leader} at epoch {epoch}; {rest}{}",
         moves.unwrap_or_default()

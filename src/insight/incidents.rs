@@ -11,7 +11,7 @@ use std::time::Duration;
 use quorate_metadata::{
     BrokerChange, BrokerMark, ClusterEvent, DiskState, EventKind, EventSubject, MoveReason,
 };
-use quorate_types::words::{counted, duration, nodes, plain, sentence};
+use quorate_types::words::{counted, duration, nodes, sentence};
 use quorate_types::{GroupId, NodeId, RaftIndex, Timestamp, TopicName};
 
 /// Incidents that are kept.
@@ -131,7 +131,7 @@ fn fallback(kind: IncidentKind, subject: &Subject) -> String {
     match (kind, subject) {
         (IncidentKind::Returned, Subject::Node(node)) => format!("Node {node} caught up"),
         (IncidentKind::FellBehind, Subject::Node(node)) => format!("Node {node} fell behind"),
-        (IncidentKind::Move(reason), _) => plain(&format!("Partitions move ({reason})")),
+        (IncidentKind::Move(reason), _) => format!("Partitions move ({reason})"),
         (_, Subject::Node(node)) => format!("Node {node} gave up partitions"),
         (_, Subject::Topic(topic)) => format!("The leaders of {topic} changed"),
         (_, Subject::Group(group)) => format!("Group {group} changed"),
@@ -238,7 +238,7 @@ impl Incident {
                 }
                 // Its cause says only that it was the first time.
                 EventKind::BrokerRegistered(_) if event.broker_change.is_none() => String::new(),
-                _ => sentence(&plain(&event.cause)),
+                _ => sentence(&event.cause),
             };
         }
     }
@@ -411,6 +411,21 @@ mod tests {
             broker_change: Some(by),
             ..event(index, seconds, subject, kind)
         }
+    }
+
+    #[test]
+    fn names_in_a_cause_are_shown_as_they_are() {
+        let topic = TopicName::new("broker-logs").unwrap();
+        let subject = EventSubject::Topic(TopicId::from_bytes([1; 16]), topic);
+        let mut incidents = Incidents::default();
+        incidents.add(&ClusterEvent {
+            cause: "on request of broker-admin".to_owned(),
+            ..event(7, 100, subject, EventKind::TopicDeleted)
+        });
+
+        let incident = incidents.newest_first().next().unwrap();
+        assert_eq!(incident.what, "Topic broker-logs was deleted");
+        assert_eq!(incident.why, "On request of broker-admin.");
     }
 
     #[test]

@@ -8,7 +8,7 @@ use quorate_balance::{Loads, Outage, Pause, obstacles};
 use quorate_config::BalanceMode;
 use quorate_controller::gather_loads;
 use quorate_metadata::{BrokerMark, DiskState, MetadataImage, MoveReason, Registration};
-use quorate_types::words::{counted, grouped, plain};
+use quorate_types::words::{counted, grouped};
 use quorate_types::{ByteSize, NodeId, PartitionId, Timestamp, TopicName, TopicPartition};
 use tokio::time::Instant;
 
@@ -65,11 +65,11 @@ impl Moves {
         let lines = by_reason.iter().map(|(reason, moves)| {
             let count = counted(moves.0.len() as u64, "partition moves", "partitions move");
             let (copied, all) = moves.bytes();
-            plain(&format!(
+            format!(
                 "{count} ({reason}): {} of {} copied",
                 ByteSize(copied),
                 ByteSize(all)
-            ))
+            )
         });
         lines.collect()
     }

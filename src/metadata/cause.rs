@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use quorate_types::NodeId;
+use quorate_types::words::nodes;
 use serde::{Deserialize, Serialize};
 
 use crate::moves::MoveReason;
@@ -161,14 +162,8 @@ pub(crate) fn damage(found: &str) -> Cause {
     }
 }
 
-fn brokers(nodes: &[NodeId]) -> String {
-    let names: Vec<String> = nodes.iter().map(NodeId::to_string).collect();
-    match names.split_last() {
-        Some((last, rest)) if !rest.is_empty() => {
-            format!("brokers {} and {last}", rest.join(", "))
-        }
-        _ => format!("broker {}", names.concat()),
-    }
+fn listed(replicas: &[NodeId]) -> String {
+    nodes(replicas.iter().copied(), "and")
 }
 
 impl fmt::Display for Cause {
@@ -185,7 +180,7 @@ impl fmt::Display for Cause {
                 other_directory,
             } => {
                 let before = if *clean { "after" } else { "without" };
-                write!(f, "broker {node} started again {before} a clean shutdown")?;
+                write!(f, "node {node} started again {before} a clean shutdown")?;
                 if *booted {
                     f.write_str(", its machine was booted")?;
                 }
@@ -196,11 +191,11 @@ impl fmt::Display for Cause {
             }
             Reason::CacheLost { node } => write!(
                 f,
-                "the machine of broker {node} was booted without a clean shutdown: what was not \
+                "the machine of node {node} was booted without a clean shutdown: what was not \
                  synced is lost"
             ),
             Reason::Damaged { node, found } => {
-                write!(f, "the replica of broker {node} is damaged")?;
+                write!(f, "the replica of node {node} is damaged")?;
                 match &**found {
                     "" => Ok(()),
                     found => write!(f, ": {found}"),
@@ -208,41 +203,41 @@ impl fmt::Display for Cause {
             }
             Reason::Ready => f.write_str("ready and reachable"),
             Reason::Back { node } => {
-                write!(f, "broker {node} is back, with all that was acknowledged")
+                write!(f, "node {node} is back, with all that was acknowledged")
             }
             Reason::Again { node } => write!(
                 f,
-                "broker {node} was in sync when its disk failed, and can go on"
+                "node {node} was in sync when its disk failed, and can go on"
             ),
             Reason::Unsure { node } => write!(
                 f,
-                "broker {node} is back, and no replica is left that is sure to hold all that was \
+                "node {node} is back, and no replica is left that is sure to hold all that was \
                  acknowledged"
             ),
-            Reason::Fenced { node, why } => write!(f, "broker {node} was fenced: {why}"),
+            Reason::Fenced { node, why } => write!(f, "node {node} was fenced: {why}"),
             Reason::Stopping { node } => {
-                write!(f, "broker {node} is shutting down: it was asked to stop")
+                write!(f, "node {node} is shutting down: it was asked to stop")
             }
             Reason::Followed { joined, left } => match (&joined[..], &left[..]) {
                 ([], []) => f.write_str("requested by its leader"),
-                (_, []) => write!(f, "{} caught up", brokers(joined)),
-                ([], _) => write!(f, "{} fell behind", brokers(left)),
+                (_, []) => write!(f, "{} caught up", listed(joined)),
+                ([], _) => write!(f, "{} fell behind", listed(left)),
                 _ => write!(
                     f,
                     "{} caught up, {} fell behind",
-                    brokers(joined),
-                    brokers(left)
+                    listed(joined),
+                    listed(left)
                 ),
             },
             Reason::Resigned { node } => {
-                write!(f, "broker {node} resigned: a disk or network problem")
+                write!(f, "node {node} resigned: a disk or network problem")
             }
-            Reason::FullDisk { node } => write!(f, "the disk of broker {node} is full"),
+            Reason::FullDisk { node } => write!(f, "the disk of node {node} is full"),
             Reason::Preferred { node } => {
-                write!(f, "broker {node}, the preferred leader, is in sync again")
+                write!(f, "node {node}, the preferred leader, is in sync again")
             }
             Reason::Altered => f.write_str("the topic's settings changed"),
-            Reason::Told { node } => write!(f, "reported by broker {node}"),
+            Reason::Told { node } => write!(f, "reported by node {node}"),
             Reason::Words(text) => f.write_str(text),
             Reason::Move(reason) => reason.fmt(f),
         }

@@ -37,7 +37,7 @@ impl fmt::Display for EventSubject {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Cluster => f.write_str("the cluster"),
-            Self::Broker(node) => write!(f, "broker {node}"),
+            Self::Broker(node) => write!(f, "node {node}"),
             Self::Topic(_, topic) => write!(f, "topic {topic}"),
             Self::Partition(id, topic) => write!(f, "{topic}-{}", id.partition),
         }
@@ -108,11 +108,11 @@ event_kinds! { subject;
     /// A partition has a new leader, or the same one at a new leader epoch.
     #[serde(rename = "led")]
     LeaderElected(leader: NodeId, epoch: LeaderEpoch, isr: Box<[NodeId]>) = "leader-elected",
-        "{subject}: broker {leader} leads at epoch {epoch}, isr {}", listed(isr);
+        "{subject}: node {leader} leads at epoch {epoch}, in sync: {}", listed(isr);
     /// A partition has a new leader that may lack acknowledged records (R7).
     #[serde(rename = "unclean-led")]
     UncleanLeaderElected(leader: NodeId, epoch: LeaderEpoch) = "unclean-leader-elected",
-        "{subject}: broker {leader} leads at epoch {epoch} by an unclean election: acknowledged records may be lost";
+        "{subject}: node {leader} leads at epoch {epoch} by an unclean election: acknowledged records may be lost";
     /// The unclean election at `epoch` has lost some or all records from `from` to before `to`.
     #[serde(rename = "lost")]
     DataLost(epoch: LeaderEpoch, from: Offset, to: Offset) = "data-lost",
@@ -121,11 +121,11 @@ event_kinds! { subject;
     /// A partition has no leader.
     #[serde(rename = "offline")]
     PartitionOffline(epoch: LeaderEpoch, isr: Box<[NodeId]>) = "partition-offline",
-        "{subject}: no leader at epoch {epoch}, isr {}", listed(isr);
+        "{subject}: no leader at epoch {epoch}, in sync: {}", listed(isr);
     /// The in-sync replicas changed under the same leader.
     #[serde(rename = "isr")]
     IsrChanged(leader: Option<NodeId>, epoch: LeaderEpoch, isr: Box<[NodeId]>) = "isr-changed",
-        "{subject}: isr {}", listed(isr);
+        "{subject}: in sync: {}", listed(isr);
     /// The feature level has risen. From now on commands may have new effects.
     FeatureLevelRaised(level: u32) = "feature-level-raised", "feature level {level}";
     /// A user, a right or the mode of security has changed.
@@ -140,7 +140,7 @@ event_kinds! { subject;
     TopicDeleted = "topic-deleted", "{subject} deleted";
     /// A replica's disk failed or lost data.
     #[serde(rename = "damaged")]
-    ReplicaDamaged(node: NodeId) = "replica-damaged", "{subject}: the replica of broker {node} is damaged";
+    ReplicaDamaged(node: NodeId) = "replica-damaged", "{subject}: the replica of node {node} is damaged";
     /// The space that records have left on a broker's disk has changed.
     #[serde(rename = "disk")]
     DiskStateChanged(state: DiskState) = disk_change(*state).0, "the disk of {subject} {}", disk_change(*state).1;

@@ -34,8 +34,8 @@ fn events_name_their_causes() {
         history(&cluster.image),
         [
             "topic t created with 3 partitions (on request)",
-            "t-0: broker 1 leads at epoch 0, isr 1,2,3 (the topic was created)",
-            "t-0: broker 2 leads at epoch 1, isr 2,3 (broker 1 was fenced: no heartbeat for 3012 ms)",
+            "t-0: node 1 leads at epoch 0, in sync: 1,2,3 (the topic was created)",
+            "t-0: node 2 leads at epoch 1, in sync: 2,3 (node 1 was fenced: no heartbeat for 3012 ms)",
         ]
     );
     // Node 2 restarts after a clean shutdown, node 3 without one.
@@ -44,27 +44,27 @@ fn events_name_their_causes() {
     cluster.run(Command::RegisterBroker(again));
     assert_eq!(
         last(&cluster),
-        "t-0: broker 3 leads at epoch 2, isr 3 (broker 2 started again after a clean shutdown)"
+        "t-0: node 3 leads at epoch 2, in sync: 3 (node 2 started again after a clean shutdown)"
     );
     cluster.run(Command::RegisterBroker(register(3, 2, 3, 8)));
     assert_eq!(
         last(&cluster),
-        "t-0: no leader at epoch 3, isr 3 (broker 3 started again without a clean shutdown, its \
+        "t-0: no leader at epoch 3, in sync: 3 (node 3 started again without a clean shutdown, its \
          machine was booted)"
     );
     cluster.unfence(3);
     assert_eq!(
         last(&cluster),
-        "t-0: broker 3 leads at epoch 4, isr 3 (broker 3 is back, with all that was acknowledged)"
+        "t-0: node 3 leads at epoch 4, in sync: 3 (node 3 is back, with all that was acknowledged)"
     );
     cluster.unfence(2);
     cluster.alter(&[2, 3]);
-    assert_eq!(last(&cluster), "t-0: isr 2,3 (broker 2 caught up)");
+    assert_eq!(last(&cluster), "t-0: in sync: 2,3 (node 2 caught up)");
     cluster.run(Command::ElectPreferredLeaders {
         partitions: vec![P0],
     });
     cluster.alter(&[3]);
-    assert_eq!(last(&cluster), "t-0: isr 3 (broker 2 fell behind)");
+    assert_eq!(last(&cluster), "t-0: in sync: 3 (node 2 fell behind)");
     let events = cluster.image.broker_history(node(3));
     let brokers: Vec<_> = events.iter().map(|event| event.cause.as_str()).collect();
     assert_eq!(
@@ -72,7 +72,7 @@ fn events_name_their_causes() {
         [
             "its first start",
             "ready and reachable",
-            "broker 3 started again without a clean shutdown, its machine was booted",
+            "node 3 started again without a clean shutdown, its machine was booted",
             "ready and reachable"
         ]
     );
@@ -93,8 +93,8 @@ fn damage_events_say_what_was_found() {
     assert_eq!(
         history[history.len() - 2..],
         [
-            "t-0: the replica of broker 1 is damaged (a checksum does not fit)",
-            "t-0: broker 2 leads at epoch 1, isr 2,3 (the replica of broker 1 is damaged: a \
+            "t-0: the replica of node 1 is damaged (a checksum does not fit)",
+            "t-0: node 2 leads at epoch 1, in sync: 2,3 (the replica of node 1 is damaged: a \
              checksum does not fit)",
         ]
     );

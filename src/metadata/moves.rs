@@ -39,10 +39,10 @@ impl fmt::Display for MoveReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Asked => f.write_str("on request"),
-            Self::Drain(node) => write!(f, "broker {node} drains"),
-            Self::Replace(node) => write!(f, "broker {node} is down for good"),
+            Self::Drain(node) => write!(f, "node {node} drains"),
+            Self::Replace(node) => write!(f, "node {node} is down for good"),
             Self::Racks => f.write_str("two replicas share a rack"),
-            Self::Disk(node) => write!(f, "the disk of broker {node} is almost full"),
+            Self::Disk(node) => write!(f, "the disk of node {node} is almost full"),
             Self::Balance => f.write_str("to balance the load"),
             Self::Cancelled => f.write_str("the move is no longer needed or possible"),
         }

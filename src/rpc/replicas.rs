@@ -5,7 +5,6 @@ use quorate_insight::{Drain, MoveProgress};
 use quorate_metadata::{BrokerMark, MetadataImage, ReplicaChange};
 use quorate_proto::v1;
 use quorate_proto::v1::replicas_server::Replicas;
-use quorate_types::words::plain;
 use quorate_types::{ErrorCode, NodeId, RequestError};
 use tonic::{Request, Response, Status};
 
@@ -46,7 +45,7 @@ fn partition_move(progress: MoveProgress) -> v1::PartitionMove {
         partition: progress.partition.to_signed(),
         before: nodes(&progress.before),
         target: nodes(&progress.target),
-        reason: plain(&progress.reason.to_string()),
+        reason: progress.reason.to_string(),
         since_ms: progress.since.millis(),
         bytes: progress.bytes,
         copied_bytes: progress.copied_bytes,

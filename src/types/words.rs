@@ -24,7 +24,7 @@ pub fn grouped(number: u64) -> String {
 }
 
 /// A whole sentence: with a full stop, and with a capital letter unless it begins with a name such as `retention.ms`.
-/// Empty if the text is.
+/// Empty if the text is. A text must not begin with a name that a user has chosen, which this would change.
 pub fn sentence(text: &str) -> String {
     let mut chars = text.chars();
     let Some(first) = chars.next() else {
@@ -32,16 +32,10 @@ pub fn sentence(text: &str) -> String {
     };
     let end = if text.ends_with('.') { "" } else { "." };
     let (word, _) = text.split_once(' ').unwrap_or((text, ""));
-    if word.trim_end_matches('.').contains(['.', '-', '=']) {
+    if word.trim_end_matches('.').contains(['.', '-', '_', '=']) {
         return format!("{text}{end}");
     }
     format!("{}{}{end}", first.to_uppercase(), chars.as_str())
-}
-
-/// A text of the metadata log as people speak: its brokers are nodes, and its ISR is what is in sync.
-pub fn plain(text: &str) -> String {
-    text.replace("broker", "node")
-        .replace(" isr ", " in sync: ")
 }
 
 /// `node 1`, `nodes 1 and 2`, `nodes 1, 2 and 3`; with `and` for the last word before the end.
@@ -122,15 +116,11 @@ mod tests {
         for name_first in [
             "retention.ms=5.",
             "max-groups: unknown.",
-            "orders-0: isr 1.",
+            "orders-0: in sync: 1.",
         ] {
             assert_eq!(sentence(name_first), name_first);
         }
         assert_eq!(sentence("refused."), "Refused.");
-        assert_eq!(
-            plain("t-0: isr 3 (broker 2 fell behind)"),
-            "t-0: in sync: 3 (node 2 fell behind)"
-        );
         let list = |numbers: &[u32]| nodes(numbers.iter().map(|node| NodeId::new(*node)), "or");
         assert_eq!(list(&[2]), "node 2");
         assert_eq!(list(&[1, 2, 3]), "nodes 1, 2 or 3");

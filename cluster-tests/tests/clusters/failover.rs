@@ -84,7 +84,7 @@ async fn acknowledged_records_survive_the_kill_of_any_node_and_of_all() {
     goes_on(&writer, "the kill of a leader").await;
     let told = why(&cluster, "text");
     println!("{told}");
-    let fenced = format!("broker {leader} was fenced: ");
+    let fenced = format!("node {leader} was fenced: ");
     let line = told.lines().find(|line| line.contains(&fenced));
     let election = line.unwrap_or_else(|| panic!("no election says why: {told}"));
     assert!(election.contains("leads at epoch"), "{election}");

@@ -3,7 +3,7 @@
 use maud::{Markup, html};
 use quorate_insight::Incident;
 use quorate_types::RaftIndex;
-use quorate_types::words::{counted, plain, sentence};
+use quorate_types::words::{counted, sentence};
 
 use super::parts::{short, subject_link};
 use crate::address::PageAddress;
@@ -87,7 +87,7 @@ fn events(console: &Console, incident: &Incident) -> Markup {
     html! {
         ul {
             @for event in events.iter().take(MAX_EVENTS) {
-                li { (time(event.time)) " " (sentence(&plain(&event.to_string()))) }
+                li { (time(event.time)) " " (sentence(&event.to_string())) }
             }
             @if events.len() > MAX_EVENTS { li.q { "and " (events.len() - MAX_EVENTS) " more" } }
             @if events.is_empty() { li.q { "This node no longer has them." } }

@@ -10,7 +10,7 @@ use maud::{Markup, html};
 use quorate_config::ConsoleMode;
 use quorate_metadata::{BrokerChange, EventKind, MetadataImage, Registration};
 use quorate_quorum::MissingNodes;
-use quorate_types::words::{counted, grouped, plain, sentence};
+use quorate_types::words::{counted, grouped, sentence};
 use quorate_types::{NodeId, PartitionId, Timestamp, TopicName, TopicPartition};
 use quorate_workload::{Fault, ProbeReport, ProbedFault};
 
@@ -344,7 +344,7 @@ impl View<'_> {
                 li { span.m { "0 ms" } span { (fault_in_words(fault)) "." (led) } }
                 @if let Some(event) = fenced {
                     li { span.m { "+" (ms(after(event.time))) } span {
-                        "The controller fences it. " (sentence(&plain(&event.cause)))
+                        "The controller fences it. " (sentence(&event.cause))
                     } }
                 }
                 @if fault.is_over && !stayed.is_empty() {

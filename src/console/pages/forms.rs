@@ -6,7 +6,7 @@ mod settings;
 use maud::{Markup, html};
 use quorate_gateway::TopicKey;
 use quorate_metadata::{MetadataImage, Topic};
-use quorate_types::words::{counted, sentence};
+use quorate_types::words::counted;
 use quorate_types::{GroupId, PartitionId};
 
 use super::messages::record;
@@ -15,6 +15,7 @@ use super::{Missing, check_right};
 use crate::address::{PageAddress, segment};
 use crate::console::Console;
 use crate::form::Form;
+use crate::format::error_sentence;
 use crate::layout::{Page, Regions, Tab, cut, heading};
 
 pub(crate) use self::settings::is_unclean;
@@ -87,7 +88,7 @@ fn of_topic(topic: &Topic) -> Markup {
 
 fn find(console: &Console, name: &str) -> Result<Topic, Missing> {
     let topic = console.caller().topics().known(TopicKey::Name(name));
-    topic.map_err(|error| Missing(sentence(&error.message)))
+    topic.map_err(|error| Missing(error_sentence(error.code, &error.message)))
 }
 
 /// The field in which people type a name before they delete something.

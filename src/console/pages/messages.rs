@@ -21,7 +21,7 @@ use super::topic_frame::{TopicTab, frame};
 use super::{Missing, Visit};
 use crate::address::{PageAddress, segment};
 use crate::console::Console;
-use crate::format::time;
+use crate::format::{error_sentence, time};
 use crate::layout::{Page, Regions, Tab};
 use crate::search::{From, Progress, Wanted};
 
@@ -82,7 +82,7 @@ pub(crate) async fn page(
 ) -> Result<Page, Missing> {
     let readable = console.caller().topics().to(Operation::Read);
     let known = readable.known(TopicKey::Name(name));
-    let topic = known.map_err(|error| Missing(sentence(&error.message)))?;
+    let topic = known.map_err(|error| Missing(error_sentence(error.code, &error.message)))?;
     let wanted = wanted(&topic, address);
     let parsed = Filter::parse(&wanted.filter);
     let columns = parsed

@@ -3,7 +3,7 @@
 use maud::{Markup, html};
 use quorate_insight::Drain;
 use quorate_metadata::MetadataImage;
-use quorate_types::words::{grouped, node_list, plain, sentence};
+use quorate_types::words::{grouped, node_list, sentence};
 
 use crate::console::Console;
 use crate::format::{since, size};
@@ -26,7 +26,7 @@ pub(super) async fn panel(console: &Console, image: &MetadataImage, rows: usize)
                 td.n { (size(progress.copied_bytes)) " " span.q { "of " (size(progress.bytes)) } }
                 td.n { (since(progress.since)) }
                 td {
-                    (plain(&progress.reason.to_string()))
+                    (progress.reason)
                     @if let Some(why) = &progress.waits { " " span.q { "waits: " (why) } }
                 }
             } } }

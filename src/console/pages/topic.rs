@@ -10,7 +10,7 @@ use quorate_config::{TopicSettings, TopicValue};
 use quorate_gateway::TopicKey;
 use quorate_insight::{Explanation, Insight};
 use quorate_metadata::{ClusterEvent, MetadataImage, Registration, Topic};
-use quorate_types::words::{counted, duration, grouped, plain, sentence};
+use quorate_types::words::{counted, duration, grouped, sentence};
 use quorate_types::{NodeId, Offset, PartitionId, TopicPartition};
 
 use super::Missing;
@@ -18,7 +18,7 @@ use super::readers::{self, Reader, readers};
 use super::topic_frame::{TopicTab, frame};
 use crate::address::{PageAddress, segment};
 use crate::console::Console;
-use crate::format::{size, time};
+use crate::format::{error_sentence, size, time};
 use crate::layout::{Page, Regions, Tab, replica_legend, replica_on};
 
 /// Partitions that are shown one by one (console U4).
@@ -107,7 +107,7 @@ pub(crate) async fn page(
 ) -> Result<Page, Missing> {
     let caller = console.caller();
     let found = caller.topics().known(TopicKey::Name(name));
-    let topic = found.map_err(|error| Missing(sentence(&error.message)))?;
+    let topic = found.map_err(|error| Missing(error_sentence(error.code, &error.message)))?;
     let image = caller.metadata();
     let numbers = choose(&image, &topic);
     let logs = caller.logs().describe_logs(&topic, &numbers).await;
@@ -255,7 +255,7 @@ impl TopicView<'_> {
         let from = history.len().saturating_sub(MAX_EVENTS);
         let place = format!("{}-{}: ", self.topic.name, row.number);
         let text = |event: &ClusterEvent| {
-            let text = plain(&event.to_string());
+            let text = event.to_string();
             sentence(text.strip_prefix(&place).unwrap_or(&text))
         };
         let last = history.len().saturating_sub(1);
@@ -273,7 +273,7 @@ impl TopicView<'_> {
                     li.now[at == last] {
                         (time(event.time))
                         span { (text(event)) }
-                        span.q { (plain(&event.cause)) }
+                        span.q { (event.cause) }
                     }
                 }
                 @for advice in explanation.iter().flat_map(|known| &known.advice) {

@@ -6,6 +6,7 @@ use axum::body::Bytes;
 use axum::extract::{Extension, Path};
 use axum::response::{IntoResponse, Redirect, Response};
 use quorate_auth::{Operation, Resource};
+use quorate_types::words::sentence;
 use quorate_types::{NodeId, TopicName};
 use tokio::time::sleep;
 
@@ -83,6 +84,6 @@ pub(crate) async fn act(
     let form = PageAddress::parse(&format!("?{}", String::from_utf8_lossy(&body)));
     match carry_out(&console, &action, &form).await {
         Ok(next) => Redirect::to(&next).into_response(),
-        Err(why) => refusal(&console, &why, PAGE),
+        Err(why) => refusal(&console, &sentence(&why), PAGE),
     }
 }

@@ -15,12 +15,12 @@ use quorate_auth::Operation;
 use quorate_gateway::TopicKey;
 use quorate_metadata::Topic;
 use quorate_record::record_as_json;
-use quorate_types::words::sentence;
 use quorate_types::{Offset, PartitionId};
 
 use super::wanted::wanted;
 use crate::address::PageAddress;
 use crate::console::Console;
+use crate::format::error_sentence;
 use crate::records::{pick, read_batch};
 
 /// Places of records that are left to read, by partition and offset.
@@ -78,7 +78,12 @@ pub(crate) async fn download(Extension(console): Extension<Console>, uri: Uri) -
         .known(TopicKey::Name(name))
     {
         Ok(topic) => topic,
-        Err(error) => return refuse(StatusCode::NOT_FOUND, &sentence(&error.message)),
+        Err(error) => {
+            return refuse(
+                StatusCode::NOT_FOUND,
+                &error_sentence(error.code, &error.message),
+            );
+        }
     };
     let Some(mut places) = console.searches().places(&wanted(&topic, &address)) else {
         return refuse(
