@@ -8,6 +8,7 @@ mod acl;
 mod acls;
 mod change;
 mod cookie;
+mod der;
 mod guesses;
 mod login;
 mod network;
@@ -20,12 +21,14 @@ mod secret;
 mod security;
 #[cfg(test)]
 mod security_tests;
+mod subject;
 mod token;
 
 pub use acl::{Acl, Operation, Pattern, Permission, Resource, ResourceType};
 pub use acls::Acls;
 pub use change::{SecurityChange, UserChange};
 pub use cookie::COOKIE_LIFETIME;
+pub use der::DerElement;
 pub use guesses::Guesses;
 pub use login::{CertificateRole, Fingerprint, Login, LoginMethod};
 pub use network::{Hosts, is_nearby, network_of};
@@ -36,4 +39,5 @@ pub use scram::{ScramKeys, ScramMechanism, draw_password};
 pub use scram_exchange::{ScramChallenge, ScramRequest};
 pub use secret::Secret;
 pub use security::{Denial, Mode, Policy, Security, User};
+pub use subject::Subject;
 pub use token::{TokenError, TokenIssuer, TokenKeys};

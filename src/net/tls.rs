@@ -3,10 +3,13 @@
 mod authority;
 mod certificate;
 mod client;
+#[cfg(test)]
+mod company_tests;
 mod folder;
 mod node;
 #[cfg(test)]
 mod tests;
+mod trust_store;
 mod verifiers;
 
 pub use self::authority::{Authority, CertificateRequest, IssuedCertificate};

@@ -43,9 +43,9 @@ pub(crate) async fn run(global: &Global, command: CertCommand) -> Outcome {
             let own = Certificate::read_all(&file)
                 .map_err(|error| Failure::new(what, error))?
                 .remove(0);
-            if own.is_authority {
+            if own.is_authority && !force {
                 return Err(
-                    Failure::usage(what, "it is a CA").hint("take it out of ca.crt of every node")
+                    Failure::usage(what, "it is a CA").hint("take it out of ca.crt of every node; if a client logs in with this very certificate, add --force")
                 );
             }
             let done = format!("certificate {} is revoked", own.name);
@@ -257,15 +257,16 @@ fn show(global: &Global, path: &Path) -> Outcome {
                 role_name(it.role)
             };
             rows.push(json!({
-                "file": file, "name": it.name, "role": role, "hosts": it.hosts, "domain": it.domain, "issuer": it.issuer,
+                "file": file, "name": it.name, "subject": it.subject.to_string(), "role": role, "hosts": it.hosts, "domain": it.domain, "issuer": it.issuer,
                 "begins_ms": it.begins.millis(), "ends_ms": it.ends.millis(), "fingerprint": it.fingerprint,
             }));
             if global.output == OutputFormat::Text {
                 let (begins, ends) = (day(it.begins.millis()), day(it.ends.millis()));
                 output::line(format!(
-                    "{}: {role} {}\n  hosts:      {}\n  valid:      {begins} to {ends}\n  signed by:  {}\n  SHA-256:    {}",
+                    "{}: {role} {}\n  subject:    {}\n  hosts:      {}\n  valid:      {begins} to {ends}\n  signed by:  {}\n  SHA-256:    {}",
                     file.display(),
                     it.name,
+                    it.subject,
                     output::list(&it.hosts),
                     it.issuer,
                     it.fingerprint

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use quorate_auth::{CertificateRole, Fingerprint};
+use quorate_auth::{CertificateRole, Fingerprint, Subject};
 use quorate_types::Timestamp;
 use rustls::pki_types::CertificateDer;
 use x509_parser::extensions::GeneralName;
@@ -17,8 +17,10 @@ pub const NODE_GRACE: Duration = Duration::from_secs(30 * 86_400);
 /// The parts of an X.509 certificate that matter here. Parsing one verifies nothing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Certificate {
-    /// Its common name, or else its first alternative name.
+    /// Its short name: the last common name, or else the first alternative name.
     pub name: String,
+    /// Its full name.
+    pub subject: Subject,
     /// The host names and addresses for which it is valid.
     pub hosts: Vec<String>,
     /// What its SPIFFE id makes it in the cluster of the domain.
@@ -27,7 +29,7 @@ pub struct Certificate {
     pub domain: String,
     /// Whether it signs others.
     pub is_authority: bool,
-    /// The name of its CA.
+    /// The short name of its CA.
     pub issuer: String,
     /// The beginning of its validity.
     pub begins: Timestamp,
@@ -79,21 +81,25 @@ impl Certificate {
             _ => None,
         });
         let (role, domain) = found.unwrap_or((CertificateRole::Client, ""));
-        let common = |name: &x509_parser::x509::X509Name<'_>| {
-            Some(name.iter_common_name().next()?.as_str().ok()?.to_owned())
-        };
+        let subject = Subject::from_der(parsed.subject().as_raw())?;
+        let issuer = Subject::from_der(parsed.issuer().as_raw())?;
         let time = |at: x509_parser::time::ASN1Time| {
             Timestamp::from_millis(at.timestamp().saturating_mul(1_000))
         };
         Some(Self {
-            name: common(parsed.subject())
+            name: subject
+                .common_name()
+                .map(str::to_owned)
                 .or_else(|| texts.next())
                 .unwrap_or_default(),
+            subject,
             hosts: names.iter().filter_map(host).collect(),
             role,
             domain: domain.to_owned(),
             is_authority: parsed.is_ca(),
-            issuer: common(parsed.issuer()).unwrap_or_else(|| parsed.issuer().to_string()),
+            issuer: issuer
+                .common_name()
+                .map_or_else(|| issuer.to_string(), str::to_owned),
             begins: time(parsed.validity().not_before),
             ends: time(parsed.validity().not_after),
             fingerprint: Fingerprint::of(der),

@@ -104,13 +104,21 @@ impl Files {
         FolderError::new(&self.folder.join(name), why)
     }
 
+    /// The certificates of `ca.crt`, if that exists.
+    pub(crate) fn trusted(&self) -> Result<Option<Vec<CertificateDer<'static>>>, FolderError> {
+        let file = self.folder.join(CA_FILE);
+        self.get(CA_FILE)
+            .map(|pem| certificates(&file, pem))
+            .transpose()
+    }
+
     /// The CAs of `ca.crt`, if that exists.
     pub(crate) fn roots(&self) -> Result<Option<RootCertStore>, FolderError> {
-        let Some(pem) = self.get(CA_FILE) else {
+        let Some(trusted) = self.trusted()? else {
             return Ok(None);
         };
         let mut roots = RootCertStore::empty();
-        for authority in certificates(&self.folder.join(CA_FILE), pem)? {
+        for authority in trusted {
             roots
                 .add(authority)
                 .map_err(|error| self.error(CA_FILE, error))?;
@@ -136,14 +144,20 @@ impl Files {
             )
         };
         let private = PrivateKeyDer::from_pem_slice(key).map_err(unreadable)?;
-        let parsed = certificates(&self.folder.join(chain_file), chain)?;
-        match CertifiedKey::from_der(parsed, private, &PROVIDER) {
-            Ok(identity) => Ok(Some(Arc::new(identity))),
-            Err(rustls::Error::InconsistentKeys(_)) => Err(self.error(
-                key_file,
-                format!("it is the key of another certificate than {chain_file}"),
-            )),
-            Err(error) => Err(self.error(key_file, error)),
+        let key = PROVIDER.key_provider.load_private_key(private);
+        let key = key.map_err(|error| self.error(key_file, error))?;
+        let chain = certificates(&self.folder.join(chain_file), chain)?;
+
+        // `CertifiedKey::from_der` compares the keys, too, but refuses certificates of version 1.
+        let (_, certificate) = x509_parser::parse_x509_certificate(&chain[0])
+            .map_err(|_| self.error(chain_file, "it is malformed"))?;
+        if key
+            .public_key()
+            .is_some_and(|public| *public != *certificate.public_key().raw)
+        {
+            let why = format!("it is the key of another certificate than {chain_file}");
+            return Err(self.error(key_file, why));
         }
+        Ok(Some(Arc::new(CertifiedKey::new(chain, key))))
     }
 }

@@ -14,6 +14,7 @@ use tokio::sync::watch;
 
 use crate::tls::certificate::Certificate;
 use crate::tls::folder::{CA_FILE, CERTIFICATE_FILE, Files, FolderError, KEY_FILE, PUBLIC_FILES};
+use crate::tls::trust_store::TrustStore;
 use crate::tls::verifiers::{ClusterState, PeerVerifier, describe};
 
 const NAMES: [&str; 5] = [
@@ -181,8 +182,8 @@ impl NodeTls {
         }
         let refused = |error| files.error(CERTIFICATE_FILE, format!("it {}", describe(&error)));
         let cluster = Arc::clone(&self.cluster);
-        let nodes =
-            PeerVerifier::for_nodes(roots.clone(), &own.domain, cluster).map_err(refused)?;
+        let trusted = TrustStore::new(files.trusted()?.unwrap_or_default());
+        let nodes = PeerVerifier::for_nodes(trusted, roots.subjects(), &own.domain, cluster);
         nodes
             .check_node(&identity.cert[0], &identity.cert[1..])
             .map_err(refused)?;

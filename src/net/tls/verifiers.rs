@@ -20,6 +20,7 @@ use rustls::{
 
 use crate::tls::certificate::Certificate;
 use crate::tls::folder::PROVIDER;
+use crate::tls::trust_store::{self, TrustStore};
 
 const VERSIONS: &str = "the provider has TLS 1.2 and 1.3";
 
@@ -33,8 +34,13 @@ pub(crate) trait ClusterState: Send + Sync {
 /// Checks the certificates of a node's peers.
 #[derive(Clone)]
 pub(crate) struct PeerVerifier {
+    trusted: Arc<TrustStore>,
+    /// The subjects of all trusted certificates. Clients choose their certificate by them.
+    hints: Vec<DistinguishedName>,
+    /// The trusted certificates that may sign others.
     roots: Arc<RootCertStore>,
-    chains: Arc<dyn ClientCertVerifier>,
+    /// Verifies chains to `roots` by the rules of the web. `None` if there is no root.
+    chains: Option<Arc<dyn ClientCertVerifier>>,
     /// The domain in the URIs of this cluster.
     domain: String,
     /// Whether the peers are nodes.
@@ -54,22 +60,26 @@ fn unix_time(at: Timestamp) -> UnixTime {
 
 impl PeerVerifier {
     pub(crate) fn for_nodes(
-        roots: RootCertStore,
+        trusted: TrustStore,
+        hints: Vec<DistinguishedName>,
         domain: &str,
         cluster: Arc<dyn ClusterState>,
-    ) -> Result<Self, Error> {
-        let shared = Arc::new(roots);
-        let builder =
-            WebPkiClientVerifier::builder_with_provider(Arc::clone(&shared), Arc::clone(&PROVIDER));
-        Ok(Self {
-            roots: shared,
-            chains: builder
-                .build()
-                .map_err(|error| Error::General(error.to_string()))?,
+    ) -> Self {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(trusted.authorities().cloned());
+        let roots = Arc::new(roots);
+        let chains =
+            WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&PROVIDER));
+
+        Self {
+            trusted: Arc::new(trusted),
+            hints,
+            roots,
+            chains: chains.build().ok(),
             domain: domain.to_owned(),
             wants_nodes: true,
             cluster,
-        })
+        }
     }
 
     pub(crate) fn for_clients(&self) -> Self {
@@ -110,6 +120,10 @@ impl PeerVerifier {
             self.check(own)?,
             PROVIDER.signature_verification_algorithms.all,
         );
+        if self.trusted.contains(own) {
+            return Ok(());
+        }
+
         let parsed = ParsedCertificate::try_from(own)?;
         verify_server_cert_signed_by_trust_anchor(
             &parsed,
@@ -118,7 +132,20 @@ impl PeerVerifier {
             time,
             algorithms,
         )?;
-        self.chains
+        self.check_web_chain(own, intermediates, time)
+    }
+
+    fn check_web_chain(
+        &self,
+        own: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        time: UnixTime,
+    ) -> Result<(), Error> {
+        let chains = self
+            .chains
+            .as_ref()
+            .ok_or(CertificateError::UnknownIssuer)?;
+        chains
             .verify_client_cert(own, intermediates, time)
             .map(drop)
     }
@@ -191,6 +218,9 @@ pub(crate) fn describe(error: &Error) -> String {
         C::Expired | C::ExpiredContext { .. } => "has expired",
         C::NotValidYet | C::NotValidYetContext { .. } => "is not valid yet",
         C::Revoked => "is revoked",
+        C::InvalidPurpose => {
+            "has a key usage or an extended key usage that does not allow this use"
+        }
         C::ApplicationVerificationFailure => "is not that of a node of this cluster",
         other => return format!("is not accepted: {other}"),
     };
@@ -233,8 +263,7 @@ macro_rules! verifies_signatures {
             certificate: &CertificateDer<'_>,
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            self.chains
-                .verify_tls12_signature(message, certificate, signature)
+            trust_store::verify_tls12_signature(message, certificate, signature)
         }
 
         fn verify_tls13_signature(
@@ -243,12 +272,13 @@ macro_rules! verifies_signatures {
             certificate: &CertificateDer<'_>,
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            self.chains
-                .verify_tls13_signature(message, certificate, signature)
+            trust_store::verify_tls13_signature(message, certificate, signature)
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-            self.chains.supported_verify_schemes()
+            PROVIDER
+                .signature_verification_algorithms
+                .supported_schemes()
         }
     };
 }
@@ -276,7 +306,7 @@ impl ClientCertVerifier for PeerVerifier {
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.chains.root_hint_subjects()
+        &self.hints
     }
 
     fn verify_client_cert(
@@ -285,8 +315,14 @@ impl ClientCertVerifier for PeerVerifier {
         intermediates: &[CertificateDer<'_>],
         _own_clock: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.chains
-            .verify_client_cert(own, intermediates, self.check(own)?)
+        let time = self.check(own)?;
+        match self.check_web_chain(own, intermediates, time) {
+            Ok(()) => {}
+            Err(_) if !self.wants_nodes => self.trusted.verify_client(own, intermediates, time)?,
+            Err(_) if self.trusted.contains(own) => {}
+            Err(error) => return Err(error),
+        }
+        Ok(ClientCertVerified::assertion())
     }
 
     verifies_signatures!();
