@@ -14,6 +14,10 @@ const CLUSTER: &str = "kafka-cluster";
 pub(crate) const ANY_NAME: &str = "*";
 /// Bytes of the longest name of a resource.
 const MAX_NAME: usize = 1_024;
+/// Bytes of the longest type of a principal.
+const MAX_TYPE: usize = 64;
+/// The type of every caller's principal.
+const USER_TYPE: &str = "User";
 
 /// Declares an enum whose variants have a number in Kafka's protocol, and a word for people.
 macro_rules! kafka_enum {
@@ -43,7 +47,8 @@ macro_rules! kafka_enum {
 }
 
 kafka_enum! {
-    /// What a caller does to a resource. Only ACLs have `All`. Nothing needs `ClusterAction`, but tools grant it.
+    /// What a caller does to a resource. Only ACLs have `All`. Nothing needs `ClusterAction` or the last three, but
+    /// tools grant them.
     Operation {
         All = 2 "all",
         Read = 3 "read",
@@ -56,16 +61,21 @@ kafka_enum! {
         DescribeConfigs = 10 "describe-configs",
         AlterConfigs = 11 "alter-configs",
         IdempotentWrite = 12 "idempotent-write",
+        CreateTokens = 13 "create-tokens",
+        DescribeTokens = 14 "describe-tokens",
+        TwoPhaseCommit = 15 "two-phase-commit",
     }
 }
 
 kafka_enum! {
-    /// The kinds of things that ACLs protect.
+    /// The kinds of things that ACLs protect. ACLs for the last two are only stored: there are no delegation tokens.
     ResourceType {
         Topic = 2 "topic",
         Group = 3 "group",
         Cluster = 4 "cluster",
         TransactionalId = 5 "transactional-id",
+        DelegationToken = 6 "delegation-token",
+        User = 7 "user",
     }
 }
 
@@ -152,6 +162,7 @@ impl ResourceType {
                 O::IdempotentWrite,
             ],
             Self::TransactionalId => &[O::Write, O::Describe],
+            Self::DelegationToken | Self::User => &[],
         }
     }
 }
@@ -162,6 +173,9 @@ impl ResourceType {
 pub struct Acl {
     /// The caller, `ANONYMOUS`, or `*` for everybody.
     pub principal: Principal,
+    /// The type of the principal, unless it is `User`. Such a rule applies to no caller, as with Kafka's own authorizer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub principal_type: Option<String>,
     /// The kind of the resources.
     pub resource_type: ResourceType,
     /// How `name` is compared.
@@ -181,12 +195,43 @@ impl Acl {
     pub fn allow(principal: Principal, operation: Operation, resource: Resource<'_>) -> Self {
         Self {
             principal,
+            principal_type: None,
             resource_type: resource.kind,
             pattern: Pattern::Literal,
             name: resource.name.to_owned(),
             hosts: Hosts::default(),
             operation,
             permission: Permission::Allow,
+        }
+    }
+
+    /// Splits Kafka's `TYPE:NAME` into the fields `principal_type` and `principal`.
+    ///
+    /// # Errors
+    /// `INVALID_REQUEST` without a colon; those of [`Principal::in_acl`].
+    pub fn parse_principal(text: &str) -> Result<(Option<String>, Principal), RequestError> {
+        let Some((kind, name)) = text.split_once(':') else {
+            return Err(invalid(format!("a principal is written {USER_TYPE}:NAME")));
+        };
+        let principal_type = (kind != USER_TYPE).then(|| kind.to_owned());
+        Ok((principal_type, Principal::in_acl(name)?))
+    }
+
+    /// The type of the principal, as Kafka writes it before the colon.
+    pub fn kafka_principal_type(&self) -> &str {
+        self.principal_type.as_deref().unwrap_or(USER_TYPE)
+    }
+
+    /// The principal as `TYPE:NAME`.
+    pub fn kafka_principal(&self) -> String {
+        format!("{}:{}", self.kafka_principal_type(), self.principal)
+    }
+
+    /// The principal for people: without the type if that is `User`.
+    pub fn shown_principal(&self) -> String {
+        match self.principal_type {
+            Some(_) => self.kafka_principal(),
+            None => self.principal.to_string(),
         }
     }
 
@@ -210,13 +255,51 @@ impl Acl {
             || is_included && self.permission == Permission::Allow
     }
 
-    /// Refuses a rule that can never match: a denial without effect is a hole.
+    /// Refuses a malformed rule, and a denial that would not have the effect that its author expects (SEC-21).
     pub(crate) fn check(&self) -> Result<(), RequestError> {
-        let (kind, name) = (self.resource_type, &self.name);
+        let is_valid = |text: &str, limit| {
+            (1..=limit).contains(&text.len()) && !text.contains(char::is_control)
+        };
+        if !is_valid(&self.name, MAX_NAME) {
+            return Err(invalid(format!(
+                "the name of a resource has 1 to {MAX_NAME} bytes, and no control characters"
+            )));
+        }
+        if !is_valid(self.kafka_principal_type(), MAX_TYPE) {
+            return Err(invalid(format!(
+                "the type of a principal has 1 to {MAX_TYPE} bytes, and no control characters"
+            )));
+        }
+        if self.resource_type == ResourceType::Cluster && !self.matches_name(CLUSTER) {
+            return Err(invalid(format!(
+                "the name of the cluster in ACLs is {CLUSTER}"
+            )));
+        }
+
+        match self.permission {
+            Permission::Allow => Ok(()),
+            Permission::Deny => self.check_can_match(),
+        }
+    }
+
+    /// Checks that the principal, the host and the name can match what they appear to match.
+    ///
+    /// # Errors
+    /// `INVALID_REQUEST` for a type other than `User`, a host name, a `*` that is no wildcard, or an invalid topic name.
+    pub fn check_can_match(&self) -> Result<(), RequestError> {
+        let kind = self.resource_type;
+        let name = &self.name;
         let is_any = self.pattern == Pattern::Literal && name == ANY_NAME;
-        let is_cluster = self.matches_name(CLUSTER);
-        let why = if name.is_empty() || name.len() > MAX_NAME || name.contains(char::is_control) {
-            format!("the name of a resource has 1 to {MAX_NAME} bytes, and no control characters")
+
+        let why = if let Some(principal_type) = &self.principal_type {
+            format!(
+                "no caller has the type {principal_type:?}: a principal is written {USER_TYPE}:NAME"
+            )
+        } else if !self.hosts.can_match() {
+            format!(
+                "the host {:?} would never match: write an address, a network such as 10.0.0.0/24, or *",
+                self.hosts.as_str()
+            )
         } else if !is_any && name.ends_with(ANY_NAME) {
             format!(
                 "* in {name:?} is no wildcard: use a prefixed ACL (--prefix) without it, or * alone for every {kind}"
@@ -227,10 +310,6 @@ impl Acl {
             && let Err(error) = TopicName::new(name)
         {
             format!("no topic can match {name:?}: {error}")
-        } else if kind == ResourceType::Cluster && !is_cluster {
-            format!("the name of the cluster in ACLs is {CLUSTER}")
-        } else if self.operation != Operation::All && !kind.operations().contains(&self.operation) {
-            format!("a {kind} has no operation {}", self.operation)
         } else {
             return Ok(());
         };
@@ -244,7 +323,9 @@ impl fmt::Display for Acl {
         write!(
             f,
             "{} {} {} on ",
-            self.permission, self.principal, self.operation
+            self.permission,
+            self.shown_principal(),
+            self.operation
         )?;
         match self.pattern {
             _ if kind == ResourceType::Cluster => f.write_str("the cluster"),
@@ -252,7 +333,7 @@ impl fmt::Display for Acl {
             Pattern::Literal => write!(f, "{kind} {name}"),
             Pattern::Prefixed => write!(f, "every {kind} that begins with {name}"),
         }?;
-        if self.hosts != Hosts::default() {
+        if !self.hosts.is_all() {
             write!(f, " from {}", self.hosts)?;
         }
         Ok(())

@@ -1,12 +1,13 @@
 //! All ACLs of a cluster. A decision takes a few lookups, however many rules there are.
 
-use std::net::IpAddr;
+use std::borrow::Cow;
 use std::ops::Bound;
 
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
 use crate::acl::{ANY_NAME, Acl, Operation, Pattern, Permission, Resource, ResourceType};
+use crate::login::Login;
 use crate::principal::Principal;
 
 /// The rules of one principal, resource type and pattern, by the name in them. Each list is sorted.
@@ -16,6 +17,7 @@ type ByName = OrdMap<String, Vec<Acl>>;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Vec<Acl>", into = "Vec<Acl>")]
 pub struct Acls {
+    /// By the normal form of the principal, so that a certificate finds every spelling of its subject.
     by_principal: OrdMap<Principal, OrdMap<(ResourceType, Pattern), ByName>>,
     count: usize,
 }
@@ -38,6 +40,14 @@ fn with_prefix_of<'a>(rules: &'a ByName, name: &'a str) -> impl Iterator<Item = 
     lists.flatten()
 }
 
+/// Whether a rule that the index has found is for a caller. Only certificates match other spellings of their names.
+fn applies(acl: &Acl, login: &Login) -> bool {
+    let is_named = !login.certificate_names.is_empty()
+        || acl.principal == login.principal
+        || acl.principal == *Principal::everybody();
+    is_named && acl.principal_type.is_none() && acl.hosts.contains(login.host)
+}
+
 impl Acls {
     /// The number of rules.
     pub fn len(&self) -> usize {
@@ -56,7 +66,7 @@ impl Acls {
     }
 
     pub(crate) fn contains(&self, acl: &Acl) -> bool {
-        let kinds = self.by_principal.get(&acl.principal);
+        let kinds = self.by_principal.get(&*acl.principal.normalized());
         let names = kinds.and_then(|it| it.get(&(acl.resource_type, acl.pattern)));
         let list = names.and_then(|it| it.get(&acl.name));
         list.is_some_and(|it| it.binary_search(acl).is_ok())
@@ -65,7 +75,8 @@ impl Acls {
     /// Adds a rule, or removes it.
     pub(crate) fn set(&mut self, acl: &Acl, is_present: bool) {
         let kind = (acl.resource_type, acl.pattern);
-        let kinds = self.by_principal.entry(acl.principal.clone()).or_default();
+        let principal = acl.principal.normalized().into_owned();
+        let kinds = self.by_principal.entry(principal.clone()).or_default();
         let names = kinds.entry(kind).or_default();
         let list = names.entry(acl.name.clone()).or_default();
         match list.binary_search(acl) {
@@ -86,45 +97,50 @@ impl Acls {
             kinds.remove(&kind);
         }
         if kinds.is_empty() {
-            self.by_principal.remove(&acl.principal);
+            self.by_principal.remove(&principal);
         }
     }
 
-    /// The rules for a caller: its own, and those for everybody.
-    fn applying_to(
+    /// The rules that may be for a caller: those for its names, and those for everybody. [`applies`] has the last word.
+    fn candidates(
         &self,
-        principal: &Principal,
+        login: &Login,
     ) -> impl Iterator<Item = &OrdMap<(ResourceType, Pattern), ByName>> {
-        let found = [principal, Principal::everybody()].map(|name| self.by_principal.get(name));
-        found.into_iter().flatten()
+        // The names of a certificate already include the normal form of its subject.
+        let keys = login.names().iter().map(|name| {
+            if login.certificate_names.is_empty() {
+                name.normalized()
+            } else {
+                Cow::Borrowed(name)
+            }
+        });
+        let keys = keys.chain([Cow::Borrowed(Principal::everybody())]);
+        keys.filter_map(|key| self.by_principal.get(&*key))
     }
 
     /// What the rules say: a denial wins. `None` if no rule applies.
     pub(crate) fn decide(
         &self,
-        (principal, host): (&Principal, IpAddr),
+        login: &Login,
         operation: Operation,
         resource: Resource<'_>,
     ) -> Option<Permission> {
-        let rules = self.applying_to(principal).flat_map(|kinds| {
+        let rules = self.candidates(login).flat_map(|kinds| {
             let literal = kinds.get(&(resource.kind, Pattern::Literal)).into_iter();
             let named = literal.flat_map(|it| [it.get(resource.name), it.get(ANY_NAME)]);
             let prefixed = kinds.get(&(resource.kind, Pattern::Prefixed)).into_iter();
             let begun = prefixed.flat_map(|it| with_prefix_of(it, resource.name));
             named.flatten().flatten().chain(begun)
         });
-        let deciding = rules.filter(|acl| acl.covers(operation) && acl.hosts.contains(host));
+        let deciding = rules.filter(|acl| acl.covers(operation) && applies(acl, login));
         deciding.map(|acl| acl.permission).min()
     }
 
     /// The rules that allow a caller something. Denials may cancel them.
-    pub(crate) fn granted_to<'a>(
-        &'a self,
-        (principal, host): (&'a Principal, IpAddr),
-    ) -> impl Iterator<Item = &'a Acl> {
-        let by_name = self.applying_to(principal).flat_map(OrdMap::values);
+    pub(crate) fn granted_to<'a>(&'a self, login: &'a Login) -> impl Iterator<Item = &'a Acl> {
+        let by_name = self.candidates(login).flat_map(OrdMap::values);
         let rules = by_name.flat_map(OrdMap::values).flatten();
-        rules.filter(move |acl| acl.permission == Permission::Allow && acl.hosts.contains(host))
+        rules.filter(move |acl| acl.permission == Permission::Allow && applies(acl, login))
     }
 }
 
@@ -148,6 +164,7 @@ mod tests {
     use proptest::sample::select;
 
     use super::*;
+    use crate::LoginMethod;
 
     const NAME: &str = "[abé]{1,4}";
 
@@ -165,6 +182,7 @@ mod tests {
         let verdicts = (select(Operation::ALL), select(Permission::ALL));
         (callers, resources, verdicts).prop_map(|(who, what, verdict)| Acl {
             principal: Principal::in_acl(who.0).unwrap(),
+            principal_type: None,
             hosts: who.1.parse().unwrap(),
             resource_type: what.0,
             pattern: what.1,
@@ -207,9 +225,10 @@ mod tests {
             let kept: Vec<Acl> = rules.into_iter().filter(|acl| !removed.contains(acl)).collect();
             prop_assert_eq!(&acls, &Acls::from(kept.clone()));
             prop_assert_eq!(acls.len(), acls.iter().count());
-            let alice = (&Principal::new("alice").unwrap(), IpAddr::from([10, 0, 0, 1]));
+            let connection = Login::anonymous([10, 0, 0, 1].into(), true, true);
+            let alice = connection.named(Principal::new("alice").unwrap(), LoginMethod::None, None);
             for operation in ResourceType::Topic.operations() {
-                let verdict = acls.decide(alice, *operation, Resource::topic(&topic));
+                let verdict = acls.decide(&alice, *operation, Resource::topic(&topic));
                 prop_assert_eq!(verdict == Some(Permission::Allow), model(&kept, *operation, &topic));
             }
         }

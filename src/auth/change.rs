@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::acl::Acl;
 use crate::login::Fingerprint;
 use crate::principal::{Principal, invalid, shell_word};
-use crate::quota::{QuotaEntity, QuotaKind, QuotaName, Rate};
+use crate::quota::{QuotaEntity, QuotaKind, Rate};
 use crate::scram::{ScramKeys, ScramMechanism};
 use crate::secret::Secret;
 use crate::security::{Policy, Security, User};
@@ -17,7 +17,7 @@ use crate::token::TokenIssuer;
 const MAX_ACLS: usize = 20_000;
 /// The same for users, for those whom quotas limit, and for revoked certificates.
 const MAX_OTHERS: usize = 10_000;
-/// Bytes of a name in a quota or a revocation.
+/// Bytes of a name in a revocation.
 const MAX_NAME: usize = 255;
 
 /// What happens to a user.
@@ -31,11 +31,11 @@ pub enum UserChange {
         /// Whether the user may do everything.
         is_super: bool,
     },
-    /// Replaces all keys of a user that exists.
+    /// Replaces all keys of a user that exists, and ends its logins.
     SetPassword(Vec<ScramKeys>),
-    /// Sets the keys of one mechanism, and creates the user if necessary (KIP-554).
+    /// Sets the keys of one mechanism, and creates the user if necessary (KIP-554). Logins continue.
     SetKeys(ScramKeys),
-    /// Deletes the keys of one mechanism, and the user with the last ones (KIP-554).
+    /// Deletes the keys of one mechanism, and the user with the last ones (KIP-554). Logins end only with the user.
     DeleteKeys(ScramMechanism),
     /// Deletes the user. ACLs with the name stay.
     Delete,
@@ -121,12 +121,9 @@ impl Security {
             }
             SecurityChange::RemoveAcl(acl) => self.acls.set(acl, false),
             SecurityChange::SetQuota(entity, kind, rate) => {
-                let names = [&entity.user, &entity.client_id];
-                let is_long = |name: &&QuotaName| matches!(name, QuotaName::Named(text) if text.len() > MAX_NAME);
-                if names == [&QuotaName::Absent; 2] || names.iter().any(is_long) {
-                    return Err(invalid(format!(
-                        "a quota needs a user or a client id of up to {MAX_NAME} bytes"
-                    )));
+                entity.check()?;
+                if rate.is_some() {
+                    entity.check_kind(*kind)?;
                 }
                 if rate.is_some() && !self.quotas.all().contains_key(entity) {
                     check_room(self.quotas.all().len(), MAX_OTHERS, "quotas")?;
@@ -199,9 +196,17 @@ impl Security {
         if before.is_none() {
             check_room(self.users.len(), MAX_OTHERS, "users")?;
         }
-        // A second mechanism ends no login.
-        let unchanged = before.filter(|user| user.keys.iter().all(|old| keys.contains(old)));
-        let version = unchanged.map_or(at, |user| user.version);
+
+        // A node cannot tell a new password from the old one with a new salt, which operators set again and again (SEC-19).
+        let version = match (before, change) {
+            (Some(user), UserChange::SetKeys(_) | UserChange::DeleteKeys(_)) => user.version,
+            _ => at,
+        };
+        let keys_version = match before {
+            Some(user) if user.keys.iter().all(|old| keys.contains(old)) => user.keys_version,
+            _ => at,
+        };
+
         if keys.is_empty() {
             self.users.remove(name);
         } else {
@@ -209,6 +214,7 @@ impl Security {
                 name.clone(),
                 User {
                     version,
+                    keys_version,
                     is_super,
                     keys,
                 },

@@ -1,4 +1,4 @@
-//! Sessions of the web console (SEC-16). A cookie names the user, the user's version and its own end, under a MAC with the
+//! Sessions of the web console (SEC-16). A cookie names the user, the user's versions and its own end, under a MAC with the
 //! cluster's key. So every node accepts it, and none stores it.
 
 use std::time::Duration;
@@ -23,7 +23,8 @@ impl Security {
             return None;
         };
         let ends = now.millis() + COOKIE_LIFETIME.as_millis() as i64;
-        let content = serde_json::to_vec(&(&login.principal, version, ends)).ok()?;
+        let keys_version = self.users.get(&login.principal)?.keys_version;
+        let content = serde_json::to_vec(&(&login.principal, version, keys_version, ends)).ok()?;
         let mac = self.key.as_ref()?.sign(PURPOSE, &content);
         Some(
             [&content[..], mac.expose()]
@@ -32,7 +33,8 @@ impl Security {
         )
     }
 
-    /// The login in a cookie that a node of this cluster has made. It may have ended: see [`Self::admit`].
+    /// The login in a cookie that a node of this cluster has made, unless the user has newer keys. It may have ended for
+    /// other reasons: see [`Self::admit`].
     pub fn read_cookie(&self, connection: &Login, cookie: &str) -> Option<Login> {
         let (first, second) = cookie.split_once('.')?;
         let [content, mac] = [first, second].map(|part| URL_SAFE_NO_PAD.decode(part).ok());
@@ -40,8 +42,15 @@ impl Security {
         if self.key.as_ref()?.sign(PURPOSE, &signed) != Secret::new(mac?) {
             return None;
         }
-        let (name, version, ends): (Principal, RaftIndex, i64) =
+        let (name, version, keys_version, ends): (Principal, RaftIndex, RaftIndex, i64) =
             serde_json::from_slice(&signed).ok()?;
+        if self
+            .users
+            .get(&name)
+            .is_some_and(|user| user.keys_version > keys_version)
+        {
+            return None;
+        }
         Some(connection.named(
             name,
             LoginMethod::Password(version),

@@ -1,6 +1,11 @@
 //! Slows down the guessing of passwords (SEC-20).
+//!
+//! A node cannot tell a right password from a guess before it checks it, and a guesser need not wait for a refusal: no
+//! answer is answer enough. So the only real bound is the rate of checks, and right passwords share it. Two things keep
+//! programs with an outdated password from using it up. Their refusals are delayed, which slows their retries, and a wrong
+//! password that has been checked before is not checked again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
@@ -8,83 +13,183 @@ use ipnet::IpNet;
 
 use crate::network::network_of;
 use crate::principal::Principal;
+use crate::secret::Secret;
 
-/// Failures after which attempts must wait.
+/// Wrong passwords are checked ten times a second, after a burst of 30.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+const CHECK_BURST: Duration = Duration::from_secs(3);
+/// Failures that are refused without a delay.
 const FREE_FAILURES: u32 = 5;
+/// The time between further refusals.
+const REFUSAL_INTERVAL: Duration = Duration::from_secs(1);
 /// Failures are forgotten after this long without another one.
 const WINDOW: Duration = Duration::from_secs(60);
-const PAUSE: Duration = Duration::from_secs(1);
 /// Pairs of user and network that are remembered.
-const MAX_REMEMBERED: usize = 10_000;
+const MAX_PAIRS: usize = 10_000;
+/// Wrong passwords that are remembered for each pair.
+const MAX_WRONG: usize = 4;
 
-/// The recent failed logins, by user and network: their number, and the time of the last one.
+/// The recent failed logins, by user and network.
 #[derive(Debug, Default)]
-pub struct Guesses(BTreeMap<(Principal, IpNet), (u32, Instant)>);
+pub struct Guesses(BTreeMap<(Principal, IpNet), Failures>);
+
+/// The recent failed logins of one user from one network.
+#[derive(Debug)]
+pub struct Failures {
+    count: u32,
+    last_refusal: Instant,
+    /// The budget of checks, as the time at which it is full again.
+    budget_full_at: Instant,
+    /// Keyed hashes of wrong passwords, the newest first.
+    wrong: VecDeque<Secret>,
+}
 
 impl Guesses {
-    /// How long an attempt must wait before it is checked. Zero if it may be checked now.
-    pub fn wait(&self, user: &Principal, host: IpAddr, now: Instant) -> Duration {
-        match self.0.get(&(user.clone(), network_of(host))) {
-            Some((FREE_FAILURES.., last)) => (*last + PAUSE).saturating_duration_since(now),
-            _ => Duration::ZERO,
-        }
-    }
-
-    /// Counts a wrong password.
-    pub fn on_failure(&mut self, user: &Principal, host: IpAddr, now: Instant) {
-        if self.0.len() >= MAX_REMEMBERED {
+    /// The failures of a user from the network of `host`.
+    pub fn failures(&mut self, user: &Principal, host: IpAddr, now: Instant) -> &mut Failures {
+        let key = (user.clone(), network_of(host));
+        if self.0.len() >= MAX_PAIRS && !self.0.contains_key(&key) {
             // Failures under many other names must not make room for more guesses under one.
-            self.0
-                .retain(|_, (count, last)| *count >= FREE_FAILURES && now < *last + WINDOW);
-            while self.0.len() > MAX_REMEMBERED / 2 {
+            self.0.retain(|_, failures| failures.is_limited(now));
+            while self.0.len() > MAX_PAIRS / 2 {
                 self.0.pop_last();
             }
         }
-        let (count, last) = self
-            .0
-            .entry((user.clone(), network_of(host)))
-            .or_insert((0, now));
-        *count = if now < *last + WINDOW {
-            count.saturating_add(1)
-        } else {
-            1
-        };
-        *last = now;
+
+        self.0.entry(key).or_insert_with(|| Failures {
+            count: 0,
+            last_refusal: now,
+            budget_full_at: now,
+            wrong: VecDeque::new(),
+        })
+    }
+}
+
+impl Failures {
+    fn is_limited(&self, now: Instant) -> bool {
+        self.delays_refusals(now) || self.budget_full_at > now + CHECK_INTERVAL
     }
 
-    /// Undoes one [`Self::on_failure`], because the password was right.
-    pub fn take_back(&mut self, user: &Principal, host: IpAddr) {
-        if let Some((count, _)) = self.0.get_mut(&(user.clone(), network_of(host))) {
-            *count = count.saturating_sub(1);
+    /// Whether there were five failures, without a pause of a minute since.
+    pub fn delays_refusals(&self, now: Instant) -> bool {
+        self.count >= FREE_FAILURES && now < self.last_refusal + WINDOW
+    }
+
+    /// Takes one check from the budget. Returns `false` if none is left.
+    pub fn begin_check(&mut self, now: Instant) -> bool {
+        let full_at = self.budget_full_at.max(now) + CHECK_INTERVAL;
+        if full_at > now + CHECK_BURST {
+            return false;
         }
+        self.budget_full_at = full_at;
+        true
+    }
+
+    /// Returns a check to the budget, because the password was right.
+    pub fn refund_check(&mut self) {
+        if let Some(full_at) = self.budget_full_at.checked_sub(CHECK_INTERVAL) {
+            self.budget_full_at = full_at;
+        }
+    }
+
+    /// Whether [`Self::remember_wrong`] was recently called with this hash.
+    pub fn is_known_wrong(&self, hash: &Secret) -> bool {
+        self.wrong.contains(hash)
+    }
+
+    /// Remembers a wrong password. The hash must also cover the user's keys, because a new password can make it right.
+    pub fn remember_wrong(&mut self, hash: Secret) {
+        if !self.is_known_wrong(&hash) {
+            self.wrong.truncate(MAX_WRONG - 1);
+            self.wrong.push_front(hash);
+        }
+    }
+
+    /// Counts a failure, and returns when it may be refused. Returns `None` if all turns until `deadline` are taken.
+    pub fn schedule_refusal(&mut self, now: Instant, deadline: Instant) -> Option<Instant> {
+        if now >= self.last_refusal + WINDOW {
+            self.count = 0;
+        }
+
+        let mut turn = now;
+        if self.delays_refusals(now) {
+            turn = now.max(self.last_refusal + REFUSAL_INTERVAL);
+            if turn > deadline {
+                return None;
+            }
+        }
+
+        self.count = self.count.saturating_add(1);
+        self.last_refusal = turn;
+        Some(turn)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv4Addr;
+
     use super::*;
 
+    const HOST: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1));
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn user(name: &str) -> Principal {
+        Principal::new(name).unwrap()
+    }
+
+    fn use_up_checks(failures: &mut Failures, now: Instant) -> usize {
+        (0..1_000).filter(|_| failures.begin_check(now)).count()
+    }
+
     #[test]
-    fn after_five_failures_one_attempt_a_second_is_checked() {
-        let (alice, bob) = (
-            Principal::new("alice").unwrap(),
-            Principal::new("bob").unwrap(),
-        );
-        let (host, now) = (IpAddr::from([10, 0, 0, 1]), Instant::now());
+    fn ten_wrong_passwords_a_second_are_checked_and_right_ones_are_free() {
+        let now = Instant::now();
         let mut guesses = Guesses::default();
-        for _ in 0..5 {
-            assert!(guesses.wait(&alice, host, now).is_zero());
-            guesses.on_failure(&alice, host, now);
+        let failures = guesses.failures(&user("alice"), HOST, now);
+
+        for _ in 0..1_000 {
+            assert!(failures.begin_check(now));
+            failures.refund_check();
         }
-        for other in 0..2 * MAX_REMEMBERED {
-            guesses.on_failure(&Principal::new(&other.to_string()).unwrap(), host, now);
+        assert_eq!(use_up_checks(failures, now), 30);
+        assert_eq!(use_up_checks(failures, now + SECOND), 10);
+    }
+
+    #[test]
+    fn the_budget_belongs_to_a_user_and_a_network_and_survives_other_names() {
+        let now = Instant::now();
+        let mut guesses = Guesses::default();
+        use_up_checks(guesses.failures(&user("alice"), HOST, now), now);
+
+        for other in 0..2 * MAX_PAIRS {
+            let failures = guesses.failures(&user(&other.to_string()), HOST, now);
+            failures.begin_check(now);
         }
-        assert!(guesses.0.len() <= MAX_REMEMBERED);
-        assert_eq!(guesses.wait(&alice, [10, 0, 0, 99].into(), now), PAUSE);
-        assert!(guesses.wait(&alice, [10, 0, 1, 1].into(), now).is_zero());
-        assert!(guesses.wait(&bob, host, now).is_zero());
-        assert!(guesses.wait(&alice, host, now + PAUSE).is_zero());
-        guesses.on_failure(&alice, host, now + WINDOW);
-        assert!(guesses.wait(&alice, host, now + WINDOW).is_zero());
+        assert!(guesses.0.len() <= MAX_PAIRS);
+
+        let mut may_check = |name, host: [u8; 4]| {
+            let failures = guesses.failures(&user(name), host.into(), now);
+            failures.begin_check(now)
+        };
+        assert!(!may_check("alice", [10, 0, 0, 99]));
+        assert!(may_check("alice", [10, 0, 1, 1]));
+        assert!(may_check("bob", [10, 0, 0, 1]));
+    }
+
+    #[test]
+    fn after_five_failures_one_refusal_a_second_is_sent() {
+        let now = Instant::now();
+        let mut guesses = Guesses::default();
+        let failures = guesses.failures(&user("alice"), HOST, now);
+
+        let turns = (0..20).filter_map(|_| failures.schedule_refusal(now, now + 2 * SECOND));
+        let delays: Vec<_> = turns.map(|turn| (turn - now).as_secs()).collect();
+        assert_eq!(delays, [0, 0, 0, 0, 0, 1, 2]);
+
+        let later = now + 2 * WINDOW;
+        for _ in 0..FREE_FAILURES {
+            assert_eq!(failures.schedule_refusal(later, later), Some(later));
+        }
     }
 }

@@ -23,13 +23,16 @@ mod security;
 mod security_tests;
 mod subject;
 mod token;
+mod token_keys;
+#[cfg(test)]
+mod token_tests;
 
 pub use acl::{Acl, Operation, Pattern, Permission, Resource, ResourceType};
 pub use acls::Acls;
 pub use change::{SecurityChange, UserChange};
 pub use cookie::COOKIE_LIFETIME;
 pub use der::DerElement;
-pub use guesses::Guesses;
+pub use guesses::{Failures, Guesses};
 pub use login::{CertificateRole, Fingerprint, Login, LoginMethod};
 pub use network::{Hosts, is_nearby, network_of};
 pub use principal::Principal;

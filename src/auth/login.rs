@@ -9,6 +9,7 @@ use quorate_types::{RaftIndex, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::principal::Principal;
+use crate::subject::Subject;
 
 /// The SHA-256 of a certificate, in hexadecimal digits.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -80,7 +81,10 @@ impl fmt::Display for LoginMethod {
 pub struct Login {
     /// The caller's name.
     pub principal: Principal,
-    /// How it has shown that.
+    /// The names by which ACLs and quotas find a caller with a certificate, the most specific first. `principal` is one of
+    /// them. Empty for other callers.
+    pub certificate_names: Arc<[Principal]>,
+    /// How it has shown its name.
     pub method: LoginMethod,
     /// Whether its certificate makes it a super user. For a password, the user's present mark counts.
     pub has_super_certificate: bool,
@@ -101,6 +105,7 @@ impl Login {
     pub fn anonymous(host: IpAddr, is_encrypted: bool, is_nearby: bool) -> Self {
         Self {
             principal: Principal::anonymous(),
+            certificate_names: Arc::default(),
             method: LoginMethod::None,
             has_super_certificate: false,
             ends: None,
@@ -127,10 +132,60 @@ impl Login {
     ) -> Self {
         Self {
             principal,
+            certificate_names: Arc::default(),
             method,
             has_super_certificate: false,
             ends,
             ..self.clone()
+        }
+    }
+
+    /// The same connection after it has shown a verified certificate (SEC-13). `short_name` is the last common name, or else
+    /// the first alternative name. Returns `None` if the certificate has no valid name.
+    pub fn certified(
+        &self,
+        subject: &Subject,
+        short_name: &str,
+        fingerprint: Fingerprint,
+        ends: Timestamp,
+    ) -> Option<Self> {
+        // A common name such as "CN=bob,O=Example" must not get the permissions of that subject.
+        let short_name = match Subject::parse(short_name) {
+            Some(_) => None,
+            None => Principal::new(short_name).ok(),
+        };
+        let spellings = [subject.to_string(), subject.normalized()];
+        let subjects = spellings
+            .iter()
+            .filter_map(|text| Principal::new(text).ok());
+        let mut names: Vec<_> = subjects.chain(short_name).collect();
+        names.dedup();
+
+        // The principal is the shortest name that tells this certificate's holder from others.
+        let needs_subject = subject.common_name().is_some() && subject.has_several_attributes();
+        let principal = if needs_subject {
+            names.first()
+        } else {
+            names.last()
+        };
+        let login = self.named(
+            principal?.clone(),
+            LoginMethod::Certificate(fingerprint),
+            Some(ends),
+        );
+
+        Some(Self {
+            certificate_names: names.into(),
+            ..login
+        })
+    }
+
+    /// All names of the caller, the most specific first.
+    pub(crate) fn names(&self) -> &[Principal] {
+        if self.certificate_names.is_empty() {
+            std::slice::from_ref(&self.principal)
+        } else {
+            &self.certificate_names
         }
     }
 }

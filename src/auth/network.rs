@@ -3,6 +3,7 @@
 use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
+use std::sync::Arc;
 
 use ipnet::IpNet;
 use quorate_types::RequestError;
@@ -10,14 +11,46 @@ use serde::{Deserialize, Serialize};
 
 use crate::principal::invalid;
 
-/// The callers to which an ACL applies (KIP-1276). The default is all of them, written `*`.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct Hosts(Option<IpNet>);
+const EVERY_HOST: &str = "*";
+/// Bytes of the longest host in an ACL.
+const MAX_HOST: usize = 255;
+
+/// The callers to which an ACL applies: an address, a network (KIP-1276), or `*` for all, which is the default.
+///
+/// It keeps the text as it was written, because tools compare what they list with what they created. Any other text, such
+/// as a host name, matches no caller, as in Kafka.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Hosts {
+    text: Arc<str>,
+    network: Option<IpNet>,
+}
 
 impl Hosts {
-    pub(crate) fn contains(self, host: IpAddr) -> bool {
-        self.0.is_none_or(|network| network.contains(&host))
+    /// The text as it was written.
+    pub fn as_str(&self) -> &str {
+        &self.text
+    }
+
+    pub(crate) fn is_all(&self) -> bool {
+        self.as_str() == EVERY_HOST
+    }
+
+    pub(crate) fn can_match(&self) -> bool {
+        self.is_all() || self.network.is_some()
+    }
+
+    pub(crate) fn contains(&self, host: IpAddr) -> bool {
+        self.is_all() || self.network.is_some_and(|network| network.contains(&host))
+    }
+}
+
+impl Default for Hosts {
+    fn default() -> Self {
+        Self {
+            text: EVERY_HOST.into(),
+            network: None,
+        }
     }
 }
 
@@ -25,26 +58,40 @@ impl FromStr for Hosts {
     type Err = RequestError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        if text == "*" {
-            return Ok(Self(None));
+        if text.len() > MAX_HOST || text.contains(char::is_control) {
+            return Err(invalid(format!(
+                "a host has at most {MAX_HOST} bytes, and no control characters"
+            )));
         }
-        let single = text.parse::<IpAddr>().map(|one| one.to_canonical().into());
-        match single.or_else(|_| text.parse::<IpNet>()) {
-            Ok(network) => Ok(Self(Some(network.trunc()))),
-            Err(_) => Err(invalid(format!(
-                "the host {text:?} would never match: write an address, a network such as 10.0.0.0/24, or *"
-            ))),
-        }
+
+        let network = match text.parse::<IpAddr>() {
+            Ok(address) => Some(address.to_canonical().into()),
+            Err(_) => text.parse().ok(),
+        };
+        Ok(Self {
+            text: text.into(),
+            network,
+        })
+    }
+}
+
+impl TryFrom<String> for Hosts {
+    type Error = RequestError;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        text.parse()
+    }
+}
+
+impl From<Hosts> for String {
+    fn from(hosts: Hosts) -> Self {
+        hosts.to_string()
     }
 }
 
 impl fmt::Display for Hosts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.0 {
-            None => f.write_str("*"),
-            Some(one) if one.prefix_len() == one.max_prefix_len() => one.addr().fmt(f),
-            Some(network) => network.fmt(f),
-        }
+        f.write_str(&self.text)
     }
 }
 
@@ -70,15 +117,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_is_an_address_a_network_or_everybody() {
-        let shown = |text: &str| text.parse::<Hosts>().map(|it| it.to_string()).ok();
-        for text in ["*", "10.0.0.7", "10.0.0.0/8", "::1", "fd00::/8"] {
-            assert_eq!(shown(text).as_deref(), Some(text));
+    fn hosts_are_kept_as_written_and_match_by_address() {
+        for (text, caller, matches) in [
+            ("*", "10.0.0.7", true),
+            ("10.0.0.7", "10.0.0.7", true),
+            ("10.0.0.7", "10.0.0.8", false),
+            ("10.0.0.7/8", "10.1.2.3", true),
+            ("0:0:0:0:0:0:0:1", "::1", true),
+            ("::ffff:10.0.0.7", "10.0.0.7", true),
+            ("10.0.0.*", "10.0.0.7", false),
+            ("localhost", "127.0.0.1", false),
+            ("", "10.0.0.7", false),
+        ] {
+            let hosts: Hosts = text.parse().unwrap();
+            assert_eq!(hosts.to_string(), text);
+            assert_eq!(hosts.contains(caller.parse().unwrap()), matches, "{text}");
         }
-        assert_eq!(shown("::ffff:10.0.0.7").as_deref(), Some("10.0.0.7"));
-        for text in ["10.0.0.*", "db.example", "", "10.0.0.0/33"] {
-            assert_eq!(shown(text), None);
-        }
+        assert!("a\nb".parse::<Hosts>().is_err());
     }
 
     #[test]

@@ -1,19 +1,20 @@
 //! The names of callers (SEC-13).
 
+use std::borrow::Cow;
 use std::fmt;
 use std::sync::{Arc, LazyLock};
 
 use quorate_types::{ErrorCode, RequestError};
 use serde::{Deserialize, Serialize};
 
-/// Bytes of the longest name.
-const MAX_BYTES: usize = 255;
+use crate::subject::Subject;
+
+/// Bytes of the longest name. The subject of a certificate must fit.
+pub(crate) const MAX_BYTES: usize = 1_024;
 const ANONYMOUS: &str = "ANONYMOUS";
 const EVERYBODY: &str = "*";
-/// The only type of principals in Kafka's ACLs.
-const TYPE: &str = "User:";
 
-/// The name of a caller: Kafka's `User:NAME` without the type. It has 1 to 255 bytes and no control characters.
+/// The name of a caller: Kafka's `User:NAME` without the type. It has 1 to 1,024 bytes and no control characters.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Principal(Arc<str>);
@@ -48,18 +49,13 @@ impl Principal {
         Ok(Self(name.into()))
     }
 
-    /// Parses `User:NAME`.
-    ///
-    /// # Errors
-    /// Those of [`Self::in_acl`]; `INVALID_REQUEST` for another type.
-    pub fn from_kafka(text: &str) -> Result<Self, RequestError> {
-        let untyped = || invalid(format!("a principal is written {TYPE}NAME"));
-        Self::in_acl(text.strip_prefix(TYPE).ok_or_else(untyped)?)
-    }
-
-    /// `User:NAME`.
-    pub fn to_kafka(&self) -> String {
-        format!("{TYPE}{self}")
+    /// The name under which ACLs are indexed: the normal form if this is the subject of a certificate, or else the name
+    /// itself.
+    pub(crate) fn normalized(&self) -> Cow<'_, Self> {
+        match Subject::parse(&self.0) {
+            Some(subject) => Cow::Owned(Self(subject.normalized().into())),
+            None => Cow::Borrowed(self),
+        }
     }
 
     /// A caller without a login.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::net::IpAddr;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,7 +12,7 @@ use quorate_types::RequestError;
 use serde::{Deserialize, Serialize};
 
 use crate::login::Login;
-use crate::principal::invalid;
+use crate::principal::{MAX_BYTES, invalid};
 
 /// What a client that was quiet may take at once, in the time that its rate needs for it.
 const BURST: Duration = Duration::from_secs(1);
@@ -30,14 +31,20 @@ pub enum QuotaKind {
     ConsumerByteRate,
     /// The share of one thread's time that requests take, in percent.
     RequestPercentage,
+    /// Partitions a second that are created or deleted (KIP-599).
+    ControllerMutationRate,
+    /// Connections a second that an address opens to the Kafka port (KIP-612).
+    ConnectionCreationRate,
 }
 
 impl QuotaKind {
     /// Every kind.
-    pub const ALL: [Self; 3] = [
+    pub const ALL: [Self; 5] = [
         Self::ProducerByteRate,
         Self::ConsumerByteRate,
         Self::RequestPercentage,
+        Self::ControllerMutationRate,
+        Self::ConnectionCreationRate,
     ];
 
     /// Kafka's name.
@@ -46,6 +53,8 @@ impl QuotaKind {
             Self::ProducerByteRate => "producer_byte_rate",
             Self::ConsumerByteRate => "consumer_byte_rate",
             Self::RequestPercentage => "request_percentage",
+            Self::ControllerMutationRate => "controller_mutation_rate",
+            Self::ConnectionCreationRate => "connection_creation_rate",
         }
     }
 }
@@ -62,28 +71,48 @@ impl FromStr for QuotaKind {
     }
 }
 
-/// The value of a quota, in thousandths. It is never 0.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct Rate(std::num::NonZeroU64);
+/// The value of a quota: a finite number above 0. It is stored as text, because a number in JSON may be read back with
+/// another last digit.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Rate(f64);
+
+// It is never NaN.
+impl Eq for Rate {}
 
 impl Rate {
     /// # Errors
-    /// `INVALID_REQUEST` below 0.001.
+    /// `INVALID_REQUEST` unless the value is finite and above 0.
     pub fn new(value: f64) -> Result<Self, RequestError> {
-        let thousandths = std::num::NonZeroU64::new((value * 1_000.0).round() as u64);
-        thousandths.map(Self).ok_or_else(|| {
-            invalid("a quota must be above 0: remove it to lift the limit, or deny the right with an ACL")
-        })
+        if value.is_finite() && value > 0.0 {
+            return Ok(Self(value));
+        }
+        Err(invalid(
+            "a quota must be a number above 0: remove it to lift the limit, or deny the right with an ACL",
+        ))
     }
 
-    /// Bytes a second, or percent.
+    /// The value in the unit of its [`QuotaKind`].
     pub fn get(self) -> f64 {
-        self.0.get() as f64 / 1_000.0
+        self.0
     }
 }
 
-/// A user or a client id in a quota.
+impl TryFrom<String> for Rate {
+    type Error = RequestError;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        Self::new(text.parse().unwrap_or(f64::NAN))
+    }
+}
+
+impl From<Rate> for String {
+    fn from(rate: Rate) -> Self {
+        format!("{:?}", rate.0)
+    }
+}
+
+/// A user, a client id or an address in a quota.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum QuotaName {
@@ -91,7 +120,7 @@ pub enum QuotaName {
     Absent,
     /// Each has such a quota, unless one names it.
     Default,
-    /// The user or client id of this name.
+    /// The user, client id or address of this name.
     Named(Arc<str>),
 }
 
@@ -103,11 +132,76 @@ pub struct QuotaEntity {
     pub user: QuotaName,
     /// The name that their programs give themselves.
     pub client_id: QuotaName,
+    /// Their IP address. It cannot be combined with the other two.
+    pub ip: QuotaName,
+}
+
+impl QuotaEntity {
+    /// The callers with a user, a client id, or both.
+    pub fn client(user: QuotaName, client_id: QuotaName) -> Self {
+        Self {
+            user,
+            client_id,
+            ip: QuotaName::Absent,
+        }
+    }
+
+    /// The callers with an address.
+    pub fn address(ip: QuotaName) -> Self {
+        Self {
+            ip,
+            ..Self::client(QuotaName::Absent, QuotaName::Absent)
+        }
+    }
+
+    /// Checks the combination of parts, and their names.
+    ///
+    /// # Errors
+    /// `INVALID_REQUEST`.
+    pub fn check(&self) -> Result<(), RequestError> {
+        let has_client = self.user != QuotaName::Absent || self.client_id != QuotaName::Absent;
+        if has_client == (self.ip != QuotaName::Absent) {
+            return Err(invalid(
+                "a quota is for a user, for a client id, for both, or for an IP address alone",
+            ));
+        }
+
+        for name in [&self.user, &self.client_id] {
+            if let QuotaName::Named(name) = name
+                && !(1..=MAX_BYTES).contains(&name.len())
+            {
+                return Err(invalid(format!(
+                    "a name in a quota has 1 to {MAX_BYTES} bytes"
+                )));
+            }
+        }
+
+        match &self.ip {
+            QuotaName::Named(ip) if ip.parse::<IpAddr>().is_err() => {
+                Err(invalid("the entity type ip needs an IP address"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(crate) fn check_kind(&self, kind: QuotaKind) -> Result<(), RequestError> {
+        if (kind == QuotaKind::ConnectionCreationRate) == (self.ip != QuotaName::Absent) {
+            return Ok(());
+        }
+        Err(invalid(format!(
+            "there is no quota {} for {self}",
+            kind.name()
+        )))
+    }
 }
 
 impl fmt::Display for QuotaEntity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let parts = [("user", &self.user), ("client id", &self.client_id)];
+        let parts = [
+            ("user", &self.user),
+            ("client id", &self.client_id),
+            ("address", &self.ip),
+        ];
         let named = parts.into_iter().filter_map(|(kind, name)| match name {
             QuotaName::Absent => None,
             QuotaName::Default => Some(format!("each {kind}")),
@@ -157,23 +251,56 @@ impl Quotas {
         if self.0.is_empty() {
             return None;
         }
-        let own_user = Named(login.principal.as_str().into());
+        if kind == QuotaKind::ConnectionCreationRate {
+            return self.find_for_address(login.host);
+        }
+
         let own_id = Named(Arc::clone(&login.client_id));
-        for of_user in [own_user.clone(), Default, Absent] {
+        let names = login.names().iter().map(|name| Named(name.as_str().into()));
+        for user in names.chain([Default, Absent]) {
             for client_id in [own_id.clone(), Default, Absent] {
-                let user = of_user.clone();
-                let entity = QuotaEntity { user, client_id };
-                if let Some(rate) = self.0.get(&entity).and_then(|rates| rates.get(&kind)) {
-                    let shared = |name, own| if name == Absent { Absent } else { own };
-                    let sharing = QuotaEntity {
-                        user: shared(entity.user, own_user),
-                        client_id: shared(entity.client_id, own_id),
-                    };
-                    return Some((sharing, *rate));
+                let mut entity = QuotaEntity::client(user.clone(), client_id);
+                let Some(rate) = self.rate(&entity, kind) else {
+                    continue;
+                };
+
+                // A default gives each user or client id a quota of its own.
+                if entity.user == Default {
+                    entity.user = Named(login.principal.as_str().into());
                 }
+                if entity.client_id == Default {
+                    entity.client_id = own_id;
+                }
+                return Some((entity, rate));
             }
         }
         None
+    }
+
+    fn find_for_address(&self, host: IpAddr) -> Option<(QuotaEntity, Rate)> {
+        let named = |text: String| QuotaName::Named(text.into());
+
+        // Java writes IPv6 addresses without `::`.
+        let long_form = match host {
+            IpAddr::V4(_) => host.to_string(),
+            IpAddr::V6(host) => host.segments().map(|it| format!("{it:x}")).join(":"),
+        };
+        let names = [
+            named(host.to_string()),
+            named(long_form),
+            QuotaName::Default,
+        ];
+        let rate = names.into_iter().find_map(|name| {
+            self.rate(
+                &QuotaEntity::address(name),
+                QuotaKind::ConnectionCreationRate,
+            )
+        })?;
+        Some((QuotaEntity::address(named(host.to_string())), rate))
+    }
+
+    fn rate(&self, entity: &QuotaEntity, kind: QuotaKind) -> Option<Rate> {
+        self.0.get(entity)?.get(&kind).copied()
     }
 }
 
@@ -187,7 +314,7 @@ impl Bucket {
         Self(now)
     }
 
-    /// Takes an amount in the unit of the rate: bytes, or percent of a second.
+    /// Takes an amount in the unit of the rate: bytes, percent of a second, partitions or connections.
     pub fn charge(&mut self, amount: f64, rate: Rate, now: Instant) {
         let time = Duration::try_from_secs_f64(amount / rate.get()).unwrap_or(MAX_DEBT);
         self.0 = (self.0.max(now) + time.min(MAX_DEBT)).min(now + MAX_DEBT);
@@ -229,11 +356,38 @@ mod tests {
             ((alice(), app()), (alice(), app())),
         ]) {
             let rate = Rate::new(f64::from(value)).unwrap();
-            quotas.set(&QuotaEntity { user, client_id }, kind, Some(rate));
+            quotas.set(&QuotaEntity::client(user, client_id), kind, Some(rate));
             let (sharing, found) = quotas.find(&login, kind).unwrap();
             assert_eq!(((sharing.user, sharing.client_id), found), (shared, rate));
         }
         assert_eq!(quotas.find(&login, QuotaKind::ConsumerByteRate), None);
+    }
+
+    #[test]
+    fn an_address_has_its_own_quota_or_the_default() {
+        let kind = QuotaKind::ConnectionCreationRate;
+        let mut quotas = Quotas::default();
+        let loopback = QuotaName::Named("0:0:0:0:0:0:0:1".into());
+        quotas.set(&QuotaEntity::address(loopback), kind, Rate::new(1.0).ok());
+        quotas.set(
+            &QuotaEntity::address(QuotaName::Default),
+            kind,
+            Rate::new(2.0).ok(),
+        );
+
+        for (host, expected) in [("::1", 1.0), ("10.0.0.7", 2.0)] {
+            let login = Login::anonymous(host.parse().unwrap(), true, true);
+            let sharing = QuotaEntity::address(QuotaName::Named(host.into()));
+            assert_eq!(quotas.find(&login, kind), Some((sharing, Rate(expected))));
+        }
+    }
+
+    #[test]
+    fn a_rate_is_stored_exactly() {
+        for value in [0.000_1, 12.345_678_9, 1.0 / 3.0, i64::MAX as f64, f64::MAX] {
+            let json = serde_json::to_string(&Rate::new(value).unwrap()).unwrap();
+            assert_eq!(serde_json::from_str::<Rate>(&json).unwrap().get(), value);
+        }
     }
 
     #[test]

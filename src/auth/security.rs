@@ -6,7 +6,7 @@ use imbl::OrdMap;
 use quorate_types::{ErrorCode, RaftIndex, RequestError, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::acl::{Operation, Permission, Resource, ResourceType};
+use crate::acl::{Operation, Pattern, Permission, Resource, ResourceType};
 use crate::acls::Acls;
 use crate::login::{Fingerprint, Login, LoginMethod};
 use crate::principal::{Principal, shell_word};
@@ -90,8 +90,10 @@ impl fmt::Display for Policy {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct User {
-    /// The entry of the metadata log that last replaced or deleted keys. Logins of another version have ended.
+    /// The entry of the metadata log that created the user or last ended its logins. Logins of another version have ended.
     pub version: RaftIndex,
+    /// The entry that last replaced or deleted keys. Older cookies of the console have ended.
+    pub keys_version: RaftIndex,
     /// Whether the user may do everything.
     pub is_super: bool,
     /// The keys of one mechanism or of both, in their order.
@@ -155,23 +157,18 @@ impl Security {
         }
     }
 
-    /// The keys that check a user's password, and the user's version. Without `mechanism`, any that the user has. An
-    /// unknown user gets keys that nothing fits, with the same salt on every node (SEC-20).
-    pub fn keys_of(
-        &self,
-        name: &Principal,
-        mechanism: Option<ScramMechanism>,
-    ) -> (ScramKeys, RaftIndex) {
-        let fits = |keys: &&ScramKeys| mechanism.is_none_or(|wanted| wanted == keys.mechanism);
-        let user = self.users.get(name);
-        let found =
-            user.and_then(|known| Some((known.keys.iter().find(fits)?.clone(), known.version)));
-        found.unwrap_or_else(|| {
-            let faked = mechanism.unwrap_or(ScramMechanism::Sha256);
-            let key = self.key.clone().unwrap_or_else(|| Secret::new([0]));
-            let salt = key.sign(faked.name(), name.as_str().as_bytes());
-            (ScramKeys::fake(faked, salt), RaftIndex::ZERO)
-        })
+    /// The keys that check a user's password, and the user's version. A user that is unknown or lacks the mechanism gets
+    /// keys that nothing fits, with the same salt on every node (SEC-20).
+    pub fn keys_of(&self, name: &Principal, mechanism: ScramMechanism) -> (ScramKeys, RaftIndex) {
+        if let Some(user) = self.users.get(name)
+            && let Some(keys) = user.keys.iter().find(|keys| keys.mechanism == mechanism)
+        {
+            return (keys.clone(), user.version);
+        }
+
+        let key = self.key.clone().unwrap_or_else(|| Secret::new([0]));
+        let salt = key.sign(mechanism.name(), name.as_str().as_bytes());
+        (ScramKeys::fake(mechanism, salt), RaftIndex::ZERO)
     }
 
     /// Checks that a caller is served at all in a mode. `now` is asked only for logins that end.
@@ -222,10 +219,7 @@ impl Security {
         if self.is_super(login) {
             return Ok(());
         }
-        match self
-            .acls
-            .decide((&login.principal, login.host), operation, resource)
-        {
+        match self.acls.decide(login, operation, resource) {
             Some(Permission::Allow) => Ok(()),
             Some(Permission::Deny) => Err(Denial::Denied),
             None => Err(Denial::NotAllowed),
@@ -234,20 +228,19 @@ impl Security {
 
     /// Whether some ACL allows a caller something, or it is a super user.
     pub fn has_rights(&self, login: &Login) -> bool {
-        self.is_super(login)
-            || self
-                .acls
-                .granted_to((&login.principal, login.host))
-                .next()
-                .is_some()
+        self.is_super(login) || self.acls.granted_to(login).next().is_some()
     }
 
     /// The name of some topic that a caller may write to (KIP-679). It need not exist.
-    pub fn writable_topic<'a>(&'a self, login: &'a Login) -> Option<&'a str> {
-        let granted = self.acls.granted_to((&login.principal, login.host));
+    pub fn writable_topic(&self, login: &Login) -> Option<String> {
+        let granted = self.acls.granted_to(login);
         let writing = granted
             .filter(|acl| acl.resource_type == ResourceType::Topic && acl.covers(Operation::Write));
-        let mut names = writing.map(|acl| acl.name.as_str());
+        let mut names = writing.map(|acl| match acl.pattern {
+            Pattern::Literal => acl.name.clone(),
+            // This stands for all topics with the prefix: no ACL can name it, so only a prefix or `*` can deny it.
+            Pattern::Prefixed => format!("{}\0", acl.name),
+        });
         names.find(|name| {
             self.authorize(login, Operation::Write, Resource::topic(name))
                 .is_ok()
@@ -322,7 +315,9 @@ impl Denial {
         let code = match kind {
             ResourceType::Topic => ErrorCode::TopicAuthorizationFailed,
             ResourceType::Group => ErrorCode::GroupAuthorizationFailed,
-            ResourceType::Cluster => ErrorCode::ClusterAuthorizationFailed,
+            ResourceType::Cluster | ResourceType::DelegationToken | ResourceType::User => {
+                ErrorCode::ClusterAuthorizationFailed
+            }
             ResourceType::TransactionalId => ErrorCode::TransactionalIdAuthorizationFailed,
         };
         RequestError::new(code, format!("{who} may not {verb} {what}; {remedy}"))

@@ -55,7 +55,9 @@ fn a_name_alone_makes_no_super_user() {
 }
 
 #[test]
-fn a_login_ends_with_its_password_but_not_with_a_second_mechanism() {
+fn keys_from_kafkas_api_end_cookies_but_not_connections() {
+    use ScramMechanism::{Sha256, Sha512};
+
     let (mut security, root) = with_root();
     let cookie = security.cookie_for(&root, NOW).unwrap();
     let session = security.read_cookie(&nobody(), &cookie).unwrap();
@@ -66,15 +68,38 @@ fn a_login_ends_with_its_password_but_not_with_a_second_mechanism() {
             .admit(Mode::On, &session, || session.ends.unwrap())
             .is_err()
     );
-    for (entry, mechanism, lasts) in [
-        (6, ScramMechanism::Sha512, true),
-        (7, ScramMechanism::Sha256, false),
+
+    for (entry, change, has_cookie, has_connection) in [
+        (6, UserChange::SetKeys(keys(Sha512, "b")), true, true),
+        (7, UserChange::SetKeys(keys(Sha256, "b")), false, true),
+        (8, UserChange::DeleteKeys(Sha256), false, true),
+        (
+            9,
+            UserChange::SetPassword(vec![keys(Sha256, "c")]),
+            false,
+            false,
+        ),
     ] {
-        let change = SecurityChange::User(name("root"), UserChange::SetKeys(keys(mechanism, "b")));
+        let change = SecurityChange::User(name("root"), change);
         security.apply(&change, RaftIndex::new(entry)).unwrap();
-        for login in [&root, &session] {
-            assert_eq!(security.admit(Mode::Off, login, || NOW).is_ok(), lasts);
-        }
+
+        let session = security.read_cookie(&nobody(), &cookie);
+        assert_eq!(session.is_some(), has_cookie, "{change}");
+        let admitted = security.admit(Mode::Off, &root, || NOW);
+        assert_eq!(admitted.is_ok(), has_connection, "{change}");
+    }
+}
+
+#[test]
+fn a_login_does_not_outlive_the_last_keys_of_its_user() {
+    let (mut security, root) = with_root();
+    for (entry, change) in [
+        (6, UserChange::DeleteKeys(ScramMechanism::Sha256)),
+        (7, UserChange::SetKeys(keys(ScramMechanism::Sha256, "a"))),
+    ] {
+        let change = SecurityChange::User(name("root"), change);
+        security.apply(&change, RaftIndex::new(entry)).unwrap();
+        assert!(security.admit(Mode::Off, &root, || NOW).is_err());
     }
 }
 
@@ -104,11 +129,7 @@ fn an_open_cluster_serves_strangers_only_if_it_is_public_and_a_secure_one_only_o
 #[test]
 fn an_unknown_user_looks_like_a_known_one() {
     let (security, _) = with_root();
-    let fake = |user| {
-        security
-            .keys_of(&name(user), Some(ScramMechanism::Sha512))
-            .0
-    };
+    let fake = |user| security.keys_of(&name(user), ScramMechanism::Sha512).0;
     assert_eq!(fake("eve"), fake("eve"));
     assert_ne!(fake("eve").salt, fake("mallory").salt);
     let real = ScramKeys::derive(ScramMechanism::Sha512, &Secret::new("a"), [1; 32]);
@@ -117,35 +138,171 @@ fn an_unknown_user_looks_like_a_known_one() {
 }
 
 #[test]
-fn a_rule_that_can_never_match_is_refused() {
-    let prefixed = |acl| Acl {
-        pattern: Pattern::Prefixed,
-        ..acl
-    };
+fn a_rule_without_effect_is_refused_only_if_it_is_a_misleading_denial() {
     let read = |resource| Acl::allow(name("a"), Operation::Read, resource);
-    let mut security = Security::default();
+    let is_accepted = |acl: &Acl, permission| {
+        let acl = Acl {
+            permission,
+            ..acl.clone()
+        };
+        let applied = Security::default().apply(&SecurityChange::AddAcl(acl), RaftIndex::new(1));
+        applied
+            .inspect_err(|error| assert_eq!(error.code, ErrorCode::InvalidRequest))
+            .is_ok()
+    };
+    let orders = read(Resource::topic("orders"));
+
     for acl in [
         read(Resource::topic("orders*")),
         read(Resource::group("billing-*")),
         read(Resource::topic("two words")),
-        read(Resource::topic("")),
-        prefixed(read(Resource::topic("*"))),
+        Acl {
+            pattern: Pattern::Prefixed,
+            ..read(Resource::topic("*"))
+        },
+        Acl {
+            hosts: "db.example".parse().unwrap(),
+            ..orders.clone()
+        },
+        Acl {
+            principal_type: Some("Group".to_owned()),
+            ..orders.clone()
+        },
+    ] {
+        assert!(is_accepted(&acl, Permission::Allow), "{acl}");
+        assert!(!is_accepted(&acl, Permission::Deny), "{acl}");
+
+        let security = with_acls(vec![acl]);
+        assert!(!may_read(
+            &security,
+            &nobody().named(name("a"), LoginMethod::None, None)
+        ));
+    }
+
+    // Nobody can do these things, so denying them holds.
+    for acl in [
         read(Resource::CLUSTER),
         Acl::allow(name("a"), Operation::Write, Resource::group("g")),
         Acl {
-            name: "prod".to_owned(),
-            ..Acl::allow(name("a"), Operation::Alter, Resource::CLUSTER)
+            resource_type: ResourceType::DelegationToken,
+            ..orders.clone()
         },
     ] {
-        let applied = security.apply(&SecurityChange::AddAcl(acl.clone()), RaftIndex::new(1));
-        assert_eq!(
-            applied.map_err(|error| error.code),
-            Err(ErrorCode::InvalidRequest),
+        assert!(
+            Permission::ALL.iter().all(|it| is_accepted(&acl, *it)),
             "{acl}"
         );
     }
-    assert_eq!(security, Security::default());
+
+    for acl in [
+        read(Resource::topic("")),
+        Acl {
+            resource_type: ResourceType::Cluster,
+            ..orders
+        },
+    ] {
+        assert!(!is_accepted(&acl, Permission::Allow), "{acl}");
+    }
     assert!(Principal::new("ANONYMOUS").is_err() && Principal::new("a\nb").is_err());
+}
+
+fn with_acls(acls: Vec<Acl>) -> Security {
+    Security {
+        acls: acls.into(),
+        ..Security::default()
+    }
+}
+
+fn read_orders(principal: &str, permission: Permission) -> Acl {
+    Acl {
+        permission,
+        ..Acl::allow(name(principal), Operation::Read, Resource::topic("orders"))
+    }
+}
+
+fn may_read(security: &Security, login: &Login) -> bool {
+    security
+        .authorize(login, Operation::Read, Resource::topic("orders"))
+        .is_ok()
+}
+
+fn certified(subject: &str) -> Login {
+    let subject = Subject::parse(subject).unwrap();
+    let short_name = subject.common_name().unwrap_or_default();
+    nobody()
+        .certified(&subject, short_name, Fingerprint::of(b"x"), NOW)
+        .unwrap()
+}
+
+#[test]
+fn acls_match_a_certificate_by_its_subject_or_by_its_short_name() {
+    let bob = certified("CN=bob,CN=Users,O=Example");
+    for (principal, matches) in [
+        ("CN=bob,CN=Users,O=Example", true),
+        ("cn=bob, cn=Users, o=Example", true),
+        ("bob", true),
+        ("Users", false),
+        ("CN=bob", false),
+        ("CN=bob,CN=Users,O=Other", false),
+    ] {
+        let granted = with_acls(vec![read_orders(principal, Permission::Allow)]);
+        assert_eq!(may_read(&granted, &bob), matches, "{principal}");
+
+        for other in ["*", "bob", "CN=bob,CN=Users,O=Example"] {
+            let acls = vec![
+                read_orders(principal, Permission::Deny),
+                read_orders(other, Permission::Allow),
+            ];
+            assert_eq!(may_read(&with_acls(acls), &bob), !matches, "{principal}");
+        }
+    }
+}
+
+#[test]
+fn no_caller_poses_as_the_subject_of_another() {
+    let security = with_acls(vec![
+        read_orders("CN=bob,O=Example", Permission::Allow),
+        read_orders("ANONYMOUS", Permission::Allow),
+    ]);
+    let bob = certified("CN=bob,O=Example");
+    let with_token = |text| bob.named(name(text), LoginMethod::Token(RaftIndex::ZERO), None);
+
+    assert!(may_read(&security, &with_token("CN=bob,O=Example")));
+    for login in [
+        certified(r"CN=CN\=bob\,O\=Example"),
+        certified(r"CN=bob\,O\=Example"),
+        certified("CN=ANONYMOUS"),
+        with_token("cn=bob, o=Example"),
+        with_token("mallory"),
+    ] {
+        assert!(!may_read(&security, &login), "{login}");
+    }
+}
+
+#[test]
+fn different_subjects_are_different_principals() {
+    for (subject, principal) in [
+        ("CN=bob", "bob"),
+        ("CN=bob,OU=Sales", "CN=bob,OU=Sales"),
+        ("UID=7,O=Example", "UID=7,O=Example"),
+        ("CN=*", "CN=*"),
+    ] {
+        assert_eq!(certified(subject).principal.as_str(), principal);
+    }
+}
+
+#[test]
+fn a_quota_finds_a_certificate_by_its_subject_before_its_short_name() {
+    let kind = QuotaKind::ProducerByteRate;
+    let user = |name: &str| QuotaEntity::client(QuotaName::Named(name.into()), QuotaName::Absent);
+    let mut quotas = Quotas::default();
+    for name in ["bob", "CN=bob,OU=Sales"] {
+        quotas.set(&user(name), kind, Rate::new(1.0).ok());
+    }
+
+    let sharing = |subject| quotas.find(&certified(subject), kind).unwrap().0;
+    assert_eq!(sharing("CN=bob,OU=Sales"), user("CN=bob,OU=Sales"));
+    assert_eq!(sharing("CN=bob,OU=Legal"), user("bob"));
 }
 
 #[test]
@@ -178,5 +335,20 @@ fn a_producer_needs_a_topic_that_no_denial_covers() {
     };
     assert_eq!(security.writable_topic(&alice), None);
     security.acls.set(&write("payments"), true);
-    assert_eq!(security.writable_topic(&alice), Some("payments"));
+    assert_eq!(security.writable_topic(&alice).as_deref(), Some("payments"));
+
+    // A denial of one topic leaves the others that begin with its name.
+    let prefix = Acl {
+        pattern: Pattern::Prefixed,
+        ..write("logs")
+    };
+    let denial = Acl {
+        permission: Permission::Deny,
+        ..write("logs")
+    };
+    assert!(
+        with_acls(vec![prefix, denial])
+            .writable_topic(&alice)
+            .is_some()
+    );
 }

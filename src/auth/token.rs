@@ -1,53 +1,65 @@
 //! Logins with JSON Web Tokens of an OpenID issuer (SEC-17).
 
-use jsonwebtoken::errors::ErrorKind;
-use jsonwebtoken::jwk::{Jwk, PublicKeyUse};
-use jsonwebtoken::{AlgorithmFamily, DecodingKey, Validation};
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use quorate_types::{RequestError, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::principal::{Principal, invalid};
 use crate::secret::Secret;
+use crate::token_keys::SigningKey;
 
 /// How far the issuer's clock may be ahead, in seconds.
-const CLOCK_SKEW: f64 = 60.0;
+const CLOCK_AHEAD: f64 = 60.0;
+/// How far it may be behind. This is the default of Kafka's `sasl.oauthbearer.clock.skew.seconds`.
+const CLOCK_BEHIND: f64 = 30.0;
 /// Keys of an issuer that are used.
 const MAX_KEYS: usize = 64;
+const MAX_AUDIENCES: usize = 64;
 /// Bytes of each setting of an issuer.
 const MAX_TEXT: usize = 1_024;
+const HTTPS: &str = "https://";
 
 /// The service whose tokens the cluster accepts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TokenIssuer {
-    /// Its https address, exactly as the claim `iss` has it.
+    /// The value of the claim `iss`. Without `keys_url`, it must be an https address that serves OpenID discovery.
     pub url: String,
-    /// What the claim `aud` must contain.
-    pub audience: String,
+    /// The claim `aud` must contain one of these; in a token without `aud`, the claim `client_id` counts. If the list is
+    /// empty, only tokens without `aud` are accepted, as in Kafka.
+    pub audiences: Vec<String>,
     /// The claim with the caller's name.
     pub claim: String,
+    /// The https address of the key set, like Kafka's `sasl.oauthbearer.jwks.endpoint.url`.
+    pub keys_url: Option<String>,
 }
 
 impl TokenIssuer {
     pub(crate) fn check(&self) -> Result<(), RequestError> {
-        let is_plain = |text: &&String| {
+        if !self
+            .keys_url
+            .as_ref()
+            .unwrap_or(&self.url)
+            .starts_with(HTTPS)
+        {
+            return Err(invalid(
+                "the address of an issuer or of its keys must begin with https://, or anybody on the way could replace the keys",
+            ));
+        }
+
+        let settings = [&self.url, &self.claim].into_iter();
+        let mut texts = settings.chain(&self.audiences).chain(&self.keys_url);
+        let is_valid = |text: &String| {
             (1..=MAX_TEXT).contains(&text.len()) && !text.contains(char::is_control)
         };
-        if !self.url.starts_with("https://") {
-            Err(invalid(
-                "an issuer's address must begin with https://, or anybody on the way could replace its keys",
-            ))
-        } else if ![&self.url, &self.audience, &self.claim]
-            .iter()
-            .all(is_plain)
-        {
-            Err(invalid(format!(
-                "issuer, audience and claim have 1 to {MAX_TEXT} bytes each"
-            )))
-        } else {
-            Ok(())
+        if !texts.all(is_valid) || self.audiences.len() > MAX_AUDIENCES {
+            return Err(invalid(format!(
+                "an issuer has at most {MAX_AUDIENCES} audiences, and each of its settings has 1 to {MAX_TEXT} bytes"
+            )));
         }
+        Ok(())
     }
 
     /// The address of the document that says where its keys are.
@@ -56,6 +68,24 @@ impl TokenIssuer {
             "{}/.well-known/openid-configuration",
             self.url.trim_end_matches('/')
         )
+    }
+
+    fn check_audience(&self, claims: &Value) -> Result<(), TokenError> {
+        let audiences = match &claims["aud"] {
+            Value::Null => &[],
+            Value::Array(list) => list.as_slice(),
+            single => std::slice::from_ref(single),
+        };
+        let is_ours = |value: &Value| self.audiences.iter().any(|audience| value == audience);
+
+        match audiences {
+            [] if self.audiences.is_empty() || is_ours(&claims["client_id"]) => Ok(()),
+            [] => Err(TokenError::Invalid(
+                "the token has no audience, and its client_id is not among the cluster's audiences",
+            )),
+            _ if audiences.iter().any(is_ours) => Ok(()),
+            _ => Err(TokenError::Invalid("the token is for another audience")),
+        }
     }
 }
 
@@ -72,24 +102,31 @@ pub enum TokenError {
 
 /// The public keys of an issuer.
 #[derive(Debug, Default)]
-pub struct TokenKeys(Vec<(Jwk, DecodingKey)>);
+pub struct TokenKeys {
+    keys: Vec<SigningKey>,
+    discovered_issuer: Option<String>,
+}
 
 impl TokenKeys {
-    /// Parses a JWK set. It leaves out keys that are for encryption, are symmetric, or are of an unknown kind. `None` if no
-    /// key is left.
-    pub fn parse(json: &[u8]) -> Option<Self> {
+    /// Parses a JWK set, and skips keys that are for encryption, are symmetric, or are of an unknown kind. Returns `None` if
+    /// no key is left.
+    ///
+    /// `discovered_issuer` is the name that the issuer gives itself in its discovery document. Tokens may have it as `iss`:
+    /// it differs from the configured address if the nodes reach the issuer by an internal name.
+    pub fn parse(json: &[u8], discovered_issuer: Option<&str>) -> Option<Self> {
         let set: Value = serde_json::from_slice(json).ok()?;
-        let usable = set.get("keys")?.as_array()?.iter().filter_map(|entry| {
-            let jwk = Jwk::deserialize(entry).ok()?;
-            let key = DecodingKey::from_jwk(&jwk).ok()?;
-            let signs = jwk.common.public_key_use != Some(PublicKeyUse::Encryption);
-            (signs && key.family() != AlgorithmFamily::Hmac).then_some((jwk, key))
-        });
+        let usable = set["keys"].as_array()?.iter().filter_map(SigningKey::parse);
         let keys: Vec<_> = usable.take(MAX_KEYS).collect();
-        (!keys.is_empty()).then_some(Self(keys))
+
+        (!keys.is_empty()).then(|| Self {
+            keys,
+            discovered_issuer: discovered_issuer.map(str::to_owned),
+        })
     }
 
     /// Returns the name in a token, and its end. The key decides the algorithm, and no address in the token is used.
+    ///
+    /// The end may be up to 30 s before `now`. Such a login is not refused, but has already ended (SEC-17).
     ///
     /// # Errors
     /// [`TokenError`].
@@ -99,118 +136,78 @@ impl TokenKeys {
         token: &Secret,
         now: Timestamp,
     ) -> Result<(Principal, Timestamp), TokenError> {
-        let claims = self.signed_claims(issuer, token.expose())?;
-        let seconds = |name| claims.get(name).and_then(Value::as_f64);
-        let present = now.millis() as f64 / 1_000.0;
-        let ends = seconds("exp").filter(|end| *end > present);
-        let end = ends.ok_or(TokenError::Invalid("the token has expired"))?;
-        if seconds("nbf").is_some_and(|begins| begins > present + CLOCK_SKEW) {
+        let claims = self.signed_claims(token.expose())?;
+
+        let claimed_issuer = claims["iss"].as_str().map(comparable);
+        let mut issuers = self.discovered_issuer.iter().chain([&issuer.url]);
+        if !issuers.any(|url| Some(comparable(url)) == claimed_issuer) {
+            return Err(TokenError::Invalid("the token is from another issuer"));
+        }
+        issuer.check_audience(&claims)?;
+
+        let now = now.millis() as f64 / 1_000.0;
+        let Some(end) = claims["exp"].as_f64() else {
+            return Err(TokenError::Invalid("the token lacks the claim exp"));
+        };
+        if end + CLOCK_BEHIND <= now {
+            return Err(TokenError::Invalid("the token has expired"));
+        }
+        if claims["nbf"]
+            .as_f64()
+            .is_some_and(|start| start > now + CLOCK_AHEAD)
+        {
             return Err(TokenError::Invalid("the token is not valid yet"));
         }
-        let name = claims.get(&issuer.claim).and_then(Value::as_str);
-        let principal = name.and_then(|text| Principal::new(text).ok());
-        let unnamed = TokenError::Invalid("the token lacks the claim with a valid name");
-        Ok((
-            principal.ok_or(unnamed)?,
-            Timestamp::from_millis((end * 1_000.0) as i64),
-        ))
+
+        let name = claims[&issuer.claim].as_str().unwrap_or_default();
+        let principal = Principal::new(name)
+            .map_err(|_| TokenError::Invalid("the token lacks the claim with a valid name"))?;
+        Ok((principal, Timestamp::from_millis((end * 1_000.0) as i64)))
     }
 
-    fn signed_claims(&self, issuer: &TokenIssuer, token: &[u8]) -> Result<Value, TokenError> {
-        let unsigned = |_| TokenError::Invalid("the token is not a signed JSON Web Token");
-        let header = jsonwebtoken::decode_header(token).map_err(unsigned)?;
-        let fitting = self.0.iter().filter(|(jwk, key)| {
-            let named = jwk.common.key_algorithm;
-            (header.kid.is_none() || header.kid == jwk.common.key_id)
-                && key.family() == header.alg.family()
-                && named.is_none_or(|only| only.to_string() == format!("{:?}", header.alg))
-        });
-        let mut validation = Validation::new(header.alg);
-        // The caller has the cluster's time.
-        validation.validate_exp = false;
-        validation.set_issuer(&[&issuer.url]);
-        validation.set_audience(&[&issuer.audience]);
-        validation.set_required_spec_claims(&["exp", "iss", "aud"]);
-        for (_, key) in fitting {
-            let why =
-                match jsonwebtoken::decode(token, key, &validation).map_err(|it| it.into_kind()) {
-                    Ok(decoded) => return Ok(decoded.claims),
-                    Err(ErrorKind::InvalidAudience) => "the token is for another audience",
-                    Err(ErrorKind::InvalidIssuer) => "the token is from another issuer",
-                    Err(ErrorKind::MissingRequiredClaim(_)) => "the token lacks exp, iss or aud",
-                    Err(_) => continue,
-                };
-            return Err(TokenError::Invalid(why));
+    /// The claims of a token in the compact form of RFC 7515, if one of the keys has signed it.
+    fn signed_claims(&self, token: &[u8]) -> Result<Value, TokenError> {
+        const MALFORMED: TokenError =
+            TokenError::Invalid("the token is not a signed JSON Web Token");
+        let decode = |part: &str| {
+            URL_SAFE_NO_PAD
+                .decode(part.trim_end_matches('='))
+                .map_err(|_| MALFORMED)
+        };
+        let json =
+            |part: &str| serde_json::from_slice::<Value>(&decode(part)?).map_err(|_| MALFORMED);
+
+        let token = str::from_utf8(token).map_err(|_| MALFORMED)?;
+        let (message, signature) = token.rsplit_once('.').ok_or(MALFORMED)?;
+        let (header, claims) = message.split_once('.').ok_or(MALFORMED)?;
+        let header = json(header)?;
+        let signature = decode(signature)?;
+
+        // No key of the issuer can ever fit these, so the node need not look for newer ones.
+        let algorithm = header["alg"].as_str().unwrap_or("none");
+        if algorithm == "none" || algorithm.starts_with("HS") || signature.is_empty() {
+            return Err(TokenError::Invalid(
+                "the token is not signed with a public key",
+            ));
         }
-        Err(TokenError::UnknownKey)
+        if !header["crit"].is_null() {
+            return Err(TokenError::Invalid(
+                "the token needs an unsupported extension",
+            ));
+        }
+
+        let mut keys = self.keys.iter();
+        if !keys.any(|key| key.verifies(&header, message.as_bytes(), &signature)) {
+            return Err(TokenError::UnknownKey);
+        }
+        json(claims)
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair};
-    use base64::Engine;
-    use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-    use jsonwebtoken::{Algorithm, EncodingKey, Header};
-    use serde_json::json;
-
-    use super::*;
-
-    fn new_key() -> EncodingKey {
-        let pair = EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING).unwrap();
-        EncodingKey::from_ec_der(pair.to_pkcs8v1().unwrap().as_ref())
-    }
-
-    #[test]
-    fn only_current_tokens_of_the_issuer_for_this_cluster_are_accepted() {
-        let (own, foreign) = (new_key(), new_key());
-        let shared = EncodingKey::from_secret(&[7; 32]).unwrap();
-        let public = |key, algorithm| Jwk::from_encoding_key(key, algorithm).unwrap();
-        let set = json!({"keys": [{"kty": "new"}, public(&shared, Algorithm::HS256), public(&own, Algorithm::ES256)]});
-        let keys = TokenKeys::parse(set.to_string().as_bytes()).unwrap();
-        let issuer = TokenIssuer {
-            url: "https://login.test".to_owned(),
-            audience: "quorate".to_owned(),
-            claim: "sub".to_owned(),
-        };
-        let verify = |token: &str| {
-            keys.verify(
-                &issuer,
-                &Secret::new(token),
-                Timestamp::from_millis(1_000_000),
-            )
-        };
-        let good =
-            json!({"iss": issuer.url, "aud": ["x", "quorate"], "sub": "alice", "exp": 1_001});
-        let sign = |header: &Header, claims: &Value, key| {
-            jsonwebtoken::encode(header, claims, key).unwrap()
-        };
-        let mut header = Header::new(Algorithm::ES256);
-        let (name, ends) = verify(&sign(&header, &good, &own)).unwrap();
-        assert_eq!((name.as_str(), ends.millis()), ("alice", 1_001_000));
-        for (claim, value, says) in [
-            ("exp", json!(1_000), "expired"),
-            ("nbf", json!(1_061), "not valid yet"),
-            ("aud", json!("billing"), "another audience"),
-            ("iss", json!("https://evil.test"), "another issuer"),
-            ("sub", json!("ANONYMOUS"), "valid name"),
-        ] {
-            let mut claims = good.clone();
-            claims[claim] = value;
-            let why = verify(&sign(&header, &claims, &own))
-                .unwrap_err()
-                .to_string();
-            assert!(why.contains(says), "{claim}: {why}");
-        }
-        header.jku = Some("https://evil.test/keys".to_owned());
-        header.jwk = Some(public(&foreign, Algorithm::ES256));
-        assert_eq!(
-            verify(&sign(&header, &good, &foreign)),
-            Err(TokenError::UnknownKey)
-        );
-        let symmetric = sign(&Header::new(Algorithm::HS256), &good, &shared);
-        assert_eq!(verify(&symmetric), Err(TokenError::UnknownKey));
-        let parts = [json!({"alg": "none"}), good].map(|it| URL_SAFE_NO_PAD.encode(it.to_string()));
-        assert!(verify(&format!("{}.{}.", parts[0], parts[1])).is_err());
-    }
+/// Auth0 and Entra ID end `iss` with a slash that operators tend to omit, and Google may omit the scheme.
+fn comparable(issuer: &str) -> &str {
+    issuer
+        .strip_prefix(HTTPS)
+        .unwrap_or(issuer)
+        .trim_end_matches('/')
 }

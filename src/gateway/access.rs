@@ -192,8 +192,12 @@ impl Caller {
         Ok(())
     }
 
-    /// The operations that the caller may do to a resource, as bits (KIP-430).
+    /// The operations that the caller may do to a resource, as bits (KIP-430). Those on the cluster need Describe on it.
     pub fn operations_on(&self, resource: Resource<'_>) -> i32 {
+        if resource == Resource::CLUSTER && !self.may(Operation::Describe, resource) {
+            return 0;
+        }
+
         let all = resource.kind.operations().iter();
         let allowed = all.filter(|operation| self.may(**operation, resource));
         allowed.fold(0, |bits, operation| bits | 1 << *operation as i32)

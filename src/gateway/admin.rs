@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_auth::{Operation, Resource};
+use quorate_auth::{Login, Operation, QuotaKind, Resource};
 use quorate_config::{InvalidSetting, TopicSettings};
 use quorate_metadata::{
     AddPartitions, AlterTopic, BrokerMark, BrokerState, Command, CreateTopic, MetadataImage,
@@ -204,6 +204,7 @@ impl Topics<'_> {
         if validate_only {
             return Ok(None);
         }
+        self.charge_partitions(new.partitions.unwrap_or(gateway.config().partitions));
         if !gateway
             .wait_for(|image| image.topic(topic_id).is_some())
             .await
@@ -301,6 +302,7 @@ impl Topics<'_> {
         if validate_only {
             return Ok(topic);
         }
+        self.charge_partitions(count.saturating_sub(topic.partitions));
         let added = |image: &MetadataImage| {
             let current = image.topic(topic.id);
             current.is_none_or(|found| found.partitions >= count)
@@ -310,21 +312,41 @@ impl Topics<'_> {
         topics.known(TopicKey::Name(name))
     }
 
-    /// Deletes a topic with its records.
+    fn charge_partitions(self, count: u32) {
+        self.caller
+            .charge(QuotaKind::ControllerMutationRate, count.into());
+    }
+
+    /// Deletes a topic with its records. That takes Delete on the topic or on the cluster.
     ///
     /// # Errors
     /// `REQUEST_TIMED_OUT`, after which the topic may be gone; those of [`Self::find`].
     pub async fn delete(self, key: TopicKey<'_>) -> Result<Topic, RequestError> {
         let (gateway, topics) = (self.gateway, self.to(Operation::Delete));
-        let topic = topics.find(key).await?;
+        let lookup = topics.find(key).await;
+        let is_by_cluster = matches!(&lookup, Err(error) if error.code == ErrorCode::TopicAuthorizationFailed)
+            && self.caller.may(Operation::Delete, Resource::CLUSTER);
+        let topic = if is_by_cluster {
+            gateway
+                .caller(Login::node(), false)
+                .topics()
+                .find(key)
+                .await?
+        } else {
+            lookup?
+        };
+
         let topic_id = topic.id;
+        let resource = if is_by_cluster {
+            Resource::CLUSTER
+        } else {
+            Resource::topic(topic.name.as_str())
+        };
         topics
-            .change(
-                Resource::topic(topic.name.as_str()),
-                Command::DeleteTopic { topic_id },
-                false,
-            )
+            .change(resource, Command::DeleteTopic { topic_id }, false)
             .await?;
+        self.charge_partitions(topic.partitions);
+
         // The topic is deleted, even if this node's image lags.
         let _lag = gateway
             .wait_for(|image| image.topic(topic_id).is_none())

@@ -14,7 +14,7 @@ use quorate_metadata::{Command, MetadataImage, Outcome};
 use quorate_net::tls::NodeTls;
 use quorate_quorum::QuorumHandle;
 use quorate_replication::KeptEpochs;
-use quorate_types::{ErrorCode, NodeId, PartitionId, RaftIndex, RequestError, Timestamp};
+use quorate_types::{ErrorCode, NodeId, PartitionId, RequestError, Timestamp};
 use tokio::sync::Semaphore;
 
 use crate::audit::Audit;
@@ -92,8 +92,12 @@ pub(crate) struct AccessState {
     pub(crate) passwords: Mutex<PasswordChecks>,
     /// Held while a password is hashed, so that passwords take one core at most.
     pub(crate) hashing: Arc<tokio::sync::Mutex<()>>,
-    /// The places of attempts that wait. A caller's network chooses the queue.
+    /// The places of attempts that wait to be hashed. A caller's network chooses the queue.
     pub(crate) password_queues: [Semaphore; 16],
+    /// The same for attempts that wait for their user's budget of checks. They must not take the places of other users.
+    pub(crate) budget_queues: [Semaphore; 16],
+    /// The same for failed attempts whose answer is delayed.
+    pub(crate) delay_queues: [Semaphore; 16],
     /// Hashes the passwords that are remembered.
     pub(crate) process_key: Secret,
     pub(crate) issuer_keys: IssuerKeys,
@@ -104,15 +108,15 @@ pub(crate) struct AccessState {
 
 type Buckets = BTreeMap<(QuotaEntity, QuotaKind), Bucket>;
 
-/// Attempts in one queue. Each takes about 2 ms.
+/// Attempts in one queue. Each takes a few milliseconds.
 const PASSWORD_QUEUE: usize = 64;
 
 /// The outcomes of recent logins with passwords.
 #[derive(Default)]
 pub(crate) struct PasswordChecks {
     pub(crate) guesses: Guesses,
-    /// A keyed hash of each user's right password, with the user's version.
-    pub(crate) right: BTreeMap<Principal, (RaftIndex, Secret)>,
+    /// A keyed hash of each user's right password and of the keys that accepted it.
+    pub(crate) right: BTreeMap<Principal, Secret>,
 }
 
 impl Gateway {
@@ -139,6 +143,8 @@ impl Gateway {
                     passwords: Mutex::default(),
                     hashing: Arc::default(),
                     password_queues: std::array::from_fn(|_| Semaphore::new(PASSWORD_QUEUE)),
+                    budget_queues: std::array::from_fn(|_| Semaphore::new(PASSWORD_QUEUE)),
+                    delay_queues: std::array::from_fn(|_| Semaphore::new(PASSWORD_QUEUE)),
                     process_key: Secret::new(rand::random::<[u8; 32]>()),
                     issuer_keys: IssuerKeys::new(
                         config.tls.clone(),

@@ -7,18 +7,18 @@ use std::time::{Duration, Instant};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use quorate_auth::{
-    CertificateRole, Login, LoginMethod, Mode, Principal, ScramChallenge, ScramKeys,
-    ScramMechanism, ScramRequest, Secret, TokenError, is_nearby, network_of,
+    CertificateRole, Failures, Login, LoginMethod, Mode, Principal, QuotaKind, ScramChallenge,
+    ScramKeys, ScramMechanism, ScramRequest, Secret, TokenError, is_nearby, network_of,
 };
 use quorate_net::Peer;
 use quorate_types::{ErrorCode, RaftIndex, RequestError};
-use tokio::sync::SemaphorePermit;
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::spawn_blocking;
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep, sleep_until, timeout};
 
-use crate::gateway::{Gateway, PasswordChecks};
+use crate::gateway::Gateway;
 
-/// How long a password may wait until it is checked.
+/// How long a password may wait for its check and for its refusal. Clients give a login 10 s or more.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a waiting attempt looks whether it is its turn.
 const TURN_INTERVAL: Duration = Duration::from_millis(20);
@@ -61,17 +61,21 @@ impl Logins {
                 host,
                 ..Login::node()
             },
-            Some((certificate, role)) => match Principal::new(&certificate.name) {
-                Ok(name) => Login {
-                    has_super_certificate: *role != CertificateRole::Client,
-                    ..nobody.named(
-                        name,
-                        LoginMethod::Certificate(certificate.fingerprint.clone()),
-                        Some(certificate.ends),
-                    )
-                },
-                Err(_) => nobody,
-            },
+            Some((certificate, role)) => {
+                let fingerprint = certificate.fingerprint.clone();
+                match nobody.certified(
+                    &certificate.subject,
+                    &certificate.name,
+                    fingerprint,
+                    certificate.ends,
+                ) {
+                    Some(login) => Login {
+                        has_super_certificate: *role != CertificateRole::Client,
+                        ..login
+                    },
+                    None => nobody,
+                }
+            }
             None => nobody,
         };
         Self {
@@ -83,6 +87,13 @@ impl Logins {
     /// The caller as its certificate names it, or else `ANONYMOUS`.
     pub fn by_connection(&self) -> Login {
         self.connection.clone()
+    }
+
+    /// Counts a new connection, and waits if its address exceeds its `connection_creation_rate` (SEC-30).
+    pub async fn throttle_connection(&self) {
+        let caller = self.gateway.caller(self.by_connection(), false);
+        caller.charge(QuotaKind::ConnectionCreationRate, 1.0);
+        caller.throttle(QuotaKind::ConnectionCreationRate).await;
     }
 
     /// Whether passwords and tokens may be sent as they are (SEC-15).
@@ -151,79 +162,147 @@ impl Logins {
         Ok(login)
     }
 
-    /// A place among those who wait for a check. Callers of one network cannot take all places.
-    fn queue_up(&self) -> Result<SemaphorePermit<'_>, RequestError> {
-        let queues = &self.gateway.access().password_queues;
+    /// A place in the queue of the caller's network. Callers of one network cannot take all places.
+    fn queue_up<'a>(&self, queues: &'a [Semaphore]) -> Result<SemaphorePermit<'a>, RequestError> {
         let mut hasher = DefaultHasher::new();
         network_of(self.connection.host).hash(&mut hasher);
         let queue = &queues[hasher.finish() as usize % queues.len()];
         queue.try_acquire().map_err(busy)
     }
 
-    /// Runs `attempt` when a password of this user may be tried (SEC-20).
-    async fn in_turn<T>(
+    fn with_failures<T>(
         &self,
         user: &Principal,
-        attempt: impl Fn(&mut PasswordChecks) -> T,
-    ) -> Result<T, RequestError> {
-        let try_now = || {
-            let mut checks = self.gateway.access().passwords.lock();
-            let wait = checks
-                .guesses
-                .wait(user, self.connection.host, Instant::now());
-            wait.is_zero().then(|| attempt(&mut checks))
-        };
-        if let Some(outcome) = try_now() {
-            return Ok(outcome);
-        }
-        let (_place, deadline) = (self.queue_up()?, Instant::now() + CHECK_TIMEOUT);
-        while Instant::now() < deadline {
-            // A right password that is being checked ends the wait early.
-            sleep(TURN_INTERVAL).await;
-            if let Some(outcome) = try_now() {
-                return Ok(outcome);
-            }
-        }
-        Err(busy(()))
+        look: impl FnOnce(&mut Failures, Instant) -> T,
+    ) -> T {
+        let mut checks = self.gateway.access().passwords.lock();
+        let now = Instant::now();
+        look(
+            checks.guesses.failures(user, self.connection.host, now),
+            now,
+        )
     }
 
-    /// The user's version if the password is right in this node's image.
+    /// Takes a check from the budget of this user and network, and waits for one if necessary (SEC-20). Returns `false`,
+    /// and takes nothing, if the password with this hash is already known to be wrong.
+    ///
+    /// The check is taken before the outcome is known, or a caller could abandon each attempt that is not accepted at once.
+    async fn begin_check(
+        &self,
+        user: &Principal,
+        hash: Option<&Secret>,
+        deadline: Instant,
+    ) -> Result<bool, RequestError> {
+        let mut place = None;
+        loop {
+            let outcome = self.with_failures(user, |failures, now| {
+                if hash.is_some_and(|hash| failures.is_known_wrong(hash)) {
+                    return Some(false);
+                }
+                failures.begin_check(now).then_some(true)
+            });
+            if let Some(outcome) = outcome {
+                return Ok(outcome);
+            }
+
+            if Instant::now() >= deadline {
+                return Err(busy(()));
+            }
+            if place.is_none() {
+                place = Some(self.queue_up(&self.gateway.access().budget_queues)?);
+            }
+            sleep(TURN_INTERVAL).await;
+        }
+    }
+
+    fn delays_refusals(&self, user: &Principal) -> bool {
+        self.with_failures(user, |failures, now| failures.delays_refusals(now))
+    }
+
+    /// Delays the error of an attempt after repeated failures, which slows down clients that retry (SEC-20). A refusal waits
+    /// for its turn. Without a turn before `deadline`, the attempt ends like one that could not be checked.
+    async fn delay_failure(
+        &self,
+        user: &Principal,
+        error: RequestError,
+        deadline: Instant,
+    ) -> RequestError {
+        let is_delayed = self.delays_refusals(user);
+        let mut turn = None;
+        if !error.code.is_retriable() {
+            turn = self.with_failures(user, |failures, now| {
+                failures.schedule_refusal(now, deadline)
+            });
+        }
+        match turn {
+            Some(turn) => {
+                sleep_until(turn.into()).await;
+                error
+            }
+            None if is_delayed => {
+                sleep_until(deadline.into()).await;
+                busy(())
+            }
+            None => error,
+        }
+    }
+
+    /// The keys of both mechanisms, each with the user's version. Kafka's API can give them different passwords.
+    fn password_keys(&self, user: &Principal) -> [(ScramKeys, RaftIndex); 2] {
+        let (security, _) = self.gateway.security();
+        ScramMechanism::ALL.map(|mechanism| security.keys_of(user, mechanism))
+    }
+
+    /// The user's version if one of the keys accepts the password.
     async fn check_password(
         &self,
         user: &Principal,
         password: &Secret,
+        keys: [(ScramKeys, RaftIndex); 2],
+        deadline: Instant,
     ) -> Result<Option<RaftIndex>, RequestError> {
-        let (access, host) = (self.gateway.access(), self.connection.host);
-        let (keys, version) = self.gateway.security().0.keys_of(user, None);
-        let known = (
-            version,
-            access.process_key.sign(user.as_str(), password.expose()),
-        );
-        let is_remembered = |checks: &mut PasswordChecks| {
-            let is_right = checks.right.get(user) == Some(&known);
-            // It counts before it is checked, or a caller could give up each attempt that is not accepted at once.
-            if !is_right {
-                checks.guesses.on_failure(user, host, Instant::now());
-            }
-            is_right
-        };
-        if self.in_turn(user, is_remembered).await? {
-            return Ok(Some(version));
-        }
-        let _place = self.queue_up()?;
-        let turn = timeout(CHECK_TIMEOUT, Arc::clone(&access.hashing).lock_owned()).await;
-        // The thread keeps the turn, even if the caller goes away.
-        let (held, tried) = (turn.map_err(busy)?, password.clone());
-        let checked = spawn_blocking(move || (keys.accepts(&tried), held)).await;
-        if !checked.is_ok_and(|(is_right, _)| is_right) {
+        let access = self.gateway.access();
+        let [(first, first_version), (second, second_version)] = keys;
+        // A missing mechanism has the version zero.
+        let version = first_version.max(second_version);
+        let parts = [&first.stored_key, &second.stored_key, password].map(Secret::expose);
+        let hash = access.process_key.sign(user.as_str(), &parts.concat());
+
+        if !self.begin_check(user, Some(&hash), deadline).await? {
             return Ok(None);
         }
-        let mut checks = access.passwords.lock();
-        checks.guesses.take_back(user, host);
-        if checks.right.len() >= MAX_REMEMBERED {
-            checks.right.pop_first();
+
+        let is_remembered = access.passwords.lock().right.get(user) == Some(&hash);
+        if !is_remembered {
+            let _place = self.queue_up(&access.password_queues)?;
+            let turn = timeout(CHECK_TIMEOUT, Arc::clone(&access.hashing).lock_owned()).await;
+            let turn = turn.map_err(busy)?;
+
+            // Clients with the same outdated password may all have arrived before the first one was checked.
+            if self.with_failures(user, |failures, _| failures.is_known_wrong(&hash)) {
+                self.with_failures(user, |failures, _| failures.refund_check());
+                return Ok(None);
+            }
+
+            let password = password.clone();
+            let is_right = spawn_blocking(move || {
+                // The thread keeps the turn, even if the caller goes away.
+                let _turn = turn;
+                first.accepts(&password) || second.accepts(&password)
+            });
+            if !is_right.await.map_err(busy)? {
+                self.with_failures(user, |failures, _| failures.remember_wrong(hash));
+                return Ok(None);
+            }
+
+            let mut checks = access.passwords.lock();
+            if checks.right.len() >= MAX_REMEMBERED {
+                checks.right.pop_first();
+            }
+            checks.right.insert(user.clone(), hash);
         }
-        checks.right.insert(user.clone(), known);
+
+        self.with_failures(user, |failures, _| failures.refund_check());
         Ok(Some(version))
     }
 
@@ -231,19 +310,39 @@ impl Logins {
     pub async fn by_password(&self, name: &str, password: Secret) -> Result<Login, RequestError> {
         self.check_encrypted().await?;
         let user = Principal::new(name).map_err(|_| self.refuse(None, WRONG_PASSWORD))?;
-        let keys = || self.gateway.security().0.keys_of(&user, None);
-        let before = keys();
-        let mut version = self.check_password(&user, &password).await?;
-        if version.is_none() {
-            self.gateway.confirm_rights().await?;
-            if keys() != before {
-                version = self.check_password(&user, &password).await?;
+        let deadline = Instant::now() + CHECK_TIMEOUT;
+
+        let attempt = async {
+            let keys = self.password_keys(&user);
+            let mut outcome = self
+                .check_password(&user, &password, keys.clone(), deadline)
+                .await;
+            if !matches!(outcome, Ok(Some(_))) {
+                self.gateway.confirm_rights().await?;
+                let confirmed = self.password_keys(&user);
+                if confirmed != keys {
+                    outcome = self
+                        .check_password(&user, &password, confirmed, deadline)
+                        .await;
+                }
+            }
+            outcome?.ok_or_else(|| self.refuse(Some(&user), WRONG_PASSWORD))
+        };
+
+        match attempt.await {
+            Ok(version) => Ok(self
+                .connection
+                .named(user, LoginMethod::Password(version), None)),
+            Err(error) => {
+                // One gRPC connection can have many such attempts. SCRAM needs no place, because each has its own connection.
+                let queues = &self.gateway.access().delay_queues;
+                let _place = self
+                    .delays_refusals(&user)
+                    .then(|| self.queue_up(queues))
+                    .transpose()?;
+                Err(self.delay_failure(&user, error, deadline).await)
             }
         }
-        let method = version
-            .map(LoginMethod::Password)
-            .ok_or_else(|| self.refuse(Some(&user), WRONG_PASSWORD))?;
-        Ok(self.connection.named(user, method, None))
     }
 
     /// Answers the first message of a SCRAM client.
@@ -256,7 +355,7 @@ impl Logins {
         let user = Principal::new(&request.user).map_err(|_| self.refuse(None, WRONG_PASSWORD))?;
         // The salt cannot be taken back later. Every login waits, so that the time does not tell who exists.
         let _unconfirmed = timeout(SALT_TIMEOUT, self.gateway.confirm_rights()).await;
-        let known = self.gateway.security().0.keys_of(&user, Some(mechanism));
+        let known = self.gateway.security().0.keys_of(&user, mechanism);
         let nonce = quorate_auth::draw_password(rand::random());
         let (challenge, answer) = request.challenge(known.0.clone(), &nonce);
         Ok((
@@ -280,34 +379,37 @@ impl Logins {
             known,
             challenge,
         } = begun;
-        let verify = |checks: &mut PasswordChecks| {
+        let deadline = Instant::now() + CHECK_TIMEOUT;
+        let has_changed = || self.gateway.security().0.keys_of(&user, known.0.mechanism) != known;
+
+        // Each proof differs, so a repeated wrong password cannot be recognized.
+        let attempt = async {
+            self.begin_check(&user, None, deadline).await?;
             let answer = challenge.verify(message);
-            if answer.is_none() {
-                checks
-                    .guesses
-                    .on_failure(&user, self.connection.host, Instant::now());
+            if answer.is_some() {
+                self.with_failures(&user, |failures, _| failures.refund_check());
+            } else {
+                self.gateway.confirm_rights().await?;
             }
-            answer
+
+            if has_changed() {
+                let why = "the user has just changed: log in again";
+                return Err(RequestError::new(ErrorCode::LeaderNotAvailable, why));
+            }
+            answer.ok_or_else(|| self.refuse(Some(&user), WRONG_PASSWORD))
         };
-        if let Some(answer) = self.in_turn(&user, verify).await? {
-            let method = LoginMethod::Password(known.1);
-            return Ok((self.connection.named(user, method, None), answer));
+
+        match attempt.await {
+            Ok(answer) => Ok((
+                self.connection
+                    .named(user, LoginMethod::Password(known.1), None),
+                answer,
+            )),
+            Err(error) => Err(self.delay_failure(&user, error, deadline).await),
         }
-        self.gateway.confirm_rights().await?;
-        if self
-            .gateway
-            .security()
-            .0
-            .keys_of(&user, Some(known.0.mechanism))
-            != known
-        {
-            let why = "the user has just changed: log in again";
-            return Err(RequestError::new(ErrorCode::LeaderNotAvailable, why));
-        }
-        Err(self.refuse(Some(&user), WRONG_PASSWORD))
     }
 
-    /// Logs in with a token of the cluster's issuer (SEC-17).
+    /// Logs in with a token of the cluster's issuer (SEC-17). The login may already have ended, by up to 30 s.
     pub async fn by_token(&self, token: &Secret) -> Result<Login, RequestError> {
         self.check_encrypted().await?;
         let issuer = || self.gateway.security().0.issuer.clone();

@@ -84,7 +84,7 @@ fn unexpected(outcome: &Outcome) -> RequestError {
 /// A producer needs Write on some topic, or IdempotentWrite on the cluster (KIP-679).
 async fn authorize_producer(caller: &Caller) -> Result<(), RequestError> {
     let check = || match caller.gateway.security().0.writable_topic(caller.login()) {
-        Some(topic) => caller.check(Operation::Write, Resource::topic(topic)),
+        Some(topic) => caller.check(Operation::Write, Resource::topic(&topic)),
         None => caller.check(Operation::IdempotentWrite, Resource::CLUSTER),
     };
     caller.confirm_refusal(check).await

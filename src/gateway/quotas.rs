@@ -3,11 +3,11 @@
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
-use quorate_auth::{Bucket, LoginMethod, QuotaEntity, QuotaKind, QuotaName, Rate};
+use quorate_auth::{Bucket, LoginMethod, QuotaKind, QuotaName, Rate};
 
 use crate::caller::Caller;
 
-/// Buckets of one node. Beyond that, new client ids of a user share one.
+/// Buckets of one node. Beyond that, new client ids of a user share one, and so do new addresses.
 const MAX_BUCKETS: usize = 20_000;
 
 impl Caller {
@@ -29,8 +29,8 @@ impl Caller {
             *swept = Some(now);
         }
         if buckets.len() >= MAX_BUCKETS && !buckets.contains_key(&key) {
-            let (user, client_id) = (key.0.user, QuotaName::Default);
-            key.0 = QuotaEntity { user, client_id };
+            key.0.client_id = QuotaName::Default;
+            key.0.ip = QuotaName::Absent;
         }
         Some(look(
             buckets.entry(key).or_insert(Bucket::new(now)),
@@ -39,7 +39,7 @@ impl Caller {
         ))
     }
 
-    /// Counts bytes, or percent of a second.
+    /// Counts an amount in the unit of the quota.
     pub(crate) fn charge(&self, kind: QuotaKind, amount: f64) {
         self.with_bucket(kind, |bucket, rate, now| bucket.charge(amount, rate, now));
     }

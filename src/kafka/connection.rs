@@ -114,6 +114,8 @@ async fn read_requests<R: AsyncRead + Unpin>(
     session: &mut Session,
     queue: mpsc::Sender<Begun>,
 ) -> CloseReason {
+    session.logins.throttle_connection().await;
+
     let pending_bytes = Arc::new(Semaphore::new(MAX_PENDING_BYTES));
     loop {
         match begin_request(&mut frames, session, &pending_bytes).await {
@@ -216,6 +218,9 @@ async fn admit(session: &mut Session, key: ApiKey) -> Result<(), RequestError> {
     let quota = match key {
         K::Produce => QuotaKind::ProducerByteRate,
         K::Fetch => QuotaKind::ConsumerByteRate,
+        K::CreateTopics | K::CreatePartitions | K::DeleteTopics => {
+            QuotaKind::ControllerMutationRate
+        }
         K::Heartbeat
         | K::JoinGroup
         | K::SyncGroup

@@ -27,6 +27,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const GET_TIMEOUT: Duration = Duration::from_secs(4);
 /// Bytes of a document that [`NodeTls::get`] reads.
 const MAX_DOCUMENT: usize = 1 << 20;
+/// Redirects that it follows.
+const MAX_REDIRECTS: usize = 3;
 
 /// How connections are opened. Cheap to clone.
 #[derive(Debug, Clone, Default)]
@@ -144,13 +146,37 @@ impl NodeTls {
         outcome
     }
 
-    /// Fetches a document of up to 1 MiB over https, within 4 s. It trusts the CAs of the system and of the node's folder,
-    /// and follows no redirect.
+    /// Fetches a document of up to 1 MiB over https. It trusts the CAs of the system and of the node's folder, and follows
+    /// up to three redirects to https addresses. Each request may take 4 s.
     ///
     /// # Errors
     /// The address is not https, the server cannot be reached or trusted, or its status is not 200.
     pub async fn get(&self, url: &str) -> io::Result<Bytes> {
-        let uri: http::Uri = url.parse().map_err(io::Error::other)?;
+        let mut uri: http::Uri = url.parse().map_err(io::Error::other)?;
+        for _ in 0..=MAX_REDIRECTS {
+            let response = self.get_once(&uri).await?;
+            let status = response.status();
+            if status == http::StatusCode::OK {
+                return Ok(response.into_body());
+            }
+
+            let location = response.headers().get(http::header::LOCATION);
+            let Some(location) = location.filter(|_| status.is_redirection()) else {
+                return Err(io::Error::other(format!("the answer is {status}")));
+            };
+            let mut target = http::Uri::try_from(location.as_bytes())
+                .map_err(io::Error::other)?
+                .into_parts();
+            if target.scheme.is_none() {
+                target.scheme = uri.scheme().cloned();
+                target.authority = uri.authority().cloned();
+            }
+            uri = http::Uri::from_parts(target).map_err(io::Error::other)?;
+        }
+        Err(io::Error::other("there are too many redirects"))
+    }
+
+    async fn get_once(&self, uri: &http::Uri) -> io::Result<http::Response<Bytes>> {
         let (Some("https"), Some(authority)) = (uri.scheme_str(), uri.authority()) else {
             return Err(io::Error::other("the address must begin with https://"));
         };
@@ -180,16 +206,12 @@ impl NodeTls {
                     .send_request(request)
                     .await
                     .map_err(io::Error::other)?;
-                if response.status() != http::StatusCode::OK {
-                    return Err(io::Error::other(format!(
-                        "the answer is {}",
-                        response.status()
-                    )));
-                }
-                let body = Limited::new(response.into_body(), MAX_DOCUMENT)
-                    .collect()
-                    .await;
-                Ok(body.map_err(io::Error::other)?.to_bytes())
+                let (head, body) = response.into_parts();
+                let body = Limited::new(body, MAX_DOCUMENT).collect().await;
+                Ok(http::Response::from_parts(
+                    head,
+                    body.map_err(io::Error::other)?.to_bytes(),
+                ))
             };
             tokio::join!(answer, connection).0
         };

@@ -38,7 +38,11 @@ pub(crate) async fn security(client: &mut KafkaClient) {
                 .with_value(1e6)
                 .with_remove(removes);
             EntryData::default()
-                .with_entity(vec![EntityData::default().with_entity_type(text("user"))])
+                .with_entity(vec![
+                    EntityData::default()
+                        .with_entity_type(text("user"))
+                        .with_entity_name(None),
+                ])
                 .with_ops(vec![change])
         });
         let alter = AlterClientQuotasRequest::default().with_entries(entries.into());

@@ -1,7 +1,7 @@
 //! `quorate acl` and `quorate quota`: what callers may do, and how much of it.
 
 use quorate_auth::{
-    Acl, Operation, Pattern, Permission, Principal, QuotaKind, Resource, ResourceType,
+    Acl, Hosts, Operation, Pattern, Permission, Principal, QuotaKind, Resource, ResourceType,
 };
 use quorate_proto::v1;
 use quorate_proto::v1::security_change::Change;
@@ -19,7 +19,7 @@ use crate::security_args::{AclArgs, AclCommand, QuotaCommand, QuotaEntityArgs};
 fn acls(args: &AclArgs, permission: Permission) -> Result<Vec<Acl>, String> {
     let name = args.user.strip_prefix("User:").unwrap_or(&args.user);
     let principal = Principal::in_acl(name).map_err(|error| error.message)?;
-    let hosts = args
+    let hosts: Hosts = args
         .host
         .parse()
         .map_err(|error: quorate_types::RequestError| error.message)?;
@@ -66,7 +66,7 @@ fn acls(args: &AclArgs, permission: Permission) -> Result<Vec<Acl>, String> {
             } else {
                 Pattern::Literal
             },
-            hosts,
+            hosts: hosts.clone(),
             permission,
             ..Acl::allow(principal.clone(), *operation, resource)
         }));
@@ -129,14 +129,14 @@ async fn list(global: &Global, user: Option<&str>) -> Outcome {
     if global.output == OutputFormat::Json {
         let row = |acl: &Acl| {
             json!({
-                "principal": acl.principal, "permission": acl.permission, "operation": acl.operation,
+                "principal": acl.shown_principal(), "permission": acl.permission, "operation": acl.operation,
                 "resource_type": acl.resource_type, "pattern": acl.pattern, "name": acl.name, "host": acl.hosts.to_string(),
             })
         };
         return output::json(&rules.iter().map(row).collect::<Vec<_>>());
     }
     let columns: [Column<Acl>; 7] = [
-        Column::name("USER", |acl| acl.principal.to_string()),
+        Column::name("USER", Acl::shown_principal),
         Column::words("PERMISSION", |acl| acl.permission.to_string()),
         Column::words("OPERATION", |acl| acl.operation.to_string()),
         Column::words("RESOURCE", |acl| acl.resource_type.to_string()),
@@ -151,6 +151,7 @@ pub(crate) async fn run_quota(global: &Global, command: QuotaCommand) -> Outcome
     let quota = |entity: &QuotaEntityArgs, kind: QuotaKind, value| v1::Quota {
         user: entity.user.clone(),
         client_id: entity.client_id.clone(),
+        ip: None,
         name: kind.name().to_owned(),
         value,
     };
@@ -192,7 +193,7 @@ pub(crate) async fn run_quota(global: &Global, command: QuotaCommand) -> Outcome
 async fn list_quotas(global: &Global) -> Outcome {
     let quotas = describe(&client(global)?, false).await?.quotas;
     if global.output == OutputFormat::Json {
-        let row = |it: &v1::Quota| json!({ "user": it.user, "client_id": it.client_id, "name": it.name, "value": it.value });
+        let row = |it: &v1::Quota| json!({ "user": it.user, "client_id": it.client_id, "ip": it.ip, "name": it.name, "value": it.value });
         return output::json(&quotas.iter().map(row).collect::<Vec<_>>());
     }
     let columns: [Column<v1::Quota>; 3] = [

@@ -93,19 +93,24 @@ pub(crate) async fn run(global: &Global, action: Option<SecurityAction>) -> Outc
         }
         Some(SecurityAction::Tokens {
             issuer,
-            audience,
+            mut audience,
             claim,
+            keys_url,
             ..
         }) => {
-            let done = issuer
-                .as_ref()
-                .map_or("no tokens are accepted".to_owned(), |url| {
-                    format!("tokens of {url} are accepted")
-                });
+            audience.retain(|name| !name.is_empty());
+            let done = match &issuer {
+                Some(url) if audience.is_empty() => {
+                    format!("tokens of {url} are accepted if they have no audience")
+                }
+                Some(url) => format!("tokens of {url} are accepted"),
+                None => "no tokens are accepted".to_owned(),
+            };
             let named = v1::TokenIssuer {
                 url: issuer.unwrap_or_default(),
-                audience: audience.unwrap_or_default(),
+                audiences: audience,
                 claim,
+                keys_url,
             };
             alter(global, [Change::SetIssuer(named)], false, &done).await
         }
@@ -202,7 +207,7 @@ fn to_json(described: &Described) -> Value {
     json!({
         "mode": policy.mode, "tls_optional": policy.is_tls_optional, "public": policy.is_public,
         "caller": described.caller, "caller_is_super": described.caller_is_super, "super_users": super_users(described),
-        "issuer": described.issuer.as_ref().map(|it| json!({ "url": it.url, "audience": it.audience, "claim": it.claim })),
+        "issuer": described.issuer.as_ref().map(|it| json!({ "url": it.url, "audiences": it.audiences, "claim": it.claim, "keys_url": it.keys_url })),
         "revoked": described.revoked.iter().map(|it| json!({ "name": it.name, "fingerprint": it.fingerprint })).collect::<Vec<_>>(),
         "nodes": described.nodes.iter().map(node).collect::<Vec<_>>(),
         "silent_nodes": described.silent_nodes,
@@ -270,9 +275,19 @@ fn show(global: &Global, described: &Described) -> Outcome {
         format!("super users  {}", output::list(super_users(described))),
     ];
     lines.extend(described.issuer.iter().map(|it| {
+        let audiences = match &it.audiences[..] {
+            [] => "without an audience".to_owned(),
+            names => format!("for {}", names.join(" or ")),
+        };
+        let keys = it
+            .keys_url
+            .as_ref()
+            .map(|url| format!(", with keys from {url}"));
         format!(
-            "tokens       of {} for {}, named by {}",
-            it.url, it.audience, it.claim
+            "tokens       of {} {audiences}, named by {}{}",
+            it.url,
+            it.claim,
+            keys.unwrap_or_default()
         )
     }));
     if !described.revoked.is_empty() {

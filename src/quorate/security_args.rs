@@ -25,7 +25,7 @@ pub enum CertCommand {
     Revoke {
         /// The certificate, or its folder
         path: PathBuf,
-        /// Revoke it even if a node uses it, which then leaves the cluster
+        /// Revoke it even if it is marked as a CA, or if a node uses it, which then leaves the cluster
         #[arg(long)]
         force: bool,
     },
@@ -125,7 +125,7 @@ pub enum AclCommand {
 #[command(group(ArgGroup::new("operations").required(true).multiple(true)))]
 #[command(group(ArgGroup::new("resources").required(true).multiple(true)))]
 pub struct AclArgs {
-    /// A user, the name in a certificate or a token, ANONYMOUS for callers without a login, or '*' for everybody
+    /// A user, the subject or common name of a certificate, the name in a token, ANONYMOUS for callers without a login, or '*' for everybody
     pub user: String,
     /// Consume from a topic; be a member of a group and commit its offsets
     #[arg(long, group = "operations")]
@@ -260,16 +260,15 @@ pub enum SecurityAction {
     )]
     Tokens {
         /// The issuer's https address, as the claim `iss` has it
-        #[arg(
-            long,
-            value_name = "URL",
-            required_unless_present = "none",
-            requires = "audience"
-        )]
+        #[arg(long, value_name = "URL", required_unless_present = "none")]
         issuer: Option<String>,
-        /// What the claim `aud` must contain
-        #[arg(long, value_name = "NAME")]
-        audience: Option<String>,
+        /// A value that the claim `aud` must contain, or `client_id` if there is no `aud`; any one of several will do
+        /// [default: accept only tokens without `aud`]
+        #[arg(long, value_name = "NAME", value_delimiter = ',')]
+        audience: Vec<String>,
+        /// The https address at which the nodes fetch the issuer's keys [default: from OpenID discovery]
+        #[arg(long, value_name = "URL", conflicts_with = "none")]
+        keys_url: Option<String>,
         /// The claim with the caller's name
         #[arg(long, value_name = "NAME", default_value = "sub")]
         claim: String,

@@ -56,6 +56,7 @@ pub fn policy_to_proto(policy: Policy) -> v1::SecurityPolicy {
 pub fn acl(acl: &v1::Acl) -> Result<Acl, RequestError> {
     Ok(Acl {
         principal: Principal::in_acl(&acl.principal)?,
+        principal_type: acl.principal_type.clone(),
         resource_type: required(ResourceType::from_code(acl.resource_type), "resource_type")?,
         pattern: required(Pattern::from_code(acl.pattern), "pattern")?,
         name: acl.name.clone(),
@@ -69,6 +70,7 @@ pub fn acl(acl: &v1::Acl) -> Result<Acl, RequestError> {
 pub fn acl_to_proto(acl: &Acl) -> v1::Acl {
     v1::Acl {
         principal: acl.principal.to_string(),
+        principal_type: acl.principal_type.clone(),
         resource_type: acl.resource_type as i32,
         pattern: acl.pattern as i32,
         name: acl.name.clone(),
@@ -104,23 +106,30 @@ pub fn keys_to_proto(keys: &ScramKeys) -> v1::ScramKeys {
 
 /// Those whom a quota limits.
 pub fn quota_entity(quota: &v1::Quota) -> QuotaEntity {
-    let [user, client_id] = [&quota.user, &quota.client_id].map(|name| match name.as_deref() {
-        None => QuotaName::Absent,
-        Some("") => QuotaName::Default,
-        Some(text) => QuotaName::Named(text.into()),
-    });
-    QuotaEntity { user, client_id }
+    let [user, client_id, ip] =
+        [&quota.user, &quota.client_id, &quota.ip].map(|name| match name.as_deref() {
+            None => QuotaName::Absent,
+            Some("") => QuotaName::Default,
+            Some(text) => QuotaName::Named(text.into()),
+        });
+    QuotaEntity {
+        user,
+        client_id,
+        ip,
+    }
 }
 
 fn quota_to_proto(entity: &QuotaEntity, kind: QuotaKind, rate: Rate) -> v1::Quota {
-    let [user, client_id] = [&entity.user, &entity.client_id].map(|name| match name {
-        QuotaName::Absent => None,
-        QuotaName::Default => Some(String::new()),
-        QuotaName::Named(text) => Some(text.to_string()),
-    });
+    let [user, client_id, ip] =
+        [&entity.user, &entity.client_id, &entity.ip].map(|name| match name {
+            QuotaName::Absent => None,
+            QuotaName::Default => Some(String::new()),
+            QuotaName::Named(text) => Some(text.to_string()),
+        });
     v1::Quota {
         user,
         client_id,
+        ip,
         name: kind.name().to_owned(),
         value: Some(rate.get()),
     }
@@ -139,20 +148,23 @@ pub fn security_change(change: v1::SecurityChange) -> Result<SecurityChange, Req
         }
         Change::SetPassword(new) => user(&new.name, UserChange::SetPassword(keys(&new)?))?,
         Change::DeleteUser(name) => user(&name, UserChange::Delete)?,
-        Change::AddAcl(rule) => SecurityChange::AddAcl(acl(&rule)?),
+        Change::AddAcl(rule) => {
+            // Unlike Kafka's API, this one also refuses a mistyped grant (SEC-21).
+            let acl = acl(&rule)?;
+            acl.check_can_match()?;
+            SecurityChange::AddAcl(acl)
+        }
         Change::RemoveAcl(rule) => SecurityChange::RemoveAcl(acl(&rule)?),
         Change::SetQuota(quota) => {
             let rate = quota.value.map(Rate::new).transpose()?;
             SecurityChange::SetQuota(quota_entity(&quota), quota.name.parse()?, rate)
         }
-        Change::SetIssuer(v1::TokenIssuer {
-            url,
-            audience,
-            claim,
-        }) => SecurityChange::SetIssuer((!url.is_empty()).then_some(TokenIssuer {
-            url,
-            audience,
-            claim,
+        Change::SetIssuer(issuer) if issuer.url.is_empty() => SecurityChange::SetIssuer(None),
+        Change::SetIssuer(issuer) => SecurityChange::SetIssuer(Some(TokenIssuer {
+            url: issuer.url,
+            audiences: issuer.audiences,
+            claim: issuer.claim,
+            keys_url: issuer.keys_url,
         })),
         Change::Revoke(certificate) => {
             let fingerprint =
@@ -188,20 +200,12 @@ pub fn security_to_proto(security: &Security) -> v1::DescribeSecurityResponse {
         users: users.collect(),
         acls: security.acls.iter().map(acl_to_proto).collect(),
         quotas: quotas.collect(),
-        issuer: issuer.map(
-            |(
-                TokenIssuer {
-                    url,
-                    audience,
-                    claim,
-                },
-                _,
-            )| v1::TokenIssuer {
-                url,
-                audience,
-                claim,
-            },
-        ),
+        issuer: issuer.map(|(issuer, _)| v1::TokenIssuer {
+            url: issuer.url,
+            audiences: issuer.audiences,
+            claim: issuer.claim,
+            keys_url: issuer.keys_url,
+        }),
         revoked: revoked.collect(),
         ..v1::DescribeSecurityResponse::default()
     }

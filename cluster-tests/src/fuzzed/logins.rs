@@ -2,7 +2,9 @@
 
 use std::net::Ipv4Addr;
 
-use quorate_auth::{Login, Principal, ScramRequest, Secret, Security, TokenIssuer, TokenKeys};
+use quorate_auth::{
+    Login, Principal, ScramMechanism, ScramRequest, Secret, Security, TokenIssuer, TokenKeys,
+};
 use quorate_types::Timestamp;
 
 /// The key of RFC 8037, appendix A.
@@ -12,10 +14,11 @@ const KEYS: &[u8] = br#"{"keys":[{"kty":"OKP","crv":"Ed25519","x":"11qYAYKxCrfVS
 pub fn logins(bytes: &[u8]) {
     let security = Security::default();
     let nobody = Login::anonymous(Ipv4Addr::LOCALHOST.into(), true, true);
-    let keys = TokenKeys::parse(KEYS).expect("a good set of keys");
+    let keys = TokenKeys::parse(KEYS, None).expect("a good set of keys");
     let issuer = TokenIssuer {
         url: "https://login.test".to_owned(),
-        audience: "quorate".to_owned(),
+        audiences: vec!["quorate".to_owned()],
+        keys_url: None,
         claim: "sub".to_owned(),
     };
     let mut challenge = None;
@@ -31,7 +34,11 @@ pub fn logins(bytes: &[u8]) {
         );
         if let Ok(request) = ScramRequest::parse(line) {
             let user = Principal::new(&request.user).unwrap_or_else(|_| Principal::anonymous());
-            challenge = Some(request.challenge(security.keys_of(&user, None).0, "node").0);
+            challenge = Some(
+                request
+                    .challenge(security.keys_of(&user, ScramMechanism::Sha256).0, "node")
+                    .0,
+            );
         }
         assert!(challenge.as_ref().and_then(|it| it.verify(line)).is_none());
     }

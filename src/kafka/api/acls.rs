@@ -10,8 +10,8 @@ use kafka_protocol::messages::delete_acls_response::{
 use kafka_protocol::messages::describe_acls_response::{AclDescription, DescribeAclsResource};
 use kafka_protocol::messages::{CreateAclsResponse, DeleteAclsResponse, DescribeAclsResponse};
 use quorate_auth::{
-    Acl, Hosts, LoginMethod, Mode, Operation, Pattern, Permission, Principal, Resource,
-    ResourceType, SecurityChange,
+    Acl, Acls, LoginMethod, Mode, Operation, Pattern, Permission, Resource, ResourceType,
+    SecurityChange,
 };
 use quorate_types::{ErrorCode, RequestError};
 
@@ -26,6 +26,8 @@ const ANY: i8 = 1;
 const MATCH: i8 = 2;
 /// Filters of one request, each of which is compared with every ACL.
 const MAX_FILTERS: usize = 1_000;
+/// ACLs that one request deletes, each counted once for every filter that matches it. A cluster has at most half as many.
+const MAX_MATCHES: usize = 40_000;
 
 /// An ACL or a filter, as a request has it.
 struct AclFields<'a> {
@@ -52,14 +54,10 @@ impl<'a> AclFields<'a> {
     }
 
     fn to_acl(&self) -> Result<Acl, RequestError> {
-        let unknown = |what: &str| {
-            RequestError::new(
-                ErrorCode::InvalidRequest,
-                format!("ACLs have no such {what} here"),
-            )
-        };
+        let (principal_type, principal) = Acl::parse_principal(self.principal.unwrap_or_default())?;
         Ok(Acl {
-            principal: Principal::from_kafka(self.principal.unwrap_or_default())?,
+            principal,
+            principal_type,
             resource_type: ResourceType::from_code(self.resource_type)
                 .ok_or_else(|| unknown("resource type"))?,
             pattern: Pattern::from_code(self.pattern).ok_or_else(|| unknown("pattern type"))?,
@@ -69,6 +67,21 @@ impl<'a> AclFields<'a> {
             permission: Permission::from_code(self.permission)
                 .ok_or_else(|| unknown("permission"))?,
         })
+    }
+
+    fn check_filter(&self) -> Result<(), RequestError> {
+        let is_valid = (self.resource_type == ANY
+            || ResourceType::from_code(self.resource_type).is_some())
+            && ([ANY, MATCH].contains(&self.pattern) || Pattern::from_code(self.pattern).is_some())
+            && (self.operation == ANY || Operation::from_code(self.operation).is_some())
+            && (self.permission == ANY || Permission::from_code(self.permission).is_some());
+        if is_valid {
+            Ok(())
+        } else {
+            Err(unknown(
+                "resource type, pattern type, operation or permission",
+            ))
+        }
     }
 
     fn matches(&self, acl: &Acl) -> bool {
@@ -83,13 +96,43 @@ impl<'a> AclFields<'a> {
             && is(self.resource_type, acl.resource_type as i8)
             && is(self.operation, acl.operation as i8)
             && is(self.permission, acl.permission as i8)
-            && self
-                .principal
-                .is_none_or(|name| name.strip_prefix("User:") == Some(acl.principal.as_str()))
-            && self
-                .host
-                .is_none_or(|host| host.parse::<Hosts>().ok() == Some(acl.hosts))
+            && self.principal.is_none_or(|name| {
+                name.split_once(':') == Some((acl.kafka_principal_type(), acl.principal.as_str()))
+            })
+            && self.host.is_none_or(|host| host == acl.hosts.as_str())
     }
+}
+
+fn unknown(what: &str) -> RequestError {
+    RequestError::new(
+        ErrorCode::InvalidRequest,
+        format!("ACLs have no such {what}"),
+    )
+}
+
+/// The ACLs that each filter matches. An ACL is reported for every filter that matches it.
+fn find_matches(acls: &Acls, filters: &[AclFields<'_>]) -> Result<Vec<Vec<Acl>>, RequestError> {
+    let too_large = |why| Err(RequestError::new(ErrorCode::InvalidRequest, why));
+    if filters.len() > MAX_FILTERS {
+        return too_large(format!("a request has at most {MAX_FILTERS} filters"));
+    }
+
+    let mut matches = vec![Vec::new(); filters.len()];
+    let mut count = 0;
+    for acl in acls.iter() {
+        for (filter, list) in filters.iter().zip(&mut matches) {
+            if filter.matches(acl) {
+                list.push(acl.clone());
+                count += 1;
+            }
+        }
+        if count > MAX_MATCHES {
+            return too_large(format!(
+                "the filters match more than {MAX_MATCHES} times: send fewer at once"
+            ));
+        }
+    }
+    Ok(matches)
 }
 
 async fn authorize(session: &Session, operation: Operation) -> Result<(), RequestError> {
@@ -109,7 +152,9 @@ pub(crate) async fn describe(
 ) -> Decoded<Body> {
     let filter = AclFields::read(&mut request)?;
     request.tags()?;
-    let allowed = authorize(session, Operation::Describe).await;
+    let allowed = authorize(session, Operation::Describe)
+        .await
+        .and_then(|()| filter.check_filter());
     let mut by_resource = BTreeMap::<_, Vec<_>>::new();
     if allowed.is_ok() {
         let image = session.caller.newest_metadata().await;
@@ -120,8 +165,8 @@ pub(crate) async fn describe(
             .filter(|acl| filter.matches(acl))
         {
             let described = AclDescription::default()
-                .with_principal(text(&acl.principal.to_kafka()))
-                .with_host(text(&acl.hosts.to_string()))
+                .with_principal(text(&acl.kafka_principal()))
+                .with_host(text(acl.hosts.as_str()))
                 .with_operation(acl.operation as i8)
                 .with_permission_type(acl.permission as i8);
             by_resource
@@ -184,36 +229,24 @@ pub(crate) async fn delete(
 ) -> Decoded<Body> {
     let filters = request.structs(AclFields::read)?;
     request.tags()?;
+
     let mut allowed = authorize(session, Operation::Alter).await;
-    if filters.len() > MAX_FILTERS {
-        allowed = Err(RequestError::new(
-            ErrorCode::InvalidRequest,
-            format!("a request has at most {MAX_FILTERS} filters"),
-        ));
-    }
-    // An ACL is reported for the first filter that matches it.
     let mut matching = vec![Vec::new(); filters.len()];
     if allowed.is_ok() {
-        for acl in session
-            .caller
-            .newest_metadata()
-            .await
-            .security()
-            .acls
-            .iter()
-        {
-            if let Some(first) = filters.iter().position(|filter| filter.matches(acl)) {
-                matching[first].push(acl.clone());
-            }
-        }
+        let image = session.caller.newest_metadata().await;
+        allowed = find_matches(&image.security().acls, &filters).map(|matches| matching = matches);
     }
-    let removals = matching.iter().map(|acls| {
-        allowed.clone().map(|()| {
-            acls.iter()
-                .cloned()
-                .map(SecurityChange::RemoveAcl)
-                .collect()
-        })
+
+    let removals = filters.iter().zip(&matching).map(|(filter, acls)| {
+        allowed
+            .clone()
+            .and_then(|()| filter.check_filter())
+            .map(|()| {
+                acls.iter()
+                    .cloned()
+                    .map(SecurityChange::RemoveAcl)
+                    .collect()
+            })
     });
     let outcomes = session.alter_security(removals.collect(), false).await;
     let results = matching.iter().zip(outcomes).map(|(acls, done)| {
@@ -223,8 +256,8 @@ pub(crate) async fn delete(
                 .with_resource_type(acl.resource_type as i8)
                 .with_resource_name(text(&acl.name))
                 .with_pattern_type(acl.pattern as i8)
-                .with_principal(text(&acl.principal.to_kafka()))
-                .with_host(text(&acl.hosts.to_string()))
+                .with_principal(text(&acl.kafka_principal()))
+                .with_host(text(acl.hosts.as_str()))
                 .with_operation(acl.operation as i8)
                 .with_permission_type(acl.permission as i8)
         });

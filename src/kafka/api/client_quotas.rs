@@ -1,4 +1,6 @@
-//! DescribeClientQuotas and AlterClientQuotas (KIP-546), by user and client id (SEC-30).
+//! DescribeClientQuotas and AlterClientQuotas (KIP-546), by user, client id and address (SEC-30).
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use kafka_protocol::messages::alter_client_quotas_response as altered;
 use kafka_protocol::messages::describe_client_quotas_response::{EntityData, EntryData, ValueData};
@@ -13,18 +15,58 @@ use crate::session::Session;
 
 const USER: &str = "user";
 const CLIENT_ID: &str = "client-id";
-/// How a filter compares a name. Every other number matches any name.
+const IP: &str = "ip";
+/// How a filter compares a name.
 const EXACT: i8 = 0;
 const DEFAULT: i8 = 1;
+const SPECIFIED: i8 = 2;
+
+/// A part of a filter: the entity type, how the name is compared, and the name.
+type QuotaFilter<'a> = (&'a str, i8, Option<&'a str>);
+
+fn invalid(why: impl Into<String>) -> RequestError {
+    RequestError::new(ErrorCode::InvalidRequest, why)
+}
 
 /// The parts that an entity has: their types, and their names. The default has no name.
 fn parts(entity: &QuotaEntity) -> impl Iterator<Item = (&'static str, Option<&str>)> {
-    let both = [(USER, &entity.user), (CLIENT_ID, &entity.client_id)];
-    both.into_iter().filter_map(|(kind, name)| match name {
+    let all = [
+        (USER, &entity.user),
+        (CLIENT_ID, &entity.client_id),
+        (IP, &entity.ip),
+    ];
+    all.into_iter().filter_map(|(kind, name)| match name {
         QuotaName::Absent => None,
         QuotaName::Default => Some((kind, None)),
         QuotaName::Named(named) => Some((kind, Some(&**named))),
     })
+}
+
+fn check_filters(filters: &[QuotaFilter<'_>]) -> Result<(), RequestError> {
+    let mut types = BTreeSet::new();
+    for (kind, how, name) in filters {
+        if kind.is_empty() || !types.insert(*kind) {
+            return Err(invalid(
+                "each part of a filter needs an entity type of its own",
+            ));
+        }
+        if ![USER, CLIENT_ID, IP].contains(kind) {
+            let why = format!("the entity types are {USER}, {CLIENT_ID} and {IP}");
+            return Err(RequestError::new(ErrorCode::UnsupportedVersion, why));
+        }
+        if !matches!((*how, name), (EXACT, Some(_)) | (DEFAULT | SPECIFIED, None)) {
+            return Err(invalid(
+                "a filter matches an exact name, or else the default or any name without giving one",
+            ));
+        }
+    }
+
+    if types.contains(IP) && types.len() > 1 {
+        return Err(invalid(
+            "a filter by address cannot also have a user or a client id",
+        ));
+    }
+    Ok(())
 }
 
 pub(crate) async fn describe(
@@ -39,9 +81,10 @@ pub(crate) async fn describe(
     let allowed = session
         .caller
         .authorize(Operation::DescribeConfigs, Resource::CLUSTER)
-        .await;
+        .await
+        .and_then(|()| check_filters(&filters));
     let matches = |entity: &QuotaEntity| {
-        let passes = |(kind, how, wanted): &(&str, i8, Option<&str>)| {
+        let passes = |(kind, how, wanted): &QuotaFilter<'_>| {
             parts(entity).any(|(own, name)| match *how {
                 EXACT => own == *kind && name.is_some() && name == *wanted,
                 DEFAULT => own == *kind && name.is_none(),
@@ -84,21 +127,61 @@ pub(crate) async fn describe(
 }
 
 fn parse_entity(names: &[(&str, Option<&str>)]) -> Result<QuotaEntity, RequestError> {
-    let (mut user, mut client_id) = (QuotaName::Absent, QuotaName::Absent);
+    let mut entity = QuotaEntity::client(QuotaName::Absent, QuotaName::Absent);
     for (kind, name) in names {
         let part = match *kind {
-            USER if user == QuotaName::Absent => &mut user,
-            CLIENT_ID if client_id == QuotaName::Absent => &mut client_id,
+            USER => &mut entity.user,
+            CLIENT_ID => &mut entity.client_id,
+            IP => &mut entity.ip,
             _ => {
-                let why = "a quota is for a user, a client id, or both; there are none by address";
-                return Err(RequestError::new(ErrorCode::InvalidRequest, why));
+                return Err(invalid(format!(
+                    "the entity types are {USER}, {CLIENT_ID} and {IP}"
+                )));
             }
         };
-        *part = name
-            .filter(|it| !it.is_empty())
-            .map_or(QuotaName::Default, |it| QuotaName::Named(it.into()));
+        if *part != QuotaName::Absent {
+            return Err(invalid(format!("the entity has the type {kind} twice")));
+        }
+        *part = name.map_or(QuotaName::Default, |name| QuotaName::Named(name.into()));
     }
-    Ok(QuotaEntity { user, client_id })
+
+    entity.check()?;
+    Ok(entity)
+}
+
+/// `values` has each key with its new value, or with `None` to remove it.
+fn parse_changes(
+    entity: &QuotaEntity,
+    values: &[(&str, Option<f64>)],
+) -> Result<Vec<SecurityChange>, RequestError> {
+    let mut rates = BTreeMap::new();
+    for (key, value) in values {
+        let kind = match key.parse::<QuotaKind>() {
+            Ok(kind) => kind,
+            // Kafka ignores the removal of a key that is not set, even of an unknown one.
+            Err(_) if value.is_none() => continue,
+            Err(error) => return Err(error),
+        };
+
+        let is_integer = !matches!(
+            kind,
+            QuotaKind::RequestPercentage | QuotaKind::ControllerMutationRate
+        );
+        if is_integer && value.is_some_and(|value| value.fract() > 1e-6) {
+            return Err(invalid(format!("{key} must be a whole number")));
+        }
+        if rates
+            .insert(kind, value.map(Rate::new).transpose()?)
+            .is_some()
+        {
+            return Err(invalid(format!("the request changes {key} twice")));
+        }
+    }
+
+    let changes = rates
+        .into_iter()
+        .map(|(kind, rate)| SecurityChange::SetQuota(entity.clone(), kind, rate));
+    Ok(changes.collect())
 }
 
 pub(crate) async fn alter(
@@ -125,18 +208,7 @@ pub(crate) async fn alter(
         .await;
     let groups = entries.iter().map(|(names, values)| {
         allowed.clone()?;
-        // Programs remove every quota that Kafka has, whether it is set or not.
-        let known = values
-            .iter()
-            .filter(|(key, value)| value.is_some() || key.parse::<QuotaKind>().is_ok());
-        let changes = known.map(|(key, value)| {
-            Ok(SecurityChange::SetQuota(
-                parse_entity(names)?,
-                key.parse()?,
-                value.map(Rate::new).transpose()?,
-            ))
-        });
-        changes.collect()
+        parse_changes(&parse_entity(names)?, values)
     });
     let outcomes = session
         .alter_security(groups.collect(), validate_only)

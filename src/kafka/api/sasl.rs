@@ -70,7 +70,7 @@ pub(crate) async fn authenticate(
             );
             let left = login
                 .ends
-                .map(|end| (end.millis() - session.gateway().time().millis()).max(1));
+                .map(|end| (end.millis() - session.gateway().time().millis()).max(0));
             let lifetime = left.filter(|_| has_token && version >= 1).unwrap_or(0);
             base.with_error_message(None)
                 .with_auth_bytes(answer)
@@ -131,10 +131,21 @@ async fn log_in(session: &mut Session, login: Login) -> Result<(), RequestError>
             .logins
             .refuse(Some(&login.principal), "a connection keeps its user"));
     }
+
+    let has_ended = login
+        .ends
+        .is_some_and(|end| end <= session.gateway().time());
     let client_id = before.client_id.clone();
     session.caller = session
         .gateway()
         .caller(Login { client_id, ..login }, false);
+
+    // A token that expired within the allowed clock skew gets no final refusal, as in Kafka. The next request closes the
+    // connection, and the client comes back with a newer token.
+    if has_ended {
+        return Ok(());
+    }
+
     session.caller.check_login().await?;
     session.caller.arrive(&session.peer);
     session.open.on_request();
@@ -148,6 +159,7 @@ fn parse_plain(message: &[u8]) -> Result<(&str, Secret), &'static str> {
         .split('\0')
         .collect();
     match parts[..] {
+        [_, _, ""] => Err("the password is empty"),
         [acts_as, user, password] if acts_as.is_empty() || acts_as == user => {
             Ok((user, Secret::new(password)))
         }
@@ -182,6 +194,7 @@ mod tests {
         assert_eq!(parse_plain(b"\0a\0s"), Ok(("a", secret.clone())));
         assert_eq!(parse_plain(b"a\0a\0s"), Ok(("a", secret.clone())));
         assert_eq!(parse_plain(b"root\0a\0s"), Err(OTHER_ID));
+        assert!(parse_plain(b"\0a\0").is_err());
         assert!(parse_plain(b"a\0s").is_err() && parse_plain(b"\0a\0\xff").is_err());
         assert_eq!(
             parse_bearer(b"n,a=root,\x01x=1\x01auth=Bearer s\x01\x01"),

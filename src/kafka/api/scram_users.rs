@@ -34,11 +34,28 @@ pub(crate) async fn describe(
     let users = &image.security().users;
     let all = || users.keys().map(Principal::as_str).collect();
     let names = named.filter(|some| !some.is_empty()).unwrap_or_else(all);
-    let results = names.into_iter().filter(|_| allowed.is_ok()).map(|name| {
-        let user = Principal::new(name).ok().and_then(|it| users.get(&it));
-        let missing = || RequestError::new(ErrorCode::ResourceNotFound, "there is no such user");
-        let (code, message) = outcome(user.map(drop).ok_or_else(missing));
-        let credentials = user.into_iter().flat_map(|known| &known.keys).map(|keys| {
+
+    let mut counts = BTreeMap::<&str, usize>::new();
+    if allowed.is_ok() {
+        for name in names {
+            *counts.entry(name).or_default() += 1;
+        }
+    }
+
+    let results = counts.into_iter().map(|(name, count)| {
+        let user = match Principal::new(name).ok().and_then(|it| users.get(&it)) {
+            _ if count > 1 => Err(RequestError::new(
+                ErrorCode::DuplicateResource,
+                "the request names this user twice",
+            )),
+            Some(user) => Ok(user),
+            None => Err(RequestError::new(
+                ErrorCode::ResourceNotFound,
+                "there is no such user",
+            )),
+        };
+        let (code, message) = outcome(user.clone().map(drop));
+        let credentials = user.into_iter().flat_map(|user| &user.keys).map(|keys| {
             let info = CredentialInfo::default().with_mechanism(keys.mechanism as i8);
             info.with_iterations(keys.iterations.cast_signed())
         });
@@ -54,6 +71,26 @@ pub(crate) async fn describe(
         &response.with_error_code(code).with_error_message(message),
         version,
     ))
+}
+
+/// One request may set or delete the keys of both mechanisms of a user, but not do both or name one twice (KIP-554).
+fn check_distinct(changes: &[UserChange]) -> Result<(), RequestError> {
+    match changes {
+        [_] => Ok(()),
+        [UserChange::SetKeys(first), UserChange::SetKeys(second)]
+            if first.mechanism != second.mechanism =>
+        {
+            Ok(())
+        }
+        [
+            UserChange::DeleteKeys(first),
+            UserChange::DeleteKeys(second),
+        ] if first != second => Ok(()),
+        _ => Err(RequestError::new(
+            ErrorCode::DuplicateResource,
+            "a request cannot change a credential twice, or both set and delete credentials of one user",
+        )),
+    }
 }
 
 pub(crate) async fn alter(
@@ -92,9 +129,10 @@ pub(crate) async fn alter(
     }
     let groups = by_user.iter().map(|(name, changes)| {
         allowed.clone()?;
-        let parsed = changes.iter().cloned().collect::<Result<Vec<_>, _>>()?;
         let user = Principal::new(name)
             .map_err(|error| RequestError::new(ErrorCode::UnacceptableCredential, error.message))?;
+        let parsed = changes.iter().cloned().collect::<Result<Vec<_>, _>>()?;
+        check_distinct(&parsed)?;
         Ok(parsed
             .into_iter()
             .map(|change| SecurityChange::User(user.clone(), change))

@@ -34,13 +34,11 @@ fn changes() -> Vec<SecurityChange> {
         permission: Permission::Deny,
         ..read("secret.")
     };
-    let limited = QuotaEntity {
-        user: QuotaName::Named("alice".into()),
-        client_id: QuotaName::Default,
-    };
+    let limited = QuotaEntity::client(QuotaName::Named("alice".into()), QuotaName::Default);
     let issuer = |url: &str| TokenIssuer {
         url: url.to_owned(),
-        audience: "quorate".to_owned(),
+        audiences: vec!["quorate".to_owned()],
+        keys_url: None,
         claim: "sub".to_owned(),
     };
     vec![
@@ -57,6 +55,10 @@ fn changes() -> Vec<SecurityChange> {
         user("bob", UserChange::Delete),
         SecurityChange::AddAcl(read("orders")),
         SecurityChange::AddAcl(read("orders*")),
+        SecurityChange::AddAcl(Acl {
+            permission: Permission::Deny,
+            ..read("orders*")
+        }),
         SecurityChange::AddAcl(denial),
         SecurityChange::AddAcl(read("payments")),
         SecurityChange::RemoveAcl(read("payments")),
