@@ -28,9 +28,13 @@ mod group_tests;
 mod image_tests;
 mod kafka;
 #[cfg(test)]
+mod kafka_acl_tests;
+#[cfg(test)]
 mod kafka_commit_tests;
 #[cfg(test)]
 mod kafka_connection_tests;
+#[cfg(test)]
+mod kafka_login_tests;
 #[cfg(test)]
 mod kafka_member_tests;
 #[cfg(test)]
