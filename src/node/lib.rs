@@ -30,6 +30,8 @@ mod identity_tests;
 mod image_tests;
 mod kafka;
 #[cfg(test)]
+mod kafka_acl_tests;
+#[cfg(test)]
 mod kafka_admin_tests;
 #[cfg(test)]
 mod kafka_commit_tests;
@@ -39,6 +41,8 @@ mod kafka_connection_tests;
 mod kafka_exactly_once_tests;
 #[cfg(test)]
 mod kafka_group_tests;
+#[cfg(test)]
+mod kafka_login_tests;
 #[cfg(test)]
 mod kafka_member_tests;
 #[cfg(test)]
