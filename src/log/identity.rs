@@ -15,7 +15,7 @@ use crate::dir::{Dir, read_file, replace_file};
 pub(crate) const META: &str = "meta.properties";
 pub(crate) const STARTS: &str = "start-count";
 pub(crate) const CLEAN: &str = "clean-shutdown";
-const FORMAT: &str = "1";
+const FORMAT: &str = "2";
 const CRC_KEY: &str = "crc=";
 
 /// The content of `meta.properties`.

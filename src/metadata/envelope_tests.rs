@@ -66,11 +66,11 @@ fn unknown_fields_and_formats_are_refused() {
     let mut changed = vec![bytes[0]];
     changed.extend(newer.into_bytes());
     assert!(Envelope::decode(&changed).is_err());
-    changed[0] = 2;
+    changed[0] = crate::codec::VERSION + 1;
     assert!(
         Envelope::decode(&changed)
             .unwrap_err()
             .to_string()
-            .contains("format 2")
+            .contains("format 3")
     );
 }

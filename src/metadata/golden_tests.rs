@@ -84,7 +84,7 @@ fn text(encoded: &[u8]) -> &str {
 /// Decodes the envelope of a line, and checks that it is encoded in the same way again.
 fn entry(line: &Line) -> Option<Envelope> {
     let envelope = line.envelope.as_ref()?;
-    let mut bytes = vec![1];
+    let mut bytes = vec![crate::codec::VERSION];
     bytes.extend(envelope.get().as_bytes());
     let read = Envelope::decode(&bytes).expect("a recorded entry is readable");
     assert_eq!(text(&read.encode()), envelope.get(), "encoded as recorded");
