@@ -202,6 +202,7 @@ impl DiskWork {
                 streams: &NoStreams,
                 // Only produces and settling look at them.
                 transactions: &Default::default(),
+                confirmed_image: None,
             };
             let mut actions = Vec::new();
             slot.replica.handle(&cx, event, &mut actions);

@@ -9,12 +9,11 @@ use quorate_log::{
     DataDirectory, FoundPartition, LogError, PartitionLog, RecoveryReport, clear_damage_mark,
 };
 use quorate_metadata::DamagedReplica;
-use quorate_replication::{Event, Hosting, HostingAction, OpenFailure, Replica};
+use quorate_replication::{Event, Hosting, HostingAction, OpenFailure, Replica, log_options};
 use quorate_types::{TopicName, TopicPartition};
 use tracing::{error, info, warn};
 
 use crate::Disk;
-use crate::log_options::log_options;
 use crate::mailbox::{Mail, OpenResult, OpenedLogs};
 use crate::plane::Plane;
 use crate::slot::Slot;

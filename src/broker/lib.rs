@@ -28,7 +28,6 @@ mod hosting;
 mod late_events;
 mod leader_links;
 mod lifecycle;
-mod log_options;
 mod lost_leaders;
 mod mailbox;
 mod metrics;

@@ -12,11 +12,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_log::{Damage, DataDirectory, Flusher, Saver, TailBudget};
-use quorate_metadata::DamagedReplica;
+use quorate_metadata::{DamagedReplica, MetadataImage};
 use quorate_quorum::QuorumHandle;
 use quorate_replication::{
-    Action, BeatAnswer, Context, DueBeats, Event, Hosting, NodeCounters, Peer, Produce,
-    ProduceError, Produced, RequestId, Settlement, Timing, ToFollower, ToLeader,
+    Action, BeatAnswer, ConfirmedImage, Context, DueBeats, Event, Hosting, NodeCounters, Peer,
+    Produce, ProduceError, Produced, RequestId, Settlement, Timing, ToFollower, ToLeader,
+    log_options,
 };
 use quorate_types::{NodeId, TopicPartition};
 use tokio::runtime::Handle;
@@ -31,7 +32,6 @@ use crate::error::BrokerError;
 use crate::hosted::HostedReplicas;
 use crate::late_events::{LateEvents, StreamChange, brings_records, is_view};
 use crate::leader_links::LeaderLinks;
-use crate::log_options::log_options;
 use crate::mailbox::{Inbox, Mail, Mailbox};
 use crate::metrics::ProduceMetrics;
 use crate::progress::Progress;
@@ -91,6 +91,8 @@ pub(crate) struct Plane {
     pub(crate) proposals: Proposals,
     pub(crate) clock: Clock,
     pub(crate) contact: ControllerContact,
+    /// The last image that the controller has confirmed, and the time as of which it was current (R21).
+    confirmed_image: Option<(Arc<MetadataImage>, Duration)>,
     pub(crate) progress: Progress,
     pub(crate) hosting: Hosting,
     pub(crate) slots: BTreeMap<TopicPartition, Slot>,
@@ -159,6 +161,7 @@ impl Plane {
             proposals,
             clock: parts.clock,
             contact: parts.contact,
+            confirmed_image: None,
             progress: parts.progress,
             hosting: Hosting::new(parts.me, OPEN_RETRY),
             slots: BTreeMap::new(),
@@ -434,6 +437,13 @@ impl Plane {
             cluster_time: self.contact.cluster_time(now),
             streams: &self.streams,
             transactions: self.hosting.image().transactions(),
+            confirmed_image: self
+                .confirmed_image
+                .as_ref()
+                .map(|(image, as_of)| ConfirmedImage {
+                    image,
+                    as_of: *as_of,
+                }),
         };
         if let Some(event) = ready {
             slot.replica.handle(&cx, event, &mut self.actions);
@@ -518,6 +528,10 @@ impl Plane {
 
     /// Ticks the replicas that need it, and sends the beats that are due.
     fn tick(&mut self, now: Duration) {
+        // Read the contact first: a heartbeat counts as contact only after the node's image has caught up with the answer.
+        let contact = self.contact.last();
+        self.confirmed_image = Some((self.quorum.image(), contact));
+
         let mut due = BTreeSet::new();
         while let Some(Reverse((at, partition))) = self.deadlines.peek().copied()
             && at <= now

@@ -39,6 +39,8 @@ pub struct CompactionTicket<D: Dir> {
     merged_bytes: u64,
     /// Where leader epochs begin.
     epoch_starts: BTreeSet<Offset>,
+    /// The log's count of cancellations when the ticket was made.
+    cancellations: u64,
 }
 
 impl<D: Dir> PartitionLog<D> {
@@ -79,10 +81,37 @@ impl<D: Dir> PartitionLog<D> {
     /// # Errors
     /// A disk error; the log then accepts nothing more.
     pub fn note_copied(&mut self, other: Compacted) -> Result<(), LogError> {
+        if self.last_record_epoch().is_none() {
+            self.forget_tombstones_above_end()?;
+        }
+
         let noted = self.rewriter().note(|before| Compacted {
             compared_end: other.compared_end,
             tombstones_complete_from: other.tombstones_complete_from,
             copied_at: other.copied_at,
+            ..before
+        });
+        noted.map(drop).map_err(|error| self.fail(error))
+    }
+
+    /// Whether the log has noted that tombstones are missing at offsets that it has not reached.
+    pub fn lacks_tombstones_above_end(&self) -> bool {
+        self.shared.compacted().tombstones_complete_from > self.log_end
+    }
+
+    /// Notes durably that no tombstone is missing from the log end on. Call it before the log gets records of another
+    /// history. Otherwise the next unclean election would raise the tombstone horizon above records that were never
+    /// compacted (R20).
+    ///
+    /// # Errors
+    /// A disk error; the log then accepts nothing more.
+    pub fn forget_tombstones_above_end(&mut self) -> Result<(), LogError> {
+        if !self.lacks_tombstones_above_end() {
+            return Ok(());
+        }
+
+        let noted = self.rewriter().replace_note(|before| Compacted {
+            tombstones_complete_from: self.log_end,
             ..before
         });
         noted.map(drop).map_err(|error| self.fail(error))
@@ -113,9 +142,9 @@ impl<D: Dir> PartitionLog<D> {
         }
     }
 
-    /// The next pass of compaction, up to an offset at most. `None` if there is nothing new. Tombstones below `horizon` are
-    /// removed, too. With `merges`, small neighbouring segments become one. Records that expire by their age would then stay
-    /// longer, since whole segments expire.
+    /// The next pass of compaction, or `None` if there is nothing new. It changes no batch that begins at or above `up_to`,
+    /// even in the same segment. Tombstones below `horizon` are removed, too. With `merges`, small neighbouring segments
+    /// become one. Records that expire by their age would then stay longer, since whole segments expire.
     pub fn compaction_ticket(
         &self,
         up_to: Offset,
@@ -144,7 +173,14 @@ impl<D: Dir> PartitionLog<D> {
                 0
             },
             epoch_starts: epochs.map(|(_, start)| *start).collect(),
+            cancellations: self.shared.cancellations.load(Ordering::Acquire),
         })
+    }
+
+    /// Ends the passes that are running or waiting to run, after their current block. Segments that they have already
+    /// replaced stay compacted. Never blocks.
+    pub fn cancel_compaction(&self) {
+        self.shared.cancellations.fetch_add(1, Ordering::AcqRel);
     }
 }
 
@@ -174,7 +210,9 @@ impl<D: Dir> CompactionTicket<D> {
             return Ok(None);
         };
         let done = self.run_pass(map, || {
-            goes_on() && !shared.repair_waits.load(Ordering::Acquire)
+            goes_on()
+                && !shared.repair_waits.load(Ordering::Acquire)
+                && shared.cancellations.load(Ordering::Acquire) == self.cancellations
         });
         if done.is_err() {
             self.rewriter.discard_all()?;
@@ -336,7 +374,11 @@ impl<D: Dir> CompactionTicket<D> {
         let mut next = self.clean_end.max(first);
         map.reserve(self.up_to.get().saturating_sub(next.get()));
         while next < self.up_to {
-            let read = reader.read(next, self.up_to, BLOCK)?;
+            let mut read = reader.read(next, self.up_to, BLOCK)?;
+            if read.to <= next {
+                // `up_to` is inside this batch. A tombstone horizon can be, if it comes from another replica's log start.
+                read = reader.read(next, Offset::new(u64::MAX), 1)?;
+            }
             if read.to <= next {
                 break;
             }

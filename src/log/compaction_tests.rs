@@ -459,3 +459,27 @@ fn records_after_a_truncation_are_not_taken_for_compacted_ones() {
     // What the lost records had replaced is still missing.
     assert!(log.compacted().compared_end > Offset::new(50));
 }
+
+#[test]
+fn a_pass_ends_inside_a_segment_with_the_batch_that_contains_its_end() {
+    for up_to in [3, 4] {
+        let root = TempDir::new().unwrap();
+        let (mut log, _) = open(&root, AFTER_KILL);
+        for _ in 0..3 {
+            let batch = batch(&log, &[(0, Some(1)), (0, Some(2))], 0, 0);
+            let batch = batch.stamped(log.log_end(), LeaderEpoch::new(1));
+            log.append(&batch, Timestamp::default()).unwrap();
+        }
+        log.close_segment().unwrap();
+        flush(&mut log);
+        log.set_high_watermark(log.log_end());
+        assert_eq!(segment_bases(&root), [0, 6]);
+
+        let ticket = log.compaction_ticket(Offset::new(up_to), Offset::ZERO, false);
+        ticket.unwrap().run(OffsetMap::new(100), || true).unwrap();
+
+        let records = records(&log);
+        let offsets: Vec<_> = records.iter().map(|record| record.offset.get()).collect();
+        assert_eq!((log.clean_end().get(), offsets), (4, vec![3, 4, 5]));
+    }
+}

@@ -38,6 +38,8 @@ pub(crate) struct LogShared<D: Dir> {
     pub(crate) repair_waits: AtomicBool,
     /// How often segments were replaced or deleted.
     pub(crate) rewrites: AtomicU64,
+    /// How often compaction was canceled. A pass ends early when this number changes.
+    pub(crate) cancellations: AtomicU64,
 }
 
 impl<D: Dir> LogShared<D> {
@@ -53,6 +55,7 @@ impl<D: Dir> LogShared<D> {
             rewriting: Mutex::default(),
             repair_waits: AtomicBool::new(false),
             rewrites: AtomicU64::new(0),
+            cancellations: AtomicU64::new(0),
         }
     }
 

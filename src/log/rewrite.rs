@@ -164,6 +164,24 @@ impl<D: Dir> Rewriter<D> {
         &self,
         change: impl FnOnce(Compacted) -> Compacted,
     ) -> Result<bool, LogError> {
+        self.replace_note(|before| {
+            let changed = change(before);
+            Compacted {
+                compared_end: changed.compared_end.max(before.compared_end),
+                tombstones_complete_from: changed
+                    .tombstones_complete_from
+                    .max(before.tombstones_complete_from),
+                copied_at: changed.copied_at.max(before.copied_at),
+                ..changed
+            }
+        })
+    }
+
+    /// Like [`Self::note`], but `change` may also lower the offsets.
+    pub(crate) fn replace_note(
+        &self,
+        change: impl FnOnce(Compacted) -> Compacted,
+    ) -> Result<bool, LogError> {
         let Some(gate) = self.gate.upgrade() else {
             return Ok(false);
         };
@@ -171,16 +189,7 @@ impl<D: Dir> Rewriter<D> {
         if *current != self.generation {
             return Ok(false);
         }
-        let before = self.shared.compacted();
-        let changed = change(before);
-        let compacted = Compacted {
-            compared_end: changed.compared_end.max(before.compared_end),
-            tombstones_complete_from: changed
-                .tombstones_complete_from
-                .max(before.tombstones_complete_from),
-            copied_at: changed.copied_at.max(before.copied_at),
-            ..changed
-        };
+        let compacted = change(self.shared.compacted());
         replace_file(&*self.dir, &self.folder, CLEAN_FILE, &compacted.encode())
             .map_err(at(&self.folder))?;
         self.shared.set_compacted(compacted);

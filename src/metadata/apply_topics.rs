@@ -271,7 +271,9 @@ impl PendingImage<'_> {
         }
         let settings = describe_settings(&alter.set, &alter.unset);
         let new_settings = topic.settings.clone();
-        let durability_changes = new_settings.durability != old.settings.durability;
+        // The leader's proposals for `fsync_established` (R17) and the tombstone horizon (R20) depend on these.
+        let voids_proposals = new_settings.durability != old.settings.durability
+            || new_settings.delete_retention_ms > old.settings.delete_retention_ms;
         let altered = EventKind::TopicAltered(settings.into());
         let subject = EventSubject::Topic(topic.id, topic.name.clone());
         let partitions = (0..topic.partitions).map(PartitionId::new);
@@ -294,9 +296,8 @@ impl PendingImage<'_> {
                 new.elr.clear();
             }
             self.elect_if_offline(id, &mut new, None, Unclean::AsSet);
-            // A new durability always bumps the partition epoch, so that a leader's proposal from
-            // before is refused (R17).
-            if durability_changes || new != *old {
+            // With a new partition epoch, a proposal that the leader made before the change is refused.
+            if voids_proposals || new != *old {
                 self.update_partition(id, new, Reason::Altered);
             }
         }

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use quorate_config::TopicSettings;
 use quorate_log::{Compacted, SegmentSummary};
-use quorate_types::{Offset, Timestamp};
+use quorate_types::{Fault, Faults, Offset, Timestamp};
+
+use crate::confirmation::PendingCleanup;
 
 /// When to compact a log again.
 #[derive(Debug, Default)]
@@ -17,6 +19,25 @@ pub(crate) struct CompactionCheck {
     pub(crate) next: Option<Duration>,
     /// How far the last pass was to come.
     pub(crate) wanted: Offset,
+    /// The next pass while it waits for confirmation (R21), and the generation of the log that it was planned for.
+    pub(crate) pending: Option<(PendingCleanup, u64)>,
+}
+
+impl CompactionCheck {
+    /// Forgets all plans, so that the log is examined again.
+    pub(crate) fn reset(&mut self) {
+        self.seen = None;
+        self.next = None;
+        self.pending = None;
+    }
+
+    /// When the replica has to check again.
+    pub(crate) fn deadline(&self) -> Option<Duration> {
+        match self.pending {
+            Some((pass, _)) => Some(pass.next_check),
+            None => self.next,
+        }
+    }
 }
 
 /// What a look has found.
@@ -29,8 +50,9 @@ pub(crate) struct Due {
 }
 
 /// Whether to compact a log: because enough of it is new, because the oldest new record is too old, because the other
-/// replicas are ahead, or to remove tombstones.
-pub(crate) fn find_due(
+/// replicas are ahead, or to remove tombstones. A log that is behind the horizon is due up to the horizon whatever the settings
+/// are. Any other log must belong to a compacted topic.
+pub(crate) fn find_due<F: Faults>(
     segments: &[SegmentSummary],
     compacted: Compacted,
     horizon: Offset,
@@ -44,7 +66,19 @@ pub(crate) fn find_due(
             next: None,
         };
     };
-    let is_behind = clean_end < horizon;
+    if clean_end < horizon {
+        // The other replicas have compacted only this far. The settings may protect everything after it.
+        let up_to = if F::has(Fault::CompactPastHorizon) {
+            active.base
+        } else {
+            horizon
+        };
+        return Due {
+            up_to: Some(up_to),
+            next: None,
+        };
+    }
+
     let age = |segment: &SegmentSummary| {
         let millis = segment
             .newest
@@ -62,8 +96,7 @@ pub(crate) fn find_due(
         }
     }
     // Younger records wait, and everything after them.
-    let is_young =
-        |segment: &SegmentSummary| !is_behind && age(segment) < settings.min_compaction_lag_ms;
+    let is_young = |segment: &SegmentSummary| age(segment) < settings.min_compaction_lag_ms;
     let young = dirty.iter().position(|(segment, _)| is_young(segment));
     let ready = &dirty[..young.unwrap_or(dirty.len())];
     let bytes: u64 = ready.iter().map(|(segment, _)| segment.size).sum();
@@ -73,7 +106,7 @@ pub(crate) fn find_due(
     let is_late = oldest.is_some_and(|age| age >= settings.max_compaction_lag_ms);
     let removes = compacted.tombstones > 0 && horizon.min(clean_end) > compacted.horizon;
     let up_to = match ready.last() {
-        Some((_, end)) if is_worth_it || is_late || is_behind => Some(*end),
+        Some((_, end)) if is_worth_it || is_late => Some(*end),
         _ => removes.then_some(clean_end),
     };
     let left = |limit: u64, age: u64| Duration::from_millis(limit.saturating_sub(age) + 1);

@@ -54,7 +54,7 @@ pub(crate) fn end(cluster: &mut Cluster, id: u32) {
     cluster.fence(id);
 }
 
-fn restart(cluster: &mut Cluster, id: u32) {
+pub(crate) fn restart(cluster: &mut Cluster, id: u32) {
     cluster.start(id, 2);
     split_segments(cluster, id);
     cluster.pass(Duration::from_secs(2));
@@ -80,7 +80,7 @@ fn a_log_that_has_lost_replacements_begins_anew() {
 }
 
 /// The third replica was elected while it copied a compacted log, and lacks the key whose last value it did not get.
-fn half_copied() -> Cluster {
+pub(crate) fn half_copied() -> Cluster {
     let mut cluster = compacted(Timing {
         window_bytes: 1,
         push_bytes: 1,

@@ -146,8 +146,8 @@ impl<D: Dir> Replica<D> {
             flush,
             hangs,
             self.log.next_file_work(),
-            self.retention.next,
-            self.compaction.next,
+            self.retention.deadline(),
+            self.compaction.deadline(),
             self.repair_gives_up_at(),
         ];
         times.into_iter().flatten().min()

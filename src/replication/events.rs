@@ -9,7 +9,7 @@ use quorate_log::{
     CompactionTicket, Damage, Dir, FileWork, FlushDone, FlushTicket, LogError, LogReader, LogSlice,
     LogStart, ReadError, RepairTicket, Repaired,
 };
-use quorate_metadata::{Command, Transactions};
+use quorate_metadata::{Command, MetadataImage, Transactions};
 use quorate_record::Batch;
 use quorate_types::{
     Acks, ByteSize, ErrorCode, LeaderEpoch, NodeId, Offset, ProducerEpoch, ProducerId, Sequence,
@@ -125,6 +125,17 @@ pub struct Context<'a> {
     pub streams: &'a dyn Streams,
     /// The transactions in the node's newest image. It is at least as new as every [`PartitionView`].
     pub transactions: &'a Transactions,
+    /// The last image that the controller has confirmed; `None` if there is none yet. Only settling uses it.
+    pub confirmed_image: Option<ConfirmedImage<'a>>,
+}
+
+/// A metadata image that is known to have been current (R21).
+#[derive(Clone, Copy)]
+pub struct ConfirmedImage<'a> {
+    /// The image. It may be older or newer than a replica's [`PartitionView`].
+    pub image: &'a MetadataImage,
+    /// The image contains every entry that was committed before this monotonic time.
+    pub as_of: Duration,
 }
 
 /// For a step on a thread that does not know the streams: nothing can be sent, and no peer has confirmed anything.

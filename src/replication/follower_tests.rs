@@ -124,6 +124,7 @@ fn context() -> Context<'static> {
         cluster_time: None,
         streams: &NoStreams,
         transactions: Box::leak(Box::default()),
+        confirmed_image: None,
     }
 }
 

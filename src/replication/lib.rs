@@ -9,6 +9,7 @@ mod beats_tests;
 mod compaction;
 #[cfg(test)]
 mod compaction_tests;
+mod confirmation;
 mod copying;
 mod deadlines;
 mod disk_backoff;
@@ -38,6 +39,7 @@ mod leader_isr;
 mod leader_produce;
 mod leader_push;
 mod leader_transactions;
+mod log_options;
 #[cfg(test)]
 mod loss_tests;
 mod messages;
@@ -57,6 +59,8 @@ mod replica_repair;
 mod replica_reports;
 mod replica_role;
 mod retention;
+#[cfg(test)]
+mod settings_tests;
 mod settlement;
 mod tenure;
 #[cfg(test)]
@@ -68,12 +72,14 @@ mod watched_transactions;
 pub use beats::{Beats, DueBeats};
 pub use copying::NodeCounters;
 pub use events::{
-    Action, Context, Event, NoStreams, Peer, Produce, ProduceError, Produced, ProposalId,
-    ProposalResult, ReadDone, ReadPermit, ReadTicket, RequestId, Status, StreamId, Streams, Timing,
+    Action, ConfirmedImage, Context, Event, NoStreams, Peer, Produce, ProduceError, Produced,
+    ProposalId, ProposalResult, ReadDone, ReadPermit, ReadTicket, RequestId, Status, StreamId,
+    Streams, Timing,
 };
 pub use fetch::{FetchError, FetchPosition, ListedOffset, OffsetPosition};
 pub use hosting::{Hosting, HostingAction, OpenFailure};
 pub use kept_epochs::{ClientConnection, KeptEpochError, KeptEpochs, KeptRequest};
+pub use log_options::log_options;
 pub use messages::{
     Accepted, Ack, Batches, Beat, BeatAnswer, Diverged, FollowerMessage, Heartbeat, LeaderMessage,
     OutOfRange, Subscribe, SubscriptionError, ToFollower, ToLeader, Unsubscribe,

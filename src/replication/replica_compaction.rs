@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
+use quorate_config::TopicSettings;
 use quorate_log::{Dir, LogError, PartitionLog};
 use quorate_types::{Fault, Faults, NodeId, Offset};
 use tracing::warn;
 
 use crate::compaction::find_due;
+use crate::confirmation::PendingCleanup;
 use crate::events::{Action, Context};
 use crate::leader::ReplicaLeader;
 use crate::replica::{Replica, Role};
@@ -27,47 +29,99 @@ impl<D: Dir> Replica<D> {
         if self.compaction.is_running {
             return;
         }
+
         // A replica that is not clean up to the horizon cannot join the ISR, whatever the policy is now.
-        let clean_end = self.log.clean_end();
-        let compacts =
-            view.settings.cleanup.compacts || clean_end < view.registration.tombstone_horizon;
-        if !compacts || !matches!(self.role, Role::Leader(_) | Role::Follower(_)) {
-            (self.compaction.seen, self.compaction.next) = (None, None);
-            return;
-        }
         let horizon = view.registration.tombstone_horizon;
+        let is_behind = self.log.clean_end() < horizon;
+        let compacts = view.settings.cleanup.compacts || is_behind;
+        if !compacts || !matches!(self.role, Role::Leader(_) | Role::Follower(_)) {
+            return self.compaction.reset();
+        }
+
         let (active, has_records) = self.log.active_segment();
         if has_records
             && active < horizon
-            && clean_end < horizon
+            && is_behind
             && self.log.log_end() >= horizon
             // Only closed segments are compacted, and without that this replica could not join the ISR.
             && let Err(error) = self.log.close_segment()
         {
             return self.on_disk_failure(cx, &error.to_string(), out);
         }
+
+        // After a truncation, the planned offsets may hold records that are newer than the plan.
+        let pending = self.compaction.pending;
+        if pending.is_some_and(|(_, generation)| is_behind || generation != self.log.generation()) {
+            self.compaction.reset();
+        }
+        if self.compaction.pending.is_none() {
+            self.plan_compaction(cx, out);
+        }
+        self.compact_if_confirmed(cx, out);
+    }
+
+    /// Decides how far to compact, if the log has changed or the time for a check has come.
+    fn plan_compaction(&mut self, cx: &Context<'_>, out: &mut Vec<Action<D>>) {
         let Some(view) = &self.view else { return };
-        let seen = (
-            self.log.compactable_end(horizon),
-            self.log.clean_end(),
-            horizon,
-        );
+        let horizon = view.registration.tombstone_horizon;
+        let compacted = self.log.compacted();
+        let clean_end = compacted.clean_end;
+        let seen = (self.log.compactable_end(horizon), clean_end, horizon);
         let is_planned = self.compaction.next.is_some_and(|at| at <= cx.now);
         if self.compaction.seen == Some(seen) && !is_planned {
             return;
         }
-        (self.compaction.seen, self.compaction.next) = (Some(seen), None);
+
         let segments = self.log.reader().segments(cx.time());
-        let compacted = self.log.compacted();
-        let due = find_due(&segments, compacted, horizon, &view.settings, cx.time());
+        let due = find_due::<D::Faults>(&segments, compacted, horizon, &view.settings, cx.time());
+        self.compaction.seen = Some(seen);
         self.compaction.next = due.next.map(|pause| cx.now + pause);
+        let Some(up_to) = due.up_to else { return };
+
+        if clean_end < horizon || up_to <= clean_end {
+            // This pass depends on the horizon, not on the settings.
+            self.start_compaction(up_to, out);
+        } else {
+            let pass = PendingCleanup::new(up_to, cx.now);
+            self.compaction.pending = Some((pass, self.log.generation()));
+        }
+    }
+
+    /// Starts the planned pass once the controller has confirmed the settings (R21).
+    fn compact_if_confirmed(&mut self, cx: &Context<'_>, out: &mut Vec<Action<D>>) {
+        let (Some(view), Some((pass, _))) = (&self.view, &mut self.compaction.pending) else {
+            return;
+        };
+        if !pass.confirm::<D::Faults>(cx, self.id.topic_id, &view.settings, &self.timing) {
+            return;
+        }
+
+        let up_to = pass.end;
+        self.compaction.pending = None;
+        self.start_compaction(up_to, out);
+        if !self.compaction.is_running {
+            // The log may have changed since the plan was made.
+            self.compaction.seen = None;
+            self.compaction.next = (up_to <= self.log.clean_end()).then_some(cx.now);
+        }
+    }
+
+    fn start_compaction(&mut self, up_to: Offset, out: &mut Vec<Action<D>>) {
+        let Some(view) = &self.view else { return };
+        let horizon = view.registration.tombstone_horizon;
         let merges = !view.settings.cleanup.deletes;
-        if let Some(up_to) = due.up_to
-            && let Some(ticket) = self.log.compaction_ticket(up_to, horizon, merges)
-        {
+        if let Some(ticket) = self.log.compaction_ticket(up_to, horizon, merges) {
             self.compaction.is_running = true;
             self.compaction.wanted = up_to;
             out.push(Action::Compact(ticket));
+        }
+    }
+
+    /// Plans compaction again after the topic's settings have changed, and cancels a pass that the new ones may forbid (R21).
+    pub(crate) fn on_settings_changed(&mut self, old: &TopicSettings, new: &TopicSettings) {
+        self.compaction.reset();
+        if new.cleanup != old.cleanup || new.min_compaction_lag_ms > old.min_compaction_lag_ms {
+            self.log.cancel_compaction();
         }
     }
 

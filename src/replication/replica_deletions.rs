@@ -5,29 +5,35 @@ use quorate_log::{Dir, LogStart, PartitionLog};
 use quorate_types::{Fault, Faults, LeaderEpoch, NodeId, Offset};
 use tracing::debug;
 
+use crate::confirmation::PendingCleanup;
 use crate::events::{Action, Context};
 use crate::leader::ReplicaLeader;
 use crate::replica::{Replica, Role};
-use crate::retention::{RETRY, RetentionCheck, Seen, find_expired, pause, retention_time};
+use crate::retention::{RETRY, RetentionCheck, Seen, find_expired, limits, pause, retention_time};
 
 impl<D: Dir> Replica<D> {
     /// Deletes the expired records if this replica leads. By their number of bytes, segments expire when another one was
     /// closed. By their age, they expire at a look every few minutes, as in Kafka: records that were written with old
     /// timestamps stay for that time.
     pub(crate) fn expire_records(&mut self, cx: &Context<'_>, out: &mut Vec<Action<D>>) {
+        self.delete_if_confirmed(cx, out);
+        if self.retention.pending.is_none() {
+            self.plan_deletion(cx);
+            self.delete_if_confirmed(cx, out);
+        }
+    }
+
+    /// Decides which records have expired, if the log or the limits have changed or the time for a check has come.
+    fn plan_deletion(&mut self, cx: &Context<'_>) {
         let Role::Leader(leader) = &self.role else {
-            self.retention = RetentionCheck::default();
             return;
         };
         let settings = &leader.view.settings;
         let seen = Seen {
             epoch: leader.epoch,
             active: self.log.active_segment(),
-            limits: if settings.cleanup.deletes {
-                (settings.retention_ms, settings.retention_bytes)
-            } else {
-                (None, None)
-            },
+            log_start: self.log.log_start(),
+            limits: limits(settings),
         };
         let is_due = self.retention.next.is_some_and(|at| at <= cx.now);
         if self.retention.seen == Some(seen) && !is_due {
@@ -51,14 +57,41 @@ impl<D: Dir> Replica<D> {
             .map(|at| cx.now + pause(at, time, seen.limits.0));
         let retry = expired.is_uncommitted.then(|| cx.now + RETRY);
         self.retention.next = planned.into_iter().chain(next).chain(retry).min();
-        if expired.before <= self.log.log_start() {
+        if expired.before > self.log.log_start() {
+            let deletion = PendingCleanup::new(expired.before, cx.now);
+            self.retention.pending = Some(match by_age {
+                Some(_) => deletion,
+                // Producers could fill the disk while a deletion by size waits for the next heartbeat.
+                None => deletion.with_tolerance(self.timing.session_timeout),
+            });
+        }
+    }
+
+    /// Carries out the planned deletion once the controller has confirmed the settings (R21). Drops it if the leadership or the
+    /// limits have changed.
+    fn delete_if_confirmed(&mut self, cx: &Context<'_>, out: &mut Vec<Action<D>>) {
+        let Role::Leader(leader) = &self.role else {
+            self.retention = RetentionCheck::default();
+            return;
+        };
+        let (Some(deletion), Some(seen)) = (&mut self.retention.pending, self.retention.seen)
+        else {
+            return;
+        };
+
+        let settings = &leader.view.settings;
+        if seen.epoch != leader.epoch || seen.limits != limits(settings) {
+            self.retention.pending = None;
             return;
         }
-        self.delete_before(cx, seen.epoch, LogStart::at_batch(expired.before), out);
-        debug!(partition = self.log.name(), start = %expired.before, "deleted expired records");
-        // The active segment may have been closed.
-        let active = self.log.active_segment();
-        self.retention.seen = Some(Seen { active, ..seen });
+        if !deletion.confirm::<D::Faults>(cx, self.id.topic_id, settings, &self.timing) {
+            return;
+        }
+
+        let start = deletion.end;
+        self.retention.pending = None;
+        self.delete_before(cx, seen.epoch, LogStart::at_batch(start), out);
+        debug!(partition = self.log.name(), %start, "deleted expired records");
     }
 
     /// Deletes the records before a new log start, if this replica leads at `epoch`.

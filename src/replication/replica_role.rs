@@ -21,6 +21,11 @@ impl<D: Dir> Replica<D> {
         out: &mut Vec<Action<D>>,
     ) {
         let before = self.view.replace(view.clone());
+        if let Some(before) = &before
+            && before.settings != view.settings
+        {
+            self.on_settings_changed(&before.settings, &view.settings);
+        }
         if view.registration.isr.len() >= view.registration.effective_min_isr(&view.settings) {
             self.isolated_resignations = 0;
         }
@@ -114,17 +119,18 @@ impl<D: Dir> Replica<D> {
         self.role = Role::Idle;
     }
 
-    /// Whether the log ends before the clean end of its source.
+    /// Whether the log ends before the clean end of its source, or before tombstones that it has noted as missing.
     pub(crate) fn is_half_copied(&self) -> bool {
         self.log.log_end() < self.log.compacted().source_clean_end
+            || self.log.lacks_tombstones_above_end()
     }
 
     /// A copy leads, so nobody has compacted the records that come next (OPS-10).
     fn end_copy(&mut self) -> Result<(), LogError> {
-        if self.is_half_copied() {
+        if self.log.log_end() < self.log.compacted().source_clean_end {
             self.log.note_source_clean_end(self.log.log_end())?;
         }
-        Ok(())
+        self.log.forget_tombstones_above_end()
     }
 
     fn become_leader(&mut self, cx: &Context<'_>, view: PartitionView, out: &mut Vec<Action<D>>) {

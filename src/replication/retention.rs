@@ -6,6 +6,7 @@ use quorate_config::TopicSettings;
 use quorate_log::SegmentSummary;
 use quorate_types::{LeaderEpoch, Offset, Timestamp};
 
+use crate::confirmation::PendingCleanup;
 use crate::events::{Context, Timing};
 
 /// Time until the next look at a log whose oldest records would have expired, but are not committed yet, or whose age
@@ -66,6 +67,10 @@ pub(crate) fn find_expired(
         let is_superfluous =
             !is_active && settings.retention_bytes.is_some_and(|keep| left >= keep);
         let is_old = expires.zip(now).is_some_and(|(at, time)| at < time);
+        if segment.size == 0 && !is_active && !is_superfluous {
+            // Compaction has left no batch here, so the segment has no age. It expires together with the next one.
+            continue;
+        }
         if segment.size == 0 && is_active || !is_old && !is_superfluous {
             let next = expires.filter(|_| segment.size > 0);
             return Expired {
@@ -96,6 +101,7 @@ pub(crate) struct Seen {
     pub(crate) epoch: LeaderEpoch,
     /// Where the active segment begins, and whether it has records.
     pub(crate) active: (Offset, bool),
+    pub(crate) log_start: Offset,
     /// `retention.ms` and `retention.bytes`.
     pub(crate) limits: (Option<u64>, Option<u64>),
 }
@@ -105,6 +111,27 @@ pub(crate) struct Seen {
 pub(crate) struct RetentionCheck {
     pub(crate) seen: Option<Seen>,
     pub(crate) next: Option<Duration>,
+    /// The deletion that the last check has decided on, while it waits for confirmation (R21).
+    pub(crate) pending: Option<PendingCleanup>,
+}
+
+impl RetentionCheck {
+    /// When the replica has to check again.
+    pub(crate) fn deadline(&self) -> Option<Duration> {
+        match self.pending {
+            Some(deletion) => Some(deletion.next_check),
+            None => self.next,
+        }
+    }
+}
+
+/// The `retention.ms` and `retention.bytes` that apply under the topic's cleanup policy.
+pub(crate) fn limits(settings: &TopicSettings) -> (Option<u64>, Option<u64>) {
+    if settings.cleanup.deletes {
+        (settings.retention_ms, settings.retention_bytes)
+    } else {
+        (None, None)
+    }
 }
 
 /// The time by which records expire: the earlier one of this node's clock and the cluster's. A clock that is ahead then
@@ -178,6 +205,24 @@ mod tests {
         let now = Some(Timestamp::from_millis(i64::MAX));
         let found = find_expired(&old, (end, committed), &TopicSettings::default(), now);
         assert_eq!((found.before.get(), found.is_uncommitted), (20, true));
+    }
+
+    #[test]
+    fn a_segment_that_compaction_has_emptied_does_not_stop_retention() {
+        let mut segments = segments(&[5, 5, 40, 1_000]);
+        segments[1].size = 0;
+        segments[1].newest = None;
+        let settings = TopicSettings {
+            retention_ms: Some(100),
+            ..TopicSettings::default()
+        };
+
+        let end = Offset::new(40);
+        for (now, before) in [(106, 10), (141, 30)] {
+            let now = Some(Timestamp::from_millis(now));
+            let expired = find_expired(&segments, (end, end), &settings, now);
+            assert_eq!(expired.before, Offset::new(before));
+        }
     }
 
     #[test]

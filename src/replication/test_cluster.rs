@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_log::{
-    Copied, Damage, FileWork, FlushDone, LogOptions, OffsetMap, OsDir, PartitionLog,
-    RecoveryContext,
+    CompactionTicket, Copied, Damage, FileWork, FlushDone, LogOptions, OffsetMap, OsDir,
+    PartitionLog, RecoveryContext,
 };
 use quorate_metadata::{
     AlterTopic, Command, CreateTopic, DataLoss, Envelope, LogId, MAX_LEVEL, MetadataImage, Origin,
@@ -25,8 +25,8 @@ use quorate_types::{
 use tempfile::TempDir;
 
 use crate::{
-    Action, Context, Event, FollowerMessage, NodeCounters, PartitionView, Peer, Produce,
-    ProduceError, Produced, ProposalResult, Replica, RequestId, StreamId, Streams, Timing,
+    Action, ConfirmedImage, Context, Event, FollowerMessage, NodeCounters, PartitionView, Peer,
+    Produce, ProduceError, Produced, ProposalResult, Replica, RequestId, StreamId, Streams, Timing,
 };
 
 const TOPIC: TopicId = TopicId::from_bytes([3; 16]);
@@ -68,6 +68,10 @@ pub(crate) struct Node {
     pub(crate) paused: bool,
     pub(crate) flushes: bool,
     pub(crate) has_evicted: bool,
+    /// It gets no newer metadata.
+    pub(crate) has_old_image: bool,
+    /// While set, passes of compaction are kept here instead of being run.
+    pub(crate) kept_passes: Option<Vec<CompactionTicket<OsDir>>>,
 }
 
 pub(crate) struct Cluster {
@@ -224,6 +228,8 @@ impl Cluster {
             paused: false,
             flushes: true,
             has_evicted: false,
+            has_old_image: false,
+            kept_passes: None,
         };
         self.nodes.insert(node(id), started);
     }
@@ -328,7 +334,7 @@ impl Cluster {
             index: RaftIndex::new(self.index),
         };
         let outcome = self.image.apply(&envelope, at).outcomes.remove(0);
-        for (id, state) in &self.nodes {
+        for (id, state) in self.nodes.iter().filter(|(_, state)| !state.has_old_image) {
             if let Some(view) = PartitionView::of(&self.image, &ID, *id, Some(state.epoch)) {
                 self.events.push_back((*id, Event::View(view)));
             }
@@ -364,6 +370,10 @@ impl Cluster {
             cluster_time: self.cluster_time,
             streams: &self.streams,
             transactions: self.image.transactions(),
+            confirmed_image: Some(ConfirmedImage {
+                image: &self.image,
+                as_of: self.contact,
+            }),
         };
         let Some(state) = self.nodes.get_mut(&id) else {
             return;
@@ -427,11 +437,7 @@ impl Cluster {
                     self.node_mut(id.get()).has_evicted |= matches!(work, FileWork::Evict(_));
                     work.run().unwrap();
                 }
-                Action::Compact(ticket) => {
-                    let result = ticket.run(OffsetMap::new(1_000), || true);
-                    let ended = result.map(|done| done.is_some());
-                    self.events.push_back((id, Event::Compacted(ended)));
-                }
+                Action::Compact(ticket) => self.compact(id.get(), ticket),
                 Action::Repair { ticket, sources } => {
                     let result = ticket.run(|range| self.copy(&sources, range));
                     self.events.push_back((id, Event::Repaired(result)));
@@ -439,6 +445,17 @@ impl Cluster {
                 Action::Flush(_) | Action::PublishHistory => {}
             }
         }
+    }
+
+    /// Runs a pass of compaction on a node, unless the node keeps its passes.
+    pub(crate) fn compact(&mut self, id: u32, ticket: CompactionTicket<OsDir>) {
+        if let Some(passes) = &mut self.node_mut(id).kept_passes {
+            return passes.push(ticket);
+        }
+
+        let result = ticket.run(OffsetMap::new(1_000), || true);
+        let ended = result.map(|done| done.is_some());
+        self.events.push_back((node(id), Event::Compacted(ended)));
     }
 
     /// Reads for a repair from the first replica that has the records.

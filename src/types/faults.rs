@@ -66,6 +66,10 @@ pub enum Fault {
     UnsyncedSegments,
     /// A compacted log that has lost its end stays as it is (against R20).
     KeepCompacted,
+    /// A replica that is behind the tombstone horizon compacts all its closed segments, whatever the settings (against R20).
+    CompactPastHorizon,
+    /// A replica compacts and deletes records by settings that the controller has not confirmed (against R21).
+    UnconfirmedSettings,
     /// A command is applied in another term than it names.
     AnyTerm,
     /// An ISR member counts for any registration of its broker (against R5, KIP-903).

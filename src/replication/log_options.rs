@@ -5,7 +5,7 @@ use quorate_log::LogOptions;
 
 /// The options for the logs of a topic. Retention deletes only closed segments, so segments are small in comparison to what
 /// the topic keeps (R15). Otherwise a topic that keeps 10 MB would take 1 GiB of each disk.
-pub(crate) fn log_options(settings: &TopicSettings) -> LogOptions {
+pub fn log_options(settings: &TopicSettings) -> LogOptions {
     let keeps = |limit: Option<u64>| {
         limit
             .filter(|_| settings.cleanup.deletes)

@@ -1,0 +1,62 @@
+//! A replica removes records because of a topic's settings only after the controller has confirmed these settings (R21).
+//!
+//! The replica's image may be old, and removal is final. So the replica first decides what to remove, then waits for an image
+//! that was current after the decision, and proceeds only if that image has the same settings.
+
+use std::time::Duration;
+
+use quorate_config::TopicSettings;
+use quorate_types::{Fault, Faults, Offset, TopicId};
+
+use crate::events::{Context, Timing};
+
+/// The longest time between two checks, which is reached while the controller is unreachable.
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A decision to compact or delete the records below an offset, which waits for confirmation. The owner must drop it when the
+/// settings that it depends on change.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct PendingCleanup {
+    pub(crate) end: Offset,
+    decided_at: Duration,
+    /// How long before the decision the settings may have been confirmed.
+    tolerance: Duration,
+    /// When to check again, if no other event arrives before.
+    pub(crate) next_check: Duration,
+}
+
+impl PendingCleanup {
+    pub(crate) fn new(end: Offset, now: Duration) -> Self {
+        Self {
+            end,
+            decided_at: now,
+            tolerance: Duration::ZERO,
+            next_check: now,
+        }
+    }
+
+    /// Also accepts a confirmation from up to `tolerance` before the decision, so that there is usually no wait.
+    pub(crate) fn with_tolerance(self, tolerance: Duration) -> Self {
+        Self { tolerance, ..self }
+    }
+
+    /// Returns whether the topic still had `settings` at some time after the decision. If not, schedules the next check.
+    pub(crate) fn confirm<F: Faults>(
+        &mut self,
+        cx: &Context<'_>,
+        topic_id: TopicId,
+        settings: &TopicSettings,
+        timing: &Timing,
+    ) -> bool {
+        let waiting_time = cx.now.saturating_sub(self.decided_at);
+        let interval = waiting_time.max(timing.heartbeat_interval / 2);
+        self.next_check = cx.now + interval.min(MAX_CHECK_INTERVAL);
+
+        let is_confirmed = cx.confirmed_image.is_some_and(|confirmed| {
+            let topic = confirmed.image.topic(topic_id);
+            confirmed.as_of + self.tolerance >= self.decided_at
+                && topic.is_some_and(|topic| topic.settings == *settings)
+        });
+        is_confirmed || F::has(Fault::UnconfirmedSettings)
+    }
+}
