@@ -229,7 +229,7 @@ impl Plane {
 
     /// Gives up these replicas, then marks their logs as deleted on another thread.
     pub(crate) fn remove_replicas(&mut self, mut ids: BTreeSet<TopicPartition>, why: &'static str) {
-        let mut cancellers = Vec::new();
+        let mut logs = Vec::new();
         ids.retain(|id| {
             self.late.written_at.remove(id);
             let Some(mut slot) = self.slots.remove(id) else {
@@ -246,7 +246,8 @@ impl Plane {
                 self.carry_out(*id, action);
             }
             slot.hosted.retire();
-            cancellers.push(slot.replica.log().ticket_canceller());
+            let log = slot.replica.log();
+            logs.push((log.ticket_canceller(), log.reader()));
             true
         });
         if ids.is_empty() {
@@ -254,7 +255,11 @@ impl Plane {
         }
         let (directory, mailbox) = (Arc::clone(&self.directory), self.mailbox.clone());
         self.disk_work.write(move || {
-            cancellers.into_iter().for_each(|cancel| cancel());
+            for (cancel_tickets, reader) in logs {
+                cancel_tickets();
+                // An idle client may hold a reader for hours, and the space of an open file is not freed (R14).
+                reader.close_files();
+            }
             if let Err(error) = directory.mark_deleted(&ids) {
                 error!(%error, "could not rename the directory of a removed replica");
             }

@@ -266,13 +266,13 @@ impl<D: Dir> CompactionTicket<D> {
         goes_on: &mut impl FnMut() -> bool,
     ) -> Result<bool, LogError> {
         let clean_end = done.clean_end;
-        let segments = self.rewriter.shared.segments.read().clone();
+        let mut segments = self.rewriter.shared.segments.read().clone();
         let last_batches = self.last_batches(&segments, clean_end)?;
         // From the oldest on: a tombstone must not go before the records that it deletes.
-        let closed = segments.len() - 1;
+        let closed = segments.len().saturating_sub(1);
         let below = segments.partition_point(|segment| segment.base < clean_end);
-        let (mut next, dirty) = (0, below.min(closed));
-        while next < dirty {
+        segments.truncate(below.min(closed) + 1);
+        while segments.len() > 1 {
             let mut tombstones = 0;
             let reduce = |batch: &Batch, is_aborted| {
                 self.reduce(batch, is_aborted, (map, clean_end), &mut tombstones)
@@ -283,17 +283,16 @@ impl<D: Dir> CompactionTicket<D> {
                     || last_batches.contains(&base)
                     || self.epoch_starts.contains(&base)
             };
-            let candidates = &segments[next..=dirty];
-            let (count, rewritten) = self.rewrite(candidates, is_needed, reduce, goes_on)?;
-            let old = &candidates[..count];
-            next += count;
+            let (count, rewritten) = self.rewrite(&segments, is_needed, reduce, goes_on)?;
+            // The space of a replaced segment is freed only when the pass drops it.
+            let old: Vec<_> = segments.drain(..count).collect();
             done.tombstones += tombstones;
             match rewritten {
                 Rewritten::Unchanged => {}
                 Rewritten::Stopped => return Ok(false),
                 Rewritten::New(new) => {
                     let size = new.stored.size;
-                    if self.rewriter.replace(old, new, true)? == Replaced::Changed {
+                    if self.rewriter.replace(&old, new, true)? == Replaced::Changed {
                         return Ok(false);
                     }
                     let before: u64 = old.iter().map(|segment| segment.size()).sum();

@@ -483,3 +483,32 @@ fn a_pass_ends_inside_a_segment_with_the_batch_that_contains_its_end() {
         assert_eq!((log.clean_end().get(), offsets), (4, vec![3, 4, 5]));
     }
 }
+
+/// The number of files below `root` that are deleted and still open.
+fn open_deleted_files(root: &TempDir) -> usize {
+    let descriptors = fs::read_dir("/proc/self/fd").unwrap();
+    let paths = descriptors.filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
+    paths
+        .filter(|path| path.starts_with(root.path()))
+        .filter(|path| path.to_string_lossy().ends_with(" (deleted)"))
+        .count()
+}
+
+#[test]
+fn replaced_and_deleted_segments_are_closed_at_once() {
+    let root = TempDir::new().unwrap();
+    let (mut log, _) = open(&root, AFTER_KILL);
+    append_values(&mut log, 0..60);
+    let _idle_reader = log.reader();
+
+    let ticket = log.compaction_ticket(log.log_end(), Offset::ZERO, false);
+    let done = ticket.unwrap().run(OffsetMap::new(100), || {
+        assert_eq!(open_deleted_files(&root), 0);
+        true
+    });
+    assert!(done.unwrap().unwrap().removed_bytes > 0);
+
+    delete_before(&mut log, 40);
+    assert_ne!(segment_bases(&root)[0], 0);
+    assert_eq!(open_deleted_files(&root), 0);
+}

@@ -140,6 +140,19 @@ impl<D: Dir> LogReader<D> {
         Self { shared }
     }
 
+    /// Closes the files of a log that is being deleted, and frees its cached batches, for all readers of the log. Later reads
+    /// fail with [`ReadError::NotInLog`]. A read in progress keeps its segment open until it ends.
+    ///
+    /// The writer must be gone, and its tickets canceled ([`ticket_canceller`](crate::PartitionLog::ticket_canceller)).
+    pub fn close_files(&self) {
+        self.shared.truncate_tail(Offset::ZERO);
+
+        let mut segments = self.shared.segments.write();
+        // Their lists of aborted transactions go with them (TX-6).
+        self.shared.rewrites.fetch_add(1, Ordering::AcqRel);
+        segments.clear();
+    }
+
     /// The size of all segments, in bytes.
     pub fn size(&self) -> u64 {
         let segments = self.shared.segments.read();
@@ -346,6 +359,11 @@ impl<D: Dir> LogReader<D> {
     ) -> Result<T, ReadError> {
         loop {
             let segments = self.shared.segments.read().clone();
+            if segments.is_empty() {
+                // The files were closed.
+                return Err(ReadError::NotInLog(self.shared.log_start()));
+            }
+
             let found = search(&segments);
             if found.is_ok() || self.has_all(&segments) {
                 return found;

@@ -91,11 +91,13 @@ impl<D: Dir> LogReader<D> {
         };
         // What is in memory would hide what is on the disk.
         segment.file.forget_cached(segment.size());
-        let checked = self.check_segment(&segment, end, &mut goes_on);
+        // The check is slow, and would keep a deleted or replaced file open until its end.
+        let is_in_log = || self.has_all(std::slice::from_ref(&segment));
+        let checked = self.check_segment(&segment, end, &mut |bytes| goes_on(bytes) && is_in_log());
         segment.file.forget_cached(segment.size());
         match checked {
             // Its file was removed or replaced meanwhile.
-            Err(_) if !self.has_all(std::slice::from_ref(&segment)) => Ok(Some(segment.base)),
+            Err(_) if !is_in_log() => Ok(Some(segment.base)),
             checked => checked.map(|()| Some(segment.base)),
         }
     }

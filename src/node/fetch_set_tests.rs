@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_broker::{Broker, FetchError, FetchLimits, FetchPosition, FetchedSet, Holder};
+use quorate_client::{Client, ClientOptions};
 use quorate_record::Batch;
 use quorate_types::{Offset, PartitionId, TopicId, TopicPartition};
 use tokio::time::{Instant, sleep, timeout};
@@ -171,6 +172,37 @@ async fn an_error_of_one_partition_is_answered_at_once() {
         matches!(refused, Err(FetchError::OutOfRange { .. })),
         "{refused:?}"
     );
+    drop(set);
+    topic.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_idle_fetch_set_keeps_no_file_of_a_removed_replica_open() {
+    let topic = Topic::new().await;
+    topic.write(0).await;
+    let mut set = topic.broker().fetch_set(Holder::Response);
+    set.replace(topic.positions([0, 0, 0]));
+    let fetched = set.read(limits(1, 1 << 20, DEADLINE)).await;
+    assert_eq!(batches(fetched), [1, 0, 0]);
+
+    let open_segments = || {
+        let descriptors = std::fs::read_dir("/proc/self/fd").unwrap();
+        let paths = descriptors.filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok());
+        paths
+            .filter(|path| path.starts_with(topic.root.path()))
+            .filter(|path| path.to_string_lossy().contains("00000.log"))
+            .count()
+    };
+    assert_eq!(open_segments(), PARTITIONS as usize);
+
+    let client = Client::new(vec![topic.at.clone()], ClientOptions::default()).unwrap();
+    client.delete_topic("t").await.unwrap();
+    eventually("the segments are closed", async || match open_segments() {
+        0 => Ok(()),
+        count => Err(format!("{count} are open")),
+    })
+    .await;
+
     drop(set);
     topic.stop().await;
 }
