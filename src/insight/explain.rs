@@ -149,6 +149,13 @@ fn revival(image: &MetadataImage, registration: &Registration) -> String {
         let who = nodes(up, "and");
         return format!("restart {who}: recovery finds out which records its replica still has");
     }
+    if !registration.absent.is_empty() {
+        let who = nodes(registration.absent.iter().map(|it| it.node), "or");
+        return format!(
+            "restart {who} with its former data directory, which has the records: the present one is a different \
+             directory, perhaps because a volume is not mounted"
+        );
+    }
     let last = registration
         .last_known_leader
         .map_or_else(String::new, |last| {

@@ -8,10 +8,10 @@ use crate::apply::PendingImage;
 use crate::broker::{Broker, BrokerState, DiskState};
 use crate::cause::{self, Cause, Reason, truncated};
 use crate::command::{Outcome, RegisterBroker};
-use crate::election::{Unclean, remove_from_isr, remove_from_isr_and_elr};
+use crate::election::{Unclean, in_order, remove_from_isr, remove_from_isr_and_elr};
 use crate::event::EventKind;
 use crate::features::{MOVES_LEVEL, PULSES_LEVEL};
-use crate::partition::Registration;
+use crate::partition::{AbsentReplica, Registration};
 
 /// A broker that is unfenced at most this long after a fencing for silence was only slow (M30).
 const FALSE_ALARM_MS: u64 = 10_000;
@@ -30,6 +30,60 @@ fn refuse_older_copy(node: NodeId, seen: RaftIndex, known: RaftIndex) -> Outcome
 fn disk_of(known: Option<&Broker>, register: &RegisterBroker) -> DiskState {
     let same = known.filter(|broker| broker.directory == register.directory);
     same.map_or(DiskState::default(), |broker| broker.disk)
+}
+
+/// R9: remembers the directory that `broker` is about to give up, if the partition is offline and would wait for it.
+fn remember_directory(registration: &mut Registration, broker: &Broker) {
+    let was_electable = registration.is_electable(broker.node);
+    let led_last = registration.last_known_leader == Some(broker.node);
+    if registration.leader.is_some() || !(was_electable || led_last) {
+        return;
+    }
+
+    registration.absent.retain(|it| it.node != broker.node);
+    registration.absent.push(AbsentReplica {
+        node: broker.node,
+        directory: broker.directory,
+        broker_epoch: broker.epoch,
+        boot: broker.boot,
+        seen: broker.seen,
+        was_electable,
+        led_last,
+    });
+}
+
+/// R9: if the broker has returned with a remembered directory, gives its replica the standing that it would have after an
+/// ordinary restart.
+fn restore_directory(
+    registration: &mut Registration,
+    register: &RegisterBroker,
+    is_damaged: bool,
+    min_isr: usize,
+) {
+    let node = register.node;
+    let is_back = |it: &AbsentReplica| it.node == node && it.directory == register.directory;
+    let Some(position) = registration.absent.iter().position(is_back) else {
+        return;
+    };
+    let replica = registration.absent.remove(position);
+
+    // An older copy is better than nothing only if there is no other replica.
+    let is_older_copy = register.seen.is_some_and(|seen| seen < replica.seen);
+    if is_older_copy && registration.nodes_before().any(|other| other != node) {
+        return;
+    }
+    registration.copies.retain(|copy| *copy != node);
+    if replica.led_last {
+        registration.last_known_leader = Some(node);
+    }
+
+    let stopped_cleanly = register.clean_epoch == Some(replica.broker_epoch);
+    let kept_cache = stopped_cleanly || register.boot == replica.boot;
+    let is_intact = !is_older_copy && !is_damaged && (kept_cache || registration.fsync_established);
+    if replica.was_electable && is_intact && registration.isr.len() < min_isr {
+        registration.elr.push(node);
+        registration.elr = in_order(registration, &registration.elr);
+    }
 }
 
 impl PendingImage<'_> {
@@ -141,6 +195,9 @@ impl PendingImage<'_> {
                 .find(|replica| replica.partition == id);
             let lost =
                 other_directory || damaged.is_some() || (cache_lost && !old.fsync_established);
+            if other_directory {
+                remember_directory(&mut new, known);
+            }
             if lost {
                 remove_from_isr_and_elr(&mut new, node);
             }
@@ -156,6 +213,10 @@ impl PendingImage<'_> {
             }
             if is_empty && self.image.feature_level >= MOVES_LEVEL {
                 new.add_copy(node);
+            }
+            if other_directory && !damaged.is_some_and(|replica| replica.gone) {
+                let min_isr = self.min_isr(id, &old);
+                restore_directory(&mut new, register, damaged.is_some(), min_isr);
             }
             if other_directory {
                 for replica in new

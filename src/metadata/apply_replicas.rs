@@ -151,6 +151,7 @@ impl PendingImage<'_> {
         registration.isr = in_order(registration, &registration.isr);
         registration.elr = in_order(registration, &registration.elr);
         registration.copies = in_order(registration, &registration.copies);
+        registration.absent.retain(|it| nodes.contains(&it.node));
         let last = registration.last_known_leader;
         registration.last_known_leader = last.filter(|node| nodes.contains(node));
         registration.moved_at = Some(self.time);

@@ -234,6 +234,7 @@ impl PendingImage<'_> {
             moving: None,
             moved_at: None,
             copies,
+            absent: Vec::new(),
         }
     }
 

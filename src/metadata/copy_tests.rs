@@ -1,11 +1,11 @@
-//! A node starts with an older copy of its data directory (R9).
+//! A node starts with an older copy of its data directory, or without it (R9).
 
 use std::sync::Arc;
 
 use quorate_types::{ErrorCode, RaftIndex, TopicId, TopicPartition};
 
-use crate::test_cluster::{Cluster, code, create, node, register};
-use crate::{Command, Outcome, RegisterBroker, Registration};
+use crate::test_cluster::{Cluster, TOPIC, code, create, node, register, settings};
+use crate::{Command, MAX_LEVEL, Outcome, RegisterBroker, Registration};
 
 /// Restarts node 2. Its directory has noted that it has seen the log up to `seen`.
 fn start(cluster: &mut Cluster, life: u64, seen: Option<u64>) -> Outcome {
@@ -85,4 +85,83 @@ fn an_only_replica_leads_again_from_an_older_copy() {
         let unclean = now.unclean_epoch == Some(now.leader_epoch);
         assert_eq!(unclean, was_older_copy);
     }
+}
+
+/// A cluster in which node 1 had the only in-sync replica of a topic with these settings, and then started with an empty
+/// directory.
+fn started_without_volume(replicas: &[u32], config: &[(&str, &str)]) -> Cluster {
+    let mut cluster = Cluster::default();
+    for id in 1..=2 {
+        cluster.run(Command::RegisterBroker(RegisterBroker {
+            max_level: MAX_LEVEL,
+            ..register(id, 1, id as u8, 1)
+        }));
+        cluster.unfence(id);
+    }
+    cluster.run(Command::SetFeature { level: MAX_LEVEL });
+    let Command::CreateTopic(mut topic) = create("t", TOPIC, 1, replicas.len() as u32) else {
+        unreachable!()
+    };
+    topic.assignment = vec![replicas.iter().copied().map(node).collect()];
+    cluster.run(Command::CreateTopic(topic));
+    cluster.run(settings(config, &[]));
+
+    cluster.fence(2);
+    restart_node_1(&mut cluster, register(1, 2, 11, 1));
+    assert_eq!(cluster.p0().leader, None);
+    cluster
+}
+
+fn restart_node_1(cluster: &mut Cluster, register: RegisterBroker) {
+    cluster.fence(1);
+    let outcome = cluster.run(Command::RegisterBroker(RegisterBroker {
+        max_level: MAX_LEVEL,
+        ..register
+    }));
+    assert!(matches!(outcome, Outcome::Registered { .. }), "{outcome:?}");
+    cluster.unfence(1);
+}
+
+#[test]
+fn a_directory_that_was_absent_for_some_starts_leads_again_without_loss() {
+    for replicas in [&[1][..], &[1, 2]] {
+        let mut cluster = started_without_volume(replicas, &[]);
+        restart_node_1(&mut cluster, register(1, 3, 12, 2));
+        assert_eq!(cluster.p0().leader, None);
+
+        restart_node_1(&mut cluster, register(1, 4, 1, 2));
+        let partition = cluster.p0();
+        assert_eq!(partition.leader, Some(node(1)));
+        assert_eq!(partition.unclean_epoch, None);
+        assert!(partition.copies.is_empty() && partition.absent.is_empty());
+    }
+}
+
+#[test]
+fn a_returning_directory_that_may_lack_records_is_elected_uncleanly() {
+    let after_power_loss = register(1, 3, 1, 2);
+    let older_copy = RegisterBroker {
+        seen: Some(RaftIndex::ZERO),
+        ..register(1, 3, 1, 1)
+    };
+    for register in [after_power_loss, older_copy] {
+        let mut cluster = started_without_volume(&[1], &[("durability", "page-cache")]);
+        restart_node_1(&mut cluster, register);
+
+        let partition = cluster.p0();
+        assert_eq!(partition.leader, Some(node(1)));
+        assert_eq!(partition.unclean_epoch, Some(partition.leader_epoch));
+    }
+}
+
+#[test]
+fn an_absent_directory_is_forgotten_once_another_replica_has_led() {
+    let mut cluster = started_without_volume(&[1, 2], &[]);
+    cluster.unfence(2);
+    assert_eq!(cluster.p0().leader, Some(node(2)));
+    cluster.fence(2);
+
+    restart_node_1(&mut cluster, register(1, 3, 1, 1));
+    let partition = cluster.p0();
+    assert_eq!((partition.leader, partition.copies), (None, vec![node(1)]));
 }

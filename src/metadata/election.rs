@@ -85,6 +85,10 @@ pub(crate) fn set_leader(registration: &mut Registration, leader: Option<NodeId>
     if registration.leader.is_some() {
         registration.last_known_leader = registration.leader;
     }
+    if leader.is_some() {
+        // The new leader accepts records that these directories lack.
+        registration.absent.clear();
+    }
     registration.leader = leader;
     registration.leader_epoch = registration.leader_epoch.next();
 }

@@ -102,7 +102,7 @@ pub use group_command::{
 pub use history::BrokerRecord;
 pub use image::MetadataImage;
 pub use moves::{Move, MoveReason, ReplicaChange};
-pub use partition::{DataLoss, Registration, ReplicaAssignment};
+pub use partition::{AbsentReplica, DataLoss, Registration, ReplicaAssignment};
 pub use shared_address::SharedAddress;
 pub use topic::Topic;
 pub use transaction_command::{

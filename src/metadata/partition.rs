@@ -1,7 +1,10 @@
 //! A partition's registration in the image: its replicas, ISR, ELR and leader.
 
 use quorate_config::TopicSettings;
-use quorate_types::{DirectoryId, LeaderEpoch, NodeId, Offset, PartitionEpoch, Timestamp};
+use quorate_types::{
+    BootId, BrokerEpoch, DirectoryId, LeaderEpoch, NodeId, Offset, PartitionEpoch, RaftIndex,
+    Timestamp,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::moves::{Move, MoveReason};
@@ -14,6 +17,28 @@ pub struct ReplicaAssignment {
     pub node: NodeId,
     /// The broker's data directory.
     pub directory: DirectoryId,
+}
+
+/// A data directory that had the best log of an offline partition when its broker registered with another directory, for
+/// example because a volume was not mounted. If it returns before the partition has a leader again, its replica counts as
+/// before (R9).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AbsentReplica {
+    /// The broker.
+    pub node: NodeId,
+    /// The directory that the broker had before.
+    pub directory: DirectoryId,
+    /// The broker epoch of the directory's last registration.
+    pub broker_epoch: BrokerEpoch,
+    /// The machine's boot at that registration.
+    pub boot: BootId,
+    /// How far the directory had seen the metadata log.
+    pub seen: RaftIndex,
+    /// Whether the replica was in the ISR or the ELR.
+    pub was_electable: bool,
+    /// Whether the replica was the last known leader.
+    pub led_last: bool,
 }
 
 /// A partition's registration.
@@ -61,6 +86,10 @@ pub struct Registration {
     /// Replicas that have not been in sync since their logs began empty (OPS-8).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub copies: Vec<NodeId>,
+    /// Replaced directories that can still bring this offline partition back, at most one per broker. Empty while the partition
+    /// has a leader.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub absent: Vec<AbsentReplica>,
 }
 
 pub(crate) fn is_log_start(offset: &Offset) -> bool {
