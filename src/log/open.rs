@@ -183,6 +183,7 @@ impl<D: Dir> PartitionLog<D> {
             saved_at: Duration::ZERO,
             unsaved_bytes,
             unchecked_bytes: 0,
+            appended_bytes: 0,
             eviction: None,
         };
         log.closed_saves = unsaved

@@ -87,6 +87,7 @@ pub struct PartitionLog<D: Dir> {
     pub(crate) unsaved_bytes: u64,
     /// Bytes appended since the last checkpoint.
     pub(crate) unchecked_bytes: u64,
+    pub(crate) appended_bytes: u64,
     pub(crate) eviction: Option<EvictionMark>,
 }
 
@@ -168,6 +169,11 @@ impl<D: Dir> PartitionLog<D> {
     /// How often the log was truncated or restarted at another offset since it was opened.
     pub fn generation(&self) -> u64 {
         self.generation
+    }
+
+    /// Bytes appended since the log was opened. Truncation, retention and compaction do not lower it.
+    pub fn appended_bytes(&self) -> u64 {
+        self.appended_bytes
     }
 
     /// A number that no other log of this process has, not even an earlier one in the same directory.
@@ -322,6 +328,7 @@ impl<D: Dir> PartitionLog<D> {
         drop(index);
         self.unsaved_bytes += position - segment.size();
         self.unchecked_bytes += position - segment.size();
+        self.appended_bytes += position - segment.size();
         segment.set_size(position);
         self.shared.cache_tail(run);
         self.mark_dirty(&segment.file);

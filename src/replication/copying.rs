@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_types::Offset;
 
 use crate::messages::Batches;
 use crate::view::PartitionView;
@@ -14,8 +13,55 @@ use crate::view::PartitionView;
 /// Copies may make up for pauses of this length: leaders rest after each read (S9).
 const SLACK: Duration = Duration::from_millis(200);
 
-/// A copy that has not come closer to its leader for this long ignores the limit. Otherwise a busy partition would never arrive.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// The period over which the producers' writes are compared with the limit.
+const WRITE_PERIOD: Duration = Duration::from_secs(10);
+
+/// The share of the limit from which producers leave copies too little to catch up.
+const MAX_WRITE_SHARE: f64 = 0.9;
+
+/// What producers write to the partitions that a node is copying. If that takes almost the whole limit, the copies would never
+/// finish. These bytes are then exempt, and the limit applies only to the backlog.
+#[derive(Debug, Default)]
+struct ProducerWrites {
+    period_start: Duration,
+    /// Bytes written in this period.
+    bytes: u64,
+    /// Bytes that copies may still receive without charge. `None` if the writes of the last period left enough of the limit.
+    credit: Option<u64>,
+}
+
+impl ProducerWrites {
+    fn add(&mut self, bytes: u64, bytes_per_second: u64, now: Duration) {
+        // A period begins with a write, so that the time without copies does not count.
+        if self.bytes == 0 && self.credit.is_none() {
+            self.period_start = now;
+        }
+        self.bytes += bytes;
+
+        let elapsed = now.saturating_sub(self.period_start);
+        if elapsed >= WRITE_PERIOD {
+            let rate = self.bytes as f64 / elapsed.as_secs_f64();
+            *self = Self {
+                period_start: now,
+                bytes: 0,
+                credit: (rate >= bytes_per_second as f64 * MAX_WRITE_SHARE).then_some(0),
+            };
+        }
+        if let Some(credit) = &mut self.credit {
+            *credit += bytes;
+        }
+    }
+
+    /// Uses the credit for received bytes. Returns how many of them count against the limit.
+    fn deduct(&mut self, bytes: usize) -> usize {
+        let Some(credit) = &mut self.credit else {
+            return bytes;
+        };
+        let exempt = (*credit).min(bytes as u64);
+        *credit -= exempt;
+        bytes - exempt as usize
+    }
+}
 
 /// What the copies of one node have used of `move-bytes`.
 #[derive(Debug, Default)]
@@ -43,6 +89,7 @@ pub struct NodeCounters {
     /// The next id of a subscription or a replica. None is used twice.
     next_id: AtomicU64,
     copy_budget: Mutex<CopyBudget>,
+    producer_writes: Mutex<ProducerWrites>,
 }
 
 impl NodeCounters {
@@ -51,6 +98,7 @@ impl NodeCounters {
         Arc::new(Self {
             next_id: AtomicU64::new(first_id),
             copy_budget: Mutex::default(),
+            producer_writes: Mutex::default(),
         })
     }
 
@@ -73,14 +121,13 @@ pub(crate) enum CopyReport {
 pub(crate) struct CopyPace {
     /// Set while it has received paced batches and not acknowledged them.
     held_until: Option<Duration>,
-    /// How many offsets it lacked, and when.
-    sample: Option<(u64, Duration)>,
-    ignores_limit: bool,
+    /// [`Batches::appended_bytes`] of the last message.
+    leader_appended_bytes: Option<u64>,
 }
 
 impl CopyPace {
-    /// Counts batches that an added copy has received. Only those below the high watermark are paced: it has passed them
-    /// without this replica, so no produce waits for their ack (R2).
+    /// Counts batches that an added copy has received. Only acks below the high watermark are held back: it has passed these
+    /// batches without this replica, so no produce waits for their ack (R2).
     pub(crate) fn on_batches(
         &mut self,
         view: &PartitionView,
@@ -88,28 +135,24 @@ impl CopyPace {
         batches: &Batches,
         now: Duration,
     ) {
-        if batches.to > batches.high_watermark || !view.registration.is_added_copy(view.me) {
+        if !view.registration.is_added_copy(view.me) {
             return;
         }
-        self.note_lag(batches.to, batches.high_watermark, now);
-        self.held_until = Some(if self.ignores_limit {
-            now
-        } else {
-            let mut budget = node.copy_budget.lock();
-            budget.charge(batches.bytes.len(), view.move_bytes, now)
-        });
-    }
 
-    fn note_lag(&mut self, end: Offset, high_watermark: Offset, now: Duration) {
-        let lag = high_watermark.get() - end.get();
-        let (before, at) = *self.sample.get_or_insert((lag, now));
-        if now >= at + PATIENCE {
-            self.ignores_limit |= lag >= before;
-            self.sample = Some((lag, now));
+        let appended = batches.appended_bytes;
+        let previous = self.leader_appended_bytes.replace(appended);
+        let written = previous.map_or(0, |previous| appended.saturating_sub(previous));
+        let mut writes = node.producer_writes.lock();
+        writes.add(written, view.move_bytes, now);
+        let bytes = writes.deduct(batches.bytes.len());
+
+        let paid_at = node.copy_budget.lock().charge(bytes, view.move_bytes, now);
+        if batches.to <= batches.high_watermark {
+            self.held_until = Some(paid_at);
         }
     }
 
-    /// Ends the wait if the limit has changed, and begins the count of [`PATIENCE`] anew if the copy has waited for space.
+    /// Ends the wait if the limit has changed. What was written while the copy waited for space earns no credit.
     pub(crate) fn on_view(&mut self, old: &PartitionView, new: &PartitionView) {
         if old.move_bytes != new.move_bytes || old.has_disk_space != new.has_disk_space {
             *self = Self {

@@ -88,6 +88,7 @@ impl Fixture {
             to: batch.end_offset(),
             bytes: batch.bytes().clone(),
             compacted: None,
+            appended_bytes: 0,
         }));
     }
 
@@ -280,6 +281,7 @@ fn a_follower_appends_a_range_in_which_offsets_are_missing() {
             to: Offset::new(to),
             bytes: bytes.concat().into(),
             compacted: None,
+            appended_bytes: 0,
         }));
         fixture.ends().1
     };

@@ -227,6 +227,7 @@ impl Subscription {
             to,
             bytes,
             compacted,
+            appended_bytes: log.appended_bytes(),
         });
         out.push(Action::ToFollower {
             stream: self.stream,

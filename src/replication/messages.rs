@@ -116,6 +116,8 @@ pub struct Batches {
     pub bytes: Bytes,
     /// What may be missing in this range (R20). `None` if it is complete.
     pub compacted: Option<Compacted>,
+    /// Bytes appended to the leader's log since it was opened (OPS-9).
+    pub appended_bytes: u64,
 }
 
 /// Sent to an idle follower, with the same positions as [`Batches`].

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_metadata::{AddPartitions, Command, DiskReport, DiskState, ReplicaChange};
-use quorate_types::{Acks, Offset, PartitionId, TopicPartition};
+use quorate_record::{BatchBuilder, Compression};
+use quorate_types::{Acks, Offset, PartitionId, Timestamp, TopicPartition};
 
 use crate::compaction_tests::{compacted, end, write};
 use crate::hosting_tests::logs;
@@ -91,16 +92,34 @@ fn a_copy_keeps_the_limit_and_waits_for_space_while_producers_go_on() {
 }
 
 #[test]
-fn a_copy_that_does_not_come_closer_ignores_the_limit() {
-    let mut cluster = copying(20);
-    for second in 0..12 {
-        assert!(second > 9 || cluster.isr() == [1, 2]);
+fn a_copy_that_producers_outpace_gets_the_limit_on_top_of_their_writes() {
+    let mut cluster = copying(40);
+    for second in 0..17 {
+        // After ten seconds it lacks about 50 batches, and gains ten a second from then on.
+        assert!(second > 13 || cluster.isr() == [1, 2], "second {second}");
         for _ in 0..11 {
             cluster.produce(1, 0, Acks::All, None);
         }
         cluster.pass(SECOND);
     }
     assert_eq!(cluster.isr(), [1, 2, 3]);
+}
+
+#[test]
+fn a_copy_keeps_the_limit_while_it_falls_behind_in_offsets_but_not_in_bytes() {
+    let mut cluster = copying(200);
+    let mut builder = BatchBuilder::new(Compression::None);
+    for _ in 0..20 {
+        builder.push(Timestamp::from_millis(1), None, None, &[]);
+    }
+    let small_records = builder.build();
+
+    for _ in 0..15 {
+        cluster.produce_batch(1, small_records.clone(), Acks::All);
+        cluster.pass(SECOND);
+    }
+    let batches = copied(&cluster);
+    assert!((149..=153).contains(&batches), "{batches}");
 }
 
 #[test]

@@ -256,6 +256,7 @@ pub(crate) fn leader_to_proto(message: ToFollower) -> proto::LeaderMessage {
             to_offset: batches.to.get(),
             bytes: batches.bytes,
             compacted: batches.compacted.map(compacted_to_proto),
+            appended_bytes: batches.appended_bytes,
         }),
         LeaderMessage::Heartbeat(heartbeat) => Message::Heartbeat(proto::PartitionHeartbeat {
             subscription_id,
@@ -344,6 +345,7 @@ pub(crate) fn leader_from_proto(message: proto::LeaderMessage) -> Result<ToFollo
                 to: range.end,
                 bytes: detached(m.bytes),
                 compacted: m.compacted.map(compacted_from_proto),
+                appended_bytes: m.appended_bytes,
             })
         }
         Some(Message::Heartbeat(m)) => LeaderMessage::Heartbeat(Heartbeat {
