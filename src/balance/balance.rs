@@ -30,6 +30,17 @@ struct Step {
     gain_per_byte: f64,
 }
 
+/// Why a run has stopped balancing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Progress {
+    /// All brokers are close enough to the mean.
+    Balanced,
+    /// No partition that may move would improve the balance.
+    Stuck,
+    /// Enough moves are planned or under way for now. The next run continues.
+    Continues,
+}
+
 /// A layout, and which of its partitions may move.
 pub(crate) struct Balancer<'a, 'b> {
     pub(crate) layout: &'b mut Layout<'a>,
@@ -113,8 +124,8 @@ impl Balancer<'_, '_> {
         }
     }
 
-    /// Lowers the sum of the squared deviations (OPS-16). Returns whether balancing goes on in the next run.
-    pub(crate) fn balance(&mut self, mut has_begun: bool) -> bool {
+    /// Lowers the sum of the squared deviations (OPS-16). `has_begun` if the last run ended with [`Progress::Continues`].
+    pub(crate) fn balance(&mut self, mut has_begun: bool) -> Progress {
         while !self.has_planned_enough() {
             let layout = &*self.layout;
             let open =
@@ -123,14 +134,14 @@ impl Balancer<'_, '_> {
             let (loaded, highest) = extremes(&deviations, 1.0);
             let (idle, lowest) = extremes(&deviations, -1.0);
             if highest.max(lowest) <= if has_begun { ENDS_AT } else { STARTS_AT } {
-                return false;
+                return Progress::Balanced;
             }
             let steps = loaded
                 .iter()
                 .filter_map(|from| self.best_step(*from, &idle));
             let Some(step) = steps.max_by(|a, b| a.gain_per_byte.total_cmp(&b.gain_per_byte))
             else {
-                return false;
+                return Progress::Stuck;
             };
             has_begun = true;
             let mut target = layout.partitions[step.partition].target.clone();
@@ -143,7 +154,7 @@ impl Balancer<'_, '_> {
             self.layout
                 .set_target(step.partition, target, MoveReason::Balance);
         }
-        has_begun
+        Progress::Continues
     }
 
     /// The step with the most gain for each copied byte that takes load from one broker.

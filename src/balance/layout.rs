@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use quorate_metadata::{Broker, DiskState, MetadataImage, MoveReason, Registration, ReplicaChange};
 use quorate_types::{NodeId, TopicPartition};
 
+use crate::finding::Finding;
 use crate::loads::{DiskUse, Loads};
 
 /// Replicas, bytes, bytes written a second, and bytes read a second from leaders.
@@ -57,10 +58,14 @@ impl PlannedBroker<'_> {
 
     /// Whether its disk would be fuller than [`MAX_DISK_USE`] with this many more bytes.
     pub(crate) fn is_too_full(&self, more: f64) -> bool {
-        self.disk.is_some_and(|disk| {
-            let used = disk.size.saturating_sub(disk.free) as f64 - self.leaving_bytes;
-            used + more > disk.size as f64 * MAX_DISK_USE
-        })
+        self.disk_use(more).is_some_and(|part| part > MAX_DISK_USE)
+    }
+
+    /// The part of its disk that would be used with this many more bytes, from 0 to 1. `None` if that is unknown.
+    pub(crate) fn disk_use(&self, more: f64) -> Option<f64> {
+        let disk = self.disk?;
+        let used = disk.size.saturating_sub(disk.free) as f64 - self.leaving_bytes;
+        Some((used + more) / disk.size.max(1) as f64)
     }
 
     fn reserve_bytes(&mut self, bytes: u64) {
@@ -261,6 +266,29 @@ impl<'a> Layout<'a> {
         });
         let best = ranked.min_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)));
         best.map(|(.., at)| at)
+    }
+
+    /// A finding for each disk that the planned moves leave too full.
+    pub(crate) fn full_disks(&self) -> Vec<Finding> {
+        let with_room = self.brokers.iter().enumerate();
+        let with_room: Vec<_> = with_room
+            .filter(|(_, planned)| planned.is_open() && !planned.is_too_full(0.0))
+            .collect();
+        let has_destination = |number: &usize| {
+            let partition = &self.partitions[*number];
+            with_room.iter().any(|(at, planned)| {
+                !partition.target.contains(at) && !planned.is_too_full(partition.amounts[BYTES])
+            })
+        };
+
+        let full = self.brokers.iter().filter(|it| it.is_too_full(0.0));
+        full.map(|planned| Finding::DiskTooFull {
+            node: planned.broker.node,
+            percent: (planned.disk_use(0.0).unwrap_or(1.0) * 100.0).round() as u32,
+            has_destination: planned.partitions.is_empty()
+                || planned.partitions.iter().any(has_destination),
+        })
+        .collect()
     }
 
     pub(crate) fn shares(&self) -> Vec<BrokerShare> {

@@ -3,6 +3,7 @@
 
 mod balance;
 mod drain;
+mod finding;
 mod layout;
 mod loads;
 mod planner;
@@ -12,6 +13,7 @@ mod requests;
 mod tests;
 
 pub use drain::{Obstacle, Outage, obstacles};
+pub use finding::Finding;
 pub use layout::BrokerShare;
 pub use loads::{BrokerLoad, DiskUse, Loads, ReplicaLoad};
 pub use planner::{BalanceTiming, Pause, Plan, Planner};

@@ -9,10 +9,14 @@ use quorate_metadata::{
 };
 use quorate_types::{BrokerEpoch, Fault, Faults, NoFaults, NodeId, Timestamp};
 
-use crate::balance::Balancer;
-use crate::drain::Outage;
+use crate::balance::{Balancer, Progress};
+use crate::drain::{Outage, obstacles};
+use crate::finding::Finding;
 use crate::layout::{BrokerShare, Layout};
 use crate::loads::Loads;
+
+/// Draining and dead brokers whose obstacles a run looks for. Each costs a pass over all partitions.
+const MAX_EXPLAINED: usize = 16;
 
 /// The times of the planner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,7 +25,7 @@ pub struct BalanceTiming {
     pub interval: Duration,
     /// Time between two reports of a broker. One that is three times as old does not count.
     pub load_interval: Duration,
-    /// After a move, only repairs move the partition again for this long.
+    /// After a move that was no repair, only repairs move the partition again for this long.
     pub rest: Duration,
 }
 
@@ -78,6 +82,8 @@ pub struct Plan {
     pub shares: Vec<BrokerShare>,
     /// Why it has not balanced.
     pub pause: Option<Pause>,
+    /// Other reasons why replicas stay where they are. Never empty if there is neither a pause nor a change.
+    pub findings: Vec<Finding>,
 }
 
 /// The planner of one active controller.
@@ -125,8 +131,13 @@ impl Planner {
             layout.repair(&dead);
             self.reason_to_wait(image, &layout, now)
         });
+        let mut findings = Vec::new();
         if pause.is_none() {
-            self.balance(&mut layout, wall);
+            findings = self.balance(&mut layout, wall);
+        }
+        findings.extend(layout.full_disks());
+        if layout.changes.is_empty() {
+            findings.extend(self.find_stranded(image, &dead));
         }
         let leaving = image
             .brokers()
@@ -139,7 +150,25 @@ impl Planner {
             emptied: emptied.map(|broker| (broker.node, broker.epoch)).collect(),
             shares,
             pause,
+            findings,
         }
+    }
+
+    /// The first few brokers that drain or are dead, and have replicas that cannot leave.
+    fn find_stranded(&self, image: &MetadataImage, dead: &BTreeSet<NodeId>) -> Vec<Finding> {
+        let brokers = image.brokers().values();
+        let emptying = brokers.filter(|it| !it.mark.stays() || dead.contains(&it.node));
+        let findings = emptying.take(MAX_EXPLAINED).filter_map(|broker| {
+            let mut obstacles = obstacles(image, &self.loads, broker.node);
+            let replicas = obstacles.len();
+            let (_, obstacle) = obstacles.drain(..).next()?;
+            Some(Finding::CannotLeave {
+                node: broker.node,
+                replicas,
+                obstacle,
+            })
+        });
+        findings.collect()
     }
 
     /// The brokers that have been gone for `replace-after`.
@@ -201,19 +230,45 @@ impl Planner {
         }
     }
 
-    fn balance(&mut self, layout: &mut Layout<'_>, wall: Timestamp) {
-        let rest = self.timing.rest.as_millis();
-        let is_recent = |at: Timestamp| u128::from(wall.millis().abs_diff(at.millis())) < rest;
-        let each = layout.partitions.iter().map(|partition| {
-            let registration = partition.registration;
-            registration.moving.is_some() || registration.moved_at.is_some_and(is_recent)
-        });
-        let mut balancer = Balancer {
-            is_resting: each.collect(),
-            layout,
+    /// Plans the moves that are no repairs. If there are none, returns why.
+    fn balance(&mut self, layout: &mut Layout<'_>, wall: Timestamp) -> Vec<Finding> {
+        let remaining_rest = |at: Timestamp| {
+            let age = Duration::from_millis(wall.millis().abs_diff(at.millis()));
+            Some(self.timing.rest.saturating_sub(age)).filter(|rest| !rest.is_zero())
         };
+        let mut is_resting = Vec::with_capacity(layout.partitions.len());
+        let mut rests = Vec::new();
+        let mut has_moves = false;
+        for partition in &layout.partitions {
+            let is_moving = partition.registration.moving.is_some();
+            let rest = partition.registration.moved_at.and_then(remaining_rest);
+            is_resting.push(is_moving || rest.is_some());
+            has_moves |= is_moving;
+            if !is_moving {
+                rests.extend(rest);
+            }
+        }
+
+        let mut balancer = Balancer { layout, is_resting };
         balancer.spread_over_racks();
         balancer.empty_full_disks();
-        self.is_balancing = balancer.balance(self.is_balancing);
+        let progress = balancer.balance(self.is_balancing);
+        self.is_balancing = progress == Progress::Continues;
+        if !layout.changes.is_empty() {
+            return Vec::new();
+        }
+
+        let recently_moved = rests.iter().min().map(|wait| Finding::RecentlyMoved {
+            partitions: rests.len(),
+            wait: *wait,
+        });
+        let has_full_disk = layout.brokers.iter().any(|it| it.is_too_full(0.0));
+        let finding = match progress {
+            Progress::Balanced if has_full_disk => recently_moved,
+            Progress::Balanced => Some(Finding::Balanced),
+            _ if has_moves => Some(Finding::MovesInProgress),
+            _ => recently_moved.or(Some(Finding::NoUsefulMove)),
+        };
+        finding.into_iter().collect()
     }
 }

@@ -335,6 +335,70 @@ fn a_drain_moves_what_it_can_and_names_the_rest() {
 }
 
 #[test]
+fn a_broker_refills_at_once_after_a_drain_or_a_replacement() {
+    for is_drained in [true, false] {
+        let mut cluster = Cluster::new(&[""; 4]);
+        cluster.create_on_three(40);
+        cluster.pass(5);
+        let share = cluster.replicas_on(4);
+        assert!(share >= 27, "{share}");
+
+        if is_drained {
+            cluster.mark(4, BrokerMark::Drains);
+        } else {
+            cluster.set_up(4, false);
+        }
+        cluster.pass(20);
+        assert_eq!(cluster.replicas_on(4), 0);
+
+        cluster.mark(4, BrokerMark::Stays);
+        cluster.set_up(4, true);
+        let plan = cluster.pass(5);
+        assert_eq!(cluster.replicas_on(4), share);
+        assert_eq!(plan.findings, [Finding::Balanced]);
+    }
+}
+
+#[test]
+fn a_plan_without_changes_says_why() {
+    let mut uneven = Cluster::new(&[""; 2]);
+    uneven.bytes = 5 * GB;
+    uneven.create(1, 1, |_| vec![1]);
+    assert_eq!(uneven.pass(2).findings, [Finding::NoUsefulMove]);
+
+    uneven.create(2, 1, |_| vec![2]);
+    let changes = vec![ReplicaChange::asked(P0, Some(nodes(&[2])))];
+    uneven.run(Command::AlterReplicas { changes });
+    uneven.catch_up(P0, None);
+    uneven.used = [(1, 82 * GB)].into();
+    assert_eq!(
+        uneven.plan().findings[0].to_string(),
+        "1 partition has moved within the last hour and cannot move again yet; the first can in 60 minutes"
+    );
+
+    let mut full = Cluster::new(&[""; 3]);
+    full.used = [(2, 90 * GB)].into();
+    full.create_on_three(1);
+    let full_disk = Finding::DiskTooFull {
+        node: NodeId::new(2),
+        percent: 90,
+        has_destination: false,
+    };
+    assert_eq!(full.pass(2).findings, std::slice::from_ref(&full_disk));
+
+    full.mark(3, BrokerMark::Drains);
+    let stranded = Finding::CannotLeave {
+        node: NodeId::new(3),
+        replicas: 1,
+        obstacle: Obstacle::TooFewBrokers {
+            replicas: 3,
+            brokers: 2,
+        },
+    };
+    assert_eq!(full.pass(2).findings, [full_disk, stranded]);
+}
+
+#[test]
 fn copies_without_a_leader_hold_up_no_repair() {
     let mut cluster = Cluster::new(&[""; 4]);
     cluster.create_on_three(1);

@@ -216,6 +216,9 @@ impl PendingImage<'_> {
         let reason = new.moving.take().map_or(MoveReason::Asked, |it| it.reason);
         (new.adding, new.removing) = (Vec::new(), Vec::new());
         self.set_replicas(&mut new, &target);
+        if matches!(reason, MoveReason::Drain(_) | MoveReason::Replace(_)) {
+            new.moved_at = None;
+        }
         if new.isr.len() >= self.min_isr(id, &new) {
             new.elr.clear();
         }

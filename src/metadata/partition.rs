@@ -80,7 +80,8 @@ pub struct Registration {
     /// The move that is under way (OPS-5).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving: Option<Move>,
-    /// When a move last began, changed or ended, by its proposer's clock.
+    /// When a move last began, changed or ended, by its proposer's clock. `None` after a move off a draining or dead broker, so
+    /// that the planner can refill that broker at once (OPS-17).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moved_at: Option<Timestamp>,
     /// Replicas that have not been in sync since their logs began empty (OPS-8).

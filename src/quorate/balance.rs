@@ -51,6 +51,7 @@ pub(crate) async fn run(global: &Global, client: &Client) -> Outcome {
         return output::json(&json!({
             "brokers": brokers.collect::<Vec<_>>(),
             "pause": balance.pause,
+            "reasons": balance.reasons,
             "moves": listed.moves.iter().map(moves::as_json).collect::<Vec<_>>(),
         }));
     }
@@ -66,7 +67,9 @@ pub(crate) async fn run(global: &Global, client: &Client) -> Outcome {
         "\nOnce all moves have ended, by reports of the last 30 s. Percentages are distances from the mean.",
     )?;
     output::line("In a small cluster they are parts of 10 replicas, 1 GB and 1 MB/s.\n")?;
-    balance.pause.iter().try_for_each(output::line)?;
+    for reason in balance.pause.iter().chain(&balance.reasons) {
+        output::line(reason)?;
+    }
     moves::print(&listed)
 }
 

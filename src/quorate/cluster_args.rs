@@ -17,7 +17,7 @@ pub enum ClusterCommand {
     /// Show the metadata quorum: leader, voters, observers, and how far each has replicated
     #[command(after_help = "Example:\n  quorate cluster quorum")]
     Quorum,
-    /// Show each broker's share of the load, and the moves that even it out
+    /// Show each broker's share of the load, the moves that even it out, and why nothing else moves
     #[command(after_help = "Example:\n  quorate cluster balance")]
     Balance,
     /// Show the settings of the cluster, or change them; they apply within a second

@@ -229,6 +229,7 @@ impl Replicas for Edge {
         Ok(Response::new(v1::DescribeBalanceResponse {
             brokers: brokers.collect(),
             pause,
+            reasons: plan.findings.iter().map(ToString::to_string).collect(),
         }))
     }
 
