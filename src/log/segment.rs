@@ -1,9 +1,9 @@
 //! A segment: a file of batches, with its index.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use quorate_types::{Offset, Timestamp};
 
 use crate::dir::{Dir, OpenMode};
@@ -42,8 +42,9 @@ pub(crate) struct Segment<D: Dir> {
     pub(crate) read_ends: ReadEnds,
     /// Compaction has put another segment in its place.
     pub(crate) is_replaced: AtomicBool,
-    /// When a closed segment whose highest timestamp says nothing was first asked for its newest record.
-    seen_at: OnceLock<Timestamp>,
+    /// When a closed segment whose highest timestamp says nothing was first asked for its newest record. A
+    /// truncation resets it, because the segment then gets newer records.
+    pub(crate) seen_at: Mutex<Option<Timestamp>>,
 }
 
 /// A segment as retention sees it.
@@ -70,7 +71,7 @@ impl<D: Dir> Segment<D> {
             index: RwLock::default(),
             read_ends: ReadEnds::default(),
             is_replaced: AtomicBool::new(false),
-            seen_at: OnceLock::new(),
+            seen_at: Mutex::default(),
         })
     }
 
@@ -81,7 +82,7 @@ impl<D: Dir> Segment<D> {
         let newest = highest.and_then(|time| {
             let is_possible = time.millis() >= 0 && time <= now;
             if is_closed && !is_possible {
-                return Some(*self.seen_at.get_or_init(|| now));
+                return Some(*self.seen_at.lock().get_or_insert(now));
             }
             (time.millis() >= 0).then_some(time)
         });

@@ -128,6 +128,7 @@ impl<D: Dir> PartitionLog<D> {
         self.remove_later(&segments[holder + 1..], keeps)?;
         segment.set_size(position);
         segment.read_ends.on_truncated();
+        *segment.seen_at.lock() = None;
         let interval = self.options.index_interval_bytes;
         segment.index.write().replace_from(start, &kept, interval);
         self.shared.truncate_tail(cut);
