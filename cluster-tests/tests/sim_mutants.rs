@@ -2,8 +2,8 @@
 
 use cluster_tests::sim::{
     first_failure, seeds_with_compaction, seeds_with_compaction_and_losses,
-    seeds_with_compaction_and_moves, seeds_with_groups, seeds_with_moves, seeds_with_pulses,
-    seeds_with_transactions,
+    seeds_with_compaction_and_moves, seeds_with_fixed_policies, seeds_with_groups,
+    seeds_with_moves, seeds_with_pulses, seeds_with_setting_changes, seeds_with_transactions,
 };
 use quorate_types::Fault;
 
@@ -39,7 +39,7 @@ macro_rules! mutants {
 }
 
 mutants! {
-    0.. => {
+    seeds_with_fixed_policies() => {
         a_follower_that_cuts_to_its_high_watermark: TruncateToHw,
         an_acknowledgement_at_the_append: AckEarly,
         a_repeat_that_is_answered_before_its_original_is_committed: DuplicateEarly,
@@ -88,6 +88,10 @@ mutants! {
     }
     seeds_with_compaction_and_losses() => {
         a_compacted_log_that_is_kept_after_a_cut: KeepCompacted,
+    }
+    seeds_with_setting_changes() => {
+        a_compaction_that_catches_up_past_the_horizon: CompactPastHorizon,
+        records_that_are_removed_by_unconfirmed_settings: UnconfirmedSettings,
     }
     seeds_with_moves() => {
         a_move_that_ends_before_its_copies_are_in_sync: EndMoveEarly,

@@ -56,6 +56,7 @@ impl World {
         if self.plan.operator_changes {
             self.schedule_operator();
         }
+        self.schedule_setting_change();
         self.moves_begin();
         self.groups_begin();
         self.transactions_begin();

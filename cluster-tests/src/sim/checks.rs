@@ -3,6 +3,8 @@
 use quorate_metadata::{Delta, MetadataImage};
 use quorate_types::{NodeId, TopicPartition};
 
+use super::clock::true_time;
+use super::invariants::i27_settings_protect;
 use super::monitor::PartitionMonitor;
 use super::observation::{Observation, ObservedReplica, StepEvent, UnreportedLoss};
 use super::trace::note;
@@ -20,10 +22,18 @@ impl World {
                 continue;
             };
             let topic = new.topic(id.topic_id);
-            let compacts = topic.is_some_and(|known| known.settings.cleanup.compacts);
+            let compacts = match &self.setting_changes {
+                Some(changes) => changes.may_compact,
+                None => topic.is_some_and(|topic| topic.settings.cleanup.compacts),
+            };
             let entry = self.partitions.entry(*id);
             let monitor = entry
                 .or_insert_with(|| PartitionMonitor::new(compacts, self.transactions.is_some()));
+            for topic in old.topic(id.topic_id).into_iter().chain(topic) {
+                monitor
+                    .protection
+                    .allow(&topic.settings, true_time(self.now));
+            }
             monitor.page_cache = !registration.fsync_established;
             let may_lack_batches = monitor.may_lack_batches();
             let before = old.partition(id);
@@ -56,6 +66,9 @@ impl World {
             );
             if let Some(former) = before {
                 self.check_copies(*id, former, registration);
+                if registration.tombstone_horizon > former.tombstone_horizon {
+                    self.on_horizon_raised(*id, registration);
+                }
             }
             self.check_partition(*id, None, StepEvent::None);
             if may_lack_batches && self.transactions.is_none() {
@@ -106,6 +119,7 @@ impl World {
             let what = format!("I22 a compacted log tells the same: node {node}: {why}");
             self.report_violation(Some(id), what);
         }
+        self.check_protection(id, node);
         let mut step_events = std::mem::take(&mut self.step_events);
         if step_events.is_empty() {
             self.check_partition(id, Some(node), StepEvent::None);
@@ -114,6 +128,31 @@ impl World {
             self.check_partition(id, Some(node), event);
         }
         self.step_events = step_events;
+    }
+
+    /// Checks I27 for a replica that has stepped.
+    fn check_protection(&mut self, id: TopicPartition, node: NodeId) {
+        if self.setting_changes.is_none() {
+            return;
+        }
+        let state = &self.nodes[&node];
+        let replica = state.process.as_ref().and_then(|it| it.replicas.get(&id));
+        let topic = self.quorum.latest().topic(id.topic_id);
+        let (Some(replica), Some(topic), Some(monitor)) =
+            (replica, topic, self.partitions.get_mut(&id))
+        else {
+            return;
+        };
+
+        let now = true_time(self.now);
+        let check = || {
+            monitor
+                .protection
+                .check(node, &replica.core, &topic.settings, now)
+        };
+        if let Err(why) = state.disk.without_rot(check) {
+            self.report_violation(Some(id), format!("{}: {why}", i27_settings_protect::NAME));
+        }
     }
 
     /// Runs every checker of a partition; reports the first violation.

@@ -11,6 +11,11 @@ pub(super) const fn us(micros: u64) -> Duration {
     Duration::from_micros(micros)
 }
 
+/// What a correct wall clock shows at the simulated time `world`.
+pub(super) fn true_time(world: Duration) -> Timestamp {
+    Timestamp::from_millis(1_000_000 + world.as_millis() as i64)
+}
+
 #[derive(Debug, Clone, Copy)]
 pub(super) struct NodeClock {
     /// Drift of the monotonic clock against simulated time, in parts per thousand.
@@ -43,7 +48,7 @@ impl NodeClock {
     }
 
     pub(super) fn wall(&self, world: Duration) -> Timestamp {
-        let millis = 1_000_000 + world.as_millis() as i64 + self.wall_off;
+        let millis = true_time(world).millis() + self.wall_off;
         Timestamp::from_millis(millis.max(0))
     }
 }

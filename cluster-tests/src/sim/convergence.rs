@@ -43,6 +43,7 @@ impl World {
             self.release_streams_of(node);
             self.after(ms(1), SimEvent::Start { node });
         }
+        self.lift_produce_limits();
         self.restart_where_nothing_else_helps();
         self.begin_lasting_fault();
         self.send_last_batches();

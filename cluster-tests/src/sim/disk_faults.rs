@@ -34,7 +34,9 @@ impl World {
             return;
         };
         // After an unclean election, the damaged replica may be the only one with the records.
-        let is_safe = self.plan.topics.iter().all(|topic| !topic.unclean);
+        let changes = self.setting_changes.as_ref();
+        let is_safe = self.plan.topics.iter().all(|topic| !topic.unclean)
+            && changes.is_none_or(|changes| !changes.may_elect_uncleanly);
         let runs = is_safe && self.rng.random_bool(0.5);
         if !runs {
             self.kill(node);
@@ -200,6 +202,9 @@ impl World {
                     && let Status::Leader { epoch, .. } = core.status()
                     && let Ok(batch) = core.log().base_of_batch_at(offset)
                 {
+                    if let Some(monitor) = self.partitions.get_mut(&id) {
+                        monitor.protection.on_delete_request(offset);
+                    }
                     let start = LogStart { offset, batch };
                     self.step_replica(node, id, Event::DeleteBefore { epoch, start });
                 }

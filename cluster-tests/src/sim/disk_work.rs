@@ -58,6 +58,7 @@ impl World {
             cluster_time: None,
             streams: &NoStreams,
             transactions: &Default::default(),
+            confirmed_image: None,
         };
         let mut actions = Vec::new();
         let Some(replica) = self.replica_mut(node, id) else {

@@ -8,7 +8,7 @@ use quorate_liveness::{ConnectionId, Heartbeat, Probe, ProbeResult, Pulse};
 use quorate_log::{CompactionTicket, FileWork, RepairTicket};
 use quorate_metadata::{Envelope, Outcome};
 use quorate_replication::{ReadTicket, RequestId, StreamId, ToFollower, ToLeader};
-use quorate_types::{Incarnation, NodeId, Term, TopicName, TopicPartition};
+use quorate_types::{Incarnation, NodeId, Term, TopicId, TopicName, TopicPartition};
 
 use super::disk::SimDisk;
 use super::groups::GroupEvent;
@@ -224,6 +224,15 @@ pub(super) enum SimEvent {
         term: Term,
     },
     OperatorTurn,
+    ChangeSettings,
+    /// Changes a setting so that new records of a topic may not be compacted.
+    StopCompaction {
+        topic_id: TopicId,
+    },
+    /// Kills a node before its pass of compaction runs.
+    InterruptCompaction {
+        node: NodeId,
+    },
     MoverTurn,
     ProducerTurn {
         client: usize,

@@ -282,6 +282,7 @@ impl World {
                 HostingAction::View(id) => {
                     let hosting = self.process(node).map(|process| &process.hosting);
                     if let Some(view) = hosting.and_then(|known| known.view_of(&id)) {
+                        self.update_log_options(node, id, &view);
                         self.step_replica(node, id, Event::View(view));
                     }
                 }

@@ -5,7 +5,7 @@
 //! members are the shipped code. Network, disks, clocks, the quorum's log, the broker's shell and the clients are
 //! simulated, together with their faults: messages are late, lost, repeated and reordered; processes
 //! crash and pause; a power loss takes what was not synced; syncs fail and stall; disks fill up, flip
-//! bits and are replaced; clocks drift. Clients also ask former leaders that do not know it yet.
+//! bits and are replaced; clocks drift; topic settings change. Clients also ask former leaders that do not know it yet.
 //!
 //! Not simulated: Raft itself (the quorum is one log that all nodes agree on), expiry of groups, the
 //! removal of brokers, and the shell's threads.
@@ -51,6 +51,8 @@ mod replica;
 mod run;
 mod seeds;
 mod session;
+mod settings;
+mod settings_plan;
 mod streams;
 mod topics;
 mod trace;
@@ -61,6 +63,7 @@ pub use counts::Counts;
 pub use disk::SimDisk;
 pub use seeds::{
     Failure, Run, Totals, first_failure, run, seeds_from_environment, seeds_with_compaction,
-    seeds_with_compaction_and_losses, seeds_with_compaction_and_moves, seeds_with_groups,
-    seeds_with_moves, seeds_with_pulses, seeds_with_transactions,
+    seeds_with_compaction_and_losses, seeds_with_compaction_and_moves, seeds_with_fixed_policies,
+    seeds_with_groups, seeds_with_moves, seeds_with_pulses, seeds_with_setting_changes,
+    seeds_with_transactions,
 };

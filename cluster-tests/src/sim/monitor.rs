@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_replication::{FetchPosition, Status};
 use quorate_types::{LeaderEpoch, NodeId};
 
+use super::invariants::i27_settings_protect::SettingsProtect;
 use super::invariants::{self, Checker};
 use super::latest_values::LatestValues;
 use super::observation::{AckedBatch, ObservedReplica, UncleanElection};
@@ -30,7 +31,10 @@ pub(super) struct PartitionMonitor {
     pub(super) copies: BTreeSet<NodeId>,
     /// A move has taken a replica away since an unclean election. It may not have reported what was lost (R7).
     pub(super) has_lost_witness: bool,
+    /// The topic is compacted, or may be at some time.
     pub(super) compacts: bool,
+    /// Used only in runs that change all settings.
+    pub(super) protection: SettingsProtect,
     /// What the logs held before they were compacted; `None` if the topic is not compacted, with transactions, or after an unclean election.
     pub(super) originals: Option<Originals>,
     /// What a consumer has read of a compacted partition.
@@ -52,6 +56,7 @@ impl PartitionMonitor {
             unclean: None,
             doubtful: Vec::new(),
             compacts,
+            protection: SettingsProtect::default(),
             checkers: if compacts == is_explained {
                 invariants::all()
             } else {

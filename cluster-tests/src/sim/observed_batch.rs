@@ -2,8 +2,11 @@
 
 use std::hash::{DefaultHasher, Hasher};
 
-use quorate_record::Batch;
+use quorate_record::{Batch, Compression};
 use quorate_types::LeaderEpoch;
+
+/// No batch of a run is larger when it is decompressed.
+pub(super) const MAX_BATCH_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ObservedBatch {
@@ -13,7 +16,7 @@ pub struct ObservedBatch {
     pub epoch: LeaderEpoch,
     /// Over all bytes.
     pub hash: u64,
-    /// The client's checksum, which covers neither offset nor epoch.
+    /// See [`payload_of`].
     pub payload: u32,
     /// Producer id, epoch, base sequence.
     pub producer: Option<(u64, u16, u32)>,
@@ -38,10 +41,16 @@ impl ObservedBatch {
     }
 }
 
-/// The batch's checksum, which stays the same when a leader stamps offset and epoch.
+/// A checksum of the producer's fields and the records. It stays the same when a leader stamps offset, epoch and time, or
+/// compresses the batch.
 pub fn payload_of(batch: &Batch) -> u32 {
-    let stored = &batch.bytes()[17..21];
-    stored
-        .iter()
-        .fold(0, |sum, byte| sum << 8 | u32::from(*byte))
+    /// The position of the producer id, which follows the timestamps.
+    const PRODUCER_ID_AT: usize = 43;
+
+    let batch = batch
+        .clone()
+        .recompressed(Compression::None, None, MAX_BATCH_BYTES);
+    let mut hash = DefaultHasher::new();
+    hash.write(&batch.expect("a log holds valid batches").bytes()[PRODUCER_ID_AT..]);
+    hash.finish() as u32
 }

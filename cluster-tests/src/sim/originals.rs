@@ -1,6 +1,6 @@
 //! What compacted logs have held. The checkers see each log as if nothing had been removed from it, after this has
 //! explained every missing record (I22): a later record of the log has the same key, or it was a tombstone below the
-//! horizon. The last batch of each producer is never missing.
+//! horizon, or it has no key. The last batch of each producer is never missing.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -166,7 +166,8 @@ impl Originals {
             for record in original.records.iter().rev() {
                 let (offset, key, value) = record;
                 let is_old_tombstone = value.is_none() && *offset < horizon;
-                if !left.contains(record) && !later.contains(key) && !is_old_tombstone {
+                let is_removable = later.contains(key) || is_old_tombstone || key.is_empty();
+                if !left.contains(record) && !is_removable {
                     return Err(format!(
                         "{record:?} is missing, and the horizon is {horizon}"
                     ));

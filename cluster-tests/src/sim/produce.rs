@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_record::{BatchBuilder, Compression, ProducerTag};
 use quorate_replication::{Event, Produce, ProduceError, Produced, RequestId};
 use quorate_types::{
-    Acks, LeaderEpoch, NodeId, ProducerEpoch, ProducerId, Sequence, Timestamp, TopicPartition,
+    Acks, LeaderEpoch, NodeId, ProducerEpoch, ProducerId, Sequence, TopicPartition,
 };
 use rand::Rng;
 
@@ -131,17 +131,21 @@ impl World {
             [Acks::All, Acks::All, Acks::Leader, Acks::None][self.rng.random_range(0..4)]
         };
         let producer_to = producer.to;
-        let compacts = self.topics.iter().any(|topic| {
-            let is_theirs = topic.id == producer_to.topic_id;
-            is_theirs && topic.plan.compacts
-        });
+        let has_keys = self
+            .partitions
+            .get(&producer_to)
+            .is_some_and(|monitor| monitor.compacts);
+        let timestamp = self.record_time();
         for record in 0..records {
             let text = format!("{batch_id}/{record}/{:padding$}", "");
-            let drawn = compacts.then(|| [self.rng.random_range(0..KEYS)]);
-            let is_tombstone = compacts && self.rng.random_bool(0.3);
+            // Any record may be written while the topic is not compacted.
+            let changes = self.setting_changes.as_mut();
+            let has_key = has_keys && changes.is_none_or(|changes| changes.rng.random_bool(0.9));
+            let drawn = has_key.then(|| [self.rng.random_range(0..KEYS)]);
+            let is_tombstone = has_key && self.rng.random_bool(0.3);
             let value = (!is_tombstone).then_some(text.as_bytes());
             let key = drawn.as_ref().map(|key| &key[..]);
-            builder.push(Timestamp::from_millis(1), key, value, &[]);
+            builder.push(timestamp, key, value, &[]);
         }
         let producer = &mut self.clients.producers[client];
         producer.batches.push_back(PendingBatch {
@@ -239,7 +243,7 @@ impl World {
         }
         let produce = Produce {
             id,
-            batch,
+            batch: self.recompress(node, to, batch),
             acks: request.acks,
             deadline: self.clock_of(node) + PATIENCE,
             current_epoch: request.epoch,
@@ -326,7 +330,13 @@ impl World {
             Some(to),
             "node {node} refuses {client}/{batch_id}: {error}"
         );
-        let is_final = !error.code().is_retriable() && !is_duplicate(error);
+        // The producer waits until the operator raises the limit again.
+        let exceeds_limit = self.setting_changes.is_some()
+            && matches!(
+                error,
+                ProduceError::TooLarge { .. } | ProduceError::InvalidTimestamp { .. }
+            );
+        let is_final = !error.code().is_retriable() && !is_duplicate(error) && !exceeds_limit;
         if is_final && self.clients.producers[client].waits_for(batch_id) {
             let answer = FinalAnswer::Producer {
                 client,

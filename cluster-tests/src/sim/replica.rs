@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use quorate_metadata::TransactionChange;
 use quorate_replication::{
-    Action, Context, Event, Hosting, ProposalId, ProposalResult, Status, ToFollower, ToLeader,
+    Action, ConfirmedImage, Context, Event, Hosting, ProposalId, ProposalResult, Status,
+    ToFollower, ToLeader,
 };
 use quorate_types::{NodeId, TopicPartition};
 use rand::Rng;
@@ -93,6 +94,7 @@ impl World {
     /// checkers.
     pub(super) fn run_replica(&mut self, node: NodeId, id: TopicPartition, next: Option<Event>) {
         let now = self.now;
+        let cluster_time = self.cluster_time();
         let mut out = std::mem::take(&mut self.actions);
         let Some(state) = self.nodes.get_mut(&node) else {
             return;
@@ -115,13 +117,25 @@ impl World {
             },
             beats: &process.beats,
         };
+        let changes = self.setting_changes.as_ref();
+        let is_confirmed_at_once = process.image == self.quorum.index()
+            && changes.is_none_or(|changes| !changes.waits_for_heartbeats);
+        let confirmed_image = ConfirmedImage {
+            image: &self.quorum.images[process.image],
+            as_of: if is_confirmed_at_once {
+                clock.now(now)
+            } else {
+                process.controller_contact
+            },
+        };
         let cx = Context {
             now: clock.now(now),
             wall: clock.wall(now),
             controller_contact: process.controller_contact,
-            cluster_time: None,
+            cluster_time,
             streams: &streams,
             transactions: process.hosting.image().transactions(),
+            confirmed_image: Some(confirmed_image),
         };
         if let Some(step) = &mut replica.disk_step {
             return step.keep(next);
@@ -206,7 +220,8 @@ impl World {
                 self.after(wait, SimEvent::RunFileWork { node, life, work });
             }
             Action::Compact(ticket) => {
-                let (life, wait) = (self.life(node), self.delay());
+                let life = self.life(node);
+                let wait = self.delay() + self.queue_compaction(node, id);
                 let run = SimEvent::RunCompaction {
                     node,
                     life,

@@ -284,6 +284,9 @@ impl World {
                 self.made_progress = self.controller_tick(node, life, term);
             }
             SimEvent::OperatorTurn => self.operator_turn(),
+            SimEvent::ChangeSettings => self.change_settings(),
+            SimEvent::InterruptCompaction { node } => self.kill_for_a_while(node),
+            SimEvent::StopCompaction { topic_id } => self.stop_compaction(topic_id),
             SimEvent::MoverTurn => self.mover_turn(),
             SimEvent::ProducerTurn { client } => self.made_progress = self.producer_turn(client),
             SimEvent::ConsumerTurn => self.made_progress = self.consumer_turn(),

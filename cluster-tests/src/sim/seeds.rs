@@ -15,6 +15,7 @@ use super::counts::Counts;
 use super::groups::GroupsPlan;
 use super::plan::Plan;
 use super::planted::Planted;
+use super::settings_plan::has_setting_changes;
 use super::trace::{Line, excerpt, short_name};
 use super::transactions::has_transactions;
 use super::world::World;
@@ -102,18 +103,29 @@ fn explain(fault: Option<Fault>, seed: u64) -> Failure {
     }
 }
 
+/// The seeds whose runs change only a few settings. They are shorter than the others and have more faults, so they find most
+/// injected bugs sooner.
+pub fn seeds_with_fixed_policies() -> impl Iterator<Item = u64> {
+    (0..).filter(|seed| !has_setting_changes(*seed))
+}
+
 /// The seeds whose runs have consumer groups.
 pub fn seeds_with_groups() -> impl Iterator<Item = u64> {
-    (0..).filter(|seed| GroupsPlan::has_groups(*seed))
+    seeds_with_fixed_policies().filter(|seed| GroupsPlan::has_groups(*seed))
 }
 
 /// The seeds whose runs have transactions.
 pub fn seeds_with_transactions() -> impl Iterator<Item = u64> {
-    (0..).filter(|seed| has_transactions(*seed))
+    seeds_with_fixed_policies().filter(|seed| has_transactions(*seed))
+}
+
+/// The seeds whose runs change all settings of their topics.
+pub fn seeds_with_setting_changes() -> impl Iterator<Item = u64> {
+    (0..).filter(|seed| has_setting_changes(*seed))
 }
 
 fn seeds_with(has: fn(&Plan) -> bool) -> impl Iterator<Item = u64> {
-    (0..).filter(move |seed| {
+    seeds_with_fixed_policies().filter(move |seed| {
         !has_transactions(*seed) && has(&Plan::draw(&mut StdRng::seed_from_u64(*seed)))
     })
 }

@@ -64,7 +64,7 @@ impl World {
         let at = self.rng.random_range(0..self.topics.len());
         match self.rng.random_range(0..10) {
             0..6 => self.durability_changes(at),
-            6 if !self.topics[at].plan.compacts => {
+            6 if !self.topics[at].plan.compacts && self.setting_changes.is_none() => {
                 self.alter_settings(at, |topic| topic.unclean = !topic.unclean);
             }
             6..=8 => self.alter_settings(at, |topic| topic.min_isr = 3 - topic.min_isr),
@@ -80,11 +80,15 @@ impl World {
 
     fn alter_settings(&mut self, at: usize, change: impl FnOnce(&mut TopicPlan)) {
         let topic = &mut self.topics[at];
+        let before = topic.plan.settings();
         change(&mut topic.plan);
-        let set = topic.plan.settings();
+        let after = topic.plan.settings().into_iter();
+        let changed = after.filter(|setting| !before.contains(setting));
         let command = Command::AlterTopic(AlterTopic {
             topic_id: topic.id,
-            set: set.map(|(key, value)| (key.to_owned(), value)).into(),
+            set: changed
+                .map(|(key, value)| (key.to_owned(), value))
+                .collect(),
             unset: Vec::new(),
         });
         self.propose_from_outside(command, false);

@@ -22,6 +22,7 @@ use super::node::{Node, Process};
 use super::observation::StepEvent;
 use super::plan::{Plan, SimTopic};
 use super::quorum::Quorum;
+use super::settings_plan::SettingChanges;
 use super::trace::{Trace, note};
 use super::transactions::Transactions;
 
@@ -45,6 +46,8 @@ pub(super) struct World {
     pub(super) groups: Option<Box<Groups>>,
     /// None in runs without transactions.
     pub(super) transactions: Option<Box<Transactions>>,
+    /// None in runs that change only a few settings.
+    pub(super) setting_changes: Option<SettingChanges>,
     /// Faults are over: the cluster must converge.
     pub(super) settling: bool,
     pub(super) actions: Vec<Action<SimDisk>>,
@@ -71,6 +74,7 @@ impl World {
             plan.make_room_for_groups();
         }
         let transactions = Transactions::draw(seed, &mut plan);
+        let setting_changes = SettingChanges::draw(seed, &mut plan);
         let ids = (1..=plan.nodes).map(NodeId::new);
         let each = ids.map(|id| {
             let began = ms(rng.random_range(0..100_000));
@@ -95,6 +99,7 @@ impl World {
             damage_marks: BTreeSet::new(),
             groups,
             transactions,
+            setting_changes,
             settling: false,
             actions: Vec::new(),
             actions_taken: 0,

@@ -3,12 +3,10 @@
 
 /// Functions over 100 lines and files over 800: their lines, and why they are not divided.
 pub const LONG: &[(&str, usize, &str)] = &[
-    ("cluster-tests/src/fuzzed/seeds.rs of_metadata", 103, "a sample of each command"),
-    ("cluster-tests/src/sim/run.rs handle", 198, "an arm for each event"),
+    ("cluster-tests/src/sim/run.rs handle", 201, "an arm for each event"),
     ("src/broker/broker/start.rs start", 145, "puts the broker together, in order"),
     ("src/broker/lifecycle.rs send_heartbeats", 105, "one select loop"),
     ("src/node/gauges.rs partitions", 104, "a list of metrics"),
-    ("src/rpc/subscribe/call/task.rs serve", 101, "one select loop"),
 ];
 
 /// Test functions over 100 lines, by crate.

@@ -25,6 +25,7 @@ mod i11_flushed_is_on_disk;
 mod i12_committed_offsets;
 mod i17_moves_harm_nothing;
 mod i21_deleted_stays_deleted;
+pub(super) mod i27_settings_protect;
 mod i30_silences;
 mod k903_members;
 mod q01_named_term;
