@@ -38,6 +38,8 @@ pub(crate) struct LogShared<D: Dir> {
     pub(crate) repair_waits: AtomicBool,
     /// How often segments were replaced or deleted.
     pub(crate) rewrites: AtomicU64,
+    /// How often compaction was canceled. A pass ends early when this number changes.
+    pub(crate) cancellations: AtomicU64,
 }
 
 impl<D: Dir> LogShared<D> {
@@ -53,6 +55,7 @@ impl<D: Dir> LogShared<D> {
             rewriting: Mutex::default(),
             repair_waits: AtomicBool::new(false),
             rewrites: AtomicU64::new(0),
+            cancellations: AtomicU64::new(0),
         }
     }
 
@@ -135,6 +138,19 @@ impl<D: Dir> Clone for LogReader<D> {
 impl<D: Dir> LogReader<D> {
     pub(crate) fn new(shared: Arc<LogShared<D>>) -> Self {
         Self { shared }
+    }
+
+    /// Closes the files of a log that is being deleted, and frees its cached batches, for all readers of the log. Later reads
+    /// fail with [`ReadError::NotInLog`]. A read in progress keeps its segment open until it ends.
+    ///
+    /// The writer must be gone, and its tickets canceled ([`ticket_canceller`](crate::PartitionLog::ticket_canceller)).
+    pub fn close_files(&self) {
+        self.shared.truncate_tail(Offset::ZERO);
+
+        let mut segments = self.shared.segments.write();
+        // Their lists of aborted transactions go with them (TX-6).
+        self.shared.rewrites.fetch_add(1, Ordering::AcqRel);
+        segments.clear();
     }
 
     /// The size of all segments, in bytes.
@@ -343,6 +359,11 @@ impl<D: Dir> LogReader<D> {
     ) -> Result<T, ReadError> {
         loop {
             let segments = self.shared.segments.read().clone();
+            if segments.is_empty() {
+                // The files were closed.
+                return Err(ReadError::NotInLog(self.shared.log_start()));
+            }
+
             let found = search(&segments);
             if found.is_ok() || self.has_all(&segments) {
                 return found;

@@ -153,6 +153,7 @@ impl PendingImage<'_> {
         registration.isr = in_order(registration, &registration.isr);
         registration.elr = in_order(registration, &registration.elr);
         registration.copies = in_order(registration, &registration.copies);
+        registration.absent.retain(|it| nodes.contains(&it.node));
         let last = registration.last_known_leader;
         registration.last_known_leader = last.filter(|node| nodes.contains(node));
         registration.moved_at = Some(self.time);
@@ -217,6 +218,9 @@ impl PendingImage<'_> {
         let reason = new.moving.take().map_or(MoveReason::Asked, |it| it.reason);
         (new.adding, new.removing) = (Vec::new(), Vec::new());
         self.set_replicas(&mut new, &target);
+        if matches!(reason, MoveReason::Drain(_) | MoveReason::Replace(_)) {
+            new.moved_at = None;
+        }
         if new.isr.len() >= self.min_isr(id, &new) {
             new.elr.clear();
         }

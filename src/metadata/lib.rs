@@ -106,7 +106,7 @@ pub use history::BrokerRecord;
 pub use image::MetadataImage;
 pub use moves::{Move, MoveReason, ReplicaChange};
 pub use offset_stability::OffsetStability;
-pub use partition::{DataLoss, Registration, ReplicaAssignment};
+pub use partition::{AbsentReplica, DataLoss, Registration, ReplicaAssignment};
 pub use shared_address::SharedAddress;
 pub use staged_offsets::StagedOffsets;
 pub use topic::Topic;
