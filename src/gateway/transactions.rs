@@ -31,6 +31,7 @@ pub(crate) fn refusal(code: ErrorCode) -> RequestError {
         ErrorCode::InvalidProducerIdMapping => {
             "the producer id is not that of the transactional id, which may have expired: initialize the producer again"
         }
+        ErrorCode::NotCoordinator => "this node is fenced: find the coordinator again",
         ErrorCode::InvalidTxnState => "the transaction has already ended with the other outcome",
         ErrorCode::InvalidCommitOffsetSize => {
             "a transaction has at most 10,000 offsets, and a request 2 MiB of them"
@@ -248,7 +249,7 @@ impl Transactions<'_> {
     /// Begins a transaction of a client that keeps its epoch, unless it has begun already (TX-12).
     ///
     /// # Errors
-    /// Those of [`Self::producer`]; `PRODUCER_FENCED`; `REQUEST_TIMED_OUT`.
+    /// Those of [`Self::producer`]; `PRODUCER_FENCED`; `NOT_COORDINATOR` if this node is fenced; `REQUEST_TIMED_OUT`.
     pub async fn begin(self, client: KeptClient<'_>) -> Result<(), RequestError> {
         let KeptClient {
             name,

@@ -9,6 +9,7 @@ use quorate_types::{
 };
 
 use crate::apply::PendingImage;
+use crate::broker::BrokerState;
 use crate::command::Outcome;
 use crate::features::{MOVES_LEVEL, TRANSACTIONS_LEVEL};
 use crate::group::{group_shard, shard_of};
@@ -162,6 +163,13 @@ impl PendingImage<'_> {
         let mut producer = self.producer_of(named)?;
         if named != producer.named {
             return Err(ErrorCode::ProducerFenced);
+        }
+
+        // The client could not find a fenced coordinator again. And a node that wakes from a pause may have an announcement
+        // that its client has long since repeated elsewhere.
+        let broker = self.image.broker(coordinator);
+        if broker.is_none_or(|broker| broker.state == BrokerState::Fenced) {
+            return Err(ErrorCode::NotCoordinator);
         }
 
         let at = self.at.index;

@@ -423,6 +423,34 @@ fn an_end_repeats_the_last_one_until_the_next_transaction_begins() {
 }
 
 #[test]
+fn a_fenced_node_neither_begins_a_transaction_nor_remains_its_coordinator() {
+    let mut cluster = cluster();
+    let named = cluster.begin(init("a"));
+    let begin_at = |id| Begin {
+        named,
+        coordinator: node(id),
+    };
+    let coordinator = |cluster: &Cluster| cluster.image.transaction_coordinator(&name("a"));
+
+    cluster.fence(1);
+    assert_eq!(
+        cluster.change(begin_at(1)),
+        Refused(ErrorCode::NotCoordinator)
+    );
+    assert_eq!(cluster.image.transactions().ongoing().count(), 0);
+
+    assert_eq!(cluster.change(begin_at(2)), Done(named));
+    assert_eq!(coordinator(&cluster), Some(node(2)));
+
+    cluster.fence(2);
+    assert_eq!(
+        cluster.change(begin_at(2)),
+        Refused(ErrorCode::NotCoordinator)
+    );
+    assert_eq!(coordinator(&cluster), Some(node(3)));
+}
+
+#[test]
 fn a_program_with_many_ids_pushes_out_only_its_own() {
     let mut cluster = cluster();
     let idle = cluster.begin(init("billing"));

@@ -20,6 +20,8 @@ pub struct ClientConnection {
     number: u64,
     /// The client had not abandoned the connection when this node had applied this entry.
     live_at: RaftIndex,
+    /// The entry that this node had applied when the connection last brought records of a transaction.
+    produced_at: RaftIndex,
     /// The last transaction that was announced on it.
     announced: Option<TransactionKey>,
 }
@@ -86,6 +88,7 @@ impl KeptEpochs {
         ClientConnection {
             number: self.opened,
             live_at: image.applied().index,
+            produced_at: RaftIndex::ZERO,
             announced: None,
         }
     }
@@ -104,6 +107,7 @@ impl KeptEpochs {
             return Err(KeptEpochError::Superseded);
         }
         newest.records = request.connection.number;
+        request.connection.produced_at = request.image.applied().index;
 
         begun_transaction(producer)
     }
@@ -147,7 +151,11 @@ impl KeptEpochs {
     ) -> Result<EndTransaction, KeptEpochError> {
         let producer = present_instance(request.image, request.named)?;
         let key = producer.transaction_to_end();
-        let live_at = request.connection.live_at;
+        let mut live_at = request.connection.live_at;
+        if commits {
+            // A client commits only when its records are acknowledged, so it sent the commit after the last of them arrived.
+            live_at = live_at.max(request.connection.produced_at);
+        }
         let was_announced_here = request.connection.announced == Some(key);
 
         // Without a transaction that has begun, the end repeats the last one, which is harmless even if it is late.

@@ -188,6 +188,7 @@ impl World {
         };
         let answer = match results[0] {
             TransactionResult::Done(key) | TransactionResult::Repeated(key) => Answer::Done(key),
+            TransactionResult::Refused(ErrorCode::NotCoordinator) => Answer::Retry,
             TransactionResult::OffsetsRefused(_) | TransactionResult::Refused(_) => Answer::Refused,
         };
 
