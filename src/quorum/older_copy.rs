@@ -73,7 +73,9 @@ impl Peers {
         // A disk that has seen nothing was not replaced: it may be newer than this node's image.
         if other.is_some_and(|broker| is_replaced(broker.epoch.get())) && !is_member() {
             let why = "another disk has replaced its data directory";
-            return Err(Status::data_loss(why));
+            // The directory has forgotten nothing, so it joins again under its own id (M1). Under a new one, the partitions
+            // that wait for it would not recognize it.
+            return Err(Status::already_exists(why));
         }
         Ok(())
     }
