@@ -45,7 +45,8 @@ impl Peers {
             Expectation::AnyNode => false,
             // The other cluster works, and addresses are reused. That must not take a node with data out of service.
             Expectation::Member(node) => node == me && self.image().topics().is_empty(),
-            Expectation::MissingVoter(node) => node == me,
+            // A caller with the id of one of this cluster's brokers was started on a wrong directory. It never has a leader.
+            Expectation::MissingVoter(node) => node == me && self.image().broker(caller).is_none(),
         };
         if is_second_cluster {
             let why = format!(
