@@ -45,7 +45,7 @@ pub(crate) async fn run(global: &Global, command: CertCommand) -> Outcome {
                 .remove(0);
             if own.is_authority && !force {
                 return Err(
-                    Failure::usage(what, "it is a CA").hint("take it out of ca.crt of every node; if a client logs in with this very certificate, add --force")
+                    Failure::usage(what, "it is a CA").hint("take it out of ca.crt of every node; if a client logs in with this very certificate, revoke it with --force as well")
                 );
             }
             let done = format!("certificate {} is revoked", own.name);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use quorate_auth::{CertificateRole, DerElement};
+use quorate_auth::{CertificateRole, DerElement, Fingerprint};
 use quorate_types::Timestamp;
 use rcgen::{
     BasicConstraints, CertificateParams, CustomExtension, DistinguishedName, DnType,
@@ -328,6 +328,22 @@ async fn only_a_valid_ca_signs_and_only_within_its_constraints() {
             .accepts(&[&Holder::client_of(&beyond), &beyond, &last])
             .await
     );
+}
+
+#[tokio::test]
+async fn a_revoked_client_that_is_marked_as_a_ca_cannot_sign_a_successor() {
+    let company = Holder::new("company", None, as_authority);
+    let client = Holder::new("app", Some(&company), as_authority);
+    let successor = Holder::new("successor", Some(&client), |_| {});
+    let node = TestNode::trusting(&[&company]);
+    assert!(node.accepts(&[&successor, &client]).await);
+
+    node.tls.set_policy(TlsPolicy {
+        revoked: [Fingerprint::of(&client.der)].into(),
+        ..TlsPolicy::default()
+    });
+
+    assert!(!node.accepts(&[&successor, &client]).await);
 }
 
 #[tokio::test]

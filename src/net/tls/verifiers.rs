@@ -90,10 +90,16 @@ impl PeerVerifier {
     }
 
     /// Checks all but the chain, and returns the time at which to check that.
-    fn check(&self, der: &CertificateDer<'_>) -> Result<UnixTime, Error> {
+    fn check(
+        &self,
+        der: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+    ) -> Result<UnixTime, Error> {
         let certificate = Certificate::parse(der).ok_or(CertificateError::BadEncoding)?;
         let time = self.cluster.time();
-        if self.cluster.is_revoked(&certificate.fingerprint) {
+        // A revoked client that is marked as a CA must not sign its own successor.
+        let mut chain = intermediates.iter().chain([der]);
+        if chain.any(|der| self.cluster.is_revoked(&Fingerprint::of(der))) {
             return Err(CertificateError::Revoked.into());
         }
         if !self.wants_nodes {
@@ -117,7 +123,7 @@ impl PeerVerifier {
         intermediates: &[CertificateDer<'_>],
     ) -> Result<(), Error> {
         let (time, algorithms) = (
-            self.check(own)?,
+            self.check(own, intermediates)?,
             PROVIDER.signature_verification_algorithms.all,
         );
         if self.trusted.contains(own) {
@@ -315,7 +321,7 @@ impl ClientCertVerifier for PeerVerifier {
         intermediates: &[CertificateDer<'_>],
         _own_clock: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let time = self.check(own)?;
+        let time = self.check(own, intermediates)?;
         match self.check_web_chain(own, intermediates, time) {
             Ok(()) => {}
             Err(_) if !self.wants_nodes => self.trusted.verify_client(own, intermediates, time)?,
