@@ -130,3 +130,31 @@ async fn a_wiped_sole_controller_is_refused_and_both_sides_report_it() {
     }
     stop(running).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_on_the_volume_of_an_earlier_cluster_leaves_the_others_ready() {
+    let nodes = plan(3);
+    let roots = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
+    for root in &roots {
+        let running = start_some(&nodes, &nodes, root.path(), |_| {}).await;
+        wait_until_ready(&running).await;
+        eventually("a topic is created", || create_of(&nodes[0].1, 1, 3)).await;
+        stop(running).await;
+    }
+
+    let stray = start_some(&nodes, &nodes[2..], roots[0].path(), |_| {}).await;
+    let running = start_some(&nodes, &nodes[..2], roots[1].path(), |_| {}).await;
+    eventually("the stray node has asked for its voters", async || {
+        let outage = stray[0].quorum.outage().unwrap_or_default().why;
+        let has_asked = outage.contains("nother cluster");
+        has_asked.then_some(()).ok_or(outage)
+    })
+    .await;
+
+    for node in &running {
+        assert!(node.quorum.second_cluster().is_none());
+    }
+    wait_until_ready(&running).await;
+    stop(stray).await;
+    stop(running).await;
+}

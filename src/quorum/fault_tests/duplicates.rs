@@ -128,6 +128,31 @@ async fn a_replaced_voter_stops_and_can_return_only_after_its_replacement_has_en
     finish(script).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replaced_directory_that_returns_without_a_leader_keeps_its_id() {
+    let mut script = begin().await;
+    script.end(0, End::KilledAfterSync).await;
+    let replacement = script.voters[0].duplicate(Disk::Empty);
+    let original = std::mem::replace(&mut script.voters[0], replacement);
+    script.start(0).await;
+    script.wait_until_settled().await;
+    script.wait_until_active(0).await;
+
+    script.end_all(End::KilledAfterSync).await;
+    script.voters[0] = original;
+    script.start(0).await;
+    script.start(1).await;
+    let returned = script.handle(0);
+    eventually("the returned voter to be admitted", || {
+        returned.core.peers.standing.is_admitted()
+    })
+    .await;
+    drop(returned);
+    script.start(2).await;
+
+    finish(script).await;
+}
+
 /// A copy that lacks acknowledged entries, although its note of what it has seen is current, takes over.
 async fn recent_copy_takes_over(is_original_frozen: bool) {
     let mut script = begin().await;
