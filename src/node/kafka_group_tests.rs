@@ -126,7 +126,7 @@ async fn offsets_are_committed_wherever_kafka_commits_them() {
     let (running, at, _) = start_kafka(root.path()).await;
     let mut client = KafkaClient::connect(&at).await;
 
-    for id in [String::new(), "g".repeat(32_767)] {
+    for id in [String::new(), "g".repeat(4_096)] {
         let find = FindCoordinatorRequest::default().with_key(text(&id));
         assert_eq!(client.call(2, &find).await.error_code, 0);
 

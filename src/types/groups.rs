@@ -23,8 +23,8 @@ pub enum InvalidName {
 
 /// The longest name, in bytes of UTF-8.
 const MAX_LEN: usize = 249;
-/// The longest group id: as long as a string of Kafka's protocol can be.
-const MAX_GROUP_ID_LEN: usize = i16::MAX as usize;
+/// The longest group id: longer ones could push a snapshot with `max-groups` groups beyond what a node accepts.
+const MAX_GROUP_ID_LEN: usize = 4_096;
 
 /// Declares a name. `$load` is the constructor for names that were stored.
 macro_rules! name {
@@ -77,7 +77,7 @@ macro_rules! name {
 }
 
 name!(
-    /// A consumer group's name: 1–32,767 bytes without control characters. Kafka's clients can also
+    /// A consumer group's name: 1–4,096 bytes without control characters. Kafka's clients can also
     /// commit offsets under the empty name.
     GroupId,
     "group id",
@@ -196,8 +196,8 @@ mod tests {
         assert!(GroupId::new("billing of Köln/1").is_ok());
         assert_eq!(GroupId::new(""), Err(InvalidName::Empty("group id")));
         assert!(GroupId::try_from(String::new()).is_ok(), "can be loaded");
-        assert!(GroupId::new(&"x".repeat(32_767)).is_ok());
-        assert!(GroupId::new(&"x".repeat(32_768)).is_err());
+        assert!(GroupId::new(&"x".repeat(4_096)).is_ok());
+        assert!(GroupId::new(&"x".repeat(4_097)).is_err());
         assert!(MemberId::new(&"x".repeat(249)).is_ok());
         assert_eq!(
             MemberId::new(&"x".repeat(250)),

@@ -76,7 +76,7 @@ pub fn messages(bytes: &[u8]) {
             bounded && !name.contains(|c: char| c.is_control())
         };
         let (group, member) = (&request.group, &request.member_id);
-        assert_eq!(quorate_wire::group_id(group).is_ok(), legal(group, 32_767));
+        assert_eq!(quorate_wire::group_id(group).is_ok(), legal(group, 4_096));
         assert_eq!(quorate_wire::member_id(member).is_ok(), legal(member, 249));
         let profile = request.profile.unwrap_or_default();
         let _refused = quorate_wire::subscription(&profile.topics);

@@ -26,7 +26,7 @@ pub enum StartPosition {
 /// Options of a group member. [`GroupOptions::new`] sets the defaults.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupOptions {
-    /// The group's name: 1–32,767 bytes without control characters. All members with this name share
+    /// The group's name: 1–4,096 bytes without control characters. All members with this name share
     /// the partitions.
     pub group: String,
     /// The topics to read. Those that do not exist yet are read once they are created.

@@ -44,8 +44,8 @@ pub(crate) async fn heartbeats(node: &Endpoint) {
         ),
         (
             "a long group",
-            heartbeat(|r| r.group = "x".repeat(32_768)),
-            illegal("at most 32767"),
+            heartbeat(|r| r.group = "x".repeat(4_097)),
+            illegal("at most 4096"),
         ),
         (
             "a group with a line's end",
