@@ -6,6 +6,8 @@ use quorate_types::{ErrorCode, RequestError};
 
 /// No error.
 pub(crate) const NONE: i16 = 0;
+/// A message may quote the request, and older versions cannot encode strings of more than 32,767 bytes.
+const MAX_MESSAGE_CHARS: usize = 8_000;
 
 /// APIs that clients judge differently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -260,7 +262,11 @@ fn of_transaction(code: ErrorCode, knows_fenced: bool) -> ErrorCode {
 
 /// The number and the message of an error.
 pub(crate) fn told(api: ErrorsOf, error: RequestError) -> (i16, String) {
-    (code(api, error.code).number(), error.message)
+    let mut message = error.message;
+    if let Some((end, _)) = message.char_indices().nth(MAX_MESSAGE_CHARS) {
+        message.truncate(end);
+    }
+    (code(api, error.code).number(), message)
 }
 
 #[cfg(test)]
@@ -335,6 +341,13 @@ mod tests {
         for (api, error, expected) in cases {
             assert_eq!(code(api, error), expected, "{api:?}: {error}");
         }
+    }
+
+    #[test]
+    fn a_message_that_quotes_a_long_name_fits_every_version() {
+        let error = RequestError::new(E::InvalidRequest, "🦀".repeat(32_767));
+        let (_, message) = told(ErrorsOf::Admin, error);
+        assert!(i16::try_from(message.len()).is_ok());
     }
 
     /// Java clients throw on these, which ends most applications.
