@@ -1,14 +1,19 @@
 //! What Kafka's producers are told: sequences of unknown producers (R11), `acks=1` (R3) and invalid records (KIP-467).
 
 use bytes::Bytes;
+use kafka_protocol::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
 use kafka_protocol::messages::produce_response::PartitionProduceResponse;
-use kafka_protocol::messages::{EndTxnRequest, InitProducerIdRequest, ProduceRequest};
+use kafka_protocol::messages::{
+    AddPartitionsToTxnRequest, EndTxnRequest, InitProducerIdRequest, ProduceRequest,
+};
 use quorate_client::{Client, ClientOptions};
 use quorate_record::{Batch, BatchBuilder, Compression, ProducerTag};
 use quorate_types::{ErrorCode, ProducerEpoch, ProducerId, Sequence, Timestamp};
 use uuid::Uuid;
 
-use crate::kafka_tests::{KafkaClient, batch, fetch, produce, start_kafka, start_kafka_with, text};
+use crate::kafka_tests::{
+    KafkaClient, batch, fetch, name, produce, start_kafka, start_kafka_with, text,
+};
 use crate::tests::{Running, stop};
 
 /// A gRPC client of this node.
@@ -50,8 +55,12 @@ impl Transactor {
         }
     }
 
-    /// Writes one record and returns the error code. Before version 12, the producer keeps its epoch.
+    /// Writes one record and returns the error code. Before version 12, the producer keeps its epoch and announces the partition.
     pub(crate) async fn write(&self, client: &mut KafkaClient, version: i16, sequence: u32) -> i16 {
+        if version < 12 {
+            self.add_partition(client).await;
+        }
+
         let tag = ProducerTag {
             id: ProducerId::from_signed(self.id).unwrap(),
             epoch: ProducerEpoch::from_signed(self.epoch).unwrap(),
@@ -62,6 +71,19 @@ impl Transactor {
             .with_transactional_id(Some(text(&self.name).into()));
         let response = client.call(version, &request).await;
         response.responses[0].partition_responses[0].error_code
+    }
+
+    async fn add_partition(&self, client: &mut KafkaClient) {
+        let topic = AddPartitionsToTxnTopic::default()
+            .with_name(name("t"))
+            .with_partitions(vec![0]);
+        let request = AddPartitionsToTxnRequest::default()
+            .with_v3_and_below_transactional_id(text(&self.name).into())
+            .with_v3_and_below_producer_id(self.id.into())
+            .with_v3_and_below_producer_epoch(self.epoch)
+            .with_v3_and_below_topics(vec![topic]);
+        let results = client.call(3, &request).await.results_by_topic_v3_and_below;
+        assert_eq!(results[0].results_by_partition[0].partition_error_code, 0);
     }
 
     pub(crate) async fn end(&self, client: &mut KafkaClient, commits: bool) {

@@ -10,11 +10,8 @@ pub const LONG: &[(&str, usize, &str)] = &[
 
 /// Test functions over 100 lines, by crate.
 pub const LONG_TESTS: &[(&str, usize)] = &[
-    ("cluster-tests", 26),
-    ("src/metadata", 1),
-    ("src/node", 7),
-    ("src/quorum", 1),
-    ("src/replication", 1),
+    ("cluster-tests", 6),
+    ("src/node", 3),
 ];
 
 /// Files that import each other, directly or through others, and their number.
