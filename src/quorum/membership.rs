@@ -45,18 +45,23 @@ pub(crate) async fn ask_controllers(config: &QuorumConfig, peers: &Peers) -> Con
     .await
 }
 
-/// The cluster and the name of a controller that belongs to another cluster than `ours`.
+/// The cluster and the name of a controller that belongs to another cluster than `ours`, if the remaining ones are no
+/// majority of all `controllers`. A single controller on a wrong volume must not keep the others from starting (M33).
 pub(crate) fn find_foreign_controller(
     ours: ClusterId,
+    controllers: usize,
     answers: &ControllerAnswers,
 ) -> Option<(ClusterId, String)> {
-    answers.iter().find_map(|(node, endpoint, identity)| {
-        let theirs = identity
-            .as_ref()?
-            .cluster
-            .filter(|theirs| *theirs != ours)?;
-        Some((theirs, format!("controller {node} at {endpoint}")))
-    })
+    let mut foreign: Vec<_> = answers
+        .iter()
+        .filter_map(|(node, endpoint, identity)| {
+            let theirs = identity.as_ref()?.cluster?;
+            (theirs != ours).then(|| (theirs, format!("controller {node} at {endpoint}")))
+        })
+        .collect();
+
+    let has_majority = controllers - foreign.len() > controllers / 2;
+    (!has_majority).then(|| foreign.remove(0))
 }
 
 /// Looks for members that do not answer at their other known addresses, until the member is
@@ -186,10 +191,10 @@ async fn try_check_in(core: &Core, postponed_since: &mut Option<Instant>) -> Opt
     }
 }
 
-/// Stops a node that is not a member if a listed controller belongs to another cluster.
+/// Stops a node that is not a member if too many of the listed controllers belong to another cluster.
 fn refuse_foreign_controller(core: &Core, answers: &ControllerAnswers) -> Option<JoinProgress> {
     let ours = core.peers.cluster()?;
-    let (theirs, who) = find_foreign_controller(ours, answers)?;
+    let (theirs, who) = find_foreign_controller(ours, core.config.controllers.len(), answers)?;
     let why = format!("this node belongs to cluster {ours}, but {who} belongs to {theirs}");
     core.fail(why.clone());
     Some(JoinProgress::Waiting(why))

@@ -179,7 +179,10 @@ impl Quorum {
         let mut answers = Vec::new();
         if let Some(ours) = peers.cluster() {
             answers = membership::ask_controllers(&config, &peers).await;
-            if let Some((theirs, who)) = membership::find_foreign_controller(ours, &answers) {
+            let controllers = config.controllers.len();
+            if let Some((theirs, who)) =
+                membership::find_foreign_controller(ours, controllers, &answers)
+            {
                 check_same_cluster(ours, theirs, || who)?;
             }
         }
@@ -207,7 +210,11 @@ impl Quorum {
         core.on_metrics(&core.metrics());
         // `--controllers` may name newer addresses than the membership.
         for (_, endpoint, answer) in answers {
-            if let Some(identity) = answer {
+            if let Some(identity) = answer
+                && identity
+                    .cluster
+                    .is_none_or(|theirs| core.peers.cluster() == Some(theirs))
+            {
                 core.note_address(identity.id, &endpoint.to_string());
             }
         }

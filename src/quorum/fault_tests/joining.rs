@@ -91,6 +91,6 @@ async fn an_empty_disk_does_not_count_as_replaced() {
     let replaced = peers
         .refuse_older_copies(disk, || false, &call(1))
         .unwrap_err();
-    assert_eq!(replaced.code(), Code::DataLoss, "{replaced}");
+    assert_eq!(replaced.code(), Code::AlreadyExists, "{replaced}");
     assert!(peers.refuse_older_copies(disk, || true, &call(1)).is_ok());
 }
