@@ -1,5 +1,4 @@
-//! Shared code of the tests of whole clusters: real processes on free ports, one cluster at a time on the
-//! machine, and the simulator ([`sim`]).
+//! Shared code of the tests that run whole clusters of real processes.
 
 mod containers;
 mod dev_cluster;
@@ -12,7 +11,6 @@ mod namespaces;
 mod network;
 pub mod power;
 mod proxy;
-pub mod sim;
 mod stopped_thread;
 mod subscription;
 mod view;

@@ -16,7 +16,7 @@ use quorate_record::{Batch, Compression};
 use quorate_types::{LeaderEpoch, Offset, Timestamp};
 
 use crate::hostile::{at, batch, crc, seal};
-use crate::sim::SimDisk;
+use quorate_sim::SimDisk;
 
 pub(super) const FOLDER: &str = "logs/p";
 /// Bytes before a file's content.

@@ -19,7 +19,7 @@ use quorate_types::{
 
 use super::recovery::{FOLDER, OPTIONS, packed};
 use crate::hostile::{batch, garbage};
-use crate::sim::SimDisk;
+use quorate_sim::SimDisk;
 
 /// All compression types, for seeds of each.
 pub const CODECS: [Compression; 5] = [

@@ -71,9 +71,10 @@ fn add_violation(violations: &mut Violations, row: String, size: usize, place: S
 
 fn check_file(path: &str, text: &str, findings: &mut Findings) {
     let (room, file) = match path.strip_prefix("cluster-tests/") {
-        Some(file) => ("cluster-tests", file.strip_prefix("src/").unwrap_or(file)),
-        None => path.split_at(path.match_indices('/').nth(1).unwrap().0),
+        Some(file) if !file.starts_with("sim/") => ("cluster-tests", file),
+        _ => path.split_at(path.match_indices('/').nth(1).unwrap().0),
     };
+    let file = file.trim_start_matches('/').trim_start_matches("src/");
     let lines = text.lines().count();
     if lines > FILE_LINES {
         add_violation(&mut findings.long, path.to_owned(), lines, path.to_owned());

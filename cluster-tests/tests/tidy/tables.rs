@@ -3,7 +3,7 @@
 
 /// Functions over 100 lines and files over 800: their lines, and why they are not divided.
 pub const LONG: &[(&str, usize, &str)] = &[
-    ("cluster-tests/src/sim/run.rs handle", 201, "an arm for each event"),
+    ("cluster-tests/sim/src/run.rs handle", 201, "an arm for each event"),
     ("src/broker/broker/start.rs start", 145, "puts the broker together, in order"),
     ("src/broker/lifecycle.rs send_heartbeats", 105, "one select loop"),
 ];

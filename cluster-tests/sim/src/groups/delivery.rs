@@ -1,0 +1,93 @@
+//! Sending the calls of members to nodes, and the replies back.
+
+use quorate_types::NodeId;
+
+use super::GroupEvent;
+use super::calls::{Call, CallBody, CallId, Reply, Route};
+use crate::clock::us;
+use crate::events::SimEvent;
+use crate::world::World;
+
+impl World {
+    /// The node that an event is for, and the process number if only that process may take it.
+    pub(crate) fn addressee_in_groups(&self, event: &GroupEvent) -> Option<(NodeId, Option<u64>)> {
+        match event {
+            GroupEvent::Tick { node, life }
+            | GroupEvent::Propose { node, life }
+            | GroupEvent::ReadConfirmed { node, life, .. } => Some((*node, Some(*life))),
+            GroupEvent::CallArrives { call } => {
+                let groups = self.groups.as_ref()?;
+                Some((groups.calls.get(call)?.to, None))
+            }
+            _ => None,
+        }
+    }
+
+    /// Calls the node that the member believes to be its coordinator.
+    pub(super) fn call_coordinator(&mut self, seat: usize, body: CallBody) -> Option<CallId> {
+        let to = self.groups.as_ref()?.seats[seat].to;
+        self.call_node(seat, to, body)
+    }
+
+    pub(super) fn call_node(&mut self, seat: usize, to: NodeId, body: CallBody) -> Option<CallId> {
+        let (now, settling) = (self.now, self.settling);
+        let route = match body {
+            CallBody::Commit(..) | CallBody::Delete => Route::Forwarded,
+            CallBody::Beat(_) | CallBody::Classic(_) | CallBody::Fetch(_) => Route::Direct,
+        };
+        let groups = self.groups.as_mut()?;
+        groups.next_call += 1;
+        let id = CallId(groups.next_call);
+        let member = &groups.seats[seat];
+        let call = Call {
+            seat,
+            life: member.life,
+            group: member.group,
+            to,
+            incarnation: member.core.incarnation(),
+            sent: member.clock.now(now),
+            body,
+        };
+        let cut = groups.is_cut(seat, to, now);
+        let is_commit = matches!(call.body, CallBody::Commit(Some(_), _));
+        groups.calls.insert(id, call);
+        let mut ways = if cut {
+            Vec::new()
+        } else {
+            groups.arrival_delays(route, settling)
+        };
+        if is_commit && let Some(program) = &mut groups.seats[seat].classic {
+            ways.truncate(1);
+            for wait in &mut ways {
+                program.commit_arrives = (now + *wait).max(program.commit_arrives + us(1));
+                *wait = program.commit_arrives - now;
+            }
+        }
+        for wait in ways {
+            self.after(wait, SimEvent::Group(GroupEvent::CallArrives { call: id }));
+        }
+        Some(id)
+    }
+
+    pub(super) fn reply(&mut self, call: CallId, reply: Reply) {
+        let (now, settling) = (self.now, self.settling);
+        let Some(groups) = self.groups.as_mut() else {
+            return;
+        };
+        let Some((seat, to)) = groups.calls.get(&call).map(|sent| (sent.seat, sent.to)) else {
+            return;
+        };
+        let ways = if groups.is_cut(seat, to, now) {
+            Vec::new()
+        } else {
+            groups.arrival_delays(Route::Direct, settling)
+        };
+        for wait in ways {
+            let answered = GroupEvent::ReplyArrives {
+                call,
+                reply: Box::new(reply.clone()),
+            };
+            self.after(wait, SimEvent::Group(answered));
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! Short descriptions of group proposals for the trace.
+
+use quorate_metadata::{AlterGroup, OffsetCommit};
+use quorate_types::TopicPartition;
+
+use crate::invariants::committed_offset;
+use crate::trace::short_name;
+
+pub(crate) fn partition_names<'a>(ids: impl IntoIterator<Item = &'a TopicPartition>) -> String {
+    let names: Vec<String> = ids.into_iter().map(|id| short_name(*id)).collect();
+    names.join(" ")
+}
+
+pub(crate) fn describe_changes(changes: &[AlterGroup]) -> String {
+    let described = changes.iter().map(|alter| {
+        let gone = alter.gone.iter().map(|id| format!(", {id} goes"));
+        let members = alter.members.iter().map(|change| {
+            let new = change.profile.as_ref().map_or("", |_| " says what it is");
+            let parts = [
+                ("releases", &change.release),
+                ("is to give up", &change.revoke),
+                ("gets", &change.assign),
+            ];
+            let told: String = parts
+                .iter()
+                .filter(|(_, ids)| !ids.is_empty())
+                .map(|(what, ids)| format!(" {what} {}", partition_names(*ids)))
+                .collect();
+            format!(", {}{new}{told}", change.member)
+        });
+        let words: String = gone.chain(members).collect();
+        let (version, coordinator) = (alter.version, alter.coordinator_epoch);
+        let epoch = version.map_or_else(|| "new".to_owned(), |known| format!("at {}", known.epoch));
+        format!(
+            "{} {epoch} by coordinator epoch {coordinator}{words}",
+            alter.group
+        )
+    });
+    described.collect::<Vec<_>>().join("; ")
+}
+
+pub(crate) fn describe_commits(commits: &[OffsetCommit]) -> String {
+    let described = commits.iter().map(|commit| {
+        let by = commit.by.as_ref().map_or_else(
+            || "outside".to_owned(),
+            |by| {
+                format!(
+                    "{} at {} #{:?}",
+                    by.member,
+                    by.epoch,
+                    by.seq.map(|seq| seq.get())
+                )
+            },
+        );
+        let items = commit.offsets.iter();
+        let offsets: String = items
+            .map(|item| {
+                format!(
+                    " {} {:?}",
+                    short_name(item.partition),
+                    item.offset.map(committed_offset)
+                )
+            })
+            .collect();
+        format!("{}: {by} commits{offsets}", commit.group)
+    });
+    described.collect::<Vec<_>>().join("; ")
+}

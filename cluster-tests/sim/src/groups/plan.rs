@@ -1,0 +1,107 @@
+//! The parameters of a run's groups: members, timeouts and faults.
+
+use std::time::Duration;
+
+use quorate_group::GroupTiming;
+use quorate_types::Assignor;
+use rand::Rng;
+use rand::rngs::StdRng;
+
+use crate::clock::ms;
+use crate::plan::SESSION;
+
+/// One run in `ONE_IN` has groups. One in `ONE_IN` of these deletes them, another one has a classic group, and a
+/// third one has more groups than allowed. The other runs stay as they were before there were groups: some of their
+/// seeds find the rarest planted faults.
+const ONE_IN: u64 = 4;
+
+#[derive(Debug, Clone)]
+pub(crate) struct GroupPlan {
+    pub(super) members: usize,
+    pub(super) assignor: Assignor,
+    /// Probability that a member is static.
+    pub(super) statics: f64,
+    pub(super) session: Duration,
+    pub(super) rebalance: Duration,
+    pub(super) is_classic: bool,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct GroupsPlan {
+    pub(super) groups: Vec<GroupPlan>,
+    /// Groups without members, in which programs commit once. Together there are more than
+    /// [`GroupTiming::max_groups`].
+    pub(super) short_lived: usize,
+    pub(super) timing: GroupTiming,
+    /// Probabilities that a message to or from a member is lost, slow or repeated.
+    pub(super) lost: f64,
+    pub(super) slow: f64,
+    pub(super) twice: f64,
+    /// Probability that a member takes long to give up a revoked partition.
+    pub(super) slow_to_give_up: f64,
+    /// Probabilities, each turn, that a member leaves or changes its topics.
+    pub(super) leaves: f64,
+    pub(super) changes_topics: f64,
+    /// All members of a group may stop at once, and an operator then deletes the group.
+    pub(super) deletes: bool,
+    /// The longest gap between two faults of groups.
+    pub(super) fault_gap: Duration,
+    /// The largest drift of a member's clock, in parts per thousand.
+    pub(super) drift: i64,
+}
+
+impl GroupsPlan {
+    /// Whether the run of a seed has groups.
+    pub(crate) fn has_groups(seed: u64) -> bool {
+        seed % ONE_IN == 2
+    }
+
+    pub(super) fn draw(seed: u64, rng: &mut StdRng) -> Self {
+        let count = if rng.random_bool(0.7) { 1 } else { 2 };
+        let each = (0..count).map(|_| GroupPlan {
+            members: rng.random_range(2..=4),
+            assignor: Assignor::ALL[rng.random_range(0..2)],
+            statics: [0.0, 0.3, 1.0][rng.random_range(0..3)],
+            session: ms(rng.random_range(60..200)),
+            rebalance: ms(rng.random_range(20..200)),
+            is_classic: false,
+        });
+        let mut groups: Vec<GroupPlan> = each.collect();
+        if seed / ONE_IN % ONE_IN == 1 {
+            groups.push(GroupPlan {
+                members: rng.random_range(2..=4),
+                assignor: Assignor::Range,
+                statics: [0.0, 0.3, 1.0][rng.random_range(0..3)],
+                session: ms(rng.random_range(150..300)),
+                rebalance: ms(rng.random_range(100..400)),
+                is_classic: true,
+            });
+        }
+        let pick = |rng: &mut StdRng, choices: [f64; 3]| choices[rng.random_range(0..3)];
+        let short_lived = if seed / ONE_IN % ONE_IN == 2 { 4 } else { 0 };
+        let timing = GroupTiming {
+            max_groups: match short_lived {
+                0 => GroupTiming::default().max_groups,
+                _ => groups.len() + 1,
+            },
+            heartbeat_interval: ms(rng.random_range(10..25)),
+            controller_timeout: SESSION,
+            first_join_delay: ms(20),
+            ..GroupTiming::default()
+        };
+        Self {
+            groups,
+            short_lived,
+            timing,
+            lost: pick(rng, [0.0, 0.02, 0.15]),
+            slow: pick(rng, [0.0, 0.05, 0.3]),
+            twice: pick(rng, [0.0, 0.1, 0.3]),
+            slow_to_give_up: pick(rng, [0.1, 0.5, 0.9]),
+            leaves: pick(rng, [0.0, 0.02, 0.06]),
+            changes_topics: pick(rng, [0.0, 0.03, 0.15]),
+            fault_gap: ms([25, 60, 150][rng.random_range(0..3)]),
+            drift: [0, 30, 60][rng.random_range(0..3)],
+            deletes: (seed / ONE_IN).is_multiple_of(ONE_IN),
+        }
+    }
+}

@@ -1,0 +1,275 @@
+//! The actions of members: start, read, send heartbeats, commit, leave.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use quorate_group::{Heartbeat, Leave, PartitionState};
+use quorate_metadata::{CommittedPosition, Committer, OffsetToCommit};
+use quorate_types::{NodeId, TopicName, TopicPartition};
+use rand::Rng;
+
+use super::calls::CallBody;
+use super::{GroupEvent, Groups};
+use crate::clock::{ms, us};
+use crate::events::SimEvent;
+use crate::trace::note;
+use crate::world::World;
+
+/// Unanswered heartbeats after which a member tries another node.
+const PATIENCE: u32 = 3;
+
+impl World {
+    /// Schedules the start of all members, and the first fault.
+    pub(crate) fn groups_begin(&mut self) {
+        let Some(groups) = &mut self.groups else {
+            return;
+        };
+        let mut begin = Vec::new();
+        for seat in 0..groups.seats.len() {
+            begin.push((seat, us(groups.rng.random_range(0..60_000))));
+        }
+        let first_fault = groups.plan.fault_gap;
+        for (seat, wait) in begin {
+            self.after(wait, SimEvent::Group(GroupEvent::StartMember { seat }));
+        }
+        self.after(first_fault, SimEvent::Group(GroupEvent::Fault));
+    }
+
+    /// Draws the topics that a program subscribes to; mostly all.
+    fn draw_topics(&mut self) -> BTreeSet<TopicName> {
+        let names: Vec<TopicName> = self.topics.iter().map(|topic| topic.name.clone()).collect();
+        let Some(groups) = &mut self.groups else {
+            return BTreeSet::new();
+        };
+        let all = groups.rng.random_bool(0.7);
+        let some: BTreeSet<TopicName> = names
+            .iter()
+            .filter(|_| all || groups.rng.random_bool(0.6))
+            .cloned()
+            .collect();
+        if some.is_empty() {
+            // A topic that does not exist: the member gets no partitions.
+            [TopicName::new("missing").expect("a good name")].into()
+        } else {
+            some
+        }
+    }
+
+    pub(crate) fn member_starts(&mut self, seat: usize) {
+        let topics = self.draw_topics();
+        let nodes = self.plan.nodes;
+        let Some(groups) = &mut self.groups else {
+            return;
+        };
+        let to = NodeId::new(groups.rng.random_range(1..=nodes));
+        let member = &mut groups.seats[seat];
+        if member.up || member.ended {
+            return;
+        }
+        member.start(topics);
+        member.to = to;
+        let life = member.life;
+        note!(self, None, "member {} starts", member.core.id());
+        self.member_turn(seat, life);
+    }
+
+    /// Whether the program can handle an event now. Defers the event if the program sleeps.
+    pub(super) fn is_awake(
+        &mut self,
+        seat: usize,
+        life: u64,
+        event: impl FnOnce() -> GroupEvent,
+    ) -> bool {
+        let now = self.now;
+        let Some(groups) = &mut self.groups else {
+            return false;
+        };
+        let member = &mut groups.seats[seat];
+        if !member.up || member.life != life {
+            return false;
+        }
+        if member.paused_until > now {
+            let wait = member.paused_until - now;
+            self.after(wait, SimEvent::Group(event()));
+            return false;
+        }
+        // A program does this before anything else.
+        member.core.expire(member.clock.now(now));
+        true
+    }
+
+    pub(crate) fn member_turn(&mut self, seat: usize, life: u64) {
+        if !self.is_awake(seat, life, || GroupEvent::MemberTurn { seat, life }) {
+            return;
+        }
+        let (now, settling) = (self.now, self.settling);
+        let Some(groups) = &mut self.groups else {
+            return;
+        };
+        let Groups {
+            rng, seats, plan, ..
+        } = &mut **groups;
+        let member = &mut seats[seat];
+        if !member.long_polls {
+            member.core.on_sign_of_life(member.clock.now(now));
+        }
+        member.read_on(rng);
+        let must_commit = member.core.has_revoked();
+        let pause = plan.timing.heartbeat_interval.as_micros() as u64;
+        let wait = us(rng.random_range(pause / 2..=pause));
+        let leaves = !settling && rng.random_bool(plan.leaves);
+        let for_now = member.is_static() && rng.random_bool(0.7);
+        let other_topics = !settling && rng.random_bool(plan.changes_topics);
+        let commits = rng.random_bool(0.35) || must_commit;
+        if commits {
+            self.commit(seat);
+        }
+        self.fetch(seat);
+        if leaves {
+            let leave = if for_now {
+                Leave::ForNow
+            } else {
+                Leave::ForGood
+            };
+            return self.leave(seat, leave);
+        }
+        if other_topics {
+            let topics = self.draw_topics();
+            if let Some(groups) = &mut self.groups {
+                groups.seats[seat].profile.topics = topics;
+            }
+        }
+        self.send_member_heartbeat(seat, Leave::No);
+        self.after(wait, SimEvent::Group(GroupEvent::MemberTurn { seat, life }));
+    }
+
+    pub(super) fn send_member_heartbeat(&mut self, seat: usize, leave: Leave) {
+        let (now, nodes) = (self.now, self.plan.nodes);
+        let is_classic = |groups: &Groups| groups.seats[seat].classic.is_some();
+        if self.groups.as_deref().is_some_and(is_classic) {
+            return self.classic_turn(seat, leave);
+        }
+        let Some(groups) = &mut self.groups else {
+            return;
+        };
+        let Groups {
+            rng, seats, ids, ..
+        } = &mut **groups;
+        let member = &mut seats[seat];
+        member.unanswered += 1;
+        if member.unanswered > PATIENCE {
+            member.unanswered = 0;
+            member.to = NodeId::new(rng.random_range(1..=nodes));
+        }
+        let report = member.core.report(member.clock.now(now));
+        let wait = if member.long_polls {
+            report.wait
+        } else {
+            Duration::ZERO
+        };
+        let beat = Heartbeat {
+            group: ids[member.group].clone(),
+            member: member.core.id().clone(),
+            epoch: member.core.epoch(),
+            owned: report.owned.into_iter().collect(),
+            in_use: report.in_use.into_iter().collect(),
+            // In every heartbeat: a coordinator may fail before a change of the profile is applied, and
+            // a late heartbeat may bring back an older profile.
+            profile: Some(member.profile.clone()),
+            leave,
+            wait,
+        };
+        self.call_coordinator(seat, CallBody::Beat(beat));
+    }
+
+    fn leave(&mut self, seat: usize, leave: Leave) {
+        self.send_leave(seat, leave);
+        self.end_member(seat);
+    }
+
+    pub(super) fn send_leave(&mut self, seat: usize, leave: Leave) {
+        let Some(groups) = &mut self.groups else {
+            return;
+        };
+        let id = groups.seats[seat].core.id();
+        note!(self, None, "member {id} leaves: {leave:?}");
+        self.send_member_heartbeat(seat, leave);
+    }
+
+    /// Ends a program and schedules the next one in its seat.
+    pub(super) fn end_member(&mut self, seat: usize) {
+        let Some(groups) = &mut self.groups else {
+            return;
+        };
+        groups.seats[seat].up = false;
+        let wait = ms(groups.rng.random_range(1..250));
+        self.after(wait, SimEvent::Group(GroupEvent::StartMember { seat }));
+    }
+
+    /// Commits what the program has processed.
+    pub(super) fn commit(&mut self, seat: usize) {
+        let Some(groups) = &mut self.groups else {
+            return;
+        };
+        let member = &mut groups.seats[seat];
+        let uncommitted = member.core.uncommitted_processed().into_iter();
+        let item = |(partition, (offset, leader_epoch))| OffsetToCommit {
+            partition,
+            offset: Some(CommittedPosition::Offset(offset)),
+            leader_epoch,
+            metadata: String::new(),
+        };
+        let items: Vec<OffsetToCommit> = uncommitted.map(item).collect();
+        if items.is_empty() {
+            return;
+        }
+        let seq = member.core.next_commit_seq();
+        let by = Committer {
+            member: member.core.id().clone(),
+            epoch: member.core.epoch(),
+            // Kafka's clients do not number their commits.
+            seq: member.classic.is_none().then_some(seq),
+        };
+        self.call_coordinator(seat, CallBody::Commit(Some(by), items));
+    }
+
+    /// Fetches the committed offsets of partitions that the program has not begun to read.
+    pub(super) fn fetch(&mut self, seat: usize) {
+        let Some(groups) = &mut self.groups else {
+            return;
+        };
+        let member = &groups.seats[seat];
+        let new = member.core.in_state(PartitionState::Starting);
+        let floors: BTreeMap<TopicPartition, u64> = new
+            .map(|(id, _)| {
+                (
+                    *id,
+                    groups.offsets.acknowledged(&groups.ids[member.group], id),
+                )
+            })
+            .collect();
+        if floors.is_empty() {
+            return;
+        }
+        let call = self.call_coordinator(seat, CallBody::Fetch(floors));
+        if let Some(groups) = &mut self.groups {
+            groups.seats[seat].fetching = call;
+        }
+    }
+
+    pub(super) fn revocation_done(&mut self, seat: usize, life: u64, partition: TopicPartition) {
+        let again = || GroupEvent::RevocationDone {
+            seat,
+            life,
+            partition,
+        };
+        if !self.is_awake(seat, life, again) {
+            return;
+        }
+        if let Some(groups) = &mut self.groups {
+            groups.seats[seat].process(&partition);
+        }
+        self.commit(seat);
+        self.release(seat);
+    }
+}

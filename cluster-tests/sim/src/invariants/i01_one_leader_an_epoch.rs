@@ -1,0 +1,38 @@
+//! I1: a leader epoch has at most one leader, and only one process of it (R1).
+//!
+//! Not verified: leaders between two of their steps.
+
+use std::collections::BTreeMap;
+
+use quorate_types::{LeaderEpoch, NodeId};
+
+use super::Checker;
+use crate::observation::Observation;
+
+#[derive(Default)]
+pub(super) struct OneLeaderAnEpoch {
+    leaders: BTreeMap<LeaderEpoch, (NodeId, u64)>,
+}
+
+impl Checker for OneLeaderAnEpoch {
+    fn name(&self) -> &'static str {
+        "I1 one leader an epoch"
+    }
+
+    fn check(&mut self, observed: &Observation<'_>) -> Result<(), String> {
+        let Some((node, replica)) = observed.stepped() else {
+            return Ok(());
+        };
+        let Some(epoch) = replica.leads_at() else {
+            return Ok(());
+        };
+        let (first, life) = *self.leaders.entry(epoch).or_insert((node, replica.life));
+        if (first, life) == (node, replica.life) {
+            return Ok(());
+        }
+        let now = replica.life;
+        Err(format!(
+            "epoch {epoch}: node {node} in life {now} leads after node {first} in life {life}"
+        ))
+    }
+}

@@ -1,0 +1,283 @@
+//! Running seeds, on as many threads as the machine has cores.
+#![allow(missing_docs)] // Fields without a comment are named after what they hold.
+
+use std::ops::Range;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread;
+
+use quorate_types::{Fault, TopicPartition};
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+
+use super::counts::Counts;
+use super::groups::GroupsPlan;
+use super::plan::Plan;
+use super::planted::Planted;
+use super::settings_plan::has_setting_changes;
+use super::trace::{Line, excerpt, short_name};
+use super::transactions::has_transactions;
+use super::world::{World, has_duplicates};
+
+/// Steps of a run while faults strike, unless `STEPS` says otherwise.
+const STEPS: u64 = 500;
+
+/// The result of one run.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Run {
+    /// The partition, if it concerns one, and the invariant that broke.
+    pub violation: Option<(Option<TopicPartition>, String)>,
+    /// Equal for equal runs.
+    pub hash: u64,
+    /// The trace, if the run was traced.
+    pub lines: Vec<Line>,
+    pub counts: Counts,
+}
+
+/// A seed that broke an invariant.
+#[derive(Debug, Clone)]
+pub struct Failure {
+    pub seed: u64,
+    pub violation: String,
+    /// The end of the trace: lines of the partition concerned, of nodes and of the quorum.
+    pub trace: String,
+    steps: u64,
+}
+
+fn number(name: &str) -> Option<u64> {
+    let given = std::env::var(name).ok()?;
+    let number = given.parse();
+    Some(number.unwrap_or_else(|_| panic!("{name}={given}: expected a number")))
+}
+
+/// The seeds to run: those of `SEEDS=FROM..TO`, or `default`.
+///
+/// # Panics
+/// If `SEEDS` is not a range.
+pub fn seeds_from_environment(default: Range<u64>) -> Range<u64> {
+    let Ok(given) = std::env::var("SEEDS") else {
+        return default;
+    };
+    let range = given
+        .split_once("..")
+        .and_then(|(from, to)| Some(from.parse().ok()?..to.parse().ok()?));
+    range.unwrap_or_else(|| panic!("SEEDS={given}: expected FROM..TO, for example 0..1000"))
+}
+
+/// Runs one seed on code with this fault, and keeps the lines of its trace if `traced`. A panic of the code
+/// under test counts as a violation.
+pub fn run(fault: Option<Fault>, seed: u64, traced: bool) -> Run {
+    Planted::set(fault);
+    let steps = number("STEPS").unwrap_or(STEPS);
+    let mut world = World::new(seed, traced);
+    if let Err(panic) = catch_unwind(AssertUnwindSafe(|| world.run(steps))) {
+        let owned = panic.downcast_ref::<String>().cloned();
+        let text = owned.or_else(|| panic.downcast_ref::<&str>().map(|s| (*s).to_owned()));
+        world.report_violation(None, format!("panic: {}", text.unwrap_or_default()));
+    }
+    Run {
+        violation: world.violation.take(),
+        hash: world.trace.hash(),
+        counts: world.counts,
+        lines: world.trace.into_lines(),
+    }
+}
+
+/// Runs a failed seed again for its trace; the whole trace if `SIM_TRACE` is set.
+fn explain(fault: Option<Fault>, seed: u64) -> Failure {
+    let run = run(fault, seed, true);
+    let (partition, violation) = run.violation.unwrap_or_default();
+    let trace = if std::env::var_os("SIM_TRACE").is_some() {
+        let lines = run.lines.iter().map(|line| format!("{line}\n"));
+        lines.collect()
+    } else {
+        excerpt(&run.lines, partition)
+    };
+    let place = partition.map_or_else(String::new, |id| format!("{}: ", short_name(id)));
+    Failure {
+        seed,
+        violation: format!("{place}{violation}"),
+        trace,
+        steps: number("STEPS").unwrap_or(STEPS),
+    }
+}
+
+/// The seeds whose runs change only a few settings. They are shorter than the others and have more faults, so they find most
+/// injected bugs sooner.
+pub fn seeds_with_fixed_policies() -> impl Iterator<Item = u64> {
+    (0..).filter(|seed| !has_setting_changes(*seed))
+}
+
+/// The seeds whose runs have consumer groups.
+pub fn seeds_with_groups() -> impl Iterator<Item = u64> {
+    seeds_with_fixed_policies().filter(|seed| GroupsPlan::has_groups(*seed))
+}
+
+/// The seeds whose runs start second processes of nodes.
+pub fn seeds_with_duplicates() -> impl Iterator<Item = u64> {
+    (0..).filter(|seed| has_duplicates(*seed))
+}
+
+/// The seeds whose runs have transactions.
+pub fn seeds_with_transactions() -> impl Iterator<Item = u64> {
+    seeds_with_fixed_policies().filter(|seed| has_transactions(*seed))
+}
+
+/// The seeds whose runs change all settings of their topics.
+pub fn seeds_with_setting_changes() -> impl Iterator<Item = u64> {
+    (0..).filter(|seed| has_setting_changes(*seed))
+}
+
+fn seeds_with(has: fn(&Plan) -> bool) -> impl Iterator<Item = u64> {
+    seeds_with_fixed_policies().filter(move |seed| {
+        !has_transactions(*seed) && has(&Plan::draw(&mut StdRng::seed_from_u64(*seed)))
+    })
+}
+
+/// The seeds whose runs have pulses.
+pub fn seeds_with_pulses() -> impl Iterator<Item = u64> {
+    seeds_with(|plan| plan.has_pulses)
+}
+
+/// The seeds whose runs have moves.
+pub fn seeds_with_moves() -> impl Iterator<Item = u64> {
+    seeds_with(|plan| plan.has_moves)
+}
+
+/// The seeds whose runs move compacted topics with small segments.
+pub fn seeds_with_compaction_and_moves() -> impl Iterator<Item = u64> {
+    seeds_with(|plan| plan.has_moves && plan.segment_bytes < 1_000 && plan.topics[0].compacts)
+}
+
+/// The seeds whose runs have compacted topics.
+pub fn seeds_with_compaction() -> impl Iterator<Item = u64> {
+    seeds_with(|plan| plan.topics.iter().any(|topic| topic.compacts))
+}
+
+/// The seeds whose runs may lose records of compacted topics, and have small segments, so that much is compacted by then.
+pub fn seeds_with_compaction_and_losses() -> impl Iterator<Item = u64> {
+    seeds_with(|plan| {
+        let mut topics = plan.topics.iter();
+        plan.segment_bytes < 1_000 && topics.any(|topic| topic.compacts && topic.unclean)
+    })
+}
+
+/// Runs seeds, given in rising order, on code with this fault until one fails. Returns the totals if none does.
+///
+/// # Errors
+/// The failure of the lowest seed that failed.
+pub fn first_failure(
+    fault: Option<Fault>,
+    seeds: impl Iterator<Item = u64> + Send,
+) -> Result<Totals, Box<Failure>> {
+    let queue = Mutex::new(seeds);
+    let failed = AtomicU64::new(u64::MAX);
+    let totals = Mutex::new(Totals::default());
+    let threads = thread::available_parallelism().map_or(1, usize::from);
+    thread::scope(|scope| {
+        for _ in 0..threads {
+            scope.spawn(|| {
+                loop {
+                    let next = queue.lock().ok().and_then(|mut left| left.next());
+                    let Some(seed) = next.filter(|seed| *seed <= failed.load(Ordering::Relaxed))
+                    else {
+                        return;
+                    };
+                    let run = run(fault, seed, false);
+                    if run.violation.is_some() {
+                        failed.fetch_min(seed, Ordering::Relaxed);
+                    } else if let Ok(mut sum) = totals.lock() {
+                        sum.seeds += 1;
+                        sum.counts.add(&run.counts);
+                    }
+                }
+            });
+        }
+    });
+    match failed.into_inner() {
+        u64::MAX => Ok(totals.into_inner().unwrap_or_default()),
+        seed => Err(Box::new(explain(fault, seed))),
+    }
+}
+
+/// Statistics of several runs.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Totals {
+    pub seeds: u64,
+    /// The sums over all runs.
+    pub counts: Counts,
+}
+
+impl std::fmt::Display for Totals {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let seeds = self.seeds.max(1) as f64;
+        let each = |count: u64| count as f64 / seeds;
+        let Counts {
+            steps,
+            faulty,
+            events,
+            faults,
+            acked,
+            elections,
+            unclean,
+            truncations,
+            starts,
+            duplicates,
+            takeovers,
+            damaged,
+            repaired,
+            deleted,
+            commits,
+            taken,
+            groups_deleted,
+            final_answers,
+            vanished,
+            transactions,
+            moves,
+        } = self.counts;
+        write!(
+            f,
+            "{} seeds, each: {:.0} steps with faults, {:.0} in all, {:.0} events; {:.1} faults, \
+             {:.1} acknowledged, {:.2} elections, {:.3} unclean, {:.2} truncations, {:.2} starts, \
+             {:.2} duplicates, {:.3} takeovers, \
+             {:.3} damaged, {:.3} repaired, {:.3} topics and {:.3} groups deleted, {:.1} commits, {:.1} partitions \
+             taken by members, {:.3} final answers, {:.3} fencings for silence, {:.2} transactions, {:.2} moves",
+            self.seeds,
+            each(faulty),
+            each(steps),
+            each(events),
+            each(faults),
+            each(acked),
+            each(elections),
+            each(unclean),
+            each(truncations),
+            each(starts),
+            each(duplicates),
+            each(takeovers),
+            each(damaged),
+            each(repaired),
+            each(deleted),
+            each(groups_deleted),
+            each(commits),
+            each(taken),
+            each(final_answers),
+            each(vanished),
+            each(transactions),
+            each(moves)
+        )
+    }
+}
+
+impl std::fmt::Display for Failure {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let (seed, steps) = (self.seed, self.steps);
+        writeln!(f, "seed {seed}: {}", self.violation)?;
+        f.write_str(&self.trace)?;
+        write!(
+            f,
+            "again, with the whole trace: SIM_TRACE=1 STEPS={steps} SEEDS={seed}..{} cargo test -p quorate-sim --test sim_cluster seeds_hold -- --nocapture",
+            seed + 1
+        )
+    }
+}

@@ -1,0 +1,85 @@
+//! When the oracle of transactions looks at the quorum and at the leaders' logs.
+
+use quorate_metadata::MetadataImage;
+use quorate_types::{NodeId, TopicPartition};
+
+use crate::invariants::Violation;
+use crate::world::World;
+
+impl World {
+    pub(crate) fn check_transactions_of_entry(&mut self, image: &MetadataImage) {
+        let Some(all) = &mut self.transactions else {
+            return;
+        };
+        match all
+            .oracle
+            .on_entry(image, all.input.filter(|id| image.partition(id).is_some()))
+        {
+            Ok(commits) => self.counts.transactions += commits,
+            Err(why) => self.report_violation(None, why),
+        }
+    }
+
+    /// A committed reader reads all that a node has of a partition, if that node believes that it leads.
+    pub(crate) fn read_transactions(&mut self, id: TopicPartition, node: NodeId) {
+        let host = &self.nodes[&node];
+        let replica = host
+            .process
+            .as_ref()
+            .and_then(|process| process.replicas.get(&id));
+        let (Some(all), Some(hosted), Some(monitor)) =
+            (&mut self.transactions, replica, self.partitions.get(&id))
+        else {
+            return;
+        };
+        let view = hosted.core.read_view();
+        let Some((epoch, _)) = view.leading else {
+            return;
+        };
+        let before = all.oracle.stable.insert((id, epoch), view.last_stable);
+        let found = match host.disk.without_rot(|| all.oracle.read(&hosted.core)) {
+            _ if before > Some(view.last_stable) => {
+                Some(format!("I16 the last stable offset falls from {before:?}"))
+            }
+            Err(why) => Some(why),
+            Ok(_) if monitor.unclean.is_some() || host.flipped => None,
+            Ok(seen) => all.oracle.missing(
+                id,
+                view.log_start..view.last_stable,
+                monitor.compacts,
+                &seen,
+            ),
+        };
+        if let Some(why) = found {
+            self.report_violation(Some(id), format!("{why}: node {node}"));
+        }
+    }
+
+    /// The leaders that can work.
+    fn healthy_leaders(&self) -> Vec<(TopicPartition, NodeId)> {
+        let partitions = self.quorum.latest().partitions().iter();
+        let leaders = partitions.filter_map(|(id, known)| Some((*id, known.leader?)));
+        leaders
+            .filter(|(_, node)| self.transactions.is_some() && self.is_healthy(*node))
+            .collect()
+    }
+
+    /// I16: once faults stop and clients are gone, no transaction stays open.
+    pub(crate) fn open_transaction(&self) -> Option<Violation> {
+        self.healthy_leaders().into_iter().find_map(|(id, node)| {
+            let core = &self.process(node)?.replicas.get(&id)?.core;
+            core.read_view().leading?;
+            let open = core.log().producers().open_transactions().next()?;
+            Some((
+                Some(id),
+                format!("I16 nothing hangs: node {node} has {open:?}"),
+            ))
+        })
+    }
+
+    pub(crate) fn read_all_transactions(&mut self) {
+        for (id, node) in self.healthy_leaders() {
+            self.read_transactions(id, node);
+        }
+    }
+}

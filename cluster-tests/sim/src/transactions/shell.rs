@@ -1,0 +1,257 @@
+//! What the gateway and the plane of a node do for transactions, around the shipped code that decides.
+
+use quorate_metadata::{Command, Outcome, TransactionChange, TransactionResult};
+use quorate_record::ProducerTag;
+use quorate_replication::{
+    Event, FirstSequence, KeptEpochError, KeptEpochs, KeptRequest, Produce, ProduceError, Produced,
+    RequestId, Settlement,
+};
+use quorate_types::{Acks, ErrorCode, Fault, Faults, NodeId, TransactionKey};
+use rand::Rng;
+
+use super::{Answer, NodeConnection, Request, TransactionEvent, TxnCall};
+use crate::clock::ms;
+use crate::node::ProposalPurpose;
+use crate::planted::Planted;
+use crate::trace::note;
+use crate::world::World;
+
+/// How many milliseconds a request waits for its node's image.
+const IMAGE_WAITS: u32 = 30;
+
+/// The id and epoch in a call.
+fn key_of(call: &TxnCall) -> Option<TransactionKey> {
+    match call {
+        TxnCall::Produce(_, batch) => batch.header().transaction(),
+        TxnCall::Change(TransactionChange::Begin { named, .. }) => Some(*named),
+        TxnCall::Change(TransactionChange::Stage(key, _)) => Some(*key),
+        TxnCall::Change(TransactionChange::End(end)) => Some(end.key),
+        TxnCall::Change(_) => None,
+    }
+}
+
+/// Gives a call of a client that keeps its epoch the key of its transaction, as the gateway does.
+fn resolve(
+    epochs: &mut KeptEpochs,
+    request: KeptRequest<'_>,
+    mut call: TxnCall,
+) -> Result<TxnCall, KeptEpochError> {
+    match &mut call {
+        TxnCall::Produce(_, batch) => {
+            let key = epochs.resolve_records::<Planted>(request)?;
+            let sequence = batch.header().producer.map(|tag| tag.base_sequence);
+            *batch = batch
+                .clone()
+                .with_producer(ProducerTag::of(key, sequence.unwrap_or_default()));
+        }
+        TxnCall::Change(TransactionChange::Begin { coordinator, .. }) => {
+            *coordinator = request.node;
+        }
+        TxnCall::Change(TransactionChange::Stage(key, offsets)) => {
+            offsets.via = Some(request.node);
+            *key = epochs.resolve_offsets::<Planted>(request, &offsets.group)?;
+        }
+        TxnCall::Change(TransactionChange::End(end)) => {
+            *end = epochs.resolve_end::<Planted>(request, end.commits)?;
+        }
+        TxnCall::Change(_) => {}
+    }
+    Ok(call)
+}
+
+impl World {
+    pub(super) fn connect(&mut self, node: NodeId) -> Option<NodeConnection> {
+        let process = self.nodes.get_mut(&node)?.process.as_mut()?;
+        let life = process.life;
+        let opened = process.kept_epochs.open(&self.quorum.images[process.image]);
+
+        let connections = &mut self.txns().connections;
+        connections.push(opened);
+        let index = connections.len() - 1;
+        Some(NodeConnection { life, index })
+    }
+
+    fn answer(&mut self, id: RequestId, answer: Answer) {
+        if !self.rng.random_bool(0.03) {
+            let wait = self.delay();
+            self.schedule(wait, TransactionEvent::Answered { id, answer });
+        }
+    }
+
+    pub(super) fn serve(&mut self, id: RequestId, waits: u32) {
+        let index = self.quorum.index();
+        let Some(stored) = self.txns().requests.get_mut(&id) else {
+            return;
+        };
+        let arrived_at = *stored.arrived_at.get_or_insert(index);
+        let Request {
+            node,
+            connection,
+            call,
+            keeps_epoch,
+            ..
+        } = stored.clone();
+        let running = self
+            .nodes
+            .get_mut(&node)
+            .and_then(|host| host.process.as_mut());
+        let Some(process) = running.filter(|it| it.life == connection.life) else {
+            return;
+        };
+        let image = &self.quorum.images[process.image];
+        let Some(named) = key_of(&call) else {
+            return self.carry_out(node, id, call);
+        };
+        let has_key = image
+            .transactions()
+            .producer(named.id)
+            .is_some_and(|it| it.open >= named);
+        let is_confirmed = process.image >= arrived_at || Planted::has(Fault::StampByOldImage);
+        if !has_key || keeps_epoch && !is_confirmed {
+            if waits < IMAGE_WAITS {
+                self.schedule(
+                    ms(1),
+                    TransactionEvent::Arrives {
+                        id,
+                        waits: waits + 1,
+                    },
+                );
+            }
+            return;
+        }
+        if !keeps_epoch {
+            return self.carry_out(node, id, call);
+        }
+
+        let transactions = self.transactions.as_mut().expect("it has a request");
+        let request = KeptRequest {
+            node,
+            image,
+            connection: &mut transactions.connections[connection.index],
+            named,
+        };
+        match resolve(&mut process.kept_epochs, request, call) {
+            Ok(call) => self.carry_out(node, id, call),
+            Err(KeptEpochError::Fenced | KeptEpochError::NotBegun) => {
+                self.answer(id, Answer::Refused);
+            }
+            Err(KeptEpochError::Repeat) => self.answer(id, Answer::Repeat),
+            Err(KeptEpochError::Superseded) => self.answer(id, Answer::Retry),
+        }
+    }
+
+    fn carry_out(&mut self, node: NodeId, id: RequestId, call: TxnCall) {
+        match call {
+            TxnCall::Produce(to, batch) if self.replica_mut(node, to).is_some() => {
+                note!(
+                    self,
+                    Some(to),
+                    "node {node} takes request {}: {:?}",
+                    id.0,
+                    batch.header().producer
+                );
+                let deadline = self.clock_of(node) + ms(50);
+                let produce = Produce {
+                    id,
+                    batch,
+                    acks: Acks::All,
+                    deadline,
+                    current_epoch: None,
+                    first_sequence: FirstSequence::Zero,
+                };
+                self.step_replica(node, to, Event::Produce(produce));
+            }
+            TxnCall::Produce(..) => self.answer(id, Answer::Retry),
+            TxnCall::Change(change) => self.propose_change(node, Some(id), change),
+        }
+    }
+
+    pub(crate) fn propose_change(
+        &mut self,
+        node: NodeId,
+        request: Option<RequestId>,
+        change: TransactionChange,
+    ) {
+        let command = Command::AlterTransactions {
+            changes: vec![change],
+        };
+        self.propose(node, ProposalPurpose::Transaction(request), None, command);
+    }
+
+    pub(crate) fn transaction_proposal_done(
+        &mut self,
+        request: Option<RequestId>,
+        outcome: &Outcome,
+    ) {
+        let (Some(id), Outcome::Transactions { results }) = (request, outcome) else {
+            return;
+        };
+        let answer = match results[0] {
+            TransactionResult::Done(key) | TransactionResult::Repeated(key) => Answer::Done(key),
+            TransactionResult::Refused(ErrorCode::NotCoordinator) => Answer::Retry,
+            TransactionResult::OffsetsRefused(_) | TransactionResult::Refused(_) => Answer::Refused,
+        };
+
+        if let Answer::Done(key) = answer {
+            self.note_announcement(id, key);
+        }
+        self.answer(id, answer);
+    }
+
+    /// Tells the connection of a request that it has begun a transaction, if it has.
+    fn note_announcement(&mut self, id: RequestId, key: TransactionKey) {
+        let transactions = self.transactions.as_mut().expect("it has a request");
+        let request = &transactions.requests[&id];
+        if let TxnCall::Change(TransactionChange::Begin { .. }) = request.call
+            && let Some(process) = &self.nodes[&request.node].process
+        {
+            let image = &self.quorum.images[process.image];
+            transactions.connections[request.connection.index].on_announced(key, image);
+        }
+    }
+
+    /// Passes on a replica's answer; `false` if the request is not a transactional client's.
+    pub(crate) fn transaction_write_answered(
+        &mut self,
+        id: RequestId,
+        result: &Result<Produced, ProduceError>,
+    ) -> bool {
+        if self
+            .transactions
+            .as_ref()
+            .is_none_or(|all| !all.requests.contains_key(&id))
+        {
+            return false;
+        }
+        let answer = match result.as_ref().map_err(ProduceError::code) {
+            Ok(produced) => Answer::Written(produced.base_offset.unwrap_or_default()),
+            Err(code) if code.is_retriable() && code != ErrorCode::UnknownProducerId => {
+                Answer::Retry
+            }
+            Err(_) => Answer::Refused,
+        };
+        self.answer(id, answer);
+        true
+    }
+
+    pub(super) fn report_settled(&mut self, node: NodeId) {
+        let running = self.process_mut(node);
+        let Some(process) = running.filter(|it| it.blocked.is_none() && !it.paused) else {
+            return;
+        };
+        let replica_of = |id: &_| {
+            process
+                .replicas
+                .get(id)
+                .filter(|it| it.disk_step.is_none())
+                .map(|it| &it.core)
+        };
+        let image = process.hosting.image();
+        let next = Settlement::begin(node, image, replica_of)
+            .filter(|_| image.transactions().aborts() > 0);
+        let last = std::mem::replace(&mut process.settlement, next);
+        if let Some(report) = last.and_then(|begun| begun.finish(replica_of)) {
+            self.propose(node, ProposalPurpose::Transaction(None), None, report);
+        }
+    }
+}

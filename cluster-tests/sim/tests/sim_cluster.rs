@@ -1,0 +1,45 @@
+//! Simulated clusters (`quorate_sim`): no seed breaks an invariant, and the same seed gives the same
+//! run. `sim_mutants.rs` shows that planted faults are found.
+#![allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
+
+use std::time::Instant;
+
+use quorate_sim::{first_failure, run, seeds_from_environment, seeds_with_moves};
+
+/// Seeds in a normal run.
+const SEEDS: u64 = 1_000;
+
+#[test]
+fn seeds_hold() {
+    let begun = Instant::now();
+    match first_failure(None, seeds_from_environment(0..SEEDS)) {
+        Ok(totals) => {
+            let each = totals.seeds as f64 / begun.elapsed().as_secs_f64();
+            println!("{totals}; {each:.0} seeds/s");
+        }
+        Err(failure) => panic!("{failure}"),
+    }
+}
+
+/// `MOVES` sets the number of seeds.
+#[test]
+fn seeds_with_moves_hold() {
+    let count = std::env::var("MOVES").map_or(SEEDS as usize, |given| given.parse().unwrap());
+    match first_failure(None, seeds_with_moves().take(count)) {
+        Ok(totals) => println!("{totals}"),
+        Err(failure) => panic!("{failure}"),
+    }
+}
+
+#[test]
+fn the_same_seed_is_the_same_run() {
+    for seed in 0..5 {
+        let (once, again) = (run(None, seed, true), run(None, seed, true));
+        assert_eq!(once, again, "seed {seed}");
+        assert!(!once.lines.is_empty());
+        // Keeping the trace does not change the run.
+        assert_eq!(run(None, seed, false).hash, once.hash, "seed {seed}");
+    }
+    let (one, other) = (run(None, 1, false), run(None, 2, false));
+    assert_ne!(one.hash, other.hash);
+}

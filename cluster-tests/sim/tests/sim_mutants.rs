@@ -1,0 +1,149 @@
+//! The simulator's checkers work: each planted fault is found within a bounded number of seeds.
+
+use quorate_sim::{
+    first_failure, seeds_with_compaction, seeds_with_compaction_and_losses,
+    seeds_with_compaction_and_moves, seeds_with_duplicates, seeds_with_fixed_policies,
+    seeds_with_groups, seeds_with_moves, seeds_with_pulses, seeds_with_setting_changes,
+    seeds_with_transactions,
+};
+use quorate_types::Fault;
+
+/// The most seeds that a planted fault may take. Most are found within 1,000, but any change to the code under
+/// test deals the seeds anew, so rare faults need room.
+const WITHIN: usize = 10_000;
+
+/// Runs seeds until one finds the fault, and prints it.
+fn is_caught(fault: Fault, seeds: impl Iterator<Item = u64> + Send) {
+    match first_failure(Some(fault), seeds.take(WITHIN)) {
+        Ok(totals) => panic!("{fault:?} is not found: {totals}"),
+        Err(failure) => println!("{fault:?}: seed {}: {}", failure.seed, failure.violation),
+    }
+}
+
+/// Tests that each plant one fault, by the seeds that can find it.
+macro_rules! mutants {
+    ($($seeds:expr => { $($test:ident: $fault:ident,)* })*) => {
+        $($(
+            #[test]
+            fn $test() {
+                is_caught(Fault::$fault, $seeds);
+            }
+        )*)*
+
+        /// Compiles only if each fault has a test.
+        const fn _has_test(fault: Fault) {
+            match fault {
+                $($(Fault::$fault => {})*)*
+            }
+        }
+    };
+}
+
+mutants! {
+    seeds_with_fixed_policies() => {
+        a_follower_that_cuts_to_its_high_watermark: TruncateToHw,
+        an_acknowledgement_at_the_append: AckEarly,
+        a_repeat_that_is_answered_before_its_original_is_committed: DuplicateEarly,
+        success_when_the_leadership_goes: SuccessAfterLoss,
+        requests_and_batches_of_any_epoch: AnyEpoch,
+        subscriptions_of_any_epoch: AnySubscription,
+        a_leader_that_resumes_its_old_epoch: ResumeOldEpoch,
+        acks_of_another_subscription: UnboundAcks,
+        a_follower_that_joins_by_its_logs_end: JoinByLeo,
+        a_follower_that_joins_by_what_its_old_life_acked: JoinByOldLife,
+        a_follower_that_joins_with_deleted_records: ForgetDeletions,
+        a_stalled_disk_that_stays_in_sync: StalledStays,
+        a_leader_that_nobody_follows_and_that_stays: StayCutOff,
+        a_high_watermark_over_the_committed_isr: HwOverCommitted,
+        an_isr_proposal_that_is_forgotten: ForgetProposal,
+        a_former_leader_that_judges_its_clients: JudgeByOldImage,
+        a_reader_of_uncommitted_records: ReadUncommitted,
+        a_reader_that_is_not_told_of_a_loss: HideLosses,
+        a_reader_whose_records_are_no_longer_in_the_log: MissDivergence,
+        durability_that_is_called_established_early: EstablishEarly,
+        a_flush_of_before_a_truncation: StaleFlush,
+        a_follower_that_stays_full_when_there_is_room: FullForGood,
+        producers_that_outlive_a_truncation: KeepProducers,
+        a_truncation_one_batch_short: ShortCut,
+        a_stale_controllers_command: AnyTerm,
+        a_member_of_an_old_registration: AnyBrokerEpoch,
+        an_older_copy_of_a_disk_that_is_taken_for_it: AnyCopy,
+        an_isr_that_fencing_empties: DropLastMember,
+        durability_that_stays_established_without_syncs: KeepEstablished,
+        a_controller_that_counts_the_heartbeats_of_a_blocked_broker: IgnoreStalls,
+    }
+    seeds_with_duplicates() => {
+        a_second_process_of_a_running_node_that_is_admitted: AdmitDuplicate,
+    }
+    seeds_with_pulses() => {
+        a_controller_that_is_its_own_witness: OneWitness,
+        an_observer_that_accuses_after_its_own_stall: AccuseAfterStall,
+        a_lease_that_counts_from_the_arrival_of_an_echo: LeaseFromArrival,
+        a_lease_that_is_renewed_without_the_controller: LeaseWithoutController,
+        an_answer_to_a_broker_whose_fencing_is_undecided: AnswerWhileFencing,
+        a_new_controller_that_forgets_what_it_has_heard: ForgetSilence,
+        silence_that_fences_half_of_the_brokers: FenceWithoutBound,
+    }
+    seeds_with_compaction() => {
+        tombstones_that_go_before_the_horizon: DropTombstones,
+        a_compaction_above_the_high_watermark: CompactUncommitted,
+        producers_that_a_compaction_forgets: DropProducers,
+        a_compacted_segment_that_is_not_on_disk: UnsyncedSegments,
+    }
+    seeds_with_compaction_and_losses() => {
+        a_compacted_log_that_is_kept_after_a_cut: KeepCompacted,
+    }
+    seeds_with_setting_changes() => {
+        a_compaction_that_catches_up_past_the_horizon: CompactPastHorizon,
+        records_that_are_removed_by_unconfirmed_settings: UnconfirmedSettings,
+    }
+    seeds_with_moves() => {
+        a_move_that_ends_before_its_copies_are_in_sync: EndMoveEarly,
+        a_move_that_ends_with_too_few_replicas: EndMoveBelowMinimum,
+        a_move_whose_copies_count_for_the_minimum: MinimumCountsCopies,
+        a_move_whose_new_target_drops_an_in_sync_replica: DropInSyncReplica,
+        a_move_that_is_cancelled_at_once: CancelAtOnce,
+        a_move_that_keeps_the_leader_epoch: KeepEpochAtRemoval,
+        a_move_whose_copy_is_elected: ElectAnyCopy,
+        a_move_whose_copy_keeps_its_turn_without_a_leader: KeepTurn,
+        a_move_that_an_old_image_undoes: DeleteByOldImage,
+        a_move_that_the_planner_forgets: ForgetMoves,
+    }
+    seeds_with_compaction_and_moves() => {
+        a_move_whose_copy_the_horizon_passes: HorizonPassesCopy,
+        a_move_whose_copy_notes_the_highest_clean_end: NoteHighestCleanEnd,
+        a_move_after_which_a_log_begins_anew_silently: BeginAnewSilently,
+    }
+    seeds_with_transactions() => {
+        a_committed_reader_of_open_transactions: LsoIsHw,
+        a_batch_that_joins_the_transaction_of_an_old_image: StampByOldImage,
+        a_late_request_on_a_connection_that_was_given_up: AnyConnection,
+        a_sequence_that_counts_from_before_an_init: SequenceFromBeforeInit,
+        outcomes_that_are_forgotten_before_all_leaders_have_settled: ForgetEarly,
+        a_new_leader_that_writes_no_markers: NoMarkerAtTakeover,
+        a_forgotten_outcome_that_is_guessed: GuessOutcome,
+        a_producer_that_is_forgotten_with_its_open_transaction: EvictOpenProducer,
+        offsets_of_an_aborted_transaction_that_count: StagedOffsetsCount,
+        a_transaction_of_a_partitions_former_owner: OffsetsOfOldOwner,
+        an_end_of_an_earlier_transaction_that_decides_the_open_one: EndAnyEpoch,
+        an_aborted_record_that_replaces_a_committed_one: AbortedRecordIsLast,
+        a_compacted_batch_that_still_needs_its_marker: KeepFlag,
+        a_number_of_a_writer_that_commits_twice: AnyNumber,
+    }
+    seeds_with_groups() => {
+        a_former_coordinators_proposal_that_is_taken: AnyCoordinatorEpoch,
+        a_commit_of_before_the_partition_was_the_members: AnyMemberEpoch,
+        an_older_offset_commit_that_is_applied_late: AnyCommitOrder,
+        a_commit_of_an_old_generation_of_a_classic_group: AnyGeneration,
+        a_generation_of_a_classic_group_whose_number_is_used_twice: ReuseGeneration,
+        a_deletion_of_a_group_that_has_changed_since: AnyGroupVersion,
+        a_partition_that_is_given_on_before_it_is_given_up: AssignBeforeRelease,
+        a_coordinator_that_answers_while_it_is_cut_off: AnswerCutOff,
+        an_older_heartbeat_that_counts_as_giving_up: AcceptOldEpochRelease,
+        a_new_coordinator_that_gives_members_no_session: NoSessionAtTakeover,
+        an_answer_to_a_member_whose_end_is_proposed: AnswerRemovedMember,
+        a_member_that_is_ended_before_its_session: ExpireOverdueAtOnce,
+        a_member_that_reads_after_its_session: OutliveSession,
+        a_revoked_partition_that_heartbeats_leave_out: HideRevoked,
+    }
+}
