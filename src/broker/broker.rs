@@ -22,6 +22,7 @@ use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
 use quorate_group::GroupTiming;
 use quorate_log::{DataDirectory, Space, TailBudget};
+use quorate_macros::boxed;
 use quorate_quorum::QuorumHandle;
 use quorate_replication::{StreamId, Timing, ToLeader};
 use quorate_types::{
@@ -158,6 +159,7 @@ impl Broker {
     ///
     /// # Errors
     /// [`FetchError`].
+    #[boxed]
     pub async fn list_offset(
         &self,
         partition: TopicPartition,

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use quorate_config::COMMIT_BYTES;
 use quorate_group::{Answer, ClassicAnswer, ClassicRequest, GroupError, GroupTiming, Heartbeat};
+use quorate_macros::boxed;
 use quorate_metadata::{Shard, group_shard};
 use quorate_quorum::QuorumHandle;
 use quorate_types::GroupId;
@@ -73,6 +74,7 @@ impl Groups {
     ///
     /// # Errors
     /// [`GroupError`]; [`GroupError::NotCoordinator`] without a node also if the broker stops.
+    #[boxed]
     pub async fn heartbeat(&self, beat: Heartbeat) -> Result<Answer, GroupError> {
         let (answer, receiver) = oneshot::channel();
         let mail = GroupMail::Heartbeat { beat, answer };
@@ -84,6 +86,7 @@ impl Groups {
     ///
     /// # Errors
     /// [`GroupError`]; [`GroupError::NotCoordinator`] without a node also if the broker stops.
+    #[boxed]
     pub async fn classic(&self, event: ClassicRequest) -> Result<ClassicAnswer, GroupError> {
         let (answer, receiver) = oneshot::channel();
         let mail = GroupMail::Classic { event, answer };
@@ -94,6 +97,7 @@ impl Groups {
     ///
     /// # Errors
     /// [`GroupError`]; after [`GroupError::Undecided`] the group may still be deleted, now or later.
+    #[boxed]
     pub async fn delete(&self, group: GroupId) -> Result<(), GroupError> {
         let (answer, receiver) = oneshot::channel();
         let deletion = self.request(GroupMail::Delete { group, answer }, receiver);
@@ -104,6 +108,7 @@ impl Groups {
     }
 
     /// The classic groups of this coordinator that wait for their members to join; none if the broker stops.
+    #[boxed]
     pub async fn rebalancing(&self) -> BTreeSet<GroupId> {
         let (answer, receiver) = oneshot::channel();
         let _stopped = self.inner.mail.send(GroupMail::Rebalancing(answer)).await;
@@ -126,6 +131,7 @@ impl Groups {
     /// # Errors
     /// [`GroupError`] if the commit as a whole was refused. After [`GroupError::Undecided`] some offsets may
     /// be committed, now or later: repeat the call with the same `seq`, which commits nothing twice.
+    #[boxed]
     pub async fn commit(&self, call: CommitCall) -> Result<RefusedOffsets, GroupError> {
         let inner = &self.inner;
         let size = commit_size(&call.group, call.by.as_ref(), &call.offsets)
@@ -173,6 +179,7 @@ impl Groups {
 
     /// Returns when a group gets a newer coordinator epoch than `known` has: another node coordinates it, or
     /// the same one again.
+    #[boxed]
     pub async fn wait_for_new_coordinator(&self, group: &GroupId, known: Shard) {
         let shard = group_shard(group).get() as usize;
         let mut coordinators = self.inner.coordinators.clone();

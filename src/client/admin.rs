@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_macros::boxed;
 use quorate_net::MESSAGE_BYTES;
 use quorate_proto::v1;
 use quorate_proto::v1::admin_client::AdminClient;
@@ -96,6 +97,7 @@ impl Client {
     /// # Errors
     /// [`ClientError::Refused`] with the reason. After [`ClientError::Connection`] the topic may or
     /// may not exist.
+    #[boxed]
     pub async fn create_topic(
         &self,
         name: &str,
@@ -125,6 +127,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError::Refused`] with the reason.
+    #[boxed]
     pub async fn alter_topic(
         &self,
         name: &str,
@@ -157,6 +160,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError::Refused`] with the reason.
+    #[boxed]
     pub async fn add_partitions(
         &self,
         name: &str,
@@ -187,6 +191,7 @@ impl Client {
     /// # Errors
     /// [`ClientError::Refused`] with the reason. After [`ClientError::Connection`] the topic may or
     /// may not exist.
+    #[boxed]
     pub async fn delete_topic(&self, name: &str) -> Result<(), ClientError> {
         let request = v1::DeleteTopicRequest {
             name: name.to_owned(),
@@ -204,6 +209,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError::Refused`] with the reason.
+    #[boxed]
     pub async fn delete_records(
         &self,
         topic: &str,
@@ -217,6 +223,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError::Refused`] with the reason.
+    #[boxed]
     pub async fn delete_records_of(
         &self,
         topic: &str,
@@ -245,6 +252,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError::Refused`] with the reason. After [`ClientError::Connection`] the record may or may not be there.
+    #[boxed]
     pub async fn produce_record(
         &self,
         topic: &str,
@@ -280,6 +288,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError::Unreachable`] or [`ClientError::Connection`] if no node answers.
+    #[boxed]
     pub async fn list_topics(&self) -> Result<Vec<v1::TopicSummary>, ClientError> {
         let listed = self
             .call(true, |channel| async move {
@@ -294,6 +303,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError::Refused`] if there is no such topic.
+    #[boxed]
     pub async fn describe_topic(&self, name: &str) -> Result<v1::TopicDescription, ClientError> {
         let request = v1::DescribeTopicRequest {
             name: name.to_owned(),
@@ -320,6 +330,7 @@ impl Client {
     /// # Errors
     /// [`ClientError::Refused`] if there is no such topic or partition. [`ClientError::Protocol`]
     /// if the topic was deleted and created again during the call.
+    #[boxed]
     pub async fn describe_partitions(
         &self,
         topic: &str,
@@ -367,6 +378,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError::Unreachable`] or [`ClientError::Connection`] if no node answers.
+    #[boxed]
     pub async fn describe_cluster(&self) -> Result<v1::DescribeClusterResponse, ClientError> {
         self.describe(true, false).await
     }
@@ -375,6 +387,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError::Unreachable`] or [`ClientError::Connection`] if no node answers.
+    #[boxed]
     pub async fn describe_nodes(&self) -> Result<v1::DescribeClusterResponse, ClientError> {
         self.describe(false, false).await
     }
@@ -383,6 +396,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError::Unreachable`] or [`ClientError::Connection`] if no node answers.
+    #[boxed]
     pub async fn list_incidents(&self) -> Result<Vec<v1::Incident>, ClientError> {
         let listed = self.call(true, |channel| async move {
             let mut client = ClusterClient::new(channel);
@@ -395,6 +409,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError::Unreachable`] or [`ClientError::Connection`] if no node answers.
+    #[boxed]
     pub async fn read_history(
         &self,
         request: v1::ReadHistoryRequest,
@@ -410,6 +425,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError::Unreachable`] or [`ClientError::Connection`] if no node answers.
+    #[boxed]
     pub async fn describe_state(
         &self,
         all_topics: bool,
@@ -443,6 +459,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError::Refused`] with the reason.
+    #[boxed]
     pub async fn log_level(
         &self,
         node: Option<NodeId>,
@@ -464,6 +481,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError::Refused`] if a registered broker does not support the level.
+    #[boxed]
     pub async fn set_feature(&self, level: u32) -> Result<v1::SetFeatureResponse, ClientError> {
         // Setting the same level twice does no harm.
         self.call(true, |channel| async move {
@@ -479,6 +497,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError::Unreachable`] or [`ClientError::Connection`] if no node answers.
+    #[boxed]
     pub async fn watch_events(
         &self,
         follow: bool,
@@ -496,6 +515,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError::Refused`] with the reason.
+    #[boxed]
     pub async fn list_offset(
         &self,
         topic: &str,

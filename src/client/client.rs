@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use parking_lot::Mutex;
+use quorate_macros::boxed;
 use quorate_net::Connector;
 use quorate_types::{Endpoint, ErrorCode, Isolation};
 use quorate_wire::{ErrorInfo, NO_FORWARD, was_not_sent};
@@ -287,6 +288,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError::Connection`] if the node does not accept it within `limit`.
+    #[boxed]
     pub async fn connect(&self, to: &Endpoint, limit: Duration) -> Result<Channel, ClientError> {
         let credentials = &self.inner.credentials;
         let connector = Connector::new(credentials.transport.clone(), limit);

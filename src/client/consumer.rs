@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use quorate_macros::boxed;
 use quorate_types::{LeaderEpoch, Offset, TopicId};
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
@@ -97,6 +98,7 @@ impl Consumer {
     /// fails with [`ErrorCode::OffsetOutOfRange`](crate::ErrorCode::OffsetOutOfRange). A deleted
     /// topic fails with an error that [`is_topic_gone`](ClientError::is_topic_gone), even if a new
     /// topic has its name: offsets of the old one mean nothing there.
+    #[boxed]
     pub async fn poll(&mut self) -> Option<Result<ConsumerRecords, ClientError>> {
         let (_, polled) = self.poll_one().await?;
         Some(polled)

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorate_macros::boxed;
 use quorate_record::{StickyPartitioner, partition_for_key};
 use quorate_types::{PartitionId, TopicId};
 use tokio::sync::Semaphore;
@@ -247,6 +248,7 @@ impl Producer {
 
     /// Sends all batches without waiting for `linger`, and returns when every earlier record is
     /// acknowledged or has failed.
+    #[boxed]
     pub async fn flush(&self) {
         for accumulator in self.accumulators() {
             accumulator.set_flushing(true);
@@ -261,6 +263,7 @@ impl Producer {
     }
 
     /// Flushes, then stops the senders. Clones of this producer are closed, too.
+    #[boxed]
     pub async fn close(self) {
         self.flush().await;
         self.inner.cancel.cancel();

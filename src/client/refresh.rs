@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
+use quorate_macros::boxed;
 use quorate_net::MESSAGE_BYTES;
 use quorate_proto::v1;
 use quorate_proto::v1::cluster_client::ClusterClient;
@@ -39,6 +40,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError::Unreachable`] or [`ClientError::Connection`] if no node answers.
+    #[boxed]
     pub async fn refresh(&self) -> Result<Arc<Metadata>, ClientError> {
         let asked = Instant::now();
         let mut last = self.metadata_cache().last_refresh.lock().await;

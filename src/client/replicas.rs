@@ -1,5 +1,6 @@
 //! Moves, marks of brokers, and the settings of the cluster. A repeat of any of these calls changes nothing.
 
+use quorate_macros::boxed;
 use quorate_net::MESSAGE_BYTES;
 use quorate_proto::v1;
 use quorate_proto::v1::replicas_client::ReplicasClient;
@@ -15,6 +16,7 @@ macro_rules! calls {
             ///
             /// # Errors
             /// [`ClientError::Refused`] with the reason, or another error if no node answers.
+            #[boxed]
             pub async fn $name(&self, request: &v1::$request) -> Result<v1::$response, ClientError> {
                 self.call(true, |channel| async move {
                     let client = ReplicasClient::new(channel);

@@ -1,5 +1,6 @@
 //! Calls about users, rights, quotas and the mode of security.
 
+use quorate_macros::boxed;
 use quorate_net::MESSAGE_BYTES;
 use quorate_proto::v1;
 use quorate_proto::v1::security_change::Change;
@@ -13,6 +14,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError::Refused`] without the right to describe the cluster.
+    #[boxed]
     pub async fn describe_security(
         &self,
         nodes: bool,

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::try_join_all;
+use quorate_macros::boxed;
 use quorate_net::MESSAGE_BYTES;
 use quorate_proto::v1;
 use quorate_proto::v1::produce_request::Payload;
@@ -111,6 +112,7 @@ impl Client {
     /// # Errors
     /// [`ClientError::Refused`] with the reason. After [`ClientError::Connection`] or `REQUEST_TIMED_OUT` the outcome is
     /// unknown. After any other error nothing is written.
+    #[boxed]
     pub async fn produce_transaction(
         &self,
         request: &v1::ProduceTransactionRequest,
@@ -127,6 +129,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError::Unreachable`] or [`ClientError::Connection`] if no node answers.
+    #[boxed]
     pub async fn list_transactions(&self) -> Result<v1::ListTransactionsResponse, ClientError> {
         self.call(true, |channel| async move {
             let mut client =
@@ -142,6 +145,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError::Refused`] with `INVALID_TXN_STATE` if it was committed meanwhile.
+    #[boxed]
     pub async fn abort_transaction(&self, open: &v1::OpenTransaction) -> Result<(), ClientError> {
         let request = v1::AbortTransactionRequest {
             producer_id: open.producer_id,
@@ -187,6 +191,7 @@ impl TransactionalProducer {
     /// # Errors
     /// [`ClientError::Refused`] with `PRODUCER_FENCED` if another producer has taken the transactional id, or with
     /// `INVALID_TRANSACTION_TIMEOUT`.
+    #[boxed]
     pub async fn begin(&mut self) -> Result<Transaction<'_>, ClientError> {
         let key = match self.key {
             Some(next) if self.is_ready => next,
@@ -285,6 +290,7 @@ impl Transaction<'_> {
     ///
     /// # Errors
     /// [`ClientError`] of the first batch that failed. The transaction cannot commit then.
+    #[boxed]
     pub async fn flush(&mut self) -> Result<(), ClientError> {
         if std::mem::replace(&mut self.is_incomplete, true) {
             return Err(ClientError::Invalid(
@@ -333,6 +339,7 @@ impl Transaction<'_> {
     /// # Errors
     /// After [`ClientError::Connection`] or a retriable refusal the outcome is unknown. After any other error the
     /// transaction is aborted.
+    #[boxed]
     pub async fn commit(mut self) -> Result<(), ClientError> {
         self.flush().await?;
         let offsets = self
@@ -352,6 +359,7 @@ impl Transaction<'_> {
     ///
     /// # Errors
     /// [`ClientError`] if there is no answer. The transaction never commits, but it holds up readers until its timeout.
+    #[boxed]
     pub async fn abort(mut self) -> Result<(), ClientError> {
         self.end(false, None).await
     }

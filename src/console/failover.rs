@@ -10,6 +10,7 @@ use quorate_auth::Principal;
 use quorate_client::{Client, ClientError};
 use quorate_gateway::Caller;
 use quorate_insight::{IncidentKind, Insight, Subject};
+use quorate_macros::boxed;
 use quorate_types::{NodeId, RaftIndex};
 use quorate_workload::{Fault, ProbeReport, WriteProbe};
 use serde::{Deserialize, Serialize};
@@ -47,6 +48,7 @@ pub struct FailoverReport {
 ///
 /// # Errors
 /// If nothing listens on the socket, or does not answer within a minute.
+#[boxed]
 pub async fn send_to_dev(socket: &Path, action: &str) -> io::Result<String> {
     let mut stream = UnixStream::connect(socket).await?;
     stream.write_all(format!("{action}\n").as_bytes()).await?;

@@ -4,6 +4,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
+use quorate_macros::boxed;
 
 /// The histograms' buckets in seconds, from an append in memory to a timeout.
 const BUCKETS: [f64; 18] = [
@@ -45,6 +46,7 @@ impl Metrics {
     }
 
     /// Adds recorded values to the histograms from time to time. Never returns.
+    #[boxed]
     pub async fn upkeep(self) {
         let mut tick = quorate_net::aligned_interval(UPKEEP_INTERVAL);
         loop {

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use quorate_liveness::{ConnectionId, Heartbeat, HeartbeatAnswer};
+use quorate_macros::boxed;
 use quorate_quorum::QuorumHandle;
 use quorate_types::{NodeId, RaftIndex};
 use tokio::sync::{mpsc, oneshot};
@@ -82,6 +83,7 @@ impl ControllerHandle {
     ///
     /// # Errors
     /// [`NotActive`] if this node does not lead the quorum.
+    #[boxed]
     pub async fn heartbeat(
         &self,
         connection: ConnectionId,
@@ -118,6 +120,7 @@ impl ControllerHandle {
     }
 
     /// Reports that a connection has ended. `reset`: it broke, and was not closed in order.
+    #[boxed]
     pub async fn session_ended(&self, connection: ConnectionId, reset: bool) {
         let mail = Mail::ConnectionEnded { connection, reset };
         let _stopped = self.mail.send(mail).await;

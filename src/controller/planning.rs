@@ -6,6 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures::{StreamExt, stream};
 use quorate_balance::{BalanceTiming, BrokerLoad, Loads, Plan, Planner};
+use quorate_macros::boxed;
 use quorate_metadata::{Command, MetadataImage};
 use quorate_quorum::QuorumHandle;
 use quorate_types::{Endpoint, NodeId, Term, Timestamp};
@@ -32,6 +33,7 @@ pub trait LoadSource: Send + Sync {
 pub type LastPlan = watch::Sender<Option<Arc<Plan>>>;
 
 /// Adds the reports of these brokers to `loads`, as of `now`. Leaves out those that are gone, or take longer than `patience`.
+#[boxed]
 pub async fn gather_loads(
     source: &dyn LoadSource,
     image: &MetadataImage,
@@ -57,6 +59,7 @@ pub async fn gather_loads(
 }
 
 /// Plans whenever this node leads the quorum. Never returns.
+#[boxed]
 pub async fn run_planner(quorum: QuorumHandle, source: Arc<dyn LoadSource>, last: LastPlan) {
     let mut leadership = quorum.leadership();
     loop {

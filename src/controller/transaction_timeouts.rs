@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quorate_macros::boxed;
 use quorate_metadata::{Command, TransactionChange};
 use quorate_quorum::QuorumHandle;
 use quorate_types::TransactionKey;
@@ -21,6 +22,7 @@ const MAX_ABORTS: usize = 1_000;
 /// Checks the timeouts whenever this node leads the quorum. Never returns.
 ///
 /// A timeout counts from when this node first sees the transaction as the active controller, by its monotonic clock.
+#[boxed]
 pub async fn run_transaction_timeouts(quorum: QuorumHandle) {
     let mut leadership = quorum.leadership();
     let mut deadlines = BTreeMap::<TransactionKey, Instant>::new();

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use quorate_auth::{Denial, Login, LoginMethod, Mode, Operation, Resource, Security};
+use quorate_macros::boxed;
 use quorate_net::Peer;
 use quorate_types::{ErrorCode, RequestError};
 use tokio::time::{Instant, sleep_until};
@@ -180,6 +181,7 @@ impl Caller {
     ///
     /// # Errors
     /// As for [`Self::authorize`].
+    #[boxed]
     pub async fn authorize_list(&self) -> Result<(), RequestError> {
         let (security, mode) = self.gateway.security();
         if is_unknown(self.login(), &security) {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use quorate_auth::{Login, Operation, QuotaKind, Resource};
 use quorate_config::{InvalidSetting, TopicSettings};
+use quorate_macros::boxed;
 use quorate_metadata::{
     AddPartitions, AlterTopic, BrokerMark, BrokerState, Command, CreateTopic, MetadataImage,
 };
@@ -180,6 +181,7 @@ impl Topics<'_> {
     /// # Errors
     /// `TOPIC_ALREADY_EXISTS`, `INVALID_TOPIC_EXCEPTION`, `INVALID_PARTITIONS`, `INVALID_REPLICATION_FACTOR`,
     /// `INVALID_CONFIG`; `REQUEST_TIMED_OUT`, after which the topic may exist.
+    #[boxed]
     pub async fn create(
         self,
         new: NewTopic,
@@ -245,6 +247,7 @@ impl Topics<'_> {
     ///
     /// # Errors
     /// `INVALID_CONFIG`, `INVALID_REQUEST` if there is nothing to alter, and those of [`Self::find`].
+    #[boxed]
     pub async fn alter(
         self,
         name: &str,
@@ -296,6 +299,7 @@ impl Topics<'_> {
     /// # Errors
     /// `INVALID_PARTITIONS` unless the topic has fewer; `UNSUPPORTED_VERSION` below feature level 2; those of
     /// [`Self::find`].
+    #[boxed]
     pub async fn add_partitions(
         self,
         name: &str,
@@ -338,6 +342,7 @@ impl Topics<'_> {
     ///
     /// # Errors
     /// `REQUEST_TIMED_OUT`, after which the topic may be gone; those of [`Self::find`].
+    #[boxed]
     pub async fn delete(self, key: TopicKey<'_>) -> Result<Topic, RequestError> {
         let (gateway, topics) = (self.gateway, self.to(Operation::Delete));
         let lookup = topics.find(key).await;

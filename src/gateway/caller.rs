@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use quorate_auth::{Login, Operation};
+use quorate_macros::boxed;
 use quorate_metadata::MetadataImage;
 
 use crate::gateway::Gateway;
@@ -95,11 +96,13 @@ impl Caller {
     }
 
     /// The metadata with all changes that the quorum decided before this call. `None` if no quorum confirms it in time.
+    #[boxed]
     pub async fn fresh_metadata(&self) -> Option<Arc<MetadataImage>> {
         self.gateway.fresh_image().await
     }
 
     /// [`Self::fresh_metadata`], or the present one if no quorum confirms it.
+    #[boxed]
     pub async fn newest_metadata(&self) -> Arc<MetadataImage> {
         let fresh = self.fresh_metadata().await;
         fresh.unwrap_or_else(|| self.metadata())

@@ -5,6 +5,7 @@ use std::time::Duration;
 use quorate_auth::{
     LoginMethod, Mode, Operation, Resource, Secret, Security, SecurityChange, SecurityReport,
 };
+use quorate_macros::boxed;
 use quorate_metadata::{Command, Outcome, SECURITY_LEVEL};
 use quorate_types::{ErrorCode, RaftIndex, RequestError};
 use tokio::time::{Instant, sleep};
@@ -49,6 +50,7 @@ impl Gateway {
     }
 
     /// Fetches the keys of the issuer of tokens if that is due. The node calls it every few seconds.
+    #[boxed]
     pub async fn refresh_issuer_keys(&self) {
         if let Some((issuer, _)) = &self.security().0.issuer {
             self.access().issuer_keys.refresh(issuer).await;
@@ -123,6 +125,7 @@ impl Caller {
     /// # Errors
     /// For each change those of [`Security::apply`], and `CLUSTER_AUTHORIZATION_FAILED`. For all of them
     /// `UNSUPPORTED_VERSION` below feature level 7, `REQUEST_TIMED_OUT`, and those of [`Self::check_login`].
+    #[boxed]
     pub async fn check_security_changes(
         &self,
         changes: &[SecurityChange],
@@ -145,6 +148,7 @@ impl Caller {
     ///
     /// # Errors
     /// As for [`Self::check_security_changes`]. After `REQUEST_TIMED_OUT`, changes may have been made.
+    #[boxed]
     pub async fn alter_security(
         &self,
         changes: &[SecurityChange],

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_auth::{Operation, Resource};
+use quorate_macros::boxed;
 use quorate_metadata::{Command, MetadataImage};
 use quorate_quorum::QuorumDescription;
 use quorate_types::{ErrorCode, RequestError, TopicPartition};
@@ -71,6 +72,7 @@ impl Topics<'_> {
     /// # Errors
     /// For each partition `ELECTION_NOT_NEEDED`, `PREFERRED_LEADER_NOT_AVAILABLE`, `ELIGIBLE_LEADERS_NOT_AVAILABLE`
     /// or `UNKNOWN_TOPIC_OR_PARTITION`; for all of them `REQUEST_TIMED_OUT`.
+    #[boxed]
     pub async fn elect_leaders(
         self,
         election: Election,
@@ -126,6 +128,7 @@ impl Caller {
     ///
     /// # Errors
     /// Those of a change that the quorum refuses or does not decide in time.
+    #[boxed]
     pub async fn set_feature(&self, level: u32) -> Result<(), RequestError> {
         let command = Command::SetFeature { level };
         let decided = self.propose(ALTER_CLUSTER, command, FEATURE_TIMEOUT).await;
@@ -136,6 +139,7 @@ impl Caller {
     ///
     /// # Errors
     /// `LEADER_NOT_AVAILABLE` without a leader, `BROKER_NOT_AVAILABLE` if it does not answer.
+    #[boxed]
     pub async fn describe_quorum(&self) -> Result<QuorumDescription, RequestError> {
         self.authorize(Operation::Describe, Resource::CLUSTER)
             .await?;

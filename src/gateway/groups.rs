@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use quorate_auth::{Operation, Resource};
 use quorate_group::{Answer, ClassicAnswer, ClassicRequest, GroupError, GroupTiming, Heartbeat};
+use quorate_macros::boxed;
 use quorate_metadata::Shard;
 use quorate_types::{ErrorCode, GroupId, RequestError};
 use tokio::time::timeout;
@@ -45,6 +46,7 @@ impl<'a> Groups<'a> {
 
     /// The classic groups that this node coordinates and that wait for their members to join. Includes groups that the
     /// caller may not see.
+    #[boxed]
     pub async fn rebalancing(self) -> BTreeSet<GroupId> {
         self.gateway.broker().groups().rebalancing().await
     }
@@ -107,6 +109,7 @@ impl<'a> Groups<'a> {
     ///
     /// # Errors
     /// `NOT_COORDINATOR` if another node coordinates the group; those of [`Self::group_error`].
+    #[boxed]
     pub async fn classic(self, event: ClassicRequest) -> Result<ClassicAnswer, RequestError> {
         let group = event.group().clone();
         self.authorize(Operation::Read, group.as_str()).await?;
@@ -125,6 +128,7 @@ impl<'a> Groups<'a> {
     ///
     /// # Errors
     /// What the coordinator refuses.
+    #[boxed]
     pub async fn heartbeat(self, beat: Heartbeat, shard: Shard) -> Result<Answer, RequestError> {
         let group = beat.group.clone();
         self.authorize(Operation::Read, group.as_str()).await?;
@@ -144,6 +148,7 @@ impl<'a> Groups<'a> {
     ///
     /// # Errors
     /// `NON_EMPTY_GROUP`, `GROUP_ID_NOT_FOUND`; `NOT_COORDINATOR` if another node coordinates the group.
+    #[boxed]
     pub async fn delete(self, group: &GroupId) -> Result<(), RequestError> {
         self.authorize(Operation::Delete, group.as_str()).await?;
         let (route, shard) = self.coordinator(group)?;

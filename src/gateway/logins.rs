@@ -10,6 +10,7 @@ use quorate_auth::{
     CertificateRole, Failures, Login, LoginMethod, Mode, Principal, QuotaKind, ScramChallenge,
     ScramKeys, ScramMechanism, ScramRequest, Secret, TokenError, is_nearby, network_of,
 };
+use quorate_macros::boxed;
 use quorate_net::Peer;
 use quorate_types::{ErrorCode, RaftIndex, RequestError};
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -90,6 +91,7 @@ impl Logins {
     }
 
     /// Counts a new connection, and waits if its address exceeds its `connection_creation_rate` (SEC-30).
+    #[boxed]
     pub async fn throttle_connection(&self) {
         let caller = self.gateway.caller(self.by_connection(), false);
         caller.charge(QuotaKind::ConnectionCreationRate, 1.0);
@@ -121,6 +123,7 @@ impl Logins {
     }
 
     /// The caller of an HTTP request, by its header `authorization` or else by its connection (SEC-16).
+    #[boxed]
     pub async fn by_header(
         &self,
         peer: &Peer,
@@ -307,6 +310,7 @@ impl Logins {
     }
 
     /// Logs in with a password: SASL/PLAIN, HTTP Basic, or the console's form.
+    #[boxed]
     pub async fn by_password(&self, name: &str, password: Secret) -> Result<Login, RequestError> {
         self.check_encrypted().await?;
         let user = Principal::new(name).map_err(|_| self.refuse(None, WRONG_PASSWORD))?;
@@ -346,6 +350,7 @@ impl Logins {
     }
 
     /// Answers the first message of a SCRAM client.
+    #[boxed]
     pub async fn begin_scram(
         &self,
         mechanism: ScramMechanism,
@@ -369,6 +374,7 @@ impl Logins {
     }
 
     /// Checks the proof of a SCRAM client. Also returns the node's own proof.
+    #[boxed]
     pub async fn finish_scram(
         &self,
         begun: ScramLogin,
@@ -410,6 +416,7 @@ impl Logins {
     }
 
     /// Logs in with a token of the cluster's issuer (SEC-17). The login may already have ended, by up to 30 s.
+    #[boxed]
     pub async fn by_token(&self, token: &Secret) -> Result<Login, RequestError> {
         self.check_encrypted().await?;
         let issuer = || self.gateway.security().0.issuer.clone();

@@ -12,6 +12,7 @@ use quorate_broker::{
     LogDescription, OffsetPosition, Space,
 };
 use quorate_config::TopicSettings;
+use quorate_macros::boxed;
 use quorate_metadata::Topic;
 use quorate_record::{AbortedBatches, Batch, BatchHeader};
 use quorate_types::{
@@ -161,6 +162,7 @@ impl<'a> Logs<'a> {
     ///
     /// # Errors
     /// The leader's, with the present leader if another node leads; `LEADER_NOT_AVAILABLE` if it does not answer.
+    #[boxed]
     pub async fn fetch(
         self,
         partition: &PartitionMetadata,
@@ -276,6 +278,7 @@ impl<'a> Logs<'a> {
     ///
     /// # Errors
     /// As for [`Self::fetch`].
+    #[boxed]
     pub async fn end_of_epoch(
         self,
         partition: &PartitionMetadata,
@@ -301,6 +304,7 @@ impl<'a> Logs<'a> {
 
     /// The batch with an offset, from the partition's leader, or the next one if compaction has removed it. `None` if there
     /// is neither, if the caller may not read it, or if the leader does not answer within a second.
+    #[boxed]
     pub async fn batch_at(self, partition: &PartitionMetadata, offset: Offset) -> Option<Batch> {
         self.caller
             .topics()
@@ -329,6 +333,7 @@ impl<'a> Logs<'a> {
     ///
     /// # Errors
     /// As for [`Self::fetch`]; `REQUEST_TIMED_OUT` if the leader does not answer within a second.
+    #[boxed]
     pub async fn offset_at(
         self,
         partition: &PartitionMetadata,
@@ -348,6 +353,7 @@ impl<'a> Logs<'a> {
     ///
     /// # Errors
     /// As for [`Self::fetch`].
+    #[boxed]
     pub async fn list_offset(
         self,
         partition: &PartitionMetadata,
@@ -383,6 +389,7 @@ impl<'a> Logs<'a> {
     /// # Errors
     /// `OFFSET_OUT_OF_RANGE` for an offset above the high watermark; `REQUEST_TIMED_OUT` if an in-sync replica has not
     /// deleted them in time; `UNSUPPORTED_VERSION` below feature level 4; those of [`Self::list_offset`].
+    #[boxed]
     pub async fn delete_records(
         self,
         partition: &PartitionMetadata,
@@ -412,6 +419,7 @@ impl<'a> Logs<'a> {
     ///
     /// # Errors
     /// As for [`Self::fetch`].
+    #[boxed]
     pub async fn describe_log(
         self,
         partition: &PartitionMetadata,
@@ -455,6 +463,7 @@ impl<'a> Logs<'a> {
 
     /// The logs of a topic's partitions, in the order of `partitions`; `None` if the leader does not answer within a
     /// second.
+    #[boxed]
     pub async fn describe_logs(
         self,
         topic: &Topic,
@@ -469,6 +478,7 @@ impl<'a> Logs<'a> {
 
     /// The high watermarks of a topic's partitions, in the order of `partitions`; `None` if the leader does not
     /// answer within a second.
+    #[boxed]
     pub async fn high_watermarks(
         self,
         topic: &Topic,
@@ -482,6 +492,7 @@ impl<'a> Logs<'a> {
     }
 
     /// The same with the log starts.
+    #[boxed]
     pub async fn log_ranges(
         self,
         topic: &Topic,
@@ -502,6 +513,7 @@ impl<'a> Logs<'a> {
 
     /// The offsets up to which lag is counted ([`OffsetPosition::RecordsEnd`]), in the order of `partitions`; `None` if the
     /// leader does not answer within a second.
+    #[boxed]
     pub async fn lag_ends(self, topic: &Topic, partitions: &[PartitionId]) -> Vec<Option<Offset>> {
         let caller = self.caller.forwarding();
         let logs = caller.logs();

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use quorate_auth::{Login, Operation, QuotaKind, Resource};
+use quorate_macros::boxed;
 use quorate_metadata::{
     EndTransaction, InitTransactions, TransactionChange, TransactionOffsets, TransactionResult,
     TransactionStatus,
@@ -24,6 +25,7 @@ pub struct NodeProducer {
 
 impl Transactions<'_> {
     /// Whether a writer of the caller has committed this number, or a higher one. Numbers begin at 1.
+    #[boxed]
     pub async fn has_written(self, writer: &str, number: u64) -> bool {
         let may_write = self
             .caller
@@ -44,6 +46,7 @@ impl Transactions<'_> {
     ///
     /// # Errors
     /// Those of [`Self::authorize`] for the writer; `INVALID_TRANSACTION_TIMEOUT`.
+    #[boxed]
     pub async fn node_producer(
         self,
         writer: Option<&str>,
@@ -118,6 +121,7 @@ impl NodeProducer {
     ///
     /// # Errors
     /// `REQUEST_TIMED_OUT`; `UNSUPPORTED_VERSION` below feature level 8.
+    #[boxed]
     pub async fn begin(&self) -> Result<TransactionKey, RequestError> {
         let gateway = &self.client.gateway;
         let ready = gateway
@@ -148,6 +152,7 @@ impl NodeProducer {
     ///
     /// # Errors
     /// `PRODUCER_FENCED` if the cluster has aborted it; the group's refusal of the offsets; `REQUEST_TIMED_OUT`.
+    #[boxed]
     pub async fn commit(
         &self,
         key: TransactionKey,
@@ -163,6 +168,7 @@ impl NodeProducer {
     }
 
     /// Aborts the transaction. If that fails, the next init or the timeout does it.
+    #[boxed]
     pub async fn abort(&self, key: TransactionKey) {
         let _undecided = self.end(EndTransaction::new(key, false)).await;
     }

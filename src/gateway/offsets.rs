@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use quorate_auth::Operation;
 use quorate_broker::{CommitCall, RefusedOffsets};
+use quorate_macros::boxed;
 use quorate_metadata::{CommittedPosition, Committer, OffsetToCommit, TransactionOffsets};
 use quorate_types::{ErrorCode, GroupId, RequestError, TopicPartition};
 
@@ -108,6 +109,7 @@ impl Groups<'_> {
     /// # Errors
     /// `INVALID_REQUEST`, `INVALID_TOPIC_EXCEPTION` or `OFFSET_METADATA_TOO_LARGE` refuse all offsets; those of
     /// [`Self::authorize`].
+    #[boxed]
     pub async fn check_for_transaction(
         self,
         group: GroupId,
@@ -145,6 +147,7 @@ impl Groups<'_> {
     /// # Errors
     /// `INVALID_REQUEST`, `INVALID_TOPIC_EXCEPTION` or `OFFSET_METADATA_TOO_LARGE` refuse the whole commit; so do
     /// `NOT_COORDINATOR` and what the coordinator refuses.
+    #[boxed]
     pub async fn commit(
         self,
         group: &GroupId,

@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use quorate_auth::{Operation, Resource};
 use quorate_broker::PartitionTransaction;
+use quorate_macros::boxed;
 use quorate_metadata::{Broker, BrokerState, TransactionalProducer};
 use quorate_record::ProducerState;
 use quorate_types::{NodeId, RequestError, TransactionKey, TransactionalId};
@@ -62,6 +63,7 @@ impl Transactions<'_> {
     ///
     /// # Errors
     /// Those of [`Caller::authorize_list`](crate::Caller::authorize_list).
+    #[boxed]
     pub async fn list(self, is_local: bool) -> Result<TransactionList, RequestError> {
         self.caller.authorize_list().await?;
         let (gateway, image) = (self.gateway, self.gateway.image());
@@ -117,6 +119,7 @@ impl Logs<'_> {
     ///
     /// # Errors
     /// `TOPIC_AUTHORIZATION_FAILED`; `NOT_LEADER_OR_FOLLOWER`.
+    #[boxed]
     pub async fn producers(
         self,
         partition: &PartitionMetadata,

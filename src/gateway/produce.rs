@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use quorate_auth::{Operation, QuotaKind};
 use quorate_broker::{AccountedBy, MIN_STREAMED_PRODUCE, PendingProduce, ProduceCall};
+use quorate_macros::boxed;
 use quorate_record::{BatchError, InvalidRecord, partition_for_key};
 use quorate_replication::{ProduceError, Produced};
 use quorate_types::words::nodes;
@@ -112,6 +113,7 @@ impl Logs<'_> {
     }
 
     /// [`Self::produce`] for the batches of one request. Those that have failed before keep their errors.
+    #[boxed]
     pub async fn produce_all(
         self,
         mut batches: Vec<Result<(PartitionMetadata, ProduceCall), RequestError>>,

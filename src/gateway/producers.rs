@@ -1,6 +1,7 @@
 //! The ids and epochs of idempotent producers (R11).
 
 use quorate_auth::{Operation, Resource};
+use quorate_macros::boxed;
 use quorate_metadata::{Command, Outcome};
 use quorate_record::ProducerTag;
 use quorate_replication::ProduceError;
@@ -17,6 +18,7 @@ impl Caller {
     ///
     /// # Errors
     /// `REQUEST_TIMED_OUT` if the quorum does not decide in time; those of [`Self::authorize`].
+    #[boxed]
     pub async fn allocate_producer_id(&self) -> Result<ProducerId, RequestError> {
         authorize_producer(self).await?;
         if let Some(id) = self.gateway.unused_producer_ids().lock().next() {
@@ -44,6 +46,7 @@ impl Caller {
     /// # Errors
     /// `INVALID_PRODUCER_EPOCH` if `epoch` is not the id's newest one, `UNKNOWN_PRODUCER_ID` if nobody has the
     /// id; `REQUEST_TIMED_OUT`.
+    #[boxed]
     pub async fn bump_producer_epoch(
         &self,
         id: ProducerId,

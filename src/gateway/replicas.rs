@@ -8,6 +8,7 @@ use std::time::Duration;
 use quorate_auth::{Operation, Resource};
 use quorate_balance::{BrokerLoad, Loads, check_room, with_factor};
 use quorate_controller::gather_loads;
+use quorate_macros::boxed;
 use quorate_metadata::{
     BrokerMark, Command, MOVES_LEVEL, MetadataImage, Outcome, Refusal, ReplicaChange,
 };
@@ -104,6 +105,7 @@ impl Replicas<'_> {
     ///
     /// # Errors
     /// `CLUSTER_AUTHORIZATION_FAILED`.
+    #[boxed]
     pub async fn own_load(self) -> Result<BrokerLoad, RequestError> {
         self.caller
             .authorize(Operation::Describe, Resource::CLUSTER)
@@ -116,6 +118,7 @@ impl Replicas<'_> {
     /// # Errors
     /// For each partition those of [`MetadataImage::check_change`], and `INVALID_REPLICA_ASSIGNMENT` if a disk lacks room. For
     /// all of them `CLUSTER_AUTHORIZATION_FAILED`, `UNSUPPORTED_VERSION`, and `REQUEST_TIMED_OUT`, after which some may move.
+    #[boxed]
     pub async fn reassign(
         self,
         targets: &[Target],
@@ -194,6 +197,7 @@ impl Replicas<'_> {
     ///
     /// # Errors
     /// `INVALID_REPLICATION_FACTOR`, `UNKNOWN_TOPIC_OR_PARTITION`, and those of [`Self::reassign`] for all partitions.
+    #[boxed]
     pub async fn set_factor(
         self,
         topic: &str,
@@ -238,6 +242,7 @@ impl Replicas<'_> {
     ///
     /// # Errors
     /// `BROKER_ID_NOT_REGISTERED`, and those of [`Self::reassign`] for all partitions.
+    #[boxed]
     pub async fn mark(
         self,
         node: NodeId,
@@ -256,6 +261,7 @@ impl Replicas<'_> {
     ///
     /// # Errors
     /// `INVALID_CONFIG`, and those of [`Self::reassign`] for all partitions.
+    #[boxed]
     pub async fn alter_settings(
         self,
         set: BTreeMap<String, String>,

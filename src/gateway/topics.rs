@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use quorate_auth::{Operation, Resource};
+use quorate_macros::boxed;
 use quorate_metadata::Topic;
 use quorate_types::{
     CurrentLeader, ErrorCode, PartitionId, RequestError, TopicName, TopicPartition,
@@ -111,6 +112,7 @@ impl Topics<'_> {
 
     /// Waits while this node hears of new leaders that it does not know yet. See
     /// [`Broker::wait_for_new_leaders`](quorate_broker::Broker::wait_for_new_leaders).
+    #[boxed]
     pub async fn wait_for_new_leaders(self) {
         self.gateway.broker().wait_for_new_leaders().await;
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_auth::{Operation, Resource};
+use quorate_macros::boxed;
 use quorate_metadata::{
     EndTransaction, InitTransactions, MetadataImage, TRANSACTIONS_LEVEL, TransactionChange,
     TransactionOffsets, TransactionResult, TransactionStatus, TransactionalProducer,
@@ -191,6 +192,7 @@ impl Transactions<'_> {
     /// # Errors
     /// Those of [`Self::authorize`]; `INVALID_TRANSACTION_TIMEOUT`; `PRODUCER_FENCED` if `from` is not the present instance;
     /// `REQUEST_TIMED_OUT`.
+    #[boxed]
     pub async fn init(
         self,
         name: &str,
@@ -210,6 +212,7 @@ impl Transactions<'_> {
     ///
     /// # Errors
     /// Those of [`Self::authorize`]; `INVALID_PRODUCER_ID_MAPPING`; `COORDINATOR_NOT_AVAILABLE` if no quorum confirms that.
+    #[boxed]
     pub async fn producer(
         self,
         name: Option<&str>,
@@ -250,6 +253,7 @@ impl Transactions<'_> {
     ///
     /// # Errors
     /// Those of [`Self::producer`]; `PRODUCER_FENCED`; `NOT_COORDINATOR` if this node is fenced; `REQUEST_TIMED_OUT`.
+    #[boxed]
     pub async fn begin(self, client: KeptClient<'_>) -> Result<(), RequestError> {
         let KeptClient {
             name,
@@ -277,6 +281,7 @@ impl Transactions<'_> {
     ///
     /// # Errors
     /// Those of [`Self::producer`]; `PRODUCER_FENCED`; `INVALID_TXN_STATE` if no transaction has begun.
+    #[boxed]
     pub async fn resolve_records(
         self,
         client: KeptClient<'_>,
@@ -293,6 +298,7 @@ impl Transactions<'_> {
     ///
     /// # Errors
     /// Those of [`Self::resolve_records`]; `CONCURRENT_TRANSACTIONS` if the client must repeat the request (TX-13).
+    #[boxed]
     pub async fn resolve_offsets(
         self,
         client: KeptClient<'_>,
@@ -309,6 +315,7 @@ impl Transactions<'_> {
     ///
     /// # Errors
     /// Those of [`Self::producer`]; `PRODUCER_FENCED`; `CONCURRENT_TRANSACTIONS` if the client must repeat the request (TX-13).
+    #[boxed]
     pub async fn resolve_end(
         self,
         client: KeptClient<'_>,
@@ -347,6 +354,7 @@ impl Transactions<'_> {
     ///
     /// # Errors
     /// Those of [`Self::producer`]; `PRODUCER_FENCED`; the group's refusal of the member; `REQUEST_TIMED_OUT`.
+    #[boxed]
     pub async fn stage(
         self,
         name: &str,
@@ -363,6 +371,7 @@ impl Transactions<'_> {
     ///
     /// # Errors
     /// Those of [`Self::producer`]; `PRODUCER_FENCED` if the cluster has aborted it; `INVALID_TXN_STATE`; `REQUEST_TIMED_OUT`.
+    #[boxed]
     pub async fn end(
         self,
         name: Option<&str>,
@@ -373,6 +382,7 @@ impl Transactions<'_> {
     }
 
     /// Whether the newest image shows a transaction as committed.
+    #[boxed]
     pub async fn was_committed(self, key: TransactionKey) -> bool {
         self.caller
             .newest_metadata()
@@ -386,6 +396,7 @@ impl Transactions<'_> {
     ///
     /// # Errors
     /// `CLUSTER_AUTHORIZATION_FAILED`; `INVALID_PRODUCER_EPOCH` if it has not begun; `INVALID_TXN_STATE` if it was committed.
+    #[boxed]
     pub async fn abort(self, key: TransactionKey) -> Result<(), RequestError> {
         let image = self.caller.newest_metadata().await;
         let producer = image.transactions().producer(key.id);

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_group::MANY_GROUPS_PERCENT;
+use quorate_macros::boxed;
 use quorate_metadata::{Broker, BrokerState, ClusterEvent, EventKind, MetadataImage, PROCESS_GONE};
 use quorate_quorum::{MissingNodes, QuorumDescription};
 use quorate_types::words::{
@@ -491,6 +492,7 @@ impl Insight {
     }
 
     /// The cluster's problems, the worst first.
+    #[boxed]
     pub async fn findings(&self, image: &MetadataImage) -> Vec<Finding> {
         let late = self.groups_falling_behind().await;
         let (reports, transactions) = tokio::join!(self.reports(), self.long_transactions(image));

@@ -8,6 +8,7 @@ use quorate_balance::{Loads, Outage, Pause, obstacles};
 use quorate_config::BalanceMode;
 use quorate_config::Throttle;
 use quorate_controller::gather_loads;
+use quorate_macros::boxed;
 use quorate_metadata::{BrokerMark, DiskState, MetadataImage, MoveReason, Registration};
 use quorate_types::words::{counted, grouped};
 use quorate_types::{ByteSize, NodeId, PartitionId, Timestamp, TopicName, TopicPartition};
@@ -189,6 +190,7 @@ fn progress(image: &MetadataImage, loads: &Loads, id: &TopicPartition) -> Option
 
 impl Insight {
     /// The moves in an image. It asks the brokers for their loads if there are any, or if a broker is still to be emptied.
+    #[boxed]
     pub async fn moves(&self, image: &MetadataImage) -> Moves {
         let mut marked = image.brokers().values().filter(|it| !it.mark.stays());
         let drains = marked.any(|it| self.counts(image).node(it.node).replicas > 0);

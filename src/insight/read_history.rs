@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use quorate_macros::boxed;
 use quorate_types::NodeId;
 use tokio::time::{Instant, timeout};
 
@@ -63,6 +64,7 @@ impl Insight {
     }
 
     /// What all nodes remember, added up. It may be a second old.
+    #[boxed]
     pub async fn history(&self, query: HistoryQuery) -> Arc<ClusterHistory> {
         if let Some((read, history)) = self.state.histories.lock().get(&query)
             && read.elapsed() < FRESH

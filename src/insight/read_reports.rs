@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use quorate_macros::boxed;
 use quorate_types::{ErrorCode, NodeId, RequestError};
 use tokio::time::{Instant, timeout};
 
@@ -69,6 +70,7 @@ impl Insight {
     ///
     /// # Errors
     /// `BROKER_NOT_AVAILABLE` if there is no such node, or if it does not answer.
+    #[boxed]
     pub async fn report_of(&self, node: NodeId) -> Result<NodeReport, RequestError> {
         if node == self.state.me {
             return Ok(self.own_report());
@@ -92,6 +94,7 @@ impl Insight {
     }
 
     /// The reports of all nodes that run and answer at once, at most a second old.
+    #[boxed]
     pub async fn reports(&self) -> Arc<BTreeMap<NodeId, NodeReport>> {
         if let Some((asked, reports)) = &*self.state.reports.lock()
             && asked.elapsed() < MAX_AGE

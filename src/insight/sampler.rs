@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_broker::{FetchLimits, FetchPosition, Holder, HostedPartition, Totals};
+use quorate_macros::boxed;
 use quorate_record::Batch;
 use quorate_types::{GroupId, Offset, Timestamp, TopicPartition};
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -55,6 +56,7 @@ fn rates(before: &Totals, now: &Totals, seconds: f32) -> NewSamples {
 
 impl Insight {
     /// Takes a sample every second, until the node stops.
+    #[boxed]
     pub async fn record_history(self) {
         let mut before = Before {
             at: Instant::now(),

@@ -4,9 +4,11 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use futures::future::join_all;
 use futures::stream::{self, BoxStream, StreamExt};
 use quorate_gateway::{Gateway, Logins};
+use quorate_macros::boxed;
 use quorate_net::{Accepted, ConnectionQuota, Handshakes, Incoming, LogLimit};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -87,7 +89,8 @@ impl KafkaServer {
 
     /// Serves until `cancel`. Requests that have begun are answered then. Before the node is `registered` in the cluster,
     /// every connection is closed, so that clients try their next address.
-    pub async fn serve(self, registered: impl Future<Output = ()>, cancel: CancellationToken) {
+    #[boxed]
+    pub async fn serve(self, registered: BoxFuture<'static, ()>, cancel: CancellationToken) {
         let Self {
             gateway,
             shared,

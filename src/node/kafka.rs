@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use tracing::warn;
 
 use crate::error::NodeError;
-use crate::serve::listen;
+use crate::listen::listen;
 
 /// Opens the listeners for Kafka clients. Returns the settings without those that are not open: if the default port
 /// is taken, perhaps by Apache Kafka, the node serves everybody else.

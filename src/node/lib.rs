@@ -61,6 +61,7 @@ mod kafka_tool_tests;
 mod kafka_topic_tests;
 #[cfg(test)]
 mod kafka_transaction_tests;
+mod listen;
 #[cfg(test)]
 mod member_tests;
 #[cfg(test)]
@@ -78,7 +79,6 @@ mod overload_tests;
 mod producer_tests;
 #[cfg(test)]
 mod retention_tests;
-mod serve;
 #[cfg(test)]
 mod state_tests;
 #[cfg(test)]

@@ -17,29 +17,23 @@ use quorate_gateway::Gateway;
 use quorate_insight::Insight;
 use quorate_log::DataDirectory;
 use quorate_metadata::{BrokerState, MetadataImage};
-use quorate_proto::v1::consumer_server::ConsumerServer;
-use quorate_proto::v1::groups_server::GroupsServer;
-use quorate_proto::v1::producer_server::ProducerServer;
 use quorate_quorum::{Quorum, QuorumHandle};
 use quorate_rpc::{
-    ControlLink, ControllerService, Edge, Identity, LogControl, Peers, ReplicationLink,
-    ReplicationService, TcpProber,
+    ClientServices, ControlLink, ControllerService, Edge, Identity, LogControl, NodeServices,
+    Peers, ReplicationLink, ReplicationService, TcpProber, serve_clients, serve_nodes,
 };
 use quorate_types::{DirectoryId, NodeId};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
-use tonic::server::NamedService;
-use tonic_health::ServingStatus;
-use tonic_health::server::HealthReporter;
 use tracing::{error, info, warn};
 
 use crate::configs::{broker_config, console, edge_config, gateway_config, quorum_config};
 use crate::error::NodeError;
 use crate::gauges::Gauges;
 use crate::kafka;
-use crate::serve::{NodeServices, Port, listen, serve_clients, serve_nodes};
+use crate::listen::listen;
 use crate::tls::TlsKeeper;
 
 /// How long open calls may take to end when a server stops.
@@ -51,9 +45,6 @@ const METADATA_CLOSE_TIMEOUT: Duration = Duration::from_secs(6);
 /// A node that restarts under a new directory id must close its logs first. Their recovery may still be
 /// running and take long.
 const MAX_RECOVERY_TIME: Duration = Duration::from_secs(3600);
-
-/// How often the status in `grpc.health.v1` is updated.
-const HEALTH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Facilities of the process that the node uses if they are set.
 #[derive(Clone, Default)]
@@ -220,18 +211,15 @@ impl Node {
             replication: ReplicationService::new(me, broker.clone(), handle.clone()),
             edge: edge.clone(),
         };
-        let port = Port::internal(&settings);
-        let internal =
-            ServerTask::spawn(|cancel| serve_nodes(nodes, port, services, cancel).map(Ok));
+        let internal = ServerTask::spawn(|cancel| {
+            serve_nodes(nodes, settings.clone(), services, cancel).map(Ok)
+        });
         let readiness = readiness_of(broker.clone());
         let mut helpers = JoinSet::new();
         let planner = run_planner(handle.clone(), peers, edge.last_plan().clone());
         spawn_until_cancelled(&mut helpers, &cancel, planner);
         let timeouts = run_transaction_timeouts(handle.clone());
         spawn_until_cancelled(&mut helpers, &cancel, timeouts);
-        let (reporter, health) = tonic_health::server::health_reporter();
-        let health_updates = update_health(reporter, readiness.clone());
-        spawn_until_cancelled(&mut helpers, &cancel, health_updates);
         let metrics = tools.metrics.clone().map(|metrics| {
             spawn_until_cancelled(&mut helpers, &cancel, metrics.clone().upkeep());
             spawn_until_cancelled(&mut helpers, &cancel, count_events(handle.clone()));
@@ -240,18 +228,22 @@ impl Node {
                 computed_metrics(&settings, &directory, &broker, &handle, &insight),
             )
         });
-        let endpoints = quorate_console::router(gateway.clone(), readiness, metrics);
+        let endpoints = quorate_console::router(gateway.clone(), readiness.clone(), metrics);
         let console = endpoints.merge(console(&gateway, insight.clone(), &settings));
         spawn_until_cancelled(&mut helpers, &cancel, insight.record_history());
         let renewals = keeper.clone().run(handle.clone(), gateway.clone());
         spawn_until_cancelled(&mut helpers, &cancel, renewals);
-        let (port, services) = (Port::new("clients", &settings), edge.clone());
         let process = (settings.node_id, broker.clone(), handle.clone());
-        let registered = kafka::registered(process, !kafka.is_empty());
+        let registered = kafka::registered(process, !kafka.is_empty()).boxed();
         let (server, of_kafka) = kafka::server(gateway, &settings, kafka);
-        let clients = ServerTask::spawn(|cancel| {
-            serve_clients(listener, of_kafka, port, services, health, console, cancel)
-        });
+        let services = ClientServices {
+            edge: edge.clone(),
+            console,
+            kafka: of_kafka,
+            is_ready: Box::new(move || readiness().is_ok()),
+        };
+        let clients =
+            ServerTask::spawn(|cancel| serve_clients(listener, settings.clone(), services, cancel));
         let kafka = ServerTask::spawn(|cancel| server.serve(registered, cancel).map(Ok));
         let console = quorate_net::web_address(&settings.advertise, tls.has_certificate()) + "/";
         info!(node = %settings.node_id, clients = %client_address, console, "node started");
@@ -507,32 +499,6 @@ async fn count_events(quorum: QuorumHandle) {
                 counter!("quorate_cluster_events_total", "kind" => "missed").increment(missed);
             }
             Err(RecvError::Closed) => return,
-        }
-    }
-}
-
-/// Keeps `grpc.health.v1` up to date with the node's readiness: for the node as a whole, and for the
-/// services that need a ready node.
-async fn update_health(reporter: HealthReporter, readiness: Readiness) {
-    let mut reported = None;
-    let mut tick = quorate_net::aligned_interval(HEALTH_INTERVAL);
-    loop {
-        tick.tick().await;
-        let status = match readiness() {
-            Ok(()) => ServingStatus::Serving,
-            Err(_) => ServingStatus::NotServing,
-        };
-        if reported == Some(status) {
-            continue;
-        }
-        reported = Some(status);
-        for service in [
-            "",
-            ProducerServer::<Edge>::NAME,
-            ConsumerServer::<Edge>::NAME,
-            GroupsServer::<Edge>::NAME,
-        ] {
-            reporter.set_service_status(service, status).await;
         }
     }
 }

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_macros::boxed;
 use quorate_metadata::MetadataImage;
 use tokio::time::{Instant, timeout};
 
@@ -19,6 +20,7 @@ impl QuorumHandle {
     ///
     /// Only one read index is in progress at a time. Callers that wait meanwhile share the next
     /// one, so many callers cost the quorum no more than one.
+    #[boxed]
     pub async fn fresh_image(&self) -> Option<Arc<MetadataImage>> {
         let asked = Instant::now();
         let mut last = self.core.last_read_index.0.lock().await;

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use quorate_liveness::Pulses;
+use quorate_macros::boxed;
 use quorate_metadata::{ClusterEvent, Command, MetadataImage, Outcome};
 use quorate_types::{DirectoryId, NodeId, RaftIndex, Term};
 use tokio::sync::{broadcast, watch};
@@ -66,6 +67,7 @@ impl QuorumHandle {
     ///
     /// # Errors
     /// [`ProposeError`] says whether the commands may still be, or become, committed.
+    #[boxed]
     pub async fn propose(
         &self,
         commands: Vec<Command>,
@@ -79,6 +81,7 @@ impl QuorumHandle {
     ///
     /// # Errors
     /// [`ProposeError`] says whether the commands may still be, or become, committed.
+    #[boxed]
     pub async fn propose_in_term(
         &self,
         term: Term,
@@ -99,6 +102,7 @@ impl QuorumHandle {
     }
 
     /// Waits until the image holds the entry at `index`.
+    #[boxed]
     pub async fn wait_applied(&self, index: RaftIndex) {
         let mut images = self.images();
         if images
@@ -216,6 +220,7 @@ impl QuorumHandle {
     ///
     /// # Errors
     /// [`ReadIndexError`] if no leader confirmed it within 5 s.
+    #[boxed]
     pub async fn read_index(&self) -> Result<RaftIndex, ReadIndexError> {
         self.read_index_within(READ_INDEX_TIMEOUT).await
     }
@@ -224,11 +229,13 @@ impl QuorumHandle {
     ///
     /// # Errors
     /// [`ReadIndexError`] if no leader confirmed it within `limit`.
+    #[boxed]
     pub async fn read_index_within(&self, limit: Duration) -> Result<RaftIndex, ReadIndexError> {
         self.core.read_index(limit).await
     }
 
     /// If a quorum confirms within `limit` that this node leads, the index up to which the log was committed before.
+    #[boxed]
     pub async fn confirm_leadership(&self, limit: Duration) -> Option<RaftIndex> {
         let confirmed = tokio::time::timeout(limit, self.core.confirm()).await;
         confirmed.ok()?.ok()
@@ -236,6 +243,7 @@ impl QuorumHandle {
 
     /// If this node leads, hands the leadership over, asking the voter with the longest log first.
     /// Returns when another node leads, or when no voter took over.
+    #[boxed]
     pub async fn transfer_leadership(&self) {
         let me = self.core.me();
         let metrics = self.core.metrics();

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::{Config, SnapshotPolicy};
+use quorate_macros::boxed;
 use quorate_types::ClusterId;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -164,6 +165,7 @@ impl Quorum {
     ///
     /// # Errors
     /// [`QuorumError`] if this node must not or cannot take part.
+    #[boxed]
     pub async fn start(
         config: QuorumConfig,
         cancel: CancellationToken,
@@ -228,6 +230,7 @@ impl Quorum {
 
     /// Stops taking part and closes the log. It does not hand the leadership over: call
     /// [`QuorumHandle::transfer_leadership`] first.
+    #[boxed]
     pub async fn shutdown(self) {
         let core = self.handle.core.clone();
         core.cancel.cancel();

@@ -6,6 +6,7 @@ use std::time::Duration;
 use quorate_controller::LastPlan;
 use quorate_gateway::Gateway;
 use quorate_insight::Insight;
+use quorate_macros::boxed;
 use quorate_types::NodeId;
 use tokio::sync::Semaphore;
 
@@ -121,6 +122,7 @@ impl Edge {
 
     /// Ends the `Subscribe` calls, and returns when their members have left their groups. Otherwise
     /// nobody would read their partitions until the sessions time out.
+    #[boxed]
     pub async fn end_subscriptions(&self) {
         self.state.subscriptions.end().await;
     }

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
 use quorate_client::{Client, ClientError, ConsumerOptions, TopicPartitionOffset};
+use quorate_macros::boxed;
 use quorate_proto::v1::list_offsets_request::{Earliest, Latest, Position};
 use quorate_types::{Offset, PartitionId};
 use tokio::task::JoinSet;
@@ -55,6 +56,7 @@ struct ReadTotals {
 /// # Errors
 /// [`LoadFailed`] if the load could not start or a task panicked. Partitions that cannot be read
 /// are counted.
+#[boxed]
 pub async fn consume(
     clients: &[Client],
     options: &ConsumeOptions,

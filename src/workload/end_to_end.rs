@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quorate_client::{Client, Consumer, ConsumerOptions, TopicPartitionOffset};
+use quorate_macros::boxed;
 use quorate_proto::v1::list_offsets_request::{Latest, Position};
 use quorate_types::{Offset, PartitionId};
 use tokio::sync::Notify;
@@ -40,6 +41,7 @@ struct ConsumedRecords {
 /// # Errors
 /// [`LoadFailed`] if the load could not start or a task panicked. Records that fail or never arrive
 /// are counted.
+#[boxed]
 pub async fn end_to_end(
     producers: &[Client],
     consumers: &[Client],

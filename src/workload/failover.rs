@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_client::Client;
+use quorate_macros::boxed;
 use quorate_types::NodeId;
 use tokio::time::{Instant, interval, sleep};
 
@@ -113,6 +114,7 @@ pub async fn failover(
 ///
 /// # Errors
 /// [`LoadFailed`] if the load could not start, or the log could not be checked.
+#[boxed]
 pub async fn watch_failovers(
     client: &Client,
     options: &FailoverOptions,

@@ -14,6 +14,7 @@ use quorate_client::{
     Acked, Client, ClientError, ConsumerOptions, Delivery, Producer, ProducerOptions,
     ProducerRecord, TopicPartitionOffset,
 };
+use quorate_macros::boxed;
 use quorate_proto::v1::list_offsets_request::{Latest, Position};
 use quorate_types::{ErrorCode, NodeId, Offset, PartitionId};
 use serde::{Deserialize, Serialize};
@@ -242,6 +243,7 @@ impl WriteProbe {
     ///
     /// # Errors
     /// [`ClientError`] if the topic cannot be created, or its leaders do not answer.
+    #[boxed]
     pub async fn start(client: &Client, topic: &str) -> Result<Self, ClientError> {
         let created = client
             .create_topic(topic, NEW_PARTITIONS, 0, BTreeMap::new())

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_client::{Client, ProducerOptions};
+use quorate_macros::boxed;
 use tokio::task::JoinHandle;
 use tokio::time::sleep_until;
 
@@ -38,6 +39,7 @@ pub struct ProduceOptions {
 ///
 /// # Errors
 /// [`LoadFailed`] if the load could not start or a task panicked. Records that fail are counted.
+#[boxed]
 pub async fn produce(
     clients: &[Client],
     options: &ProduceOptions,

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate_client::{Client, ClientError, ConsumerOptions, TopicPartitionOffset};
+use quorate_macros::boxed;
 use quorate_proto::v1::list_offsets_request::{Latest, Position};
 use quorate_types::{Offset, PartitionId};
 
@@ -32,6 +33,7 @@ pub enum ReadFailed {
 ///
 /// # Errors
 /// [`ReadFailed`]; the records read so far are dropped.
+#[boxed]
 pub async fn read_all(client: &Client, topic: &str) -> Result<Vec<StoredRecord>, ReadFailed> {
     read_from(client, topic, &BTreeMap::new()).await
 }
@@ -41,6 +43,7 @@ pub async fn read_all(client: &Client, topic: &str) -> Result<Vec<StoredRecord>,
 ///
 /// # Errors
 /// [`ReadFailed`]; the records read so far are dropped.
+#[boxed]
 pub async fn read_from(
     client: &Client,
     topic: &str,

@@ -7,6 +7,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_client::{Client, ClientError, Consumer, ConsumerOptions};
+use quorate_macros::boxed;
 use quorate_proto::v1;
 use tokio::task::{JoinHandle, JoinSet};
 
@@ -141,6 +142,7 @@ async fn note_arrivals(mut consumer: Consumer, delays: Arc<Mutex<ReadDelays>>) {
 ///
 /// # Errors
 /// [`LoadFailed`] if the load could not start or a task panicked. Transactions that fail are counted.
+#[boxed]
 pub async fn transactions(
     client: &Client,
     reader: Option<&Client>,

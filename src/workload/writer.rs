@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use quorate_client::{
     Acked, Client, ClientError, Delivery, Producer, ProducerOptions, ProducerRecord,
 };
+use quorate_macros::boxed;
 use quorate_record::partition_for_key;
 use quorate_types::PartitionId;
 use tokio::sync::{mpsc, watch};
@@ -227,6 +228,7 @@ impl Writer {
     ///
     /// # Errors
     /// [`WriterFailed`] if the producer refused a record or a task panicked.
+    #[boxed]
     pub async fn finish(mut self) -> Result<History, WriterFailed> {
         self.stop_and_wait().await?;
         self.history.sort_by_key(|sent| sent.number);

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use quorate_log::Copied;
+use quorate_macros::boxed;
 use quorate_types::{Offset, TopicPartition};
 
 use super::Broker;
@@ -17,6 +18,7 @@ impl Broker {
     ///
     /// # Errors
     /// [`FetchError::NotLeader`] if this node has no such replica, or a disk error.
+    #[boxed]
     pub async fn copy_for_repair(
         &self,
         partition: TopicPartition,

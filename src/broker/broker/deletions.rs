@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_log::LogStart;
+use quorate_macros::boxed;
 use quorate_types::{Offset, TopicPartition};
 use tokio::time::timeout;
 
@@ -41,6 +42,7 @@ impl Broker {
     /// # Errors
     /// [`FetchError::OutOfRange`] for an offset above the high watermark, [`FetchError::NotDeletedYet`] if the replicas do
     /// not answer within `patience`, and those of a lookup.
+    #[boxed]
     pub async fn delete_records(
         &self,
         partition: TopicPartition,

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use quorate_log::{LogSlice, ReadError};
+use quorate_macros::boxed;
 use quorate_record::{AbortedTransaction, BatchHeader};
 use quorate_replication::{ReadView, Readable};
 use quorate_types::{Isolation, LeaderEpoch, NoFaults, Offset, TopicPartition};
@@ -84,6 +85,7 @@ impl Broker {
     ///
     /// # Errors
     /// [`FetchError`]. The wait for new records ends after `max_wait`.
+    #[boxed]
     pub async fn fetch(
         &self,
         partition: TopicPartition,
@@ -191,6 +193,7 @@ impl FetchSet {
     /// Reads from all partitions of the set, and waits for records as the limits say. An error of a
     /// partition is returned at once. The answer has at least one batch if there is any, however small the
     /// limits are.
+    #[boxed]
     pub async fn read(&mut self, limits: FetchLimits) -> FetchedSet {
         let deadline = Instant::now() + limits.max_wait;
         let mut answer = Answer {

@@ -3,6 +3,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use quorate_macros::boxed;
 use quorate_net::aligned_interval;
 use quorate_replication::ProduceError;
 use quorate_types::BrokerEpoch;
@@ -81,6 +82,7 @@ impl Broker {
 
     /// Waits until the image has new leaders for the partitions of a broker that has just gone, for 500 ms at most.
     /// Clients ask for the leaders at that moment, and some wait for a second before they ask again.
+    #[boxed]
     pub async fn wait_for_new_leaders(&self) {
         let inner = &self.inner;
         inner.lost_leaders.wait_for_decision(&inner.quorum).await;
@@ -92,6 +94,7 @@ impl Broker {
     }
 
     /// Returns when this process is registered as a broker.
+    #[boxed]
     pub async fn registered(&self) {
         let mut epoch = self.inner.epoch.clone();
         if epoch.wait_for(Option::is_some).await.is_err() {
@@ -102,6 +105,7 @@ impl Broker {
 
     /// Whether this process is registered as a broker. If the quorum has a leader, a registration may be
     /// in flight, and this waits up to `patience` for it.
+    #[boxed]
     pub async fn wait_registered(&self, patience: Duration) -> bool {
         let mut epoch = self.inner.epoch.clone();
         if self.inner.quorum.leadership().borrow().leader.is_some() {
@@ -154,6 +158,7 @@ impl Broker {
     /// Asks the controller to move all leaderships away, and waits until it has. Returns at once if the
     /// broker never registered: it leads nothing. Gives up early if no controller has answered for a
     /// session.
+    #[boxed]
     pub async fn controlled_shutdown(&self, within: Duration) -> ShutdownOutcome {
         let inner = &self.inner;
         if !self.is_registered() {
@@ -180,6 +185,7 @@ impl Broker {
     ///
     /// # Errors
     /// The reason why some logs were still open after `patience`, and 5 s more if the disk is only slow.
+    #[boxed]
     pub async fn stop(&self, patience: Duration) -> Result<Option<BrokerEpoch>, String> {
         let inner = &self.inner;
         let (stopped, stop) = oneshot::channel();
@@ -223,6 +229,7 @@ impl Broker {
 
     /// Returns the reason when a part of the broker fails: the recovery of the logs, the thread that owns
     /// them, or a task.
+    #[boxed]
     pub async fn wait_for_failure(&self) -> String {
         let mut check = aligned_interval(CHECK_INTERVAL);
         loop {

@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 
+use quorate_macros::boxed;
 use quorate_metadata::{TransactionChange, TransactionResult};
 use quorate_record::ProducerState;
 use quorate_types::TopicPartition;
@@ -18,6 +19,7 @@ const MAX_LISTED: usize = 10_000;
 impl Broker {
     /// Proposes a change of a transaction. When it has a result, this node's image shows it. `None` if the quorum has not
     /// decided in 10 s; it may still do so.
+    #[boxed]
     pub async fn change_transaction(&self, change: TransactionChange) -> Option<TransactionResult> {
         self.inner.transaction_changes.propose(change).await
     }
@@ -38,6 +40,7 @@ impl Broker {
 
     /// The open transactions of the partitions that this node leads: the oldest 10,000, the oldest first. `None` if the
     /// broker is blocked or has stopped.
+    #[boxed]
     pub async fn open_transactions(&self) -> Option<Vec<PartitionTransaction>> {
         let mut all = self.inspect(Inspection::OpenTransactions).await?;
         all.sort_by_key(|open| Reverse(open.age));
@@ -49,6 +52,7 @@ impl Broker {
     ///
     /// # Errors
     /// [`FetchError::NotLeader`].
+    #[boxed]
     pub async fn producers(
         &self,
         partition: TopicPartition,

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quorate_macros::boxed;
 use quorate_net::MESSAGE_BYTES;
 use quorate_proto::v1;
 use quorate_proto::v1::groups_client::GroupsClient;
@@ -27,6 +28,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError::Unreachable`] or [`ClientError::Connection`] if no node answers.
+    #[boxed]
     pub async fn list_groups(&self) -> Result<Vec<v1::GroupSummary>, ClientError> {
         let mut groups: Vec<v1::GroupSummary> = Vec::new();
         loop {
@@ -57,6 +59,7 @@ impl Client {
     /// # Errors
     /// [`ClientError::Refused`] if there is no such group, [`ClientError::Unreachable`] if no node
     /// can be reached.
+    #[boxed]
     pub async fn describe_group(
         &self,
         group: &str,
@@ -92,6 +95,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError::Refused`] with the reason.
+    #[boxed]
     pub async fn delete_group(&self, group: &str) -> Result<(), ClientError> {
         let (coordinator, mut budget) = self.coordinator();
         let request = v1::DeleteGroupRequest {
@@ -121,6 +125,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError::Refused`] with the reason.
+    #[boxed]
     pub async fn committed_offsets(
         &self,
         group: &str,
@@ -137,6 +142,7 @@ impl Client {
     /// # Errors
     /// [`ClientError::Refused`] with the reason. If only some partitions were refused, the others
     /// are changed.
+    #[boxed]
     pub async fn alter_offsets(
         &self,
         group: &str,

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_group::PartitionState;
+use quorate_macros::boxed;
 use quorate_types::Offset;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
@@ -141,6 +142,7 @@ impl GroupConsumer {
     /// # Errors
     /// [`ClientError`] of one partition, which stops until a [`Self::seek`]; or of the membership,
     /// if the coordinator refuses the member for good. Every later call returns that one again.
+    #[boxed]
     pub async fn poll(&mut self) -> Result<GroupEvent, ClientError> {
         let _polling = self.membership.begin_poll();
         loop {
@@ -182,6 +184,7 @@ impl GroupConsumer {
     /// [`ClientError::Refused`] with the first refusal, or with `UNKNOWN_MEMBER_ID` if the session
     /// ended; [`ClientError::TimedOut`] if the outcome is unknown after
     /// [`GroupOptions::commit_timeout`].
+    #[boxed]
     pub async fn commit(&mut self) -> Result<(), ClientError> {
         // This commit includes the one under way.
         self.auto_commit_task = None;
@@ -207,6 +210,7 @@ impl GroupConsumer {
     ///
     /// # Errors
     /// As [`Self::commit`]. If some offsets were refused, the others are committed.
+    #[boxed]
     pub async fn commit_offsets(&mut self, offsets: &[OffsetToCommit]) -> Result<(), ClientError> {
         let find = |offset: &OffsetToCommit| {
             let name = TopicPartition::new(offset.topic.clone(), offset.partition);
@@ -297,6 +301,7 @@ impl GroupConsumer {
     ///
     /// # Errors
     /// The first error. The member has left all the same, or is removed when its session ends.
+    #[boxed]
     pub async fn close(mut self) -> Result<(), ClientError> {
         // The new owners of lost partitions may have committed more since.
         self.membership.expire();

@@ -1,9 +1,11 @@
-//! Listeners and the servers behind them.
+//! The two gRPC servers of a node: one on the port for clients, and one on the port for other nodes.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
 use axum::Router;
 use quorate_config::{INTERNAL_CONNECTIONS, NodeSettings, OTHER_REQUEST_BYTES};
+use quorate_macros::boxed;
 use quorate_net::{
     Accepted, ConnectionLimits, Handshakes, MESSAGE_BYTES, accept, serve_http2, tune_server,
 };
@@ -18,40 +20,33 @@ use quorate_proto::v1::replicas_server::ReplicasServer;
 use quorate_proto::v1::security_server::SecurityServer;
 use quorate_proto::v1::transactions_server::TransactionsServer;
 use quorate_quorum::{QuorumHandle, RaftService};
-use quorate_rpc::{
-    AdmissionLimits, ControllerService, Edge, ReplicationService, with_access_control,
-    with_admission_control, with_cluster_check,
-};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tonic::server::NamedService;
 use tonic::service::Routes;
 use tonic::transport::Server;
+use tonic_health::ServingStatus;
 use tonic_health::pb::health_server::{Health, HealthServer};
+use tonic_health::server::{HealthReporter, health_reporter};
 
-use crate::error::NodeError;
+use crate::access::with_access_control;
+use crate::admission::{AdmissionLimits, with_admission_control};
+use crate::cluster_check::with_cluster_check;
+use crate::control::ControllerService;
+use crate::edge::Edge;
+use crate::replication::ReplicationService;
 
 /// A connection is closed after this long without a byte from the client. HTTP/2 clients answer pings, so a
 /// live one sends something every few seconds.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a new connection may take to send its first byte.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Opens a listener.
-pub(crate) async fn listen(setting: &'static str, address: &str) -> Result<TcpListener, NodeError> {
-    TcpListener::bind(address)
-        .await
-        .map_err(|source| NodeError::Listen {
-            setting,
-            address: address.to_owned(),
-            source,
-        })
-}
+/// How often the status in `grpc.health.v1` is updated.
+const HEALTH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The limits of a port, and its name in metrics and logs.
-#[derive(Clone, Copy)]
-pub(crate) struct Port {
+struct Port {
     name: &'static str,
     connections: ConnectionLimits,
     admission: AdmissionLimits,
@@ -59,7 +54,7 @@ pub(crate) struct Port {
 }
 
 impl Port {
-    pub(crate) fn new(name: &'static str, settings: &NodeSettings) -> Self {
+    fn new(name: &'static str, settings: &NodeSettings) -> Self {
         Self {
             name,
             connections: ConnectionLimits {
@@ -77,12 +72,10 @@ impl Port {
             streams_per_connection: settings.max_streams_per_connection,
         }
     }
-}
 
-impl Port {
     /// The port for nodes. A node forwards the requests of many clients over one connection, so a connection
     /// may have as many streams as the node takes requests.
-    pub(crate) fn internal(settings: &NodeSettings) -> Self {
+    fn internal(settings: &NodeSettings) -> Self {
         let port = Self::new("internal", settings);
         let streams = u32::try_from(settings.max_requests).unwrap_or(u32::MAX);
         Self {
@@ -139,50 +132,105 @@ fn with_health<H: Health>(router: Router, health: HealthServer<H>) -> Router {
     router.route_service(&path, health)
 }
 
-/// Serves clients until `cancel`. Connections of Kafka clients go to `kafka`.
-pub(crate) async fn serve_clients<H: Health>(
+/// Keeps `grpc.health.v1` up to date with the node's readiness: for the node as a whole, and for the
+/// services that need a ready node.
+async fn update_health(reporter: HealthReporter, is_ready: impl Fn() -> bool) -> Infallible {
+    let mut reported = None;
+    let mut tick = quorate_net::aligned_interval(HEALTH_INTERVAL);
+    loop {
+        tick.tick().await;
+        let status = if is_ready() {
+            ServingStatus::Serving
+        } else {
+            ServingStatus::NotServing
+        };
+        if reported == Some(status) {
+            continue;
+        }
+        reported = Some(status);
+        for service in [
+            "",
+            ProducerServer::<Edge>::NAME,
+            ConsumerServer::<Edge>::NAME,
+            GroupsServer::<Edge>::NAME,
+        ] {
+            reporter.set_service_status(service, status).await;
+        }
+    }
+}
+
+/// The services on the port for clients.
+pub struct ClientServices {
+    /// The gRPC services.
+    pub edge: Edge,
+    /// The console and the other HTTP endpoints.
+    pub console: Router,
+    /// Receives the connections on which a client speaks Kafka's protocol.
+    pub kafka: mpsc::Sender<Accepted>,
+    /// Whether the node is ready, for the gRPC health service.
+    pub is_ready: Box<dyn Fn() -> bool + Send>,
+}
+
+/// Serves clients until `cancel`, and then until their open calls have ended.
+///
+/// # Errors
+/// If the server fails.
+#[boxed]
+pub async fn serve_clients(
     listener: TcpListener,
-    kafka: mpsc::Sender<Accepted>,
-    port: Port,
-    edge: Edge,
-    health: HealthServer<H>,
-    console: Router,
+    settings: NodeSettings,
+    services: ClientServices,
     cancel: CancellationToken,
 ) -> Result<(), tonic::transport::Error> {
-    let router = with_health(client_services(&edge, &port), health).merge(console);
-    let server = tune_server(Server::builder()).accept_http1(true);
-    let handshakes = Handshakes::with_clients(edge.gateway().config().tls.clone());
+    let port = Port::new("clients", &settings);
+    let (reporter, health) = health_reporter();
+    let router =
+        with_health(client_services(&services.edge, &port), health).merge(services.console);
+
+    let handshakes = Handshakes::with_clients(services.edge.gateway().config().tls.clone());
     let incoming = accept(
         listener,
         port.name,
         port.connections,
         handshakes,
-        Some(kafka),
+        Some(services.kafka),
     );
-    server
+    let server = tune_server(Server::builder())
+        .accept_http1(true)
         .max_concurrent_streams(port.streams_per_connection)
         .add_routes(Routes::from(router))
-        .serve_with_incoming_shutdown(incoming, cancel.cancelled())
-        .await
+        .serve_with_incoming_shutdown(incoming, cancel.cancelled());
+
+    tokio::select! {
+        result = server => result,
+        never = update_health(reporter, services.is_ready) => match never {},
+    }
 }
 
 /// The services that nodes offer to each other.
-pub(crate) struct NodeServices {
-    pub(crate) quorum: QuorumHandle,
-    pub(crate) raft: RaftService,
-    pub(crate) controller: ControllerService,
-    pub(crate) replication: ReplicationService,
-    pub(crate) edge: Edge,
+pub struct NodeServices {
+    /// Supplies the cluster id, which every caller must share.
+    pub quorum: QuorumHandle,
+    /// Raft's messages.
+    pub raft: RaftService,
+    /// Sessions with the active controller.
+    pub controller: ControllerService,
+    /// Streams between leaders and followers.
+    pub replication: ReplicationService,
+    /// Client requests that another node has forwarded.
+    pub edge: Edge,
 }
 
 /// Serves nodes until `cancel`. The limits apply to forwarded requests only. Raft, sessions and replication
 /// keep the cluster together and must work under any load.
-pub(crate) async fn serve_nodes(
+#[boxed]
+pub async fn serve_nodes(
     listener: TcpListener,
-    port: Port,
+    settings: NodeSettings,
     services: NodeServices,
     cancel: CancellationToken,
 ) {
+    let port = Port::internal(&settings);
     let forwarded = client_services(&services.edge, &port);
     let runtime_choice = services.replication.runtime_choice();
     let own = Routes::new(services.raft.into_server())

@@ -1,0 +1,145 @@
+//! The [`macro@boxed`] attribute, which keeps the code of an async function in the crate that defines it.
+
+use proc_macro2::{Span, TokenStream};
+use quote::{ToTokens, format_ident, quote};
+use syn::visit_mut::{self, VisitMut};
+use syn::{Error, FnArg, ItemFn, Lifetime, ReturnType, Signature, parse_macro_input, parse_quote};
+
+/// Turns an `async fn` into a function that returns a boxed `Send` future.
+///
+/// The body of an ordinary `async fn` is compiled again by every crate that awaits it. Behind a box it is compiled
+/// once, with the optimization level of its own crate. Each call costs one allocation, so do not use this attribute
+/// on functions that run for every record or partition.
+///
+/// As in any `async fn`, nothing runs before the first poll, and the future owns all arguments until it completes
+/// or is dropped. A function with type parameters is rejected, because its callers compile it in any case.
+///
+/// ```
+/// use std::sync::Arc;
+///
+/// #[quorate_macros::boxed]
+/// async fn length(text: &str, _guard: Arc<()>) -> usize {
+///     text.len()
+/// }
+///
+/// let guard = Arc::new(());
+/// let future = length("hello", guard.clone());
+/// assert_eq!(Arc::strong_count(&guard), 2);
+/// drop(future);
+/// assert_eq!(Arc::strong_count(&guard), 1);
+/// ```
+#[proc_macro_attribute]
+pub fn boxed(_: proc_macro::TokenStream, item: proc_macro::TokenStream) -> proc_macro::TokenStream {
+    let function = parse_macro_input!(item as ItemFn);
+    expand(function)
+        .unwrap_or_else(Error::into_compile_error)
+        .into()
+}
+
+fn expand(mut function: ItemFn) -> syn::Result<TokenStream> {
+    let signature = &mut function.sig;
+    if signature.asyncness.take().is_none() || signature.generics.type_params().next().is_some() {
+        let message = "#[boxed] needs an async function without type parameters";
+        return Err(Error::new_spanned(&signature.ident, message));
+    }
+
+    bound_lifetimes(signature);
+    let bindings = rebind_arguments(signature);
+    let output = match &signature.output {
+        ReturnType::Default => quote!(()),
+        ReturnType::Type(_, output) => output.to_token_stream(),
+    };
+    signature.output = parse_quote! {
+        -> ::std::pin::Pin<Box<dyn ::std::future::Future<Output = #output> + Send + 'future>>
+    };
+
+    let body = &function.block;
+    function.block = parse_quote!({
+        Box::pin(async move {
+            // The first `return` fixes the block's type, which `?` and coercions in the body depend on.
+            if let Some(output) = None::<#output> {
+                return output;
+            }
+            #(#bindings)*
+            #body
+        })
+    });
+    Ok(function.into_token_stream())
+}
+
+/// Declares the lifetime `'future`, and requires `Self` and everything that the arguments borrow to outlive it.
+fn bound_lifetimes(signature: &mut Signature) {
+    let mut elided = ElidedLifetimes::default();
+    for argument in &mut signature.inputs {
+        elided.visit_fn_arg_mut(argument);
+    }
+
+    let has_receiver = signature.receiver().is_some();
+    let generics = &mut signature.generics;
+    for lifetime in elided.names {
+        generics.params.push(parse_quote!(#lifetime));
+    }
+    for parameter in generics.lifetimes_mut() {
+        parameter.bounds.push(parse_quote!('future));
+    }
+    generics.params.push(parse_quote!('future));
+    if has_receiver {
+        let predicates = &mut generics.make_where_clause().predicates;
+        predicates.push(parse_quote!(Self: 'future));
+    }
+}
+
+/// Returns the statements that move each argument into the future as a whole. An async block by itself captures only
+/// the variables and fields that it uses, and the rest would be dropped before the first poll.
+fn rebind_arguments(signature: &mut Signature) -> Vec<TokenStream> {
+    let arguments = signature.inputs.iter_mut().enumerate();
+    arguments
+        .map(|(position, argument)| match argument {
+            FnArg::Receiver(receiver) => {
+                let name = receiver.self_token;
+                quote!(let _ = &#name;)
+            }
+            FnArg::Typed(argument) => {
+                let name = match &*argument.pat {
+                    syn::Pat::Ident(pattern) => pattern.ident.clone(),
+                    _ => format_ident!("argument_{position}"),
+                };
+                let pattern = std::mem::replace(&mut *argument.pat, parse_quote!(#name));
+                quote!(let _ = &#name; let #pattern = #name;)
+            }
+        })
+        .collect()
+}
+
+/// Gives a name to each elided lifetime that it visits.
+#[derive(Default)]
+struct ElidedLifetimes {
+    names: Vec<Lifetime>,
+}
+
+impl ElidedLifetimes {
+    fn next_name(&mut self) -> Lifetime {
+        let name = Lifetime::new(&format!("'borrow{}", self.names.len()), Span::call_site());
+        self.names.push(name.clone());
+        name
+    }
+}
+
+impl VisitMut for ElidedLifetimes {
+    fn visit_receiver_mut(&mut self, receiver: &mut syn::Receiver) {
+        if let Some((_, lifetime @ None)) = &mut receiver.reference {
+            *lifetime = Some(self.next_name());
+        }
+    }
+
+    fn visit_type_reference_mut(&mut self, reference: &mut syn::TypeReference) {
+        reference.lifetime.get_or_insert_with(|| self.next_name());
+        visit_mut::visit_type_reference_mut(self, reference);
+    }
+
+    fn visit_lifetime_mut(&mut self, lifetime: &mut Lifetime) {
+        if lifetime.ident == "_" {
+            *lifetime = self.next_name();
+        }
+    }
+}
