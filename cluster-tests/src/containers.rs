@@ -2,17 +2,15 @@
 //! their volumes are removed with the test, even if it fails. `QUORATE_IMAGE` names the image and
 //! `CLUSTER_TEST_PROJECT` the project; `.ci/containers` sets up both and runs the tests.
 
-use std::fs::File;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 
-use nix::fcntl::Flock;
 use quorate_client::{Client, ClientOptions, Credentials};
 use quorate_types::{Endpoint, NodeId};
 use tokio::process::{Child, Command};
 
-use crate::harness::wait_for_machine;
+use crate::machine::MachineLock;
 use crate::view::{View, eventually};
 
 const NODES: u32 = 3;
@@ -70,7 +68,7 @@ pub struct Containers {
     ids: Vec<String>,
     network: String,
     project: Project,
-    _machine_lock: Flock<File>,
+    _machine_lock: MachineLock,
 }
 
 /// Runs a command, which must succeed; returns its output.
@@ -108,7 +106,7 @@ impl Containers {
     async fn start_with(secure: Option<&Path>) -> Self {
         let image = std::env::var("QUORATE_IMAGE")
             .expect("QUORATE_IMAGE names the image: run the test with `.ci/containers`");
-        let machine_lock = wait_for_machine().await;
+        let machine_lock = MachineLock::shared();
         // Kept open until all ports are known, so that they differ.
         let free: Vec<TcpListener> = (0..2 * NODES)
             .map(|_| TcpListener::bind((HOST, 0)).expect("loopback has free ports"))

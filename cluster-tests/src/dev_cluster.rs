@@ -1,21 +1,19 @@
 //! A running `quorate dev`, as a user starts it.
 
-use std::fs::{self, File};
-use std::net::TcpListener;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use nix::fcntl::Flock;
-use quorate::NodePlan;
 use quorate_client::{Client, ClientOptions, Credentials};
+use quorate_net::free_ports;
 use quorate_types::Endpoint;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-use crate::harness::wait_for_machine;
+use crate::machine::MachineLock;
 
 /// The longest time for a start.
 const START: Duration = Duration::from_secs(60);
@@ -26,20 +24,7 @@ pub struct DevCluster {
     pub addresses: Vec<Endpoint>,
     _process: Child,
     directory: TempDir,
-    _machine_lock: Flock<File>,
-}
-
-/// A port from which each of `nodes` has three free ones, ten apart.
-fn base_port(nodes: u16) -> u16 {
-    let is_free = |port| TcpListener::bind(("127.0.0.1", port)).is_ok();
-    loop {
-        let plan = NodePlan::on_free_ports(1).expect("the kernel has free ports");
-        let base = plan[0].client.port;
-        let ports = |node: u16| base + 10 * node..base + 10 * node + 3;
-        if base < 65_000 && (0..nodes).flat_map(ports).all(is_free) {
-            return base;
-        }
-    }
+    _machine_lock: MachineLock,
 }
 
 impl DevCluster {
@@ -57,9 +42,11 @@ impl DevCluster {
     }
 
     async fn start_with(binary: &str, nodes: u16, flags: &[&str]) -> Self {
-        let lock = wait_for_machine().await;
+        let lock = MachineLock::shared();
         let directory = TempDir::new().expect("there is a temporary directory");
-        let port = base_port(nodes).to_string();
+        let port = free_ports("127.0.0.1", 10 * nodes)
+            .expect("loopback has free ports")
+            .to_string();
         let mut process = Command::new(binary)
             .args(["dev", "--nodes", &nodes.to_string(), "--base-port", &port])
             .args(flags)

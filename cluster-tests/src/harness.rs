@@ -1,12 +1,10 @@
 //! A cluster of real processes for a test. The processes end with the test, even if it fails.
 
-use std::fs::{File, OpenOptions};
 use std::io;
 use std::ops::Deref;
 use std::path::Path;
 use std::time::Duration;
 
-use nix::fcntl::{Flock, FlockArg};
 use quorate::{LocalCluster, LocalClusterOptions, NodePlan, NodeState};
 use quorate_client::{Client, ClientError, ClientOptions};
 use quorate_config::{Key, Layers, NodeSettings};
@@ -21,6 +19,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::interval;
 
+use crate::machine::MachineLock;
 use crate::network::Network;
 use crate::view::{View, eventually, out_of_sync};
 
@@ -30,7 +29,7 @@ pub struct Cluster {
     pub processes: LocalCluster,
     view: View,
     _directory: TempDir,
-    _machine_lock: Flock<File>,
+    _machine_lock: MachineLock,
 }
 
 /// Default flags: frequent snapshots of the metadata.
@@ -61,27 +60,6 @@ impl Drop for Cluster {
             eprintln!("node {node} logged at the end:\n{}", last.join("\n"));
         }
     }
-}
-
-/// Waits until no other test on this machine runs a cluster: two would disturb each other's timing.
-pub fn lock_machine() -> Flock<File> {
-    let path = std::env::temp_dir().join("quorate-cluster-tests.lock");
-    let file = OpenOptions::new()
-        .create(true)
-        .truncate(false)
-        .write(true)
-        .open(path)
-        .expect("the temporary directory can be written");
-    Flock::lock(file, FlockArg::LockExclusive)
-        .map_err(|(_, error)| error)
-        .expect("a file lock can be had")
-}
-
-/// Locks the machine without blocking the runtime.
-pub(crate) async fn wait_for_machine() -> Flock<File> {
-    tokio::task::spawn_blocking(lock_machine)
-        .await
-        .expect("waiting for a lock does not panic")
 }
 
 impl Cluster {
@@ -126,7 +104,7 @@ impl Cluster {
         planned: Option<Vec<NodePlan>>,
         prepare: impl FnOnce(&Path),
     ) -> Self {
-        let machine_lock = wait_for_machine().await;
+        let machine_lock = MachineLock::shared();
         let directory = TempDir::new().expect("a temporary directory can be made");
         prepare(directory.path());
         let nodes = planned

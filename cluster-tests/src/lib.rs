@@ -6,6 +6,7 @@ pub mod fuzzed;
 mod gaps;
 mod harness;
 pub mod hostile;
+mod machine;
 mod member;
 mod namespaces;
 mod network;
@@ -19,9 +20,9 @@ pub use containers::Containers;
 pub use dev_cluster::DevCluster;
 pub use gaps::{GapStats, SurvivorLogs};
 pub use harness::{
-    Cluster, describe_raw, lock_machine, memory_bound, metric, produce_raw, raw_key, ready,
-    resident,
+    Cluster, describe_raw, memory_bound, metric, produce_raw, raw_key, ready, resident,
 };
+pub use machine::MachineLock;
 pub use member::{MemberAction, MemberProcess, MemberReport, monotonic};
 pub use namespaces::Namespaces;
 pub use network::Network;

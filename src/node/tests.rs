@@ -36,8 +36,8 @@ pub(crate) struct Running {
 
 /// A free port, and the listener that keeps it reserved.
 pub(crate) fn reserve_port(host: &str) -> (std::net::TcpListener, Endpoint) {
-    let listener = std::net::TcpListener::bind((host, 0)).unwrap();
-    let port = listener.local_addr().unwrap().port();
+    let port = quorate_net::free_ports(host, 1).unwrap();
+    let listener = std::net::TcpListener::bind((host, port)).unwrap();
     let endpoint = Endpoint {
         host: host.to_owned(),
         port,

@@ -81,9 +81,7 @@ impl NodePlan {
         self.kafka.as_ref().filter(|at| is_in_use(at))
     }
 
-    /// Plans nodes 1 to `count` on free ports, each on a loopback address of its own if the machine has
-    /// one. There nothing else takes the port of a node that is down: outgoing connections use ports of
-    /// 127.0.0.1, so that none can take it or even connect to itself.
+    /// Plans nodes 1 to `count` on free ports, each on a loopback address of its own if the machine has one.
     ///
     /// # Errors
     /// If there is no free port.
@@ -96,24 +94,18 @@ impl NodePlan {
                 } else {
                     "127.0.0.1".to_owned()
                 };
-                // The listeners stay open until all ports are known, so that the ports differ.
-                let client = TcpListener::bind((host.as_str(), 0))?;
-                let internal = TcpListener::bind((host.as_str(), 0))?;
-                let kafka = TcpListener::bind((host.as_str(), 0))?;
-                let endpoint = |listener: &TcpListener| {
-                    Ok::<_, io::Error>(Endpoint {
-                        host: host.clone(),
-                        port: listener.local_addr()?.port(),
-                    })
+                let first = quorate_net::free_ports(&host, 3)?;
+                let endpoint = |port| Endpoint {
+                    host: host.clone(),
+                    port,
                 };
-                let (client_at, internal_at) = (endpoint(&client)?, endpoint(&internal)?);
                 Ok(Self {
-                    kafka: Some(endpoint(&kafka)?),
+                    kafka: Some(endpoint(first + 2)),
                     node: NodeId::new(number),
-                    advertised: client_at.clone(),
-                    client: client_at,
-                    internal_advertised: internal_at.clone(),
-                    internal: internal_at,
+                    advertised: endpoint(first),
+                    client: endpoint(first),
+                    internal_advertised: endpoint(first + 1),
+                    internal: endpoint(first + 1),
                 })
             })
             .collect()

@@ -12,8 +12,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-use cluster_tests::lock_machine;
+use cluster_tests::MachineLock;
 use nix::fcntl::{FcntlArg, fcntl};
+use quorate_net::free_ports;
 use tempfile::TempDir;
 
 use crate::BINARY;
@@ -28,9 +29,9 @@ struct Node {
 }
 
 impl Node {
-    /// `address` is a loopback address that no other test uses, so that its ports stay free.
+    /// `address` is a loopback address.
     fn new(data: &Path, address: &str) -> Self {
-        let listener = || TcpListener::bind((address, 0)).unwrap();
+        let listener = || TcpListener::bind((address, free_ports(address, 1).unwrap())).unwrap();
         let (client, internal) = (listener(), listener());
         let at = |listener: &TcpListener| listener.local_addr().unwrap().to_string();
         let flags = BTreeMap::from([
@@ -153,7 +154,7 @@ fn tree(root: &Path) -> BTreeMap<PathBuf, Option<Vec<u8>>> {
 
 #[test]
 fn settings_that_are_missing_unknown_wrong_or_contradict_each_other_are_named() {
-    let _machine = lock_machine();
+    let _machine = MachineLock::shared();
     let root = TempDir::new().unwrap();
     let data = root.path().join("data");
     let node = Node::new(&data, "127.0.0.5");
@@ -254,7 +255,7 @@ fn settings_that_are_missing_unknown_wrong_or_contradict_each_other_are_named() 
 
 #[test]
 fn a_directory_or_port_that_cannot_be_used_is_named_and_left_as_it_is() {
-    let _machine = lock_machine();
+    let _machine = MachineLock::shared();
     let root = TempDir::new().unwrap();
     let data = root.path().join("data");
     let node = Node::new(&data, "127.0.0.6");
@@ -363,7 +364,7 @@ fn a_directory_or_port_that_cannot_be_used_is_named_and_left_as_it_is() {
 
 #[test]
 fn a_directory_of_another_cluster_is_refused() {
-    let _machine = lock_machine();
+    let _machine = MachineLock::shared();
     let root = TempDir::new().unwrap();
     let (one, two) = (root.path().join("one"), root.path().join("two"));
     let (first, second) = (Node::new(&one, "127.0.0.7"), Node::new(&two, "127.0.0.8"));
@@ -397,7 +398,7 @@ fn a_directory_of_another_cluster_is_refused() {
 
 #[test]
 fn a_node_without_a_cluster_stops_soon_in_every_stage_of_its_start() {
-    let _machine = lock_machine();
+    let _machine = MachineLock::shared();
     let root = TempDir::new().unwrap();
     let node = Node::new(&root.path().join("data"), "127.0.0.12");
     // Two controllers that never come.
@@ -430,7 +431,7 @@ fn a_node_without_a_cluster_stops_soon_in_every_stage_of_its_start() {
 
 #[test]
 fn exit_codes_are_the_same_where_stderr_takes_nothing() {
-    let _machine = lock_machine();
+    let _machine = MachineLock::shared();
     let root = TempDir::new().unwrap();
     let node = Node::new(&root.path().join("data"), "127.0.0.10");
     let _taken = TcpListener::bind(&node.flags["listen"]).unwrap();
@@ -457,7 +458,7 @@ fn exit_codes_are_the_same_where_stderr_takes_nothing() {
 
 #[test]
 fn a_node_works_and_stops_while_nobody_reads_its_log() {
-    let _machine = lock_machine();
+    let _machine = MachineLock::shared();
     /// The smallest capacity of a pipe.
     const PAGE: i32 = 4_096;
     let root = TempDir::new().unwrap();

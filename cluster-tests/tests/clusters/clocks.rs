@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cluster_tests::hostile::batch;
-use cluster_tests::{Cluster, acknowledged_after, eventually};
+use cluster_tests::{Cluster, MachineLock, acknowledged_after, eventually};
 use quorate_proto::v1;
 use quorate_proto::v1::cluster_client::ClusterClient;
 use quorate_proto::v1::list_offsets_request::Position;
@@ -91,6 +91,7 @@ async fn stamped(cluster: &Cluster) -> (i64, i64) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs faketime"]
 async fn clocks_a_day_apart_fence_nobody_and_lose_nothing() {
+    let _machine = MachineLock::exclusive();
     let scripts = TempDir::new().unwrap();
     let mut cluster = Cluster::start(&under_other_clocks(scripts.path(), [1, -1])).await;
     let by_leader = (
@@ -180,6 +181,7 @@ async fn produce_at(cluster: &Cluster, partition: i32, time_ms: i64) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs faketime"]
 async fn a_clock_ten_years_ahead_deletes_nothing() {
+    let _machine = MachineLock::exclusive();
     const KEEP: Duration = Duration::from_secs(5);
     let scripts = TempDir::new().unwrap();
     let cluster = Cluster::start(&under_other_clocks(scripts.path(), [3_650, 0])).await;

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use cluster_tests::{DevCluster, eventually};
+use cluster_tests::{DevCluster, MachineLock, eventually};
 use futures::future::join_all;
 use quorate_client::{Client, OffsetToCommit, ProducerOptions, ProducerRecord};
 use quorate_types::{Endpoint, Offset, PartitionId};
@@ -243,6 +243,7 @@ const MORE_PAGES: [(&str, &str); 4] = [
 #[tokio::test]
 #[ignore = "needs chromium"]
 async fn every_page_is_clean_in_light_in_dark_and_on_a_phone() {
+    let _machine = MachineLock::exclusive();
     let cluster = DevCluster::start(BINARY, 3).await;
     let client = cluster.client();
     let long = format!("long-{}", "x".repeat(195));
@@ -297,6 +298,7 @@ async fn every_page_is_clean_in_light_in_dark_and_on_a_phone() {
 #[tokio::test]
 #[ignore = "needs chromium"]
 async fn a_failover_is_shown_as_clients_see_it() {
+    let _machine = MachineLock::exclusive();
     let cluster = DevCluster::start(BINARY, 3).await;
     let mut browser = Browser::start().await;
     let first = &cluster.addresses[0];
@@ -359,6 +361,7 @@ async fn a_failover_is_shown_as_clients_see_it() {
 #[tokio::test]
 #[ignore = "needs chromium"]
 async fn a_page_leaves_its_dead_node() {
+    let _machine = MachineLock::exclusive();
     let cluster = DevCluster::start(BINARY, 3).await;
     let mut browser = Browser::start().await;
     let first = cluster.addresses[0].to_string();
@@ -384,6 +387,7 @@ async fn a_page_leaves_its_dead_node() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs chromium: .ci/console"]
 async fn one_login_lasts_when_the_page_moves_to_another_node() {
+    let _machine = MachineLock::exclusive();
     let cluster = DevCluster::start_secure(BINARY, 3).await;
     let mut browser = Browser::start().await;
     let first = &cluster.addresses[0];

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use cluster_tests::{Containers, acknowledged_after, eventually};
+use cluster_tests::{Containers, MachineLock, acknowledged_after, eventually};
 use quorate_types::NodeId;
 use quorate_workload::{SentRecord, Writer, check, read_all};
 use tokio::io::AsyncWriteExt;
@@ -130,6 +130,7 @@ async fn nothing_is_lost(cluster: &Containers, writer: Writer) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs a container engine"]
 async fn clients_on_the_host_and_in_the_network_outlive_kill_pause_and_disconnect() {
+    let _machine = MachineLock::exclusive();
     let cluster = Containers::start().await;
     cluster
         .cli(&["topic", "create", INNER_TOPIC, "--partitions", "6"])
@@ -216,6 +217,7 @@ async fn clients_on_the_host_and_in_the_network_outlive_kill_pause_and_disconnec
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs a container engine"]
 async fn the_gap_after_the_kill_of_a_leaders_container_is_short() {
+    let _machine = MachineLock::exclusive();
     let kills: u32 = std::env::var("KILLS").map_or(2, |kills| kills.parse().unwrap());
     let cluster = Containers::start().await;
     let writer = cluster.view.write_to(HOST_TOPIC).await;
@@ -245,6 +247,7 @@ async fn the_gap_after_the_kill_of_a_leaders_container_is_short() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs a container engine"]
 async fn the_secure_cluster_serves_the_host_and_the_network() {
+    let _machine = MachineLock::exclusive();
     let directory = tempfile::tempdir().unwrap();
     let cluster = Containers::start_secure(directory.path()).await;
     assert!(cluster.cli(&["security"]).await.contains("security     on"));

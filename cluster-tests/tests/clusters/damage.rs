@@ -8,7 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use cluster_tests::{Cluster, acknowledged_after, describe_raw, eventually, ready};
+use cluster_tests::{Cluster, MachineLock, acknowledged_after, describe_raw, eventually, ready};
 use quorate::NodeState;
 use quorate_types::NodeId;
 use quorate_workload::{StoredRecord, Violation, Writer, WriterOptions, check, read_all};
@@ -311,6 +311,7 @@ async fn a_node_with_a_damaged_file_comes_back_repaired_or_says_why_it_does_not_
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: every kind of file, flipped and cut, some minutes"]
 async fn every_kind_of_file_is_flipped_and_cut() {
+    let _machine = MachineLock::exclusive();
     let mut test = Test::start().await;
     test.stop(VICTIM).await;
     let kinds = kinds(&test.data(), &test.folder());

@@ -1,12 +1,11 @@
 //! Several `quorate dev` clusters at the same time: none disturbs another, and an action goes to the
 //! cluster that it names.
 
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 use std::time::Duration;
 
-use quorate::NodePlan;
+use quorate_net::free_ports;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
@@ -46,15 +45,9 @@ async fn refused(command: Command, why: &[&str]) {
     assert_eq!(String::from_utf8(output.stdout).unwrap(), "");
 }
 
-/// Two consecutive free ports.
+/// The first of the three ports of a node.
 fn base_port() -> u16 {
-    loop {
-        let port = NodePlan::on_free_ports(1).unwrap()[0].client.port;
-        let free = |port| TcpListener::bind(("127.0.0.1", port)).is_ok();
-        if port <= 65_000 && free(port) && free(port + 1) {
-            return port;
-        }
-    }
+    free_ports("127.0.0.1", 3).unwrap()
 }
 
 /// A cluster of one node.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster_tests::hostile::batch;
-use cluster_tests::{Cluster, acknowledged_after, eventually};
+use cluster_tests::{Cluster, MachineLock, acknowledged_after, eventually};
 use quorate::NodeState;
 use quorate_client::ProducerOptions;
 use quorate_proto::v1;
@@ -117,6 +117,7 @@ async fn judge(cluster: &Cluster, writer: Writer) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root"]
 async fn the_others_go_on_without_a_node_whose_disk_is_full_and_it_heals() {
+    let _machine = MachineLock::exclusive();
     let mut mounted = None;
     let binary = Path::new(BINARY);
     let mut cluster = Cluster::start_in(binary, &[], |directory| {
@@ -162,6 +163,7 @@ async fn the_others_go_on_without_a_node_whose_disk_is_full_and_it_heals() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root"]
 async fn when_all_disks_are_full_nodes_live_and_start_and_a_deleted_topic_makes_room() {
+    let _machine = MachineLock::exclusive();
     let mut mounts = Vec::new();
     let binary = Path::new(BINARY);
     let flags = ["--delete-grace", "1s"];
@@ -210,6 +212,7 @@ async fn when_all_disks_are_full_nodes_live_and_start_and_a_deleted_topic_makes_
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root"]
 async fn with_retention_a_small_disk_takes_writes_at_full_rate() {
+    let _machine = MachineLock::exclusive();
     let variable = |name: &str, default: u64| {
         std::env::var(name).map_or(default, |given| given.parse().unwrap())
     };

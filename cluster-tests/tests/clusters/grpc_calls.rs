@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use bytes::{Buf, BufMut};
-use cluster_tests::Cluster;
 use cluster_tests::hostile::batch;
+use cluster_tests::{Cluster, MachineLock};
 use prost::Message;
 use quorate_proto::v1;
 use quorate_record::Compression;
@@ -228,6 +228,7 @@ async fn recorded_calls_get_the_same_answers_from_a_node_that_passes_them_on() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "records the present answers"]
 async fn record_the_calls() {
+    let _machine = MachineLock::exclusive();
     let binary = std::env::var("RECORD_WITH").unwrap_or_else(|_| BINARY.to_owned());
     let calls = [calls_to_leader(), calls_to_coordinator()].concat();
     let answers = answers(Path::new(&binary), &calls).await;

@@ -13,7 +13,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use cluster_tests::power::{PowerCluster, PowerDisk};
-use cluster_tests::{acknowledged_after, eventually};
+use cluster_tests::{MachineLock, acknowledged_after, eventually};
 use quorate_client::Client;
 use quorate_workload::{History, Violation, Writer, WriterOptions, check, read_all, read_from};
 use rand::rngs::StdRng;
@@ -117,6 +117,7 @@ async fn ends(client: &Client) -> BTreeMap<u32, i64> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root and FUSE"]
 async fn acknowledged_records_survive_a_power_loss_of_all_nodes() {
+    let _machine = MachineLock::exclusive();
     let (rounds, seed) = (number("ROUNDS", 3), number("SEED", 1));
     let mut random = StdRng::seed_from_u64(seed);
     let mut cluster = PowerCluster::start(binary(), &mut random).await;
@@ -225,6 +226,7 @@ async fn lost_at(durability: &str, before: impl FnOnce(&mut PowerCluster)) -> us
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root and FUSE"]
 async fn what_is_acknowledged_from_the_page_cache_is_lost_and_the_checker_sees_it() {
+    let _machine = MachineLock::exclusive();
     // As if the power went before anything of the page cache was written: a broker flushes it every
     // now and then, and that little is in danger is no proof.
     let unwritten = |cluster: &mut PowerCluster| cluster.lie();
@@ -234,6 +236,7 @@ async fn what_is_acknowledged_from_the_page_cache_is_lost_and_the_checker_sees_i
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root and FUSE"]
 async fn what_a_lying_disk_has_synced_is_lost_and_the_checker_sees_it() {
+    let _machine = MachineLock::exclusive();
     let lie = |cluster: &mut PowerCluster| cluster.lie();
     assert!(lost_at("fsync", lie).await > 0);
 }
@@ -241,6 +244,7 @@ async fn what_a_lying_disk_has_synced_is_lost_and_the_checker_sees_it() {
 #[test]
 #[ignore = "needs root and FUSE"]
 fn the_disk_keeps_what_was_synced_and_nothing_else() {
+    let _machine = MachineLock::exclusive();
     let directory = tempfile::tempdir().unwrap();
     let at = directory.path();
     let mut disk = PowerDisk::mount(at).unwrap();

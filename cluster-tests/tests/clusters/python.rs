@@ -9,7 +9,7 @@ use std::process::{Output, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster_tests::{Cluster, acknowledged_after, eventually};
+use cluster_tests::{Cluster, MachineLock, acknowledged_after, eventually};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use parking_lot::Mutex;
@@ -106,6 +106,7 @@ fn stored(line: &str) -> StoredRecord {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs python3 and grpcio"]
 async fn a_python_client_of_one_node_reaches_every_partition() {
+    let _machine = MachineLock::exclusive();
     let python = Python::new().await;
     let cluster = Cluster::start(Path::new(BINARY)).await;
     let created = cluster
@@ -368,6 +369,7 @@ fn again(members: &[&Member]) -> BTreeMap<Place, usize> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs python3 and grpcio"]
 async fn members_in_python_survive_the_kill_of_their_node_and_of_leaders() {
+    let _machine = MachineLock::exclusive();
     let source = std::fs::read_to_string(root().join(CLIENTS).join(MEMBER)).unwrap();
     assert!(source.lines().count() < 40, "a short program");
     let python = Python::new().await;
@@ -497,6 +499,7 @@ async fn members_in_python_survive_the_kill_of_their_node_and_of_leaders() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs python3 and grpcio"]
 async fn exactly_once_in_python_gives_each_input_one_output() {
+    let _machine = MachineLock::exclusive();
     const OUTPUT: &str = "copies";
     let read = |path: &str| std::fs::read_to_string(root().join(path)).unwrap();
     let source = read(&format!("{CLIENTS}/exactly_once.py"));

@@ -98,9 +98,14 @@ fn listen(address: SocketAddr) -> TcpListener {
     socket.listen(1024).unwrap()
 }
 
+fn free_address() -> SocketAddr {
+    let port = quorate_net::free_ports("127.0.0.1", 1).unwrap();
+    SocketAddr::from(([127, 0, 0, 1], port))
+}
+
 impl Voter {
     pub(crate) fn new(node: u32, net: &Arc<FaultyNetwork>, record: &Arc<Record>) -> Self {
-        let listener = listen("127.0.0.1:0".parse().unwrap());
+        let listener = listen(free_address());
         Self {
             node: NodeId::new(node),
             directory: DirectoryId::from(uuid::Uuid::new_v4()),

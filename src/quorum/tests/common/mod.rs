@@ -54,6 +54,11 @@ fn listen(address: SocketAddr) -> TcpListener {
     socket.listen(1024).unwrap()
 }
 
+fn free_address() -> SocketAddr {
+    let port = quorate_net::free_ports("127.0.0.1", 1).unwrap();
+    SocketAddr::from(([127, 0, 0, 1], port))
+}
+
 pub fn endpoint(address: SocketAddr) -> Endpoint {
     Endpoint {
         host: address.ip().to_string(),
@@ -65,7 +70,7 @@ pub type Controllers = Vec<(NodeId, Endpoint)>;
 
 impl Member {
     pub fn new(node: u32) -> Self {
-        let listener = listen("127.0.0.1:0".parse().unwrap());
+        let listener = listen(free_address());
         Self {
             node: NodeId::new(node),
             address: listener.local_addr().unwrap(),
@@ -87,7 +92,7 @@ impl Member {
 
     /// Gives the member another address. Call this while it is down.
     pub fn relocate(&mut self) {
-        let listener = listen("127.0.0.1:0".parse().unwrap());
+        let listener = listen(free_address());
         self.address = listener.local_addr().unwrap();
         self.reserved = Some(listener);
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fs;
 use std::time::Duration;
 
-use cluster_tests::{Cluster, eventually, metric, resident};
+use cluster_tests::{Cluster, MachineLock, eventually, metric, resident};
 use quorate_client::{Client, ProducerOptions, ProducerRecord};
 use quorate_types::{NodeId, PartitionId};
 use rand::rngs::StdRng;
@@ -150,6 +150,7 @@ async fn compacted(cluster: &Cluster, live: u64) -> (f64, u64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn compaction_size() {
+    let _machine = MachineLock::exclusive();
     let records = variable("RECORDS", 300_000);
     // In a short window, one slow sync decides the 99th percentile. The small form checks no time.
     let window = Duration::from_secs(if records < 1_000_000 { 4 } else { 20 });

@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use cluster_tests::{Cluster, GapStats};
+use cluster_tests::{Cluster, GapStats, MachineLock};
 use quorate_proto::v1;
 use quorate_proto::v1::groups_client::GroupsClient;
 use quorate_types::Endpoint;
@@ -74,6 +74,7 @@ fn snapshots_in(directories: &[PathBuf]) -> BTreeSet<(usize, OsString)> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes five minutes"]
 async fn snapshots_stall_no_commit_and_bound_the_directory() {
+    let _machine = MachineLock::exclusive();
     let cluster = Cluster::start_with(&binary(), &FLAGS).await;
     let client = &cluster.client;
     let created = client.create_topic(TOPIC, OFFSETS as u32, 3, BTreeMap::new());

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use cluster_tests::{Cluster, GapStats, SurvivorLogs};
+use cluster_tests::{Cluster, GapStats, MachineLock, SurvivorLogs};
 use tokio::time::Instant;
 
 use crate::steady::{self, FLAGS, TOPIC, allowed, binary, variable};
@@ -20,6 +20,7 @@ const OVER: Duration = Duration::from_millis(700);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_gap_after_a_kill_is_short() {
+    let _machine = MachineLock::exclusive();
     let (kills, idle) = (variable("KILLS", 4), variable("PARTITIONS", 0));
     let levels = std::env::var("LOG_LEVEL").unwrap_or_else(|_| "info".to_owned());
     let flags = [FLAGS, ["--log-level", &levels]].concat();

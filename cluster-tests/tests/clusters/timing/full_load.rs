@@ -8,7 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use cluster_tests::{Cluster, eventually};
+use cluster_tests::{Cluster, MachineLock, eventually};
 use quorate_client::Client;
 use quorate_proto::v1::list_offsets_request::{Latest, Position};
 use quorate_types::PartitionId;
@@ -143,6 +143,7 @@ fn is_removed(cluster: &Path, part: &str) -> io::Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_live_node_is_fenced_at_full_load() {
+    let _machine = MachineLock::exclusive();
     let cluster = start(steady::patience()).await;
     let watched = Watched::begin(&cluster).await;
     let time = Duration::from_secs(variable("SECONDS", 8));

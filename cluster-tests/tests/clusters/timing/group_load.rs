@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use cluster_tests::{Cluster, eventually, metric};
+use cluster_tests::{Cluster, MachineLock, eventually, metric};
 use parking_lot::Mutex;
 use quorate_proto::v1;
 use quorate_proto::v1::groups_client::GroupsClient;
@@ -204,6 +204,7 @@ async fn at_rest(cluster: &Cluster, groups: usize) -> BTreeMap<String, NodeId> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn groups_at_rest_cost_little_and_commits_share_entries() {
+    let _machine = MachineLock::exclusive();
     let groups: usize = variable("LOAD_GROUPS", 50);
     let window = Duration::from_secs(variable("SECONDS", 6));
     let binary = Path::new(BINARY);

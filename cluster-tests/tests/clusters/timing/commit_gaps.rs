@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use cluster_tests::{Cluster, GapStats, SurvivorLogs, eventually};
+use cluster_tests::{Cluster, GapStats, MachineLock, SurvivorLogs, eventually};
 use parking_lot::Mutex;
 use quorate_client::{Client, GroupEvent, GroupOptions, OffsetToCommit, StartPosition};
 use quorate_types::{NodeId, Offset, PartitionId};
@@ -202,6 +202,7 @@ pub async fn coordinated(cluster: &Cluster, groups: &Committers) -> BTreeMap<Nod
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commits_go_on_soon_after_the_kill_of_a_coordinator() {
+    let _machine = MachineLock::exclusive();
     let kills: usize = std::env::var("KILLS").map_or(2, |kills| kills.parse().unwrap());
     let binary = Path::new(BINARY);
     let levels = std::env::var("LOG_LEVEL").unwrap_or_else(|_| "info".to_owned());

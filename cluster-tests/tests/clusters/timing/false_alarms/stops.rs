@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::time::Duration;
 
-use cluster_tests::{Cluster, eventually, raw_key};
+use cluster_tests::{Cluster, MachineLock, eventually, raw_key};
 use quorate_proto::v1;
 use quorate_proto::v1::produce_request::Payload;
 use quorate_proto::v1::producer_client::ProducerClient;
@@ -16,8 +16,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::transport::Channel;
 
-use crate::full_load::{self, A_TOPIC, Load};
 use crate::steady::{self, Figures, TOPIC, longest, variable};
+use crate::timing::full_load::{self, A_TOPIC, Load};
 
 /// A fencing that was under way when the node went on has been committed after this time.
 const AFTERMATH: Duration = Duration::from_millis(500);
@@ -76,6 +76,7 @@ async fn stop_in_turn(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: it shows something only after minutes"]
 async fn false_alarms_stay_small_at_full_load() {
+    let _machine = MachineLock::exclusive();
     let mut cluster = full_load::start(&[]).await;
     let writer = steady::write(&cluster).await;
     let mut load = Load::new(&cluster);
@@ -176,6 +177,7 @@ async fn stop_leader(cluster: &mut Cluster, node: NodeId, time: Duration) -> Vec
 /// others last up to 3 s. `SEED` draws other lengths.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_old_leader_acknowledges_nothing_that_is_lost() {
+    let _machine = MachineLock::exclusive();
     let (times, shortest) = (variable("TIMES", 1), variable("SHORTEST_MS", 600));
     let mut random = StdRng::seed_from_u64(variable("SEED", 0));
     let (mut fenced, mut sent, mut acknowledged) = (0, 0, 0);

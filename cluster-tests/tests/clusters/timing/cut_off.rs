@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use cluster_tests::{Cluster, Subscription, acknowledged_after, eventually, ready};
+use cluster_tests::{Cluster, MachineLock, Subscription, acknowledged_after, eventually, ready};
 use futures::stream::{BoxStream, StreamExt, unfold};
 use quorate_client::{Client, ClientError, ClientOptions};
 use quorate_proto::v1;
@@ -164,6 +164,7 @@ fn is_short(writer: &Writer, since: Instant) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_of_a_node_that_the_controller_does_not_reach_miss_nothing() {
+    let _machine = MachineLock::exclusive();
     let (cluster, network) = Cluster::start_apart(Path::new(BINARY), &[], 3, Duration::ZERO).await;
     let writer = cluster.write_to(TOPIC).await;
     acknowledged_after(&writer, Instant::now(), "every partition to be written").await;
@@ -232,6 +233,7 @@ async fn clients_of_a_node_that_the_controller_does_not_reach_miss_nothing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_its_followers_do_not_reach_gives_way() {
+    let _machine = MachineLock::exclusive();
     let flags = ["--replica-lag-time-max", "3s"];
     let (cluster, network) =
         Cluster::start_apart(Path::new(BINARY), &flags, 4, Duration::ZERO).await;
@@ -263,6 +265,7 @@ async fn a_leader_that_its_followers_do_not_reach_gives_way() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_that_are_300_ms_apart_serve_their_clients() {
+    let _machine = MachineLock::exclusive();
     let one_way = Duration::from_millis(150);
     let (cluster, _network) = Cluster::start_apart(Path::new(BINARY), &[], 3, one_way).await;
     let writer = cluster.write_to(TOPIC).await;
@@ -286,6 +289,7 @@ async fn nodes_that_are_300_ms_apart_serve_their_clients() {
 /// As when a laptop sleeps, or all machines are paused.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_read_on_within_a_session_after_all_nodes_stood_still() {
+    let _machine = MachineLock::exclusive();
     const SESSION: Duration = Duration::from_secs(6);
     const STANDSTILL: Duration = Duration::from_secs(20);
     let mut cluster = Cluster::start(Path::new(BINARY)).await;

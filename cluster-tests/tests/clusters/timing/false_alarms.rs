@@ -5,15 +5,15 @@ mod stops;
 
 use std::time::Duration;
 
-use cluster_tests::{Cluster, StoppedThread};
+use cluster_tests::{Cluster, MachineLock, StoppedThread};
 use quorate_types::NodeId;
 use tokio::time::{Instant, sleep};
 
-use crate::commit_gaps::{self, Committers};
-use crate::full_load::{self, A_TOPIC, Load};
 use crate::steady::{
     self, FLAGS, PARTITIONS, Watched, allowed, binary, longest, patience, variable,
 };
+use crate::timing::commit_gaps::{self, Committers};
+use crate::timing::full_load::{self, A_TOPIC, Load};
 
 fn duration() -> Duration {
     Duration::from_secs(variable("SECONDS", 2))
@@ -58,6 +58,7 @@ async fn freeze(cluster: &mut Cluster, nodes: &[NodeId], time: Duration) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: it shows something only after minutes"]
 async fn many_partitions_come_and_go() {
+    let _machine = MachineLock::exclusive();
     let partitions = variable("PARTITIONS", 300);
     let cluster = full_load::start(patience()).await;
     let watched = Watched::begin(&cluster).await;
@@ -82,6 +83,7 @@ async fn many_partitions_come_and_go() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: it shows something only after minutes"]
 async fn the_metadata_log_stalls_for_400_ms() {
+    let _machine = MachineLock::exclusive();
     let cluster = full_load::start(patience()).await;
     steady::create(&cluster, commit_gaps::TOPIC, PARTITIONS).await;
     let committers = Committers::start(&cluster.client, Duration::from_millis(100));
@@ -104,6 +106,7 @@ async fn the_metadata_log_stalls_for_400_ms() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: it shows something only after minutes"]
 async fn each_node_stops_for_300_ms() {
+    let _machine = MachineLock::exclusive();
     let mut cluster = full_load::start(patience()).await;
     let watched = Watched::begin(&cluster).await;
     let nodes = steady::controller_first(&cluster).await;
@@ -118,6 +121,7 @@ async fn each_node_stops_for_300_ms() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: it shows something only after minutes"]
 async fn round_trips_take_100_ms() {
+    let _machine = MachineLock::exclusive();
     let flags = [&FLAGS, patience()].concat();
     let one_way = Duration::from_millis(50);
     let (cluster, _network) = Cluster::start_apart(&binary(), &flags, 3, one_way).await;
@@ -129,6 +133,7 @@ async fn round_trips_take_100_ms() {
 /// All nodes stand still, by default for longer than a session. The quorum may hold an election afterwards.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_laptop_sleeps() {
+    let _machine = MachineLock::exclusive();
     const PROMISED: Duration = Duration::from_millis(300);
     let asleep = Duration::from_secs(variable("SECONDS", 4));
     let mut cluster = full_load::start(&[]).await;

@@ -8,14 +8,14 @@ mod kafka_writers;
 
 use std::time::Duration;
 
-use cluster_tests::{Cluster, Namespaces};
+use cluster_tests::{Cluster, MachineLock, Namespaces};
 use quorate_types::NodeId;
 use quorate_workload::Writer;
 use tokio::time::Instant;
 
 use self::kafka_writers::KafkaWriters;
-use crate::commit_gaps::{self, Committers};
 use crate::steady::{self, FLAGS, Figures, PARTITIONS, TOPIC, binary, longest, variable};
+use crate::timing::commit_gaps::{self, Committers};
 
 /// The promised gaps if a machine vanishes, and if one link does.
 const PROMISED: Option<Duration> = Some(Duration::from_secs(1));
@@ -112,12 +112,14 @@ async fn machines_vanish(mut cluster: Cluster, namespaces: Option<&Namespaces>) 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn frozen_machines() {
+    let _machine = MachineLock::exclusive();
     machines_vanish(Cluster::start_with(&binary(), &FLAGS).await, None).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root for network namespaces: .ci/vanished"]
 async fn unplugged_and_frozen_machines() {
+    let _machine = MachineLock::exclusive();
     let namespaces = Namespaces::create(&binary()).unwrap();
     let cluster = Cluster::start_at(&namespaces.launcher(), &FLAGS, namespaces.plans()).await;
     machines_vanish(cluster, Some(&namespaces)).await;
@@ -126,6 +128,7 @@ async fn unplugged_and_frozen_machines() {
 /// Both ends of a link lead partitions that the other end follows.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_cut_link() {
+    let _machine = MachineLock::exclusive();
     /// The ends of the links, with the controller as 0. A third cut of a link within a minute would cost
     /// `replica-lag-time-max` (R6), so a new cluster starts after these.
     const LINKS: [(usize, usize); 4] = [(1, 2), (0, 1), (1, 2), (0, 2)];

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cluster_tests::{Cluster, memory_bound, ready, resident};
+use cluster_tests::{Cluster, MachineLock, memory_bound, ready, resident};
 use quorate_proto::v1;
 use quorate_proto::v1::consume_request::Start;
 use quorate_proto::v1::consumer_client::ConsumerClient;
@@ -146,6 +146,7 @@ async fn flood(node: Endpoint, until: Instant, acknowledged: Arc<AtomicU64>) -> 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn more_than_a_node_can_take_leaves_it_well() {
+    let _machine = MachineLock::exclusive();
     let (connections, consumers) = (scale("CONNECTIONS", 1_000), scale("SLOW", 100));
     let seconds = scale("SECONDS", 5) as u64;
     let binary = Path::new(BINARY);

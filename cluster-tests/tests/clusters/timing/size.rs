@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use cluster_tests::{Cluster, acknowledged_after, eventually, metric, resident};
+use cluster_tests::{Cluster, MachineLock, acknowledged_after, eventually, metric, resident};
 use quorate_client::{Client, ProducerOptions, ProducerRecord};
 use quorate_proto::v1;
 use quorate_proto::v1::consumer_client::ConsumerClient;
@@ -111,6 +111,7 @@ async fn not_controller(cluster: &Cluster) -> NodeId {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle() {
+    let _machine = MachineLock::exclusive();
     let partitions = variable("PARTITIONS", 1_000) as u32;
     let window = Duration::from_secs(variable("SECONDS", 5));
     let cluster = start(&[]).await;
@@ -148,6 +149,7 @@ async fn idle() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_leaders() {
+    let _machine = MachineLock::exclusive();
     const TOPIC: &str = "written";
     let partitions = variable("PARTITIONS", 600) as u32;
     let written = variable("WRITTEN", 60) as u32;
@@ -225,6 +227,7 @@ async fn write_each(client: &Client, topic: &str, partitions: u32) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stop_and_return() {
+    let _machine = MachineLock::exclusive();
     const TOPIC: &str = "written";
     let partitions = variable("PARTITIONS", 600) as u32;
     let mut cluster = start(&[]).await;
@@ -300,6 +303,7 @@ async fn epoch(client: &Client, node: NodeId) -> Result<i64, String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restart_size() {
+    let _machine = MachineLock::exclusive();
     let bytes = variable("MEGABYTES", 300) << 20;
     let mut cluster = start(&[]).await;
     create(&cluster, "quiet", variable("PARTITIONS", 300) as u32).await;
@@ -365,6 +369,7 @@ async fn read_on(node: Endpoint, until: Arc<AtomicBool>) -> u32 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn repair() {
+    let _machine = MachineLock::exclusive();
     const FLIPS: usize = 20;
     let bytes = variable("MEGABYTES", 200) << 20;
     let scrub = [
@@ -466,6 +471,7 @@ async fn p99(client: Client, duration: Duration) -> f64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn catch_up() {
+    let _machine = MachineLock::exclusive();
     let bytes = variable("MEGABYTES", 300) << 20;
     let mut cluster = start(&[]).await;
     create(&cluster, "large", 6).await;

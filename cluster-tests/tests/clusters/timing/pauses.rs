@@ -6,7 +6,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use cluster_tests::{
-    Cluster, StoppedThread, acknowledged_after, eventually, produce_raw, raw_key, ready,
+    Cluster, MachineLock, StoppedThread, acknowledged_after, eventually, produce_raw, raw_key,
+    ready,
 };
 use quorate_client::{Client, ClientError};
 use quorate_proto::v1::Acks;
@@ -59,6 +60,7 @@ fn cuts(cluster: &Cluster, node: NodeId) -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_frozen_node_is_replaced_and_does_no_harm_when_it_goes_on() {
+    let _machine = MachineLock::exclusive();
     let mut cluster = Cluster::start(Path::new(BINARY)).await;
     let writer = cluster.write_to(TOPIC).await;
     for with_controller in [false, true] {
@@ -138,6 +140,7 @@ async fn a_frozen_node_is_replaced_and_does_no_harm_when_it_goes_on() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_a_blocked_thread_is_replaced_comes_back_and_stops() {
+    let _machine = MachineLock::exclusive();
     const PLANE: &str = "quorate-plane";
     const METADATA: &str = "raft-log-writer";
     const FLUSHER: &str = "quorate-flush";
