@@ -19,19 +19,20 @@ use quorate_types::{ErrorCode, GroupId, PartitionId, ProducerEpoch, ProducerId, 
 use crate::address::{PageAddress, segment};
 use crate::console::Console;
 use crate::form::{Form, Refused};
-use crate::format::error_sentence;
+use crate::format::{error_sentence, with_code};
 use crate::layout::{Page, Regions, Tab, document, heading};
 use crate::pages::{forms, is_unclean};
 
 pub(crate) use self::offsets::committed;
 
-const CHANGED: &str = "it has changed since the page was loaded: this is the present state";
+const CHANGED: &str =
+    "the state has changed since the page was loaded. Review the current values and try again";
 
 /// A number that may be missing.
 fn number(form: &PageAddress, name: &'static str) -> Result<Option<u32>, Refused> {
     let parse = |text: &str| {
         let number = text.trim().parse();
-        number.map_err(|_| Refused::at(name, "write a whole number"))
+        number.map_err(|_| Refused::at(name, "enter a whole number"))
     };
     form.get(name).map(parse).transpose()
 }
@@ -82,7 +83,7 @@ async fn produce(console: &Console, form: &PageAddress) -> Result<String, Refuse
     let parsed = lines.map(|line| {
         let (name, value) = line
             .split_once(':')
-            .ok_or(Refused::at("headers", "write each header as name: value"))?;
+            .ok_or(Refused::at("headers", "enter each header as name: value"))?;
         Ok(RecordHeader {
             key: name.trim().to_owned(),
             value: Some(value.trim().to_owned().into()),
@@ -193,7 +194,9 @@ async fn abort_transaction(console: &Console, form: &PageAddress) -> Result<(), 
         .get("epoch")
         .and_then(|text| text.parse().ok())
         .map(ProducerEpoch::new);
-    let (producer, at) = id.zip(epoch).ok_or("the form names no transaction")?;
+    let (producer, at) = id
+        .zip(epoch)
+        .ok_or("the form does not specify a transaction")?;
     Ok(console
         .caller()
         .transactions()
@@ -203,11 +206,11 @@ async fn abort_transaction(console: &Console, form: &PageAddress) -> Result<(), 
 
 /// A page that says why something was not done. `why` is a complete sentence.
 pub(crate) fn refusal(console: &Console, why: &str, back: &str) -> Response {
-    let below = html! { (why) " " a href=(back) { "Back" } };
-    let body = heading(&html! { "That did not work" }, &below, None);
+    let below = html! { (with_code(why)) " " a href=(back) { "Back" } };
+    let body = heading(&html! { "The request failed" }, &below, None);
     let page = Page {
         tab: None,
-        ..Page::new("Not done", Tab::Overview, Regions::default(), body)
+        ..Page::new("Request failed", Tab::Overview, Regions::default(), body)
     };
     let html = document(console, &PageAddress::parse(back), &page);
     (StatusCode::CONFLICT, Html(html.0)).into_response()

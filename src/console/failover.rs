@@ -90,12 +90,12 @@ impl FailoverWatch {
     /// Why it was not carried out.
     pub(crate) async fn control(&self, action: &str) -> Result<(), String> {
         let Some(socket) = &self.dev else {
-            return Err("only the console of `quorate dev` can do this".to_owned());
+            return Err("this action is available only in the console of `quorate dev`".to_owned());
         };
         match send_to_dev(socket, action).await {
             Ok(answer) if answer.is_empty() => Ok(()),
             Ok(why) => Err(why),
-            Err(error) => Err(format!("`quorate dev` does not answer: {error}")),
+            Err(error) => Err(format!("`quorate dev` is not responding: {error}")),
         }
     }
 

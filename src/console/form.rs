@@ -6,7 +6,7 @@ use quorate_types::RequestError;
 use quorate_types::words::sentence;
 
 use crate::address::PageAddress;
-use crate::format::error_sentence;
+use crate::format::{error_sentence, with_code};
 
 /// Why a change was not carried out.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -107,7 +107,7 @@ impl Form {
         html! {
             label {
                 (label) (input)
-                @if let Some(refused) = here { span.bad role="alert" { (refused.why) } }
+                @if let Some(refused) = here { span.bad role="alert" { (with_code(&refused.why)) } }
             }
         }
     }
@@ -116,7 +116,7 @@ impl Form {
     pub(crate) fn problem(&self) -> Markup {
         let problem = self.refused.as_ref();
         let whole = problem.filter(|refused| refused.field.is_none());
-        html! { @if let Some(refused) = whole { p.bad role="alert" { (refused.why) } } }
+        html! { @if let Some(refused) = whole { p.bad role="alert" { (with_code(&refused.why)) } } }
     }
 }
 

@@ -22,6 +22,19 @@ pub(crate) fn error_sentence(code: ErrorCode, message: &str) -> String {
     }
 }
 
+/// Renders a message that is also printed on the command line, with the parts between backticks as code.
+pub(crate) fn with_code(text: &str) -> Markup {
+    if !text.matches('`').count().is_multiple_of(2) {
+        return html! { (text) };
+    }
+
+    html! {
+        @for (index, part) in text.split('`').enumerate() {
+            @if index.is_multiple_of(2) { (part) } @else { code { (part) } }
+        }
+    }
+}
+
 /// Bytes with three digits: `248 GB`, `5.91 TB`.
 pub(crate) fn size(bytes: u64) -> String {
     ByteSize(bytes).to_string()
@@ -73,6 +86,13 @@ mod tests {
             [987, 9_999, 48_300, 2_875_292].map(short_number),
             ["987", "9,999", "48.3 k", "2.88 M"]
         );
+    }
+
+    #[test]
+    fn text_between_backticks_is_code() {
+        let shown = with_code("Run `quorate <b>` now.").into_string();
+        assert_eq!(shown, "Run <code>quorate &lt;b&gt;</code> now.");
+        assert_eq!(with_code("group a`b").into_string(), "group a`b");
     }
 
     #[test]

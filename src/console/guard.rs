@@ -17,6 +17,7 @@ use quorate_gateway::Logins;
 use quorate_net::Peer;
 
 use crate::console::Console;
+use crate::format::error_sentence;
 use crate::login::{LOGIN_PAGE, identify, login_page, refuse_program};
 
 /// The host without its port, in lower case: `[::1]:7070` is `::1`.
@@ -63,8 +64,8 @@ fn check(
         return Err((
             StatusCode::MISDIRECTED_REQUEST,
             format!(
-                "This node does not know itself as {name:?}. Use its address or advertised name, or add the name \
-                 to the setting `console-hosts`.\n"
+                "The console does not accept the host name {name:?}. Use the node's IP address or advertised \
+                 name, or add the name to the console-hosts setting.\n"
             ),
         ));
     }
@@ -73,14 +74,15 @@ fn check(
     }
     let origin = text(request.headers(), ORIGIN).unwrap_or_default();
     if origin.split_once("://").map(|(_, from)| from) != Some(host.as_str()) {
-        Logins::new(console.gateway(), peer).refuse(None, "a form was posted from another site");
-        let why = "Changes are accepted only from the console's own pages.\n";
+        Logins::new(console.gateway(), peer)
+            .refuse(None, "a console form was submitted from another site");
+        let why = "The console accepts changes only from its own pages. Programs must use the gRPC or Kafka API.\n";
         return Err((StatusCode::FORBIDDEN, why.to_owned()));
     }
     // A login and the end of a search change nothing.
     let changes = !request.uri().path().starts_with("/search/") && !is_for_everybody(request);
     if console.config().mode == ConsoleMode::ReadOnly && changes {
-        let why = "This console is read-only: the setting `console` says so.\n";
+        let why = "The console is read-only. To allow changes, start the node with --console on.\n";
         return Err((StatusCode::FORBIDDEN, why.to_owned()));
     }
     Ok(host)
@@ -127,8 +129,12 @@ async fn admit(
         let allowed = caller
             .authorize(Operation::Describe, Resource::CLUSTER)
             .await;
-        allowed
-            .map_err(|error| login_page(StatusCode::FORBIDDEN, next, "", Some(&error.message)))?;
+        allowed.map_err(|error| {
+            let reason = error_sentence(error.code, &error.message);
+            let problem =
+                format!("The console requires Describe permission on the cluster: {reason}");
+            login_page(StatusCode::FORBIDDEN, next, "", Some(&problem))
+        })?;
     }
     Ok((console.for_caller(caller), Request::from_parts(head, body)))
 }
@@ -146,7 +152,7 @@ pub(crate) async fn guard(
             // The login page may wait for its turn, and must not keep others out meanwhile.
             let permit = (!is_for_everybody(&admitted)).then(|| console.requests().try_acquire());
             if matches!(permit, Some(Err(_))) {
-                let why = "too many requests at a time: try again\n";
+                let why = "too many concurrent requests; try again later\n";
                 return (StatusCode::SERVICE_UNAVAILABLE, why).into_response();
             }
             admitted.extensions_mut().insert(own.clone());

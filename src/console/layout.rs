@@ -80,7 +80,7 @@ pub(crate) fn document(console: &Console, address: &PageAddress, page: &Page) ->
                 script type="module" src=(SCRIPT.path()) {}
             }
             body data-address=(address.with("", None)) data-node=(console.gateway().me()) data-nodes=(nodes) data-version=(*VERSION) {
-                a.skip href="#main" { "Skip to the content" }
+                a.skip href="#main" { "Skip to content" }
                 header.bar {
                     a.mark href="/" { (mark()) "quorate" }
                     nav aria-label="Pages" {
@@ -93,7 +93,7 @@ pub(crate) fn document(console: &Console, address: &PageAddress, page: &Page) ->
                             placeholder="Find a topic, group or node" aria-keyshortcuts="/";
                         kbd { "/" }
                     }
-                    button.live type="button" title="Updated every second; . pauses" hidden { i {} span { "Live" } }
+                    button.live type="button" title="Updates every second. Press the period key to pause." hidden { i {} span { "Live" } }
                     @let login = console.caller().login();
                     @if let LoginMethod::Password(_) = login.method {
                         form method="post" action="/logout" { button title={ "Logged in as " (login.principal) } { "Log out" } }
@@ -188,7 +188,7 @@ pub(crate) fn replica_on(registration: &Registration, node: NodeId, down: &[Node
 fn replica(leads: bool, in_sync: bool) -> Markup {
     let (label, shape) = match (leads, in_sync) {
         (true, _) => (
-            "leads",
+            "leader",
             r#"<rect x="4" y="4" width="14" height="14" rx="3" class="f"/>"#,
         ),
         (false, true) => (
@@ -209,7 +209,7 @@ fn replica(leads: bool, in_sync: bool) -> Markup {
 pub(crate) fn replica_legend() -> Markup {
     html! {
         span.r.legend {
-            span { (replica(true, true)) "leads" }
+            span { (replica(true, true)) "leader" }
             span { (replica(false, true)) "in sync" }
             span { (replica(false, false)) "not in sync" }
         }

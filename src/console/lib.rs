@@ -148,7 +148,7 @@ pub fn router(
 
 fn scrape(permits: &Arc<Semaphore>, text: impl FnOnce() -> String) -> Response {
     let Ok(permit) = Arc::clone(permits).try_acquire_owned() else {
-        let why = "too many requests for /metrics at a time: try again later\n";
+        let why = "too many concurrent requests for /metrics; try again later\n";
         return (StatusCode::SERVICE_UNAVAILABLE, why).into_response();
     };
     (

@@ -10,11 +10,11 @@ use maud::html;
 use quorate_auth::{COOKIE_LIFETIME, Login, LoginMethod, Secret};
 use quorate_gateway::{Caller, Gateway, Logins};
 use quorate_net::Peer;
-use quorate_types::words::sentence;
 use quorate_types::{ErrorCode, RequestError};
 
 use crate::address::PageAddress;
 use crate::console::Console;
+use crate::format::{error_sentence, with_code};
 use crate::layout::{bare_document, heading};
 
 pub(crate) const LOGIN_PAGE: &str = "/login";
@@ -90,14 +90,18 @@ fn next_page(address: &PageAddress) -> &str {
     address.get("next").filter(is_own).unwrap_or("/")
 }
 
-/// The login page. It tells nothing of the cluster.
+/// The login page, which reveals nothing about the cluster. `problem` is a complete sentence.
 pub(crate) fn login_page(
     status: StatusCode,
     next: &str,
     user: &str,
     problem: Option<&str>,
 ) -> Response {
-    let below = html! { "With a user from " span.m { "quorate user create" } "." };
+    let below = html! {
+        "Log in as a user created with " code { "quorate user create" } ". "
+        "Sessions are kept per host name, so you need to log in again when the console fails over to a node on \
+         another host."
+    };
     let body = html! {
         (heading(&html! { "Log in" }, &below, None))
         section.panel {
@@ -105,7 +109,7 @@ pub(crate) fn login_page(
                 input type="hidden" name="next" value=(next);
                 label { "User" input name="user" value=(user) autocomplete="username" autocapitalize="none" required autofocus; }
                 label { "Password" input type="password" name="password" autocomplete="current-password" required; }
-                @if let Some(why) = problem { p.bad role="alert" { (sentence(why)) } }
+                @if let Some(why) = problem { p.bad role="alert" { (with_code(why)) } }
                 button.go { "Log in" }
             }
         }
@@ -157,7 +161,7 @@ pub(crate) async fn log_in(
             StatusCode::FORBIDDEN,
             next_page(&form),
             user,
-            Some(&error.message),
+            Some(&error_sentence(error.code, &error.message)),
         ),
     }
 }

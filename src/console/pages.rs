@@ -25,6 +25,7 @@ use quorate_auth::{Operation, Resource};
 use crate::address::PageAddress;
 use crate::console::Console;
 use crate::form::Form;
+use crate::format::with_code;
 use crate::layout::{Page, Regions, Tab, document, heading};
 
 pub(crate) use crate::pages::failover::act;
@@ -100,7 +101,7 @@ pub(crate) async fn serve(Extension(console): Extension<Console>, uri: Uri) -> R
     let (status, page) = match render(&console, &address, Visit::Load).await {
         Ok(page) => (StatusCode::OK, page),
         Err(Missing(why)) => {
-            let body = heading(&html! { "Not found" }, &html! { (why) }, None);
+            let body = heading(&html! { "Not found" }, &with_code(&why), None);
             let page = Page {
                 tab: None,
                 ..Page::new("Not found", Tab::Overview, Regions::default(), body)

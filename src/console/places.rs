@@ -70,16 +70,16 @@ impl Place {
             Some("earliest") => Ok(Self::Earliest),
             Some("latest") => Ok(Self::Latest),
             Some("time") => time(value, Timestamp::now()).map(Self::Time).ok_or(wrong(
-                "write a time in UTC, as in 2026-01-31 12:00, or how long ago it is, as in 3h or 7d",
+                "enter a time in UTC, such as 2026-01-31 12:00, or an age, such as 3h or 7d",
             )),
             Some("offset") => {
                 let offset = number.parse().map(Offset::new).map(Self::Offset);
-                offset.map_err(|_| wrong("write an offset: a whole number, 0 or more"))
+                offset.map_err(|_| wrong("enter an offset as a whole number, 0 or greater"))
             }
             Some("shift") => number.parse().map(Self::Shift).map_err(|_| {
-                wrong("write how many records to skip; a negative number goes back, as in -100")
+                wrong("enter the number of records to skip, or a negative number such as -100 to move back")
             }),
-            _ => Err(Refused::at("to", "choose one of these")),
+            _ => Err(Refused::at("to", "choose one of the options")),
         }
     }
 
@@ -117,7 +117,7 @@ pub(crate) fn partitions(form: &PageAddress, topic: &Topic) -> Result<Range<u32>
     let number = parsed.filter(|number| *number < topic.partitions);
     number.map(|only| only..only + 1).ok_or_else(|| {
         let last = topic.partitions - 1;
-        Refused::at("partition", format!("the partitions are 0 to {last}"))
+        Refused::at("partition", format!("enter a partition from 0 to {last}"))
     })
 }
 
@@ -144,7 +144,7 @@ pub(crate) async fn moves(
         .map(|(partition, answer)| async move {
             let silent = || {
                 Refused::from(&*format!(
-                    "the leader of partition {partition} does not answer"
+                    "the leader of partition {partition} is not responding"
                 ))
             };
             let log = answer.ok_or_else(silent)?;

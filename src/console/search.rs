@@ -316,7 +316,9 @@ impl Search {
             .zip(logs)
             .map(|(number, answer)| async move {
                 let Some(log) = answer else {
-                    self.fail(format!("the leader of partition {number} does not answer"));
+                    self.fail(format!(
+                        "the leader of partition {number} is not responding"
+                    ));
                     return None;
                 };
                 let partition = self

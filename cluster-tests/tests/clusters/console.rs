@@ -311,7 +311,7 @@ async fn a_failover_is_shown_as_clients_see_it() {
     }
     let killed = Instant::now();
     browser.click("Kill node 2").await;
-    browser.wait_for_text("writes went on after").await;
+    browser.wait_for_text("writes resumed after").await;
     let gaps = writer.gaps(killed).into_values();
     let measured = gaps.max().unwrap().as_millis();
     let title = browser
@@ -338,11 +338,11 @@ async fn a_failover_is_shown_as_clients_see_it() {
     browser.wait_for_text("Resume node 3. It catches up").await;
     browser.click("Resume node 3").await;
     browser.wait_for_text("Node 3 is back").await;
-    browser.wait_for_text("writes went on after").await;
+    browser.wait_for_text("writes resumed after").await;
     browser.click("Stop writing").await;
     browser.wait_for_text("Start writing").await;
     // The result stays.
-    browser.wait_for_text("writes went on after").await;
+    browser.wait_for_text("writes resumed after").await;
     browser.click("Kill node 2").await;
     // Another click would cancel the first one while it is on its way.
     let is_killed = "!!document.querySelector('[aria-label=\"Start node 2\"]')";

@@ -97,8 +97,8 @@ addEventListener('pagehide', () => stream?.close())
 addEventListener('pageshow', event => { if (event.persisted) listen() })
 
 // Keys: never while somebody types, and not at all after they were turned off in the list that ? opens.
-const KEYS = [['/', 'find'], ['g o', 'overview'], ['g t', 'topics'], ['g g', 'groups'], ['g n', 'nodes'], ['g e', 'events'], ['g s', 'security'],
-  ['g f', 'failover'], ['j k', 'next and previous row'], ['Enter', 'open the row'], ['Esc', 'leave'], ['.', 'pause updates'], ['?', 'this list']]
+const KEYS = [['/', 'search'], ['g o', 'go to Overview'], ['g t', 'go to Topics'], ['g g', 'go to Groups'], ['g n', 'go to Nodes'], ['g e', 'go to Events'], ['g s', 'go to Security'],
+  ['g f', 'go to Failover'], ['j k', 'select the next or previous row'], ['Enter', 'open the selected row'], ['Esc', 'clear the selection'], ['.', 'pause or resume updates'], ['?', 'show this list']]
 const PAGES = { o: '/', t: '/topics', g: '/groups', n: '/nodes', e: '/events', f: '/failover', s: '/security' }
 const ROWS = 'tbody tr, .log>li, .needs li'
 let row, gone = 0
@@ -114,7 +114,7 @@ function step(by) {
 }
 function help() {
   const dialog = document.createElement('dialog')
-  dialog.innerHTML = '<h2>Keys</h2><dl></dl><label><input type="checkbox"> Use these keys</label> <form method="dialog"><button>Close</button></form>'
+  dialog.innerHTML = '<h2>Keyboard shortcuts</h2><dl></dl><label><input type="checkbox"> Enable keyboard shortcuts</label> <form method="dialog"><button>Close</button></form>'
   for (const [keys, what] of KEYS) {
     const [term, text] = [document.createElement('dt'), document.createElement('dd')]
     for (const key of keys.split(' ')) term.append(Object.assign(document.createElement('kbd'), { textContent: key }), ' ')
@@ -165,7 +165,7 @@ function showValue() {
   const { left, width, top } = chart.getBoundingClientRect()
   const values = chart.dataset.values.split('|'), [from, to] = [+chart.dataset.from, +chart.dataset.to]
   const share = Math.min(1, Math.max(0, (pointer.clientX - left) / width))
-  const value = values[Math.round(share * (values.length - 1))] || 'not known'
+  const value = values[Math.round(share * (values.length - 1))] || 'no data'
   tip.textContent = `${value} at ${today.format(from + share * (to - from))}`
   tip.style.left = `${Math.max(4, Math.min(innerWidth - tip.offsetWidth - 4, pointer.clientX - tip.offsetWidth / 2))}px`
   tip.style.top = `${top - tip.offsetHeight - 4}px`

@@ -36,7 +36,7 @@ pub(crate) fn page(console: &Console, address: &PageAddress) -> Page {
         ol.log.wide { @for incident in &incidents {
             (entry(console, address, incident, incident.events > 1 && open == Some(incident.first)))
         } }
-        @if incidents.len() == MAX_ROWS { p.more.q { "The newest " (MAX_ROWS) ". Filter them to see others." } }
+        @if incidents.len() == MAX_ROWS { p.more.q { "Showing the newest " (MAX_ROWS) " entries. Use the filter to find older ones." } }
     };
     let filter = html! {
         form action="/events" {
@@ -44,7 +44,7 @@ pub(crate) fn page(console: &Console, address: &PageAddress) -> Page {
         }
     };
     let below =
-        html! { "One entry for each cause, as node " (console.gateway().me()) " remembers them." };
+        html! { "Events are grouped by cause, as recorded by node " (console.gateway().me()) "." };
     let mut regions = Regions::default();
     let body = html! {
         (heading(&html! { "Events" }, &below, Some(&filter)))
@@ -90,7 +90,7 @@ fn events(console: &Console, incident: &Incident) -> Markup {
                 li { (time(event.time)) " " (sentence(&event.to_string())) }
             }
             @if events.len() > MAX_EVENTS { li.q { "and " (events.len() - MAX_EVENTS) " more" } }
-            @if events.is_empty() { li.q { "This node no longer has them." } }
+            @if events.is_empty() { li.q { "This node no longer has the individual events." } }
         }
     }
 }

@@ -18,7 +18,7 @@ use super::parts::start_button;
 use crate::address::PageAddress;
 use crate::console::Console;
 use crate::failover::{FailoverReport, ProcessState};
-use crate::format::time;
+use crate::format::{time, with_code};
 use crate::layout::{Mood, Page, Regions, Tab, cut, heading, state};
 
 pub(crate) use actions::act;
@@ -189,17 +189,17 @@ impl View<'_> {
         let last = writes.and_then(|probe| probe.faults.last());
         let kept = |writes: &ProbeReport| match writes.lost {
             0 => format!(
-                "All {} acknowledged records are there.",
+                "All {} acknowledged records are intact.",
                 grouped(writes.checked)
             ),
             lost => format!(
                 "{} lost.",
-                counted(lost, "acknowledged record is", "acknowledged records are")
+                counted(lost, "acknowledged record was", "acknowledged records were")
             ),
         };
         if let Some(missing) = &self.missing {
-            let below = "Records can still be read where a partition's leader is up. Writes go on by themselves once enough nodes \
-                         are up.";
+            let below = "Partitions whose leader is up can still be read. Writes resume automatically once \
+                 enough nodes are up.";
             let actions =
                 html! { (start_button(self.console, self.report, missing)) (self.writing()) };
             let title = html! { span role="status" { (missing.headline()) } };
@@ -208,10 +208,10 @@ impl View<'_> {
         let (title, below) = match (writes, last) {
             (None, _) => (
                 "Watch a failover".to_owned(),
-                "Start writing, then stop a node: you see which node takes over, and how long writes pause.".to_owned(),
+                "Start writing, then stop a node to see which nodes take over and how long writes pause.".to_owned(),
             ),
             (Some(probe), None) if probe.has_ended => {
-                ("The writes have ended".to_owned(), kept(probe))
+                ("Writing has stopped".to_owned(), kept(probe))
             }
             (Some(_), None) => (
                 format!("Writing to {}", self.topic),
@@ -223,20 +223,20 @@ impl View<'_> {
             ),
             (Some(probe), Some(fault)) if !fault.is_over => {
                 let below = if probe.has_ended {
-                    "The writes were ended before all partitions took them again."
+                    "Writing was stopped before all partitions had recovered."
                 } else {
-                    "Waiting until all partitions take writes again."
+                    "Waiting for all partitions to accept writes again."
                 };
                 (fault_in_words(fault), below.to_owned())
             }
             (Some(probe), Some(fault)) => {
                 let pause = ms(longest(fault));
-                (format!("{}, and writes went on after {pause}", fault_in_words(fault)), kept(probe))
+                (format!("{}, and writes resumed after {pause}", fault_in_words(fault)), kept(probe))
             }
         };
         heading(
             &html! { span role="status" { (title) } },
-            &html! { (below) },
+            &with_code(&below),
             Some(&self.writing()),
         )
     }
@@ -247,7 +247,7 @@ impl View<'_> {
         html! {
             @match &self.report.writes {
                 Some(writes) if !writes.has_ended => {
-                    span.q { "Writing to " b { (cut(&writes.topic)) } ", 125 records a second to each partition" }
+                    span.q { "Writing to " b { (cut(&writes.topic)) } ", 125 records per second per partition" }
                     @if self.may_act() {
                         form method="post" action="/failover/stop-writing" { button { "Stop writing" } }
                     }
@@ -304,9 +304,10 @@ impl View<'_> {
             return html! {
                 header { h2 { "What happens" } }
                 ol.steps {
-                    li { span.m { "1" } span { "The node dies. Writes to the partitions that it leads wait." } }
-                    li { span.m { "2" } span { "The controller notices it and gives these partitions to other nodes that have every acknowledged record." } }
-                    li { span.m { "3" } span { "Clients find the new leaders and go on. Nothing is lost, and nothing is written twice." } }
+                    li { span.m { "1" } span { "The node fails. Writes to the partitions that it leads are delayed." } }
+                    li { span.m { "2" } span { "The controller detects the failure and elects new leaders from \
+                         the replicas that have every acknowledged record." } }
+                    li { span.m { "3" } span { "Clients find the new leaders and continue. No record is lost or written twice." } }
                 }
             };
         };
@@ -344,17 +345,17 @@ impl View<'_> {
                 li { span.m { "0 ms" } span { (fault_in_words(fault)) "." (led) } }
                 @if let Some(event) = fenced {
                     li { span.m { "+" (ms(after(event.time))) } span {
-                        "The controller fences it. " (sentence(&event.cause))
+                        "The controller fences the node, which excludes it from leadership. " (sentence(&event.cause))
                     } }
                 }
                 @if fault.is_over && !stayed.is_empty() {
                     li { span.m { "+" (ms(gap(&stayed))) } span {
-                        "Writes to " (partitions(&stayed)) " go on. They waited for the replica on node " (node) "."
+                        "Writes to " (partitions(&stayed)) " resume. They were waiting for the replica on node " (node) "."
                     } }
                 }
                 @if fault.is_over && !moved.is_empty() {
                     li { span.m { "+" (ms(gap(&moved))) } span {
-                        "Writes to " (partitions(&moved)) " go on with new leaders."
+                        "Writes to " (partitions(&moved)) " resume on the new leaders."
                     } }
                 }
                 @match back {
@@ -362,7 +363,7 @@ impl View<'_> {
                     // It was resumed before the controller noticed anything.
                     None if runs => li { span.m {} span { "Node " (node) " is back." } },
                     None => li.q { span.m { "next" } span {
-                        (remedy(fault.fault)) " node " (node) ". It catches up, and leads its partitions again."
+                        (remedy(fault.fault)) " node " (node) ". It catches up and leads its partitions again."
                     } },
                 }
             }
@@ -390,15 +391,15 @@ impl View<'_> {
             moved.values().filter(is_own).count()
         };
         html! {
-            header { h2 { "What clients noticed" } }
+            header { h2 { "Impact on clients" } }
             div.sum {
                 (figure(pause, "longest pause in writes"))
                 (figure(count(|writes| writes.lost), "records lost"))
                 (figure(count(|writes| writes.duplicates), "duplicates"))
             }
-            @if let Some(error) = writes.and_then(|probe| probe.error.as_ref()) { p.more.bad { (error) } }
+            @if let Some(error) = writes.and_then(|probe| probe.error.as_ref()) { p.more.bad { (with_code(error)) } }
             @if !faults.is_empty() { table {
-                thead { tr { th { "Time" } th { "What" } th.n { "New leaders" } th.n { "Pause" } } }
+                thead { tr { th { "Time" } th { "Event" } th.n { "New leaders" } th.n { "Pause" } } }
                 tbody { @for fault in faults.iter().rev().take(8) { tr {
                     td { (time(Timestamp::from_millis((fault.at / 1_000) as i64))) }
                     td { (fault_in_words(fault)) }

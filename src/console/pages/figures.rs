@@ -140,7 +140,7 @@ pub(crate) fn figures(
     let latency = current(&slowest, last);
     let median = match current(&part.latency(0.5), last) {
         Some(median) => format!("p50 {} ms", millis(median)),
-        None => "no writes at present".to_owned(),
+        None => "no recent writes".to_owned(),
     };
     // Only the leaders know the ends of their partitions.
     let lag = match console.insight().counts(image).all.offline {
@@ -153,11 +153,11 @@ pub(crate) fn figures(
             (figure("Writes", split(&written).0, &format!("{}/s", split(&written).1), &records,
                 &picture(samples(Quantity::WrittenBytes), Reduce::Mean, bytes, "Bytes written per second")))
             (figure("Write latency, p99", &latency.map_or_else(|| "–".to_owned(), millis), latency.map_or("", |_| "ms"), &median,
-                &picture(&slowest, Reduce::Highest, latency_ms, "99th percentile of the time that writes take")))
+                &picture(&slowest, Reduce::Highest, latency_ms, "99th percentile of write latency")))
             (figure("Reads", split(&read).0, &format!("{}/s", split(&read).1), &readers(image),
                 &picture(samples(Quantity::ReadBytes), Reduce::Mean, bytes, "Bytes read per second")))
-            (figure("Consumer lag", &lag, "records", "unread, all groups",
-                &picture(samples(Quantity::Lag), Reduce::Mean, records_unread, "Records that groups have not read")))
+            (figure("Consumer lag", &lag, "records", "total across all groups",
+                &picture(samples(Quantity::Lag), Reduce::Mean, records_unread, "Consumer lag of all groups")))
         }
         div.axis.q {
             span { (time(Timestamp::from_millis(from))) }
@@ -177,7 +177,7 @@ fn missing(history: &ClusterHistory) -> Markup {
     let missing = &history.missing;
     html! {
         @if !missing.is_empty() {
-            p.more.q { "Without " (nodes(missing.iter().copied(), "and")) ", which did not answer in time." }
+            p.more.q { "The charts omit " (nodes(missing.iter().copied(), "and")) ", which did not respond in time." }
         }
     }
 }

@@ -68,7 +68,7 @@ fn post(form: &Form, change: &Change<'_>, content: &Markup) -> Markup {
                 (content)
                 (form.problem())
                 button class=(class) { (button) }
-                @if !command.is_empty() { p.q { "The same on the command line: " span.m { (command) } } }
+                @if !command.is_empty() { p.q { "Equivalent command: " span.m { (command) } } }
             }
         }
     }
@@ -105,7 +105,7 @@ fn create_topic(form: &Form) -> Page {
     let fields = html! {
         (form.field("name", "Name", &html! { input name="name" value=(form.value("name", "")) required maxlength="249" pattern="[A-Za-z0-9._\\-]+" title="Letters, digits, dots, dashes and underscores"; }))
         (form.field("partitions", "Partitions", &html! { input name="partitions" type="number" min="1" max="10000" value=(form.value("partitions", "6")) required; }))
-        (form.field("replicas", "Replicas per partition", &html! { input name="replicas" type="number" min="1" max="32" value=(form.value("replicas", "")) placeholder="3, or as many as there are nodes"; }))
+        (form.field("replicas", "Replicas per partition", &html! { input name="replicas" type="number" min="1" max="32" value=(form.value("replicas", "")) placeholder="Default: 3, or fewer if there are fewer nodes"; }))
     };
     let change = Change {
         action: "create-topic",
@@ -114,7 +114,7 @@ fn create_topic(form: &Form) -> Page {
         command: "quorate topic create NAME --partitions 6",
     };
     let body = html! {
-        (heading(&html! { "Create a topic" }, &html! { "Its settings can be changed afterwards." }, None))
+        (heading(&html! { "Create a topic" }, &html! { "You can change the topic's settings later." }, None))
         (post(form, &change, &fields))
     };
     titled("Create a topic".to_owned(), Tab::Topics, body)
@@ -146,7 +146,7 @@ async fn produce(console: &Console, name: &str, form: &Form) -> Result<Page, Mis
         (of_topic(&topic))
         (form.field("key", "Key", &html! { input name="key" value=(form.value("key", &key)) placeholder="optional"; }))
         (form.field("value", "Value", &html! { textarea name="value" rows="8" { (form.value("value", &value)) } }))
-        label.check { input type="checkbox" name="deletes" checked[deletes]; " Tombstone: no value, which deletes the key from a compacted topic" }
+        label.check { input type="checkbox" name="deletes" checked[deletes]; " Tombstone (a null value, which deletes the key from a compacted topic)" }
         (form.field("headers", "Headers, one per line", &html! { textarea name="headers" rows="2" placeholder="source: checkout" { (form.value("headers", &headers)) } }))
         (form.field("partition", "Partition", &html! { input name="partition" type="number" min="0" max=(topic.partitions - 1) value=(form.value("partition", "")) placeholder="chosen automatically"; }))
     };
@@ -158,7 +158,7 @@ async fn produce(console: &Console, name: &str, form: &Form) -> Result<Page, Mis
     };
     let body = html! {
         (frame(console, &topic, TopicTab::None))
-        @if is_binary { p.bad { "The record is not text. What is shown here would not be the same." } }
+        @if is_binary { p.bad { "The original record contains binary data, which this form cannot reproduce exactly." } }
         (post(form, &change, &fields))
     };
     Ok(titled(format!("{name}: produce"), Tab::Topics, body))
@@ -171,7 +171,8 @@ fn add_partitions(console: &Console, name: &str, form: &Form) -> Result<Page, Mi
         (of_topic(&topic))
         (hidden("from", &now.to_string()))
         (form.field("to", &format!("New number of partitions (now {now})"), &html! { input name="to" type="number" min=(now + 1) max="10000" value=(form.value("to", &(now * 2).to_string())) required; }))
-        p { "Partitions cannot be removed again. New records may go to another partition than earlier ones with the same key, so consumers may read them out of order." }
+        p { "Partitions cannot be removed later. New records may go to a different partition than earlier \
+             records with the same key, so consumers may read them out of order." }
     };
     let change = Change {
         action: "add-partitions",
@@ -220,10 +221,10 @@ async fn delete_topic(console: &Console, name: &str, form: &Form) -> Result<Page
     let fields = html! {
         (of_topic(&topic))
         p {
-            "This deletes " b { (about) (counted(records.sum(), "record", "records")) } " for good. "
+            "This deletes " b { (about) (counted(records.sum(), "record", "records")) } " permanently. "
             @match readers(&image, &topic) {
-                0 => "No group has read the topic.",
-                groups => { (counted(groups as u64, "group has", "groups have")) " committed offsets in it, which are deleted as well." },
+                0 => "No group has committed offsets for this topic.",
+                groups => { (counted(groups as u64, "group has", "groups have")) " committed offsets for this topic, which are also deleted." },
             }
         }
         (confirm(form, name))
@@ -250,7 +251,8 @@ fn delete_group(console: &Console, name: &str, form: &Form) -> Result<Page, Miss
     let offsets = image.offsets(&id).len();
     let fields = html! {
         (hidden("group", name))
-        p { "This deletes " (counted(offsets as u64, "committed offset", "committed offsets")) ". A new group of this name begins where its members are told to." }
+        p { "This deletes " (counted(offsets as u64, "committed offset", "committed offsets")) ". A new group with this name \
+             starts at the position that its consumers configure, for example with auto.offset.reset." }
         (confirm(form, name))
     };
     let change = Change {

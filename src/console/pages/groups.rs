@@ -37,7 +37,7 @@ fn behind(seconds: f32) -> String {
 fn group_state(group: &Group) -> Markup {
     match GroupState::of(group) {
         GroupState::Stable => state(Mood::Good, "stable"),
-        GroupState::Reconciling => state(Mood::Warning, "moving partitions"),
+        GroupState::Reconciling => state(Mood::Warning, "rebalancing"),
         GroupState::Empty => html! { span.q { "no members" } },
     }
 }
@@ -65,7 +65,7 @@ pub(crate) async fn list(console: &Console, address: &PageAddress) -> Page {
         @if groups.is_empty() { p.more.q { "No groups." } }
         @else { div.scroll { table {
             thead { tr {
-                th { "Group" } th { "State" } th.n { "Members" } th.n { "Lag" } th.n { "Behind" } th { "Coordinator" }
+                th { "Group" } th { "State" } th.n { "Members" } th.n { "Lag" } th.n { "Time lag" } th { "Coordinator" }
             } }
             tbody { @for (id, group) in groups.iter().take(MAX_ROWS) { tr {
                 td { a href={ "/groups/" (segment(id.as_str())) } { (id) } }
@@ -76,7 +76,7 @@ pub(crate) async fn list(console: &Console, address: &PageAddress) -> Page {
                 td { @if let Some(node) = image.coordinator(id).coordinator { (node_link(node)) } }
             } } }
         } } }
-        @if groups.len() > MAX_ROWS { p.more.q { "The first " (MAX_ROWS) ". Filter by name to see others." } }
+        @if groups.len() > MAX_ROWS { p.more.q { "Showing the first " (MAX_ROWS) " groups. Filter by name to find others." } }
     };
     let below = counted(image.groups().len() as u64, "group", "groups");
     let mut regions = Regions::default();
@@ -169,11 +169,11 @@ fn list_positions(group: &Group, topics: &[(TopicName, Vec<Position>)]) -> Marku
     let clients = clients(group);
     let known = |number: Option<u64>| number.map_or_else(|| "–".to_owned(), grouped);
     html! {
-        header { h2 { "Partitions" } @if all > MAX_ROWS { span.q { "the " (MAX_ROWS) " of " (grouped(all as u64)) " with the most unread records" } } }
+        header { h2 { "Partitions" } @if all > MAX_ROWS { span.q { "showing " (MAX_ROWS) " of " (grouped(all as u64)) " with the highest lag" } } }
         @if all == 0 { p.more.q { "The group has not read anything yet." } }
         @else { div.scroll { table {
             thead { tr {
-                th { "Topic" } th.n { "Partition" } th.n { "Committed offset" } th.n { "End" } th.n { "Lag" } th { "Member" }
+                th { "Topic" } th.n { "Partition" } th.n { "Committed offset" } th.n { "End offset" } th.n { "Lag" } th { "Member" }
             } }
             tbody { @for (topic, position) in positions {
                 @let number = position.partition.partition;
@@ -202,7 +202,7 @@ fn list_positions(group: &Group, topics: &[(TopicName, Vec<Position>)]) -> Marku
 fn list_topics(name: &str, topics: &[(TopicName, Vec<Position>)], may_change: bool) -> Markup {
     html! {
         header { h2 { "Topics" } }
-        @if topics.is_empty() { p.more.q { "The group has not committed any offset." } }
+        @if topics.is_empty() { p.more.q { "The group has no committed offsets." } }
         @else { div.scroll { table {
             thead { tr { th { "Topic" } th.n { "Partitions" } th.n { "Lag" } th {} } }
             tbody { @for (topic, positions) in topics {
@@ -230,7 +230,7 @@ pub(crate) async fn page(console: &Console, name: &str) -> Result<Page, Missing>
     let mut read = positions.iter().flat_map(|(_, each)| each);
     let total: u64 = read.clone().filter_map(Position::lag).sum();
     let lag = if read.all(|position| position.log.is_some() && position.lag_end.is_some()) {
-        format!("{} not read yet", counted(total, "record", "records"))
+        format!("lag of {}", counted(total, "record", "records"))
     } else {
         "lag unknown".to_owned()
     };
@@ -247,7 +247,7 @@ pub(crate) async fn page(console: &Console, name: &str) -> Result<Page, Missing>
     };
     let below = html! {
         (members) ", " (lag)
-        @if let Some(seconds) = age.filter(|seconds| *seconds > 0.0 && total > 0) { ", the oldest " (behind(seconds)) " old" }
+        @if let Some(seconds) = age.filter(|seconds| *seconds > 0.0 && total > 0) { "; the oldest unread record is " (behind(seconds)) " old" }
         "."
         @if !group.members.is_empty() { " " (group_state(group)) }
     };
@@ -267,7 +267,7 @@ pub(crate) async fn page(console: &Console, name: &str) -> Result<Page, Missing>
             header { h2 { "Lag" } span.q { "in the last hour" } }
             div.plot { (chart(hour, &Axes {
                 reduce: Reduce::Mean,
-                label: "Records that the group has not read, in the last hour",
+                label: "Consumer lag of the group in the last hour",
                 unit: |records| format!("{} records", short_number(records as u64)),
                 from: now - 3_600_000,
                 to: now,
@@ -320,9 +320,9 @@ fn list_members(image: &MetadataImage, group: &Group) -> Markup {
     let members = clients(group);
     html! {
         header { h2 { "Members" } }
-        @if members.is_empty() { p.more.q { "Nobody reads at present." } }
+        @if members.is_empty() { p.more.q { "The group has no members." } }
         @else { div.scroll { table {
-            thead { tr { th { "Client" } th { "From" } th.n { "Partitions" } } }
+            thead { tr { th { "Client" } th { "Host" } th.n { "Partitions" } } }
             tbody { @for (id, (client, host)) in members.into_iter().take(MAX_ROWS) { tr {
                 td { span.cut title=(id) { (client) } }
                 td.m { (host) }

@@ -21,7 +21,7 @@ use super::topic_frame::{TopicTab, frame};
 use super::{Missing, Visit};
 use crate::address::{PageAddress, segment};
 use crate::console::Console;
-use crate::format::{error_sentence, time};
+use crate::format::{error_sentence, time, with_code};
 use crate::layout::{Page, Regions, Tab};
 use crate::search::{From, Progress, Wanted};
 
@@ -121,7 +121,7 @@ pub(crate) async fn page(
         (frame(console, &topic, TopicTab::Messages))
         section.panel {
             (ask(&topic, &wanted, console.caller().metadata().transactions().are_used()))
-            @if let Some(why) = &error { p.more.bad role="alert" { (sentence(why)) } }
+            @if let Some(why) = &error { p.more.bad role="alert" { (with_code(&sentence(why))) } }
             @if let Some(drawn) = &bars { (drawn) }
             (regions.add("found", "", &found(&wanted, &progress, visit, address)))
             div.split.one-record[selected.is_some()] {
@@ -131,7 +131,7 @@ pub(crate) async fn page(
         }
     };
     let page = Page::new(
-        format!("{}: messages", topic.name),
+        format!("{}: records", topic.name),
         Tab::Topics,
         regions,
         body,
@@ -189,7 +189,7 @@ fn found(wanted: &Wanted, progress: &Progress, visit: Visit, address: &PageAddre
             @if follows {
                 b { "Following" }
                 span.q { (read) " since this page was opened" }
-                @if progress.left_out > 0 { span.q { (grouped(progress.left_out)) " older ones are not shown" } }
+                @if progress.left_out > 0 { span.q { (grouped(progress.left_out)) " older records are not shown" } }
             } @else {
                 b { (count) }
                 @if !progress.is_done { progress max="100" value=(share) aria-label="Searched" {} }
@@ -200,19 +200,19 @@ fn found(wanted: &Wanted, progress: &Progress, visit: Visit, address: &PageAddre
                         @if wanted.from == From::Newest { ", back to " } @else { ", up to " }
                         (time(reached))
                     }
-                    @if !progress.is_done { "; " (grouped(speed as u64)) " a second" }
+                    @if !progress.is_done { "; " (grouped(speed as u64)) " per second" }
                 }
             }
             @if let Some(before) = wanted.before {
                 span { "Before " (time(before)) ". " a href=(address.with("before", None)) { "Show the newest" } }
             }
-            @if let Some(error) = &progress.error { span.bad { (sentence(error)) } }
+            @if let Some(error) = &progress.error { span.bad { (with_code(&sentence(error))) } }
             // Without the script, nobody waits for a running search.
             @if !progress.is_done && visit == Visit::Live {
                 button type="button" data-post={ "/search/stop?page=" (address.encoded()) } { "Stop" }
             }
             @if found > 0 && !follows { a href=(download_link(wanted, address)) download { "Download" } }
-            @if wanted.before.is_none() { span.r.q { "Same as " span.m { (command(wanted)) } } }
+            @if wanted.before.is_none() { span.r.q { "Equivalent command: " span.m { (command(wanted)) } } }
         }
     }
 }
@@ -269,7 +269,7 @@ fn list(progress: &Progress, columns: &[String], address: &PageAddress) -> Marku
                     td.n.m { a href=(address.with("record", Some(&place))) { (grouped(row.offset.get())) } }
                     td.m { (row.key) }
                     @for value in &row.columns { td { (value) } }
-                    td.m.v { @match &row.value { Some(value) => (value), None => span.q { "deleted" } } }
+                    td.m.v { @match &row.value { Some(value) => (value), None => span.q { "tombstone" } } }
                 }
             } }
         } }

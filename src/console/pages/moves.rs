@@ -15,10 +15,10 @@ pub(super) async fn panel(console: &Console, image: &MetadataImage, rows: usize)
     lines.extend(console.insight().drains(image).iter().map(Drain::summary));
     let sentences: Vec<_> = lines.iter().map(|line| sentence(line)).collect();
     html! { @if !lines.is_empty() { section.panel {
-        header { h2 { "Moves" } }
+        header { h2 { "Replica moves" } }
         p.more.q { (sentences.join(" ")) }
         @if !moves.0.is_empty() { div.scroll { table {
-            thead { tr { th { "Partition" } th { "From" } th { "To" } th.n { "Copied" } th.n { "Time" } th { "Reason" } } }
+            thead { tr { th { "Partition" } th { "From" } th { "To" } th.n { "Copied" } th.n { "Duration" } th { "Reason" } } }
             tbody { @for progress in moves.0.iter().take(rows) { tr {
                 td { a href={ "/topics/" (progress.topic) } { (progress.topic) "-" (progress.partition) } }
                 td { (node_list(&progress.before)) }
@@ -27,10 +27,10 @@ pub(super) async fn panel(console: &Console, image: &MetadataImage, rows: usize)
                 td.n { (since(progress.since)) }
                 td {
                     (progress.reason)
-                    @if let Some(why) = &progress.waits { " " span.q { "waits: " (why) } }
+                    @if let Some(why) = &progress.waits { " " span.q { "waiting: " (why) } }
                 }
             } } }
         } } }
-        @if moves.0.len() > rows { p.more.q { "The first " (rows) " of " (grouped(moves.0.len() as u64)) " moves." } }
+        @if moves.0.len() > rows { p.more.q { "Showing " (rows) " of " (grouped(moves.0.len() as u64)) " moves." } }
     } } }
 }

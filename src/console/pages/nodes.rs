@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use super::{Missing, moves, parts};
 use crate::address::PageAddress;
 use crate::console::Console;
-use crate::format::{since, size, time};
+use crate::format::{since, size, time, with_code};
 use crate::layout::{Mood, Page, Regions, Tab, heading, node_link, state};
 
 /// Rows of the list of nodes.
@@ -66,8 +66,8 @@ fn broker_state(console: &Console, image: &MetadataImage, broker: &Broker) -> Ma
     match state_now {
         BrokerState::Active => match broker.mark {
             BrokerMark::Stays => state(Mood::Good, "up"),
-            BrokerMark::Drains => state(Mood::Warning, "drains"),
-            BrokerMark::Leaves => state(Mood::Warning, "leaves"),
+            BrokerMark::Drains => state(Mood::Warning, "draining"),
+            BrokerMark::Leaves => state(Mood::Warning, "leaving"),
         },
         BrokerState::ShuttingDown => state(Mood::Warning, "shutting down"),
         BrokerState::Fenced if broker.starting => state(Mood::Warning, "starting"),
@@ -112,7 +112,7 @@ pub(crate) fn table(console: &Console, image: &MetadataImage, reports: &Reports)
         header { h2 { "Nodes" } }
         div.scroll { table {
             thead { tr {
-                th { "Node" } th { "State" } th.n { "Leads" } th.n { "In sync" } th.n { "Log size" } th { "Disk" }
+                th { "Node" } th { "State" } th.n { "Leaders" } th.n { "In sync" } th.n { "Log size" } th { "Disk" }
             } }
             tbody { @for broker in brokers.iter().take(MAX_ROWS) {
                 @let held = counts.node(broker.node);
@@ -134,7 +134,7 @@ pub(crate) fn table(console: &Console, image: &MetadataImage, reports: &Reports)
                 }
             } }
         } }
-        @if brokers.len() > MAX_ROWS { p.more.q { "The first " (MAX_ROWS) " of " (brokers.len()) " nodes." } }
+        @if brokers.len() > MAX_ROWS { p.more.q { "Showing " (MAX_ROWS) " of " (brokers.len()) " nodes." } }
     }
 }
 
@@ -164,7 +164,7 @@ fn quorum_table(quorum: &QuorumDescription) -> Markup {
     html! {
         header { h2 { "Metadata quorum" } span.q { "term " (term) ", " (grouped(newest)) " entries" } }
         div.scroll { table {
-            thead { tr { th { "Node" } th { "Role" } th { "Address" } th.n { "Behind" } } }
+            thead { tr { th { "Node" } th { "Role" } th { "Address" } th.n { "Lag" } } }
             tbody {
                 @for member in &quorum.voters { (row(member, true)) }
                 @for member in quorum.observers.iter().take(MAX_ROWS) { (row(member, false)) }
@@ -214,7 +214,7 @@ fn about(console: &Console, image: &MetadataImage, broker: &Broker, reports: &Re
     let answer = reports.get(&broker.node);
     let row = |name: &str, value: Markup| html! { tr { td.q { (name) } td { (value) } } };
     html! {
-        header { h2 { "About" } }
+        header { h2 { "Details" } }
         div.scroll { table { tbody {
             @if let Some(report) = answer {
                 (row("Version", html! { (report.version) }))
@@ -225,7 +225,7 @@ fn about(console: &Console, image: &MetadataImage, broker: &Broker, reports: &Re
                     (row("Log size", html! { (size(storage.logs)) }))
                 }
             }
-            (row("Leads", html! { (counted(counts.leads.into(), "partition", "partitions")) }))
+            (row("Leader of", html! { (counted(counts.leads.into(), "partition", "partitions")) }))
             (row("Replicas", html! {
                 (grouped(counts.replicas.into()))
                 @if counts.out_of_sync > 0 { ", " span.bad { (counts.out_of_sync) " not in sync" } }
@@ -249,12 +249,12 @@ fn settings(given: &BTreeMap<String, Setting>, address: &PageAddress) -> Markup 
     // Defaults of new topics, which are described on the pages of topics.
     let names = given.keys().map(String::as_str);
     let others = names.filter(|name| KEYS.iter().all(|key| key.name != *name));
-    let rows = known.chain(others.map(|name| (name, None, "For new topics")));
+    let rows = known.chain(others.map(|name| (name, None, "Default for new topics")));
     html! {
         header {
             h2 { "Settings" }
             span.q { (given.len()) " set" }
-            @if shows_all { a.r href=(address.with("settings", None)) { "Only those that are set" } }
+            @if shows_all { a.r href=(address.with("settings", None)) { "Hide defaults" } }
             @else { a.r href=(address.with("settings", Some("all"))) { "All settings" } }
         }
         div.scroll { table.set { tbody { @for (name, default, help) in rows { tr {
@@ -262,9 +262,9 @@ fn settings(given: &BTreeMap<String, Setting>, address: &PageAddress) -> Markup 
             @match given.get(name) {
                 Some(setting) => {
                     td { b { (setting.value) } }
-                    td.d { (sentence(help)) " Set by " (setting.source) "." }
+                    td.d { (with_code(&sentence(help))) " Set by " (setting.source) "." }
                 }
-                None => { td { (default.unwrap_or("not set")) } td.d { (sentence(help)) } }
+                None => { td { (default.unwrap_or("not set")) } td.d { (with_code(&sentence(help))) } }
             }
         } } } } }
     }
@@ -278,8 +278,8 @@ pub(crate) fn history(console: &Console, subject: &Subject) -> Markup {
         .filter(|incident| incident.subject == *subject);
     let recent: Vec<_> = own.take(20).collect();
     html! {
-        header { h2 { "What happened" } }
-        @if recent.is_empty() { p.more.q { "Nothing that this node remembers." } }
+        header { h2 { "Recent events" } }
+        @if recent.is_empty() { p.more.q { "No recent events." } }
         ol.log { @for incident in recent { (parts::incident(incident)) } }
     }
 }

@@ -79,8 +79,8 @@ fn verdict(
     };
     let attention = match findings.len() {
         0 => "Nothing needs attention.".to_owned(),
-        1 => "One thing needs attention.".to_owned(),
-        count => format!("{count} things need attention."),
+        1 => "1 problem needs attention.".to_owned(),
+        count => format!("{count} problems need attention."),
     };
     let size = [
         counted(image.brokers().len() as u64, "node", "nodes"),

@@ -8,7 +8,7 @@ use quorate_quorum::MissingNodes;
 use crate::address::segment;
 use crate::console::Console;
 use crate::failover::{FailoverReport, ProcessState};
-use crate::format::time;
+use crate::format::{time, with_code};
 use crate::layout::{Mood, icon};
 
 /// Characters of a name in a sentence.
@@ -64,7 +64,7 @@ pub(crate) fn list_findings(console: &Console, findings: &[Finding]) -> Markup {
                         } @else if let Some(link) = subject_link(&finding.subject) {
                             a.btn.do href=(link) { "Open" }
                         }
-                        p.q { (finding.why) " " (finding.advice) }
+                        p.q { (with_code(&finding.why)) " " (with_code(&finding.advice)) }
                     }
                 }
                 @if findings.len() > MAX_FINDINGS {

@@ -165,7 +165,7 @@ pub(super) fn axis(readers: &[Reader], number: PartitionId) -> Markup {
     });
     let ages: Vec<_> = each.collect();
     let texts = ages.iter().map(|(_, group, age)| match *age {
-        Duration::ZERO => format!("{group} has read everything"),
+        Duration::ZERO => format!("{group} has no lag"),
         age => format!("{group} is {} behind", duration(age)),
     });
     let text = texts.collect::<Vec<_>>().join(", ");

@@ -9,7 +9,7 @@ use quorate_types::NodeId;
 use quorate_types::words::{counted, sentence};
 
 use crate::console::Console;
-use crate::format::time;
+use crate::format::{time, with_code};
 use crate::layout::{Mood, Page, Regions, Tab, cut, heading, node_link, state};
 
 /// Rows of each table (console U4).
@@ -22,12 +22,12 @@ pub(crate) async fn page(console: &Console) -> Page {
     let nodes: Vec<_> = reports.values().map(by_node).collect();
     let meaning = match mode {
         Mode::Off => {
-            html! { "Everybody may do everything. " span.m { "quorate security" } " shows how to change that." }
+            html! { "All clients have full access. Run " span.m { "quorate security" } " to see how to secure the cluster." }
         }
         Mode::Trial => {
-            html! { "Everybody may do everything. Below is what " span.m { "quorate security on" } " would refuse." }
+            html! { "All clients still have full access. This page lists the requests that " span.m { "quorate security on" } " would deny." }
         }
-        Mode::On => html! { "Callers may do what an ACL allows them." },
+        Mode::On => html! { "Clients can perform only the operations that an ACL allows." },
     };
     let title = html! { "Security is " (security.policy) };
     let mut regions = Regions::default();
@@ -44,19 +44,22 @@ pub(crate) async fn page(console: &Console) -> Page {
 fn table(title: &str, headings: &[&str], rows: Vec<Markup>, none: &str) -> Markup {
     html! {
         header { h2 { (title) } }
-        @if rows.is_empty() { p.more.q { (none) } } @else {
+        @if rows.is_empty() { p.more.q { (with_code(none)) } } @else {
             div.scroll tabindex="0" role="region" aria-label=(title) { table {
                 thead { tr { @for name in headings { th { (name) } } } }
                 tbody { @for row in rows.iter().take(MAX_ROWS) { tr { (row) } } }
             } }
-            @if rows.len() > MAX_ROWS { p.more.q { "The first " (MAX_ROWS) ". The command line lists all." } }
+            @if rows.len() > MAX_ROWS { p.more.q { "Showing the first " (MAX_ROWS) " rows. Use the command line to list all of them." } }
         }
     }
 }
 
 fn certificates(nodes: &[(NodeId, SecurityReport)]) -> Markup {
+    let is_responding = |other: NodeId| nodes.iter().any(|(node, _)| *node == other);
     let rows = nodes.iter().map(|(node, report)| {
-        let unreached = report.unreached.iter().map(|(other, why)| format!("no TLS to node {other}: {why}"));
+        // A node that is down cannot be reached either, but that is not a certificate problem.
+        let unreached = report.unreached.iter().filter(|(other, _)| is_responding(*other));
+        let unreached = unreached.map(|(other, why)| format!("cannot establish a TLS connection to node {other}: {why}"));
         let problems: Vec<String> = report.problems.iter().cloned().chain(unreached).collect();
         html! {
             td { (node_link(*node)) }
@@ -64,14 +67,14 @@ fn certificates(nodes: &[(NodeId, SecurityReport)]) -> Markup {
                 Some(certificate) => { td { (cut(&certificate.name)) } td { (day(certificate.ends.millis())) } }
                 None => { td.q { "none" } td {} }
             }
-            td.wrap { @for problem in &problems { p { (state(Mood::Warning, "")) (sentence(problem)) } } }
+            td.wrap { @for problem in &problems { p { (state(Mood::Warning, "")) (with_code(&sentence(problem))) } } }
         }
     });
     table(
         "Certificates",
         &["Node", "Name", "Expires", "Problems"],
         rows.collect(),
-        "No node answers.",
+        "No node is responding.",
     )
 }
 
@@ -89,14 +92,14 @@ fn refusals(nodes: &[(NodeId, SecurityReport)]) -> Markup {
         *last = it.last.max(*last);
     }
     let rows = merged.into_iter().map(|((is_trial, principal, host, why), last)| {
-        let verdict = if is_trial { state(Mood::Warning, "would be") } else { state(Mood::Bad, "refused") };
-        html! { td { (verdict) } td { (cut(principal)) } td { (host) } td { (time(last)) } td.wrap { (why) } }
+        let verdict = if is_trial { state(Mood::Warning, "would be denied") } else { state(Mood::Bad, "denied") };
+        html! { td { (verdict) } td { (cut(principal)) } td { (host) } td { (time(last)) } td.wrap { (with_code(why)) } }
     });
     table(
-        "Refused in the last hour",
-        &["Refused", "Caller", "Address", "Last", "Reason"],
+        "Requests denied in the last hour",
+        &["Result", "Principal", "Address", "Last seen", "Reason"],
         rows.collect(),
-        "Nothing.",
+        "No requests were denied.",
     )
 }
 
@@ -109,10 +112,10 @@ fn callers(nodes: &[(NodeId, SecurityReport)]) -> Markup {
         html! { td { (cut(principal)) } td { (host) } td { (method) } td { @if is_encrypted { "yes" } @else { "no" } } }
     });
     table(
-        "Callers of the last hour",
-        &["Caller", "Address", "Login", "TLS"],
+        "Clients in the last hour",
+        &["Principal", "Address", "Authentication", "TLS"],
         rows.collect(),
-        "Nobody.",
+        "No clients have connected.",
     )
 }
 
@@ -131,8 +134,8 @@ fn rights(security: &Security) -> Markup {
     );
     table(
         &title,
-        &["Right"],
+        &["Permission"],
         rows.collect(),
-        "`quorate user create` and `quorate acl allow` add some.",
+        "Add users with `quorate user create` and ACLs with `quorate acl allow`.",
     )
 }

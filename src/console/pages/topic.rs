@@ -18,7 +18,7 @@ use super::readers::{self, Reader, readers};
 use super::topic_frame::{TopicTab, frame};
 use crate::address::{PageAddress, segment};
 use crate::console::Console;
-use crate::format::{error_sentence, size, time};
+use crate::format::{error_sentence, size, time, with_code};
 use crate::layout::{Page, Regions, Tab, replica_legend, replica_on};
 
 /// Partitions that are shown one by one (console U4).
@@ -188,7 +188,7 @@ impl TopicView<'_> {
                     th { "Partition" }
                     @if has_columns { @for node in &self.nodes { th.rep { "Node " (node) } } }
                     @else { th { "Replicas" } }
-                    th.n { "First offset" } th.n { "End" } th.n { "Size" } th.n { "Oldest record" }
+                    th.n { "Start offset" } th.n { "End offset" } th.n { "Size" } th.n { "Oldest record" }
                     @if has_readers { (readers::scale()) }
                 } }
                 tbody {
@@ -206,7 +206,7 @@ impl TopicView<'_> {
                 }
             } }
             @if console.insight().controller().is_none() {
-                p.more.q { "The metadata quorum has no leader: this is the last state that this node knew." }
+                p.more.q { "The metadata quorum has no leader, so this is the last state known to this node." }
             }
         }
     }
@@ -266,7 +266,7 @@ impl TopicView<'_> {
                     0..10 => format!("{} ms", grouped(pause.as_millis() as u64)),
                     _ => duration(pause),
                 };
-                p.q { "By their times, the records before and after the last change of leader are " (length) " apart." }
+                p.q { "The timestamps of the records just before and after the last leader change are " (length) " apart." }
             }
             ol {
                 @for (at, event) in history.iter().enumerate().skip(from) {
@@ -277,7 +277,7 @@ impl TopicView<'_> {
                     }
                 }
                 @for advice in explanation.iter().flat_map(|known| &known.advice) {
-                    li.next { span.m { "next" } span { (sentence(advice)) } }
+                    li.next { span.m { "next" } span { (with_code(&sentence(advice))) } }
                 }
             }
         }
@@ -297,7 +297,7 @@ impl TopicView<'_> {
         };
         html! {
             header { h2 { "Groups" } }
-            @if self.readers.is_empty() { p.more.q { "No group has committed an offset in this topic." } }
+            @if self.readers.is_empty() { p.more.q { "No group has committed offsets for this topic." } }
             @else { div.scroll { table {
                 thead { tr { th { "Group" } th.n { "Members" } th.n { "Lag" } } }
                 tbody { @for reader in self.readers.iter().take(MAX_GROUPS) { tr {
@@ -320,7 +320,7 @@ impl TopicView<'_> {
         html! {
             header {
                 h2 { "Settings" }
-                span.q { @if set == 0 { "all have their defaults" } @else { (set) " set" } }
+                span.q { @if set == 0 { "all at their defaults" } @else { (set) " set" } }
                 a.r href={ "/topics/" (segment(self.topic.name.as_str())) "/settings" } { "All " (all) " settings" }
             }
             div.scroll { table.set { tbody { @for (setting, value, is_set) in settings { tr {
@@ -329,7 +329,7 @@ impl TopicView<'_> {
                     @let shown = setting_value(&setting.kind, value);
                     @if is_set { b { (shown) } } @else { (shown) }
                 }
-                td.d { (sentence(setting.help)) @if is_set { " Default " (setting_value(&setting.kind, setting.default)) "." } }
+                td.d { (with_code(&sentence(setting.help))) @if is_set { " Default: " (setting_value(&setting.kind, setting.default)) "." } }
             } } } } }
         }
     }

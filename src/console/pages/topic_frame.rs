@@ -51,7 +51,7 @@ pub(crate) fn frame(console: &Console, topic: &Topic, tab: TopicTab) -> Markup {
         }
         nav.tabs aria-label=(topic.name) {
             (link(TopicTab::Overview, "Overview", ""))
-            (link(TopicTab::Messages, "Messages", "/messages"))
+            (link(TopicTab::Messages, "Records", "/messages"))
             (link(TopicTab::Settings, "Settings", "/settings"))
         }
     }

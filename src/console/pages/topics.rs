@@ -35,7 +35,7 @@ const CHANGES: [&str; 2] = ["Create a topic", "Produce a record"];
 
 /// The parts of a topic's page.
 const PARTS: [(&str, &str); 3] = [
-    ("Messages", "messages"),
+    ("Records", "messages"),
     ("Settings", "settings"),
     ("Produce a record", "produce"),
 ];
@@ -134,11 +134,11 @@ pub(crate) fn partitions_state(counts: &PartitionCounts) -> Markup {
         ),
         counts if counts.below_min_isr > 0 => state(
             Mood::Bad,
-            &format!("{} refuse acks=all", shown(counts.below_min_isr)),
+            &format!("{} below min ISR", shown(counts.below_min_isr)),
         ),
         counts if counts.under_replicated > 0 => state(
             Mood::Warning,
-            &format!("{} lack a replica", shown(counts.under_replicated)),
+            &format!("{} under-replicated", shown(counts.under_replicated)),
         ),
         _ => state(Mood::Good, "in sync"),
     }
@@ -166,7 +166,7 @@ pub(crate) fn table(console: &Console, rows: &[TopicRow], columns: Columns<'_>) 
             .samples(&Quantity::TopicRecords(row.name.clone()));
         spark(
             samples,
-            &format!("written to {} in the last hour", row.name),
+            &format!("Records written to {} in the last hour", row.name),
         )
     };
     html! {
@@ -215,7 +215,7 @@ pub(crate) async fn page(console: &Console, address: &PageAddress) -> Page {
     let mut regions = Regions::default();
     let list = html! {
         (table(console, &rows, Columns::Orders(address)))
-        @if rows.len() == MAX_ROWS { p.more.q { "The first " (MAX_ROWS) ", the worst state first. Filter by name to see others." } }
+        @if rows.len() == MAX_ROWS { p.more.q { "Showing the first " (MAX_ROWS) " topics, those with problems first. Filter by name to find others." } }
     };
     let body = html! {
         (heading(&html! { "Topics" }, &html! { (below) }, Some(&filter)))
@@ -242,9 +242,9 @@ pub(crate) fn find(console: &Console, search: &str) -> Page {
     let pages: Vec<_> = listed.collect();
     let found = !(topics.is_empty() && groups.is_empty() && nodes.is_empty() && pages.is_empty());
     let below = if found {
-        html! { "What has this name." }
+        html! { "Topics, groups, nodes and pages that match this name." }
     } else {
-        html! { "No topic, group, node or page has this name." }
+        html! { "No topic, group, node or page matches this name." }
     };
     let has_few = topics.len() <= MAX_WITH_LINKS;
     let body = html! {

@@ -7,34 +7,43 @@ use axum::extract::{Extension, Path};
 use axum::response::{IntoResponse, Redirect, Response};
 use quorate_auth::{Operation, Resource};
 use quorate_types::words::sentence;
-use quorate_types::{NodeId, TopicName};
+use quorate_types::{NodeId, RequestError, TopicName};
 use tokio::time::sleep;
 
 use crate::actions::refusal;
 use crate::address::PageAddress;
 use crate::console::Console;
+use crate::format::error_sentence;
 
 /// The browser gets its answer before this node stops.
 const FAREWELL: Duration = Duration::from_millis(100);
 
 const PAGE: &str = "/failover";
 
-async fn carry_out(console: &Console, action: &str, form: &PageAddress) -> Result<String, String> {
+/// Checks that the caller may perform an action.
+async fn authorize(
+    console: &Console,
+    action: &str,
+    form: &PageAddress,
+) -> Result<(), RequestError> {
     let failover = console.failover();
-    // `quorate dev` acts with rights of its own. Elsewhere, whoever may write to a topic may watch the writes.
-    let right = match action {
+    if action == "stop-writing" && failover.is_written_by(console.caller()).await {
+        return Ok(());
+    }
+
+    // `quorate dev` acts with its own permissions. Elsewhere, any user who may write to a topic may run the test on it.
+    let (operation, resource) = match action {
         "write" if !failover.controls_nodes() => (
             Operation::Write,
             Resource::topic(form.get("topic").unwrap_or_default()),
         ),
         _ => (Operation::Alter, Resource::CLUSTER),
     };
-    let allowed = console.caller().authorize(right.0, right.1).await;
-    if allowed.is_err()
-        && !(action == "stop-writing" && failover.is_written_by(console.caller()).await)
-    {
-        allowed.map_err(|error| error.message)?;
-    }
+    console.caller().authorize(operation, resource).await
+}
+
+async fn carry_out(console: &Console, action: &str, form: &PageAddress) -> Result<String, String> {
+    let failover = console.failover();
     match action {
         "write" => {
             let name = form.get("topic").unwrap_or_default();
@@ -52,7 +61,7 @@ async fn carry_out(console: &Console, action: &str, form: &PageAddress) -> Resul
             let named = form
                 .get("node")
                 .and_then(|node| node.parse::<NodeId>().ok());
-            let node = named.ok_or("the form names no node")?;
+            let node = named.ok_or("the form does not specify a node")?;
             let text = format!("{action} {node}");
             let stops_this_node =
                 node == console.gateway().me() && matches!(action, "kill" | "pause");
@@ -82,6 +91,10 @@ pub(crate) async fn act(
     body: Bytes,
 ) -> Response {
     let form = PageAddress::parse(&format!("?{}", String::from_utf8_lossy(&body)));
+    if let Err(error) = authorize(&console, &action, &form).await {
+        return refusal(&console, &error_sentence(error.code, &error.message), PAGE);
+    }
+
     match carry_out(&console, &action, &form).await {
         Ok(next) => Redirect::to(&next).into_response(),
         Err(why) => refusal(&console, &sentence(&why), PAGE),

@@ -108,7 +108,7 @@ impl View<'_> {
                 tbody {
                     @for (id, registration) in &self.partitions { (self.row(id.partition, registration, span)) }
                     @if self.partitions.is_empty() {
-                        tr { td.q colspan=(self.nodes.len() + 2) { "The test writes to a topic of its own, " (self.topic) ". Start writing to create it." } }
+                        tr { td.q colspan=(self.nodes.len() + 2) { "The test writes to its own topic, " (self.topic) ". Start writing to create it." } }
                     }
                 }
             } }

@@ -24,11 +24,11 @@ const MAX_ROWS: usize = 100;
 type Choice = (&'static str, &'static str);
 
 const RESETS: [Choice; 5] = [
-    ("earliest", "the first record"),
-    ("latest", "the end: only new records"),
+    ("earliest", "the earliest record"),
+    ("latest", "the end (new records only)"),
     ("time", "the first record at or after a time"),
-    ("offset", "an offset"),
-    ("shift", "some records further, or back with a minus"),
+    ("offset", "a specific offset"),
+    ("shift", "the current offset plus or minus a number"),
 ];
 
 const DELETIONS: [Choice; 3] = [
@@ -47,7 +47,7 @@ fn ask(form: &Form, label: &str, choices: &[Choice], fields: &Markup) -> Markup 
                 option value=(value) selected[chosen == *value] { (text) }
             } }
         }))
-        (form.field("value", "Time, offset or number of records, if needed", &html! {
+        (form.field("value", "Time, offset or number of records (if required)", &html! {
             input name="value" value=(form.value("value", "")) placeholder="3h, 2026-01-31 12:00 (UTC), or a number" autocomplete="off";
         }))
         (form.field("partition", "Partition", &html! {
@@ -100,7 +100,7 @@ async fn preview(
         let (place, partitions) = (Place::of(form.typed())?, partitions(form.typed(), topic)?);
         let moves = moves(console.caller(), topic, place, partitions, committed).await?;
         if moves.is_empty() {
-            Err("the group has committed nothing there".into())
+            Err("the group has no committed offsets for the selected partitions".into())
         } else {
             Ok((place, moves))
         }
@@ -128,12 +128,12 @@ pub(super) async fn reset(console: &Console, name: &str, form: &Form) -> Result<
     let fields = hidden("topic", topic_name);
     let content = match preview(console, &topic, form, &committed(&image, &id, &topic)).await {
         _ if members > 0 => html! { section.panel { p.more {
-            "The group has " (counted(members as u64, "member", "members")) ". Stop them first."
+            "The group has " (counted(members as u64, "member", "members")) ". Stop all members before you reset its offsets."
         } } },
-        None => ask(form, "Go on reading at", &RESETS, &fields),
+        None => ask(form, "Reset to", &RESETS, &fields),
         Some(Err(refused)) => {
             let again = Form::refused(form.typed().clone(), refused);
-            ask(&again, "Go on reading at", &RESETS, &fields)
+            ask(&again, "Reset to", &RESETS, &fields)
         }
         Some(Ok((place, moves))) => {
             let records = |count: fn(&MovedPosition) -> u64| moves.iter().map(count).sum();
@@ -157,15 +157,15 @@ pub(super) async fn reset(console: &Console, name: &str, form: &Form) -> Result<
                 (of_topic(&topic)) (hidden("group", name)) (hidden("epoch", &epoch.to_string()))
                 (chosen(form, place))
                 p {
-                    b { (counted(again, "record is", "records are")) " read again" } ", and "
-                    b { (counted(skipped, "record is", "records are")) " skipped" } "."
+                    b { (counted(again, "record will be", "records will be")) " read again" } ", and "
+                    b { (counted(skipped, "record will be", "records will be")) " skipped" } "."
                 }
-                (list(moves, "Now", "Then"))
+                (list(moves, "Current offset", "New offset"))
             };
             post(form, &change, &content)
         }
     };
-    let below = html! { "How the group reads " a href={ "/topics/" (segment(topic_name)) } { (cut(topic_name)) } };
+    let below = html! { "Change the group's position in " a href={ "/topics/" (segment(topic_name)) } { (cut(topic_name)) } };
     let body = html! {
         p.crumb { a href={ "/groups/" (segment(name)) } { (cut(name)) } " /" }
         (heading(&html! { "Reset offsets" }, &below, None))
@@ -204,8 +204,8 @@ pub(super) async fn delete_records(
             };
             let content = html! {
                 (of_topic(&topic)) (chosen(form, place))
-                p { "This deletes " b { (counted(records.sum(), "record", "records")) } " for good." }
-                (list(moves, "First offset now", "Then"))
+                p { "This deletes " b { (counted(records.sum(), "record", "records")) } " permanently." }
+                (list(moves, "Current start offset", "New start offset"))
                 (confirm(form, name))
             };
             post(form, &change, &content)

@@ -15,6 +15,7 @@ use super::{Change, confirm, find, hidden, of_topic, post, titled};
 use crate::address::PageAddress;
 use crate::console::Console;
 use crate::form::{Form, Refused};
+use crate::format::with_code;
 use crate::layout::{Page, Tab};
 use crate::pages::Missing;
 use crate::pages::topic::{NO_LIMIT, setting_value};
@@ -39,14 +40,14 @@ pub(super) fn page(
         @match chosen {
             Some((setting, value, _)) => (change(&topic, level, (setting, value), address, form)),
             None => section.panel { div.scroll { table.set {
-                thead { tr { th { "Setting" } th { "Value" } th { "Meaning" } th {} } }
+                thead { tr { th { "Setting" } th { "Value" } th { "Description" } th {} } }
                 tbody { @for (setting, value, is_set) in &in_force { tr {
                     td { span.m { (setting.name) } }
                     td.nb title=(value) {
                         @let shown = setting_value(&setting.kind, value);
                         @if *is_set { b { (shown) } } @else { (shown) }
                     }
-                    td.d { (sentence(setting.help)) " Default " (setting_value(&setting.kind, setting.default)) "." }
+                    td.d { (with_code(&sentence(setting.help))) " Default: " (setting_value(&setting.kind, setting.default)) "." }
                     td { @if may_change { a.act href=(address.with("change", Some(setting.name))) aria-label={ "Change " (setting.name) } { "Change" } } }
                 } } }
             } } }
@@ -136,7 +137,7 @@ fn ask(setting: &TopicSetting, value: &str, form: &Form) -> Markup {
         form.change {
             (hidden("change", setting.name))
             h2.m { (setting.name) }
-            p.q { (sentence(setting.help)) }
+            p.q { (with_code(&sentence(setting.help))) }
             (form.field("to", units, &html! { input name="to" value=(form.value("to", &shown)) required; }))
             (form.problem())
             button.go { "Preview" }
@@ -167,11 +168,11 @@ fn preview(
         (hidden("to", to))
         h2.m { (setting.name) }
         dl {
-            dt { "Now" } dd { (with_unit(value)) }
-            dt { "Then" } dd { b { (with_unit(to)) } }
+            dt { "Current" } dd { (with_unit(value)) }
+            dt { "New" } dd { b { (with_unit(to)) } }
         }
         @if deletes_records(setting.name, value, to) {
-            p.bad { "Older records that the new value does not keep are deleted within minutes, for good." }
+            p.bad { "Records that the new value does not retain are permanently deleted within minutes." }
         }
         @if is_unclean(setting.name, to) {
             p.bad { "With this setting, a failover may lose acknowledged records." }
@@ -180,7 +181,7 @@ fn preview(
     };
     let change = Change {
         action: "alter-topic",
-        button: "Change it",
+        button: "Apply the change",
         is_dangerous: false,
         command: &format!("quorate topic alter {name} --config {}={to}", setting.name),
     };

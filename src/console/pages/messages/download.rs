@@ -88,11 +88,11 @@ pub(crate) async fn download(Extension(console): Extension<Console>, uri: Uri) -
     let Some(mut places) = console.searches().places(&wanted(&topic, &address)) else {
         return refuse(
             StatusCode::NOT_FOUND,
-            "This search is over. Load its page again.",
+            "The search results have expired. Reload the page to search again.",
         );
     };
     let Ok(permit) = console.searches().downloads().clone().try_acquire_owned() else {
-        let why = "Too many files are being downloaded. Try again later.";
+        let why = "Too many downloads are in progress. Try again later.";
         return refuse(StatusCode::SERVICE_UNAVAILABLE, why);
     };
     places.sort_unstable();

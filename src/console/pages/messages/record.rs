@@ -138,7 +138,7 @@ pub(super) async fn selected(
         return Some(html! {
             aside.one aria-label="The selected record" {
                 h2 { "Partition " (place.0) ", offset " (grouped(place.1.get())) span.r { (close) } }
-                p.q { "This record is not there any more, or its partition has no leader." }
+                p.q { "The record no longer exists, or its partition has no leader." }
             }
         });
     };
@@ -167,7 +167,7 @@ pub(super) async fn selected(
                 dt { "Size" } dd { (size(bytes as u64)) }
             }
             @match chosen {
-                None => p.q { "The record has no value: it deletes its key." },
+                None => p.q { "The record is a tombstone: its value is null." },
                 Some((name, text)) => {
                     nav.tabs aria-label="Shown as" { @for (other, _) in &views {
                         a href=(address.with("as", Some(other))) aria-current=[(other == name).then_some("true")] { (other) }

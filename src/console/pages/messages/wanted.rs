@@ -12,7 +12,7 @@ const MAX_COLUMNS: usize = 8;
 pub(super) const STARTS: [(From, &str, &str); 3] = [
     (From::Newest, "newest", "newest"),
     (From::Oldest, "oldest", "oldest"),
-    (From::Now, "now", "now, live"),
+    (From::Now, "now", "now (follow)"),
 ];
 
 /// What the address asks for.
