@@ -41,7 +41,9 @@ impl Explanation {
         let summary = match registration.leader {
             Some(leader) if seen.leader.is_none() => {
                 let epoch = registration.leader_epoch;
-                format!("is offline: its leader at epoch {epoch}, node {leader}, does not answer")
+                format!(
+                    "is offline because node {leader}, its leader at epoch {epoch}, is not responding"
+                )
             }
             _ => summary(&seen),
         };
@@ -68,7 +70,8 @@ fn summary(registration: &Registration) -> String {
     };
     let target: Vec<_> = registration.target().collect();
     let moving = registration.moving.as_ref();
-    let moves = moving.map(|it| format!("; it moves to {} ({})", node_list(&target), it.reason));
+    let moves =
+        moving.map(|it| format!("; it is moving to {} ({})", node_list(&target), it.reason));
     format!(
         "is led by node {leader} at epoch {epoch}; {rest}{}",
         moves.unwrap_or_default()
@@ -81,7 +84,7 @@ fn repair(image: &MetadataImage, registration: &Registration, min_isr: usize) ->
     if registration.isr.len() < min_isr {
         let needed = counted(min_isr as u64, "replica is", "replicas are");
         advice.push(format!(
-            "writes with acks=all are refused (NOT_ENOUGH_REPLICAS) until {needed} in sync"
+            "writes with acks=all are rejected (NOT_ENOUGH_REPLICAS) until {needed} in sync"
         ));
     }
     let comes_back = |node: &NodeId| {
@@ -92,13 +95,13 @@ fn repair(image: &MetadataImage, registration: &Registration, min_isr: usize) ->
     if !gone.is_empty() {
         let who = nodes(gone, "and");
         advice.push(format!(
-            "start or resume {who}; replicas are in sync again once they have caught up"
+            "start or resume {who}; replicas rejoin the ISR once they have caught up"
         ));
     }
     if !coming.is_empty() {
         let who = nodes(coming, "and");
         advice.push(format!(
-            "wait for {who} to catch up; if that does not happen, the log there says why"
+            "wait for {who} to catch up; if a node makes no progress, check its log"
         ));
     }
     advice
@@ -121,8 +124,8 @@ fn choice_of_copy(
         "set unclean.leader.election.enable=true and "
     };
     Some(format!(
-        "node {node} has only an unfinished copy. If the other replicas are lost for good, {setting}accept the loss with \
-         `kafka-leader-election --election-type unclean --topic {} --partition {partition}`",
+        "node {node} has only an incomplete copy. If the other replicas are permanently lost, {setting}accept \
+         the data loss with `kafka-leader-election --election-type unclean --topic {} --partition {partition}`",
         topic.name
     ))
 }
@@ -135,19 +138,21 @@ fn revival(image: &MetadataImage, registration: &Registration) -> String {
         .partition(|node| is_up(image.broker(*node)));
     if !gone.is_empty() {
         return format!(
-            "start {}: all acknowledged records are there",
+            "start {}, which has all acknowledged records",
             nodes(gone, "or")
         );
     }
     if !up.is_empty() {
         let who = nodes(up, "and");
-        return format!("restart {who}: recovery finds out which records its replica still has");
+        return format!(
+            "restart {who} so that log recovery can determine which records are intact"
+        );
     }
     if !registration.absent.is_empty() {
         let who = nodes(registration.absent.iter().map(|it| it.node), "or");
         return format!(
-            "restart {who} with its former data directory, which has the records: the present one is a different \
-             directory, perhaps because a volume is not mounted"
+            "restart {who} with its original data directory, which has the records. The node is now using a \
+             different directory, possibly because a volume is not mounted"
         );
     }
     let last = registration
@@ -156,7 +161,7 @@ fn revival(image: &MetadataImage, registration: &Registration) -> String {
             format!("start node {last}, the last leader, with its data directory, or ")
         });
     format!(
-        "no replica is known to have all acknowledged records: {last}set \
-         unclean.leader.election.enable=true for the topic, which may lose records"
+        "no replica is known to have all acknowledged records. To bring the partition online, {last}set \
+         unclean.leader.election.enable=true on the topic, which may lose records"
     )
 }

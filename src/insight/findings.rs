@@ -109,7 +109,7 @@ impl Evidence<'_> {
             format!("No writes: {}", missing.describe())
         } else {
             format!(
-                "{} of {} take no writes: {}",
+                "{} of {} cannot accept writes: {}",
                 grouped(refusing.into()),
                 counted(counts.partitions.into(), "partition", "partitions"),
                 missing.describe()
@@ -118,14 +118,10 @@ impl Evidence<'_> {
         let led = counted(self.counts.node(me).leads.into(), "partition", "partitions");
         let down = missing.down.iter().copied();
         let why = format!(
-            "{} {} not answer node {me}. The {led} that node {me} leads can still be read, but not by \
-             consumer groups. Topics cannot be changed, and no other node can take over.",
+            "{} {} not responding to node {me}. The {led} led by node {me} can still be read, but not by \
+             consumer groups. Topics cannot be changed, and partitions cannot fail over.",
             sentence(&nodes(down, "and")).trim_end_matches('.'),
-            if missing.down.len() == 1 {
-                "does"
-            } else {
-                "do"
-            },
+            if missing.down.len() == 1 { "is" } else { "are" },
         );
         let advice = "If they are running, check the network between the nodes.";
         let what = (headline, None);
@@ -141,7 +137,8 @@ impl Evidence<'_> {
         } else if let Some(reason) = &self.quorum.outage {
             let what = "The metadata quorum has no leader".to_owned();
             let why = format!(
-                "{} Partitions keep their leaders, but nothing can be changed, and no other node can take over.",
+                "{} Partitions keep their current leaders, but metadata cannot be changed and partitions \
+                 cannot fail over.",
                 sentence(reason)
             );
             let advice = "Start the controllers that are down.";
@@ -157,7 +154,7 @@ impl Evidence<'_> {
         let addresses = self.image.shared_addresses();
         let shared = addresses.iter().map(ToString::to_string);
         for warning in lists.chain(shared).collect::<Vec<_>>() {
-            let what = "The nodes' settings contradict each other".to_owned();
+            let what = "The nodes have conflicting settings".to_owned();
             self.add(
                 Severity::Warning,
                 Subject::Cluster,
@@ -197,7 +194,7 @@ impl Evidence<'_> {
                     let who = nodes(candidates.iter().copied(), "and");
                     (
                         format!("The replicas on {who} have failed."),
-                        format!("Restart {who}: recovery finds out which records are still there."),
+                        format!("Restart {who} so that log recovery can determine which records are intact."),
                     )
                 }
                 ([], []) => (
@@ -232,16 +229,16 @@ impl Evidence<'_> {
             return;
         }
         let partitions = counted(refusing.into(), "partition", "partitions");
-        let verb = if refusing == 1 { "refuses" } else { "refuse" };
+        let verb = if refusing == 1 { "rejects" } else { "reject" };
         let what = format!("{partitions} {verb} writes with acks=all");
         let each = self.counts.topics.iter();
         let refusing = each.filter(|(_, counts)| counts.below_min_isr > 0);
         let topics = refusing.filter_map(|(id, _)| self.image.topic(*id));
         let why = format!(
-            "Fewer replicas are in sync than min.insync.replicas requires, in {}.",
+            "The number of in-sync replicas is below min.insync.replicas in {}.",
             topics_in_words(topics.map(|topic| &topic.name))
         );
-        let advice = "Start the nodes that are down. Those that are up catch up by themselves.";
+        let advice = "Start the nodes that are down. Running nodes catch up automatically.";
         self.add(
             Severity::Critical,
             Subject::Cluster,
@@ -256,8 +253,8 @@ impl Evidence<'_> {
         let unknown = voters.filter(|node| self.image.broker(*node).is_none());
         for node in unknown.collect::<Vec<_>>() {
             let what = format!("Node {node} has not joined the cluster yet");
-            let why = "It is one of the controllers, and has never registered.".to_owned();
-            let advice = "Start it. If it is already running, its log says what it is waiting for.";
+            let why = "It is configured as a controller but has never registered.".to_owned();
+            let advice = "Start the node. If it is already running, check its log to see what it is waiting for.";
             self.add(
                 Severity::Warning,
                 Subject::Node(node),
@@ -292,11 +289,11 @@ impl Evidence<'_> {
         let missing = match replicas {
             0 => String::new(),
             _ => format!(
-                " {} without its replica.",
+                " {} missing a replica as a result.",
                 match replicas {
-                    1 => "1 partition runs".to_owned(),
+                    1 => "1 partition is".to_owned(),
                     _ => format!(
-                        "{} run",
+                        "{} are",
                         counted(replicas.into(), "partition", "partitions")
                     ),
                 }
@@ -320,7 +317,8 @@ impl Evidence<'_> {
             "{behind} of its {} {verb} not in sync.",
             counted(all.into(), "replica", "replicas")
         );
-        let advice = "Wait. If the number does not fall, its log says why.";
+        let advice =
+            "No action is needed while this number is decreasing. Otherwise, check the node's log.";
         self.add(
             Severity::Warning,
             Subject::Node(node),
@@ -338,11 +336,11 @@ impl Evidence<'_> {
         }
         let limit = grouped(timing.max_groups as u64);
         let groups = counted(count as u64, "consumer group", "consumer groups");
-        let what = format!("The cluster has {groups}, of {limit} that max-groups allows");
-        let why = "At the limit, a new group replaces the one that has had no members for longest, with its \
-                   committed offsets.";
-        let advice = "If a program uses a new group id each time it starts, give it a fixed one. Or raise max-groups on \
-                      every node.";
+        let what = format!("The cluster has {groups}, and max-groups allows {limit}");
+        let why = "At the limit, creating a group deletes the group that has been empty the longest, along \
+             with its committed offsets.";
+        let advice = "If an application uses a new group id each time it starts, give it a fixed one. \
+             Otherwise, raise max-groups on every node.";
         self.add(
             Severity::Warning,
             Subject::Cluster,
@@ -359,10 +357,10 @@ impl Evidence<'_> {
         });
         for loss in recent.take(10).cloned().collect::<Vec<_>>() {
             let why =
-                "An unclean leader election chose a replica that lacked acknowledged records.";
-            let advice = "The events of the partition name the offsets.";
+                "An unclean leader election chose a replica that was missing acknowledged records.";
+            let advice = "The partition's events list the lost offsets.";
             let headline = match &loss.subject {
-                Subject::Topic(topic) => format!("Records of {topic} are missing"),
+                Subject::Topic(topic) => format!("Records of {topic} were lost"),
                 _ => loss.what,
             };
             let what = (headline, Some(loss.began));
@@ -415,7 +413,7 @@ fn absence(
         (BrokerState::ShuttingDown, _) => (
             Severity::Warning,
             "is shutting down",
-            "Start it again when you are done.",
+            "Start the node again when you are done.",
         ),
         (_, true) => (
             Severity::Warning,
@@ -424,13 +422,13 @@ fn absence(
         ),
         _ if may_run => (
             Severity::Critical,
-            "does not respond",
-            "Resume or restart it: it catches up by itself.",
+            "is not responding",
+            "Resume or restart the node. It catches up automatically.",
         ),
         _ => (
             Severity::Critical,
             "is down",
-            "Start it again: it catches up by itself.",
+            "Start the node again. It catches up automatically.",
         ),
     }
 }
@@ -471,7 +469,7 @@ impl Insight {
             let samples = history.part.samples(&Quantity::GroupLag(group.clone()));
             let (lag, growth) = (current(samples, 1)?, growth(samples)?);
             let why = format!(
-                "It is {} behind, and the oldest has waited for {}. The gap grows by {} a second.",
+                "The group is {} behind, and its oldest unread record is {} old. The lag is growing by {} per second.",
                 counted(lag as u64, "record", "records"),
                 duration(Duration::from_secs(behind as u64)),
                 grouped(growth.ceil() as u64)
@@ -481,7 +479,7 @@ impl Insight {
                 what: format!("Group {group} is falling behind"),
                 since: None,
                 why,
-                advice: "Start another member, or find out why its members are slow.".to_owned(),
+                advice: "Add a member to the group, or find out why its members are slow.".to_owned(),
                 subject: Subject::Group(group),
                 also: Vec::new(),
                 transaction: None,
@@ -545,12 +543,12 @@ mod tests {
         let repaired = event(EventKind::DiskRepaired, "");
         let fenced = |cause| event(EventKind::BrokerFenced, cause);
         let silent = fenced("no heartbeat for 3002 ms");
-        let gone = fenced("its process is gone: its address refuses connections");
+        let gone = fenced("its process is gone (connection refused)");
         for (history, cause, shown) in [
             (
                 vec![silent.clone(), repaired],
                 &silent.cause,
-                "does not respond",
+                "is not responding",
             ),
             (
                 vec![stopping.clone(), silent.clone()],
@@ -566,7 +564,7 @@ mod tests {
             let last = last_change(history);
             let (_, state, advice) = absence(BrokerState::Fenced, false, last.as_ref());
             assert_eq!((&last.unwrap().cause, state), (cause, shown));
-            assert_eq!(advice.starts_with("Resume"), state == "does not respond");
+            assert_eq!(advice.starts_with("Resume"), state == "is not responding");
         }
     }
 }

@@ -97,7 +97,7 @@ fn headline(event: &ClusterEvent) -> Option<String> {
     };
     Some(match &event.kind {
         EventKind::BrokerFenced => format!("Node {name} went down"),
-        EventKind::FalseAlarm => format!("Node {name} is back after a false alarm"),
+        EventKind::FalseAlarm => format!("Node {name} is responding again"),
         EventKind::BrokerShuttingDown => format!("Node {name} was stopped"),
         EventKind::BrokerRegistered(_) if event.broker_change.is_none() => {
             format!("Node {name} joined the cluster")
@@ -116,12 +116,12 @@ fn headline(event: &ClusterEvent) -> Option<String> {
         EventKind::SecurityChanged(_) => "Security settings were changed".to_owned(),
         EventKind::FeatureLevelRaised(level) => format!("The feature level was raised to {level}"),
         EventKind::BrokerMarked(mark) => match mark {
-            BrokerMark::Stays => format!("Node {name} takes replicas again"),
-            BrokerMark::Drains => format!("Node {name} drains"),
-            BrokerMark::Leaves => format!("Node {name} leaves the cluster"),
+            BrokerMark::Stays => format!("Node {name} accepts replicas again"),
+            BrokerMark::Drains => format!("Node {name} started draining"),
+            BrokerMark::Leaves => format!("Node {name} is leaving the cluster"),
         },
         EventKind::BrokerRemoved => format!("Node {name} was removed"),
-        EventKind::ClusterAltered(_) => "Settings of the cluster were changed".to_owned(),
+        EventKind::ClusterAltered(_) => "Cluster settings were changed".to_owned(),
         _ => return None,
     })
 }
@@ -130,9 +130,9 @@ fn headline(event: &ClusterEvent) -> Option<String> {
 fn fallback(kind: IncidentKind, subject: &Subject) -> String {
     match (kind, subject) {
         (IncidentKind::Returned, Subject::Node(node)) => format!("Node {node} caught up"),
-        (IncidentKind::FellBehind, Subject::Node(node)) => format!("Node {node} fell behind"),
-        (IncidentKind::Move(reason), _) => format!("Partitions move ({reason})"),
-        (_, Subject::Node(node)) => format!("Node {node} gave up partitions"),
+        (IncidentKind::FellBehind, Subject::Node(node)) => format!("Node {node} fell out of sync"),
+        (IncidentKind::Move(reason), _) => format!("Replicas are moving ({reason})"),
+        (_, Subject::Node(node)) => format!("Node {node} handed over partitions"),
         (_, Subject::Topic(topic)) => format!("The leaders of {topic} changed"),
         (_, Subject::Group(group)) => format!("Group {group} changed"),
         (_, Subject::Cluster) => "The cluster changed".to_owned(),
@@ -262,8 +262,8 @@ impl Incident {
     pub fn details(&self) -> String {
         let mut sentences = vec![self.why.clone()];
         if self.moves != (0, 0) {
-            let begun = counted(self.moves.0.into(), "move has", "moves have");
-            sentences.push(format!("{begun} begun, {} ended.", self.moves.1));
+            let begun = counted(self.moves.0.into(), "move", "moves");
+            sentences.push(format!("{begun} started, {} finished.", self.moves.1));
         } else if self.elections > 0 && self.kind != IncidentKind::Topic {
             let partitions = counted(self.elections.into(), "partition", "partitions");
             sentences.push(match self.kind {
@@ -277,7 +277,7 @@ impl Incident {
         }
         if self.offline > 0 {
             let partitions = counted(self.offline.into(), "partition", "partitions");
-            sentences.push(format!("{partitions} had no replica that could lead."));
+            sentences.push(format!("{partitions} had no eligible leader."));
         }
         sentences.retain(|sentence| !sentence.is_empty());
         sentences.join(" ")
@@ -326,8 +326,11 @@ impl Incidents {
         let mut time = now;
         let (kind, what, why) = match (since, down) {
             (None, [_, ..]) => {
-                let verb = if down.len() == 1 { "does" } else { "do" };
-                let why = format!("{} {verb} not answer", nodes(down.iter().copied(), "and"));
+                let verb = if down.len() == 1 { "is" } else { "are" };
+                let why = format!(
+                    "{} {verb} not responding",
+                    nodes(down.iter().copied(), "and")
+                );
                 (Outage, "The metadata quorum has no leader", why)
             }
             (Some(began), []) => {
@@ -340,7 +343,7 @@ impl Incidents {
                 time = decided.min().map_or(time, before).min(time);
                 let elapsed = time.millis().saturating_sub(began.millis());
                 let lasted = Duration::from_millis(u64::try_from(elapsed).unwrap_or_default());
-                let why = format!("it had none for {}", duration(lasted));
+                let why = format!("it was without a leader for {}", duration(lasted));
                 (OutageEnd, "The metadata quorum has a leader again", why)
             }
             _ => return,
@@ -419,13 +422,13 @@ mod tests {
         let subject = EventSubject::Topic(TopicId::from_bytes([1; 16]), topic);
         let mut incidents = Incidents::default();
         incidents.add(&ClusterEvent {
-            cause: "on request of broker-admin".to_owned(),
+            cause: "requested by broker-admin".to_owned(),
             ..event(7, 100, subject, EventKind::TopicDeleted)
         });
 
         let incident = incidents.newest_first().next().unwrap();
         assert_eq!(incident.what, "Topic broker-logs was deleted");
-        assert_eq!(incident.why, "On request of broker-admin.");
+        assert_eq!(incident.why, "Requested by broker-admin.");
     }
 
     #[test]
@@ -522,11 +525,13 @@ mod tests {
             [
                 (
                     false,
-                    "The metadata quorum has a leader again. It had none for 42 s.".to_owned()
+                    "The metadata quorum has a leader again. It was without a leader for 42 s."
+                        .to_owned()
                 ),
                 (
                     true,
-                    "The metadata quorum has no leader. Nodes 2 and 3 do not answer.".to_owned()
+                    "The metadata quorum has no leader. Nodes 2 and 3 are not responding."
+                        .to_owned()
                 )
             ]
         );

@@ -64,7 +64,11 @@ impl Moves {
                 .push(progress.clone());
         }
         let lines = by_reason.iter().map(|(reason, moves)| {
-            let count = counted(moves.0.len() as u64, "partition moves", "partitions move");
+            let count = counted(
+                moves.0.len() as u64,
+                "partition is moving",
+                "partitions are moving",
+            );
             let (copied, all) = moves.bytes();
             format!(
                 "{count} ({reason}): {} of {} copied",
@@ -95,14 +99,14 @@ impl Drain {
     /// Its state in a few words.
     pub fn summary(&self) -> String {
         let verb = if self.mark == BrokerMark::Leaves {
-            "leaves"
+            "leaving"
         } else {
-            "drains"
+            "draining"
         };
         match self.replicas {
-            0 => format!("node {} {verb} and is empty", self.node),
+            0 => format!("node {} is {verb} and has no replicas left", self.node),
             left => format!(
-                "node {} {verb}: {} left",
+                "node {} is {verb}: {} left",
                 self.node,
                 counted(left.into(), "replica is", "replicas are")
             ),
@@ -131,7 +135,7 @@ fn move_waits_for(
     let throttled = |throttle: Throttle, node: NodeId| {
         let rate = image.throttle(throttle, id, node)?;
         let is_the_limit = rate < image.settings().move_bytes;
-        is_the_limit.then(|| format!("node {node} keeps to {}={rate}", throttle.name()))
+        is_the_limit.then(|| format!("node {node} is throttled by {}={rate}", throttle.name()))
     };
     let why = |node: NodeId| match image.broker(node) {
         _ if !image.is_active(node) => Some(format!("node {node} is down")),
@@ -148,7 +152,7 @@ fn move_waits_for(
             // It has a window ahead of its limit, and holds back its last ack.
             Some(copy) if copy.bytes > 0 && copy.bytes >= loads.size(id, registration) => {
                 let limit = quorate_config::format_bytes(image.settings().move_bytes);
-                Some(format!("node {node} keeps to move-bytes={limit}"))
+                Some(format!("node {node} is throttled by move-bytes={limit}"))
             }
             Some(_) => throttled(Throttle::Leader, leader),
         },
@@ -160,7 +164,7 @@ fn move_waits_for(
         .filter(|node| !registration.isr.contains(node));
     let mut reasons: Vec<_> = lacking.map(why).collect();
     if reasons.is_empty() {
-        return Some("too few replicas of the target are in sync".to_owned());
+        return Some("too few of the target replicas are in sync".to_owned());
     }
     // One that copies comes first.
     reasons.sort();
@@ -281,10 +285,10 @@ impl Insight {
         let lines = by_obstacle.into_iter().map(|(obstacle, names)| {
             let first = names[..names.len().min(NAMED)].join(", ");
             match names.len().saturating_sub(NAMED) {
-                0 if names.len() == 1 => format!("{first} stays: {obstacle}"),
-                0 => format!("{first} stay. For each of them, {obstacle}"),
+                0 if names.len() == 1 => format!("{first} cannot move: {obstacle}"),
+                0 => format!("{first} cannot move. For each of them, {obstacle}"),
                 more => format!(
-                    "{first} and {} more stay. For each of them, {obstacle}",
+                    "{first} and {} more cannot move. For each of them, {obstacle}",
                     grouped(more as u64)
                 ),
             }
@@ -294,7 +298,7 @@ impl Insight {
         obstacles.extend(pause.as_ref().map(ToString::to_string));
         if is_voter && mark == BrokerMark::Leaves {
             obstacles.push(format!(
-                "node {node} cannot be removed, because it votes in the metadata quorum: it is only drained"
+                "node {node} is a controller, so it can be drained but not removed"
             ));
         }
         let unmoved = if pause.is_some() {

@@ -82,7 +82,7 @@ async fn the_stop_of_a_node_is_one_incident_and_one_finding() {
     .await;
     assert_eq!(finding.what, "Node 3 is down");
     assert!(
-        finding.why.contains("6 partitions run without its replica"),
+        finding.why.contains("6 partitions are missing a replica"),
         "{finding:?}"
     );
     let answer = client

@@ -49,12 +49,8 @@ impl Evidence<'_> {
         let is_disk = |kind: &EventKind| matches!(kind, EventKind::DiskStateChanged(_));
         let since = self.last_event(first, is_disk).map(|event| event.time);
         let (severity, how, why) = match state {
-            DiskState::Full => (Severity::Critical, "full", "New records are refused."),
-            _ => (
-                Severity::Warning,
-                "almost full",
-                "Producers are slowed down.",
-            ),
+            DiskState::Full => (Severity::Critical, "full", "New records are rejected."),
+            _ => (Severity::Warning, "almost full", "Producers are throttled."),
         };
         let what = format!("The disk of {} is {how}", nodes(affected, "and"));
         self.add_disk(severity, sharing, (what, since), why.to_owned(), MAKE_ROOM);
@@ -84,7 +80,7 @@ impl Evidence<'_> {
         let names = nodes(disk.nodes.iter().copied(), "and");
         let soon = |left: Option<Duration>| left.filter(|time| *time < FORECAST);
         let when = |left: Duration| match left.as_secs() {
-            0..60 => "is about to be full".to_owned(),
+            0..60 => "is about to fill up".to_owned(),
             _ => format!("will be full in {}", duration(left)),
         };
         let megabytes = |bytes: u64| format!("{} MB", grouped(bytes.div_ceil(1_000_000)));
@@ -93,18 +89,22 @@ impl Evidence<'_> {
             let rate = megabytes(disk.logs_per_hour);
             (
                 what,
-                format!("Its records grow by {rate} an hour."),
+                format!("The partition logs on it are growing by {rate} per hour."),
                 MAKE_ROOM,
             )
         } else if let Some(left) = soon(disk.filled_by_others_in()) {
-            let what = format!("Other programs fill the disk of {names}: it {}", when(left));
+            let what = format!(
+                "The disk of {names} {} because other programs are writing to it",
+                when(left)
+            );
             let (others, own) = (disk.others_per_hour, disk.logs_per_hour);
             let why = format!(
-                "They wrote {} in the last hour, and Quorate {}.",
+                "In the last hour, other programs wrote {} and Quorate wrote {}.",
                 megabytes(others),
                 megabytes(own)
             );
-            let advice = "Find the program that writes so much, or give Quorate a disk of its own.";
+            let advice =
+                "Find the program that is filling the disk, or give Quorate a dedicated disk.";
             (what, why, advice)
         } else {
             return;
@@ -115,7 +115,7 @@ impl Evidence<'_> {
     pub(super) fn check_repairs(&mut self, node: NodeId) {
         let repairs = count_repairs(self.image, node, self.now);
         if repairs > 0 {
-            let what = format!("The disk of node {node} returns damaged data");
+            let what = format!("The disk of node {node} is returning damaged data");
             let segments = counted(
                 repairs.into(),
                 "damaged segment was",

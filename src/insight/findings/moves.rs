@@ -12,12 +12,12 @@ use crate::incidents::Subject;
 impl Evidence<'_> {
     pub(super) fn check_moves(&mut self) {
         if let Some(outage) = Outage::of(self.image).filter(|_| self.missing.is_none()) {
-            let what = "Lost replicas are not replaced".to_owned();
+            let what = "Lost replicas are not being replaced".to_owned();
             let why = format!(
-                "{} That looks like an outage, and copying would make it worse.",
+                "{} This looks like an outage, and copying replicas would make it worse.",
                 sentence(&outage.to_string())
             );
-            let advice = "Start the nodes again. For one that is lost for good, run `quorate broker remove NODE`.";
+            let advice = "Start the nodes again. If a node is permanently lost, run `quorate broker remove NODE`.";
             self.add(
                 Severity::Warning,
                 Subject::Cluster,
@@ -29,10 +29,10 @@ impl Evidence<'_> {
         for drain in self.insight.drains(self.image) {
             if !drain.obstacles.is_empty() {
                 let node = drain.node;
-                let what = format!("The drain of node {node} cannot end");
+                let what = format!("The drain of node {node} cannot finish");
                 let why: Vec<_> = drain.obstacles.iter().map(|it| sentence(it)).collect();
                 let advice = format!(
-                    "Remove the cause, or end the drain with `quorate broker undrain {node}`."
+                    "Fix the cause, or cancel the drain with `quorate broker undrain {node}`."
                 );
                 self.add(
                     Severity::Warning,
@@ -52,9 +52,10 @@ impl Evidence<'_> {
                 .is_some_and(|it| it.disk != DiskState::HasSpace)
         };
         for node in copies.filter(lacks_space).collect::<BTreeSet<_>>() {
-            let what = format!("Moves to node {node} wait for disk space");
-            let why = "Copies leave twice the reserve of its disk free.".to_owned();
-            let advice = "Free some space, or give the partitions another target. `quorate partition moves` lists them.";
+            let what = format!("Moves to node {node} are waiting for disk space");
+            let why = "Replicas are copied to a node only while its free disk space is at least twice the reserve.".to_owned();
+            let advice = "Free some disk space, or move the partitions to another node. Run `quorate partition \
+                 moves` to list them.";
             self.add(
                 Severity::Warning,
                 Subject::Node(node),

@@ -17,9 +17,9 @@ impl Evidence<'_> {
         let links = &report.cut_links;
         for (deaf, missed) in links.iter().copied() {
             let what = match (links.contains(&(missed, deaf)), deaf < missed) {
-                (true, true) => format!("Nodes {deaf} and {missed} do not hear each other"),
+                (true, true) => format!("Nodes {deaf} and {missed} cannot reach each other"),
                 (true, false) => continue,
-                (false, _) => format!("Node {deaf} does not hear node {missed}"),
+                (false, _) => format!("Node {deaf} is not receiving heartbeats from node {missed}"),
             };
             let why = "Both nodes are running, but they cannot keep each other's replicas in sync.";
             let advice = "Check the network and the firewalls between their internal addresses.";
@@ -42,11 +42,11 @@ impl Evidence<'_> {
         if !others.is_empty() {
             let what = "The nodes have different values of broker-session-timeout".to_owned();
             let why = format!(
-                "It is {} on node {me}, {}. Between two nodes the longer one counts.",
+                "The value is {} on node {me}, {}. Each pair of nodes uses the longer of their two values.",
                 format_duration(report.session),
                 others.join(", ")
             );
-            let advice = "Give all nodes the same value.";
+            let advice = "Set the same value on all nodes.";
             self.add(
                 Severity::Warning,
                 Subject::Cluster,
@@ -66,17 +66,17 @@ impl Insight {
 }
 
 fn describe_limits(report: &PulseReport) -> Vec<String> {
-    let after = |time: Duration| format!("after {} ms of silence", time.as_millis());
+    let after = |time: Duration| format!("after {} ms without a heartbeat", time.as_millis());
     let silence = match report.silence {
         Ok(silence) => silence,
         Err(reason) => {
             let why = match reason {
                 SessionOnly::FeatureLevel => format!("the feature level is below {PULSES_LEVEL}"),
-                SessionOnly::FewBrokers => "fewer than three brokers are active".to_owned(),
-                SessionOnly::NewBrokers => "a broker has just joined".to_owned(),
+                SessionOnly::FewBrokers => "fewer than three nodes are active".to_owned(),
+                SessionOnly::NewBrokers => "a node has just joined".to_owned(),
             };
             return vec![format!(
-                "{}, the whole session: {why}",
+                "{} (the full session timeout), because {why}",
                 after(report.session)
             )];
         }
@@ -84,13 +84,13 @@ fn describe_limits(report: &PulseReport) -> Vec<String> {
     let grown = report.peers.iter().filter(|peer| peer.limit > silence);
     let lines = grown.map(|peer| {
         let why = if peer.had_false_alarm {
-            "it was fenced by a false alarm"
+            "it was recently fenced while it was still running"
         } else if peer.limit == PulseTiming::new(peer.session).silence {
             "its broker-session-timeout is longer"
         } else {
-            "its pulses were late"
+            "its recent heartbeats were late"
         };
-        format!("node {} {}: {why}", peer.node, after(peer.limit))
+        format!("node {} {}, because {why}", peer.node, after(peer.limit))
     });
     std::iter::once(after(silence)).chain(lines).collect()
 }
@@ -127,15 +127,14 @@ mod tests {
         assert_eq!(
             describe_limits(&report),
             [
-                "after 83 ms of silence",
-                "node 3 after 120 ms of silence: its pulses were late",
-                "node 4 after 166 ms of silence: it was fenced by a false alarm",
-                "node 5 after 500 ms of silence: its broker-session-timeout is longer",
+                "after 83 ms without a heartbeat",
+                "node 3 after 120 ms without a heartbeat, because its recent heartbeats were late",
+                "node 4 after 166 ms without a heartbeat, because it was recently fenced while it was still running",
+                "node 5 after 500 ms without a heartbeat, because its broker-session-timeout is longer",
             ]
         );
         report.silence = Err(SessionOnly::FewBrokers);
-        let line =
-            "after 500 ms of silence, the whole session: fewer than three brokers are active";
+        let line = "after 500 ms without a heartbeat (the full session timeout), because fewer than three nodes are active";
         assert_eq!(describe_limits(&report), [line]);
     }
 }

@@ -12,8 +12,7 @@ use crate::incidents::Subject;
 
 /// A certificate is a finding this long before it expires.
 const NOTICE: Duration = Duration::from_secs(30 * 86_400);
-const RENEW: &str =
-    "Run `quorate cert create` again, and copy the node's folder to it. It needs no restart.";
+const RENEW: &str = "Run `quorate cert create` again, and copy the node's new credentials directory to the node. No restart is needed.";
 
 impl Evidence<'_> {
     pub(super) fn check_security(&mut self) {
@@ -21,7 +20,7 @@ impl Evidence<'_> {
         for (node, report) in reports {
             let (subject, security) = (Subject::Node(*node), &report.security);
             for problem in &security.problems {
-                let what = (format!("Node {node} has a problem with security"), None);
+                let what = (format!("Node {node} has a security problem"), None);
                 self.add(
                     Severity::Warning,
                     subject.clone(),
@@ -44,7 +43,7 @@ impl Evidence<'_> {
                         ),
                         None,
                     );
-                    let why = "Clients will refuse the node then.".to_owned();
+                    let why = "After that, clients will refuse to connect to the node.".to_owned();
                     self.add(Severity::Warning, subject, what, why, RENEW);
                 }
                 Err(_) => {
@@ -53,7 +52,8 @@ impl Evidence<'_> {
                         Some(certificate.ends),
                     );
                     let why =
-                        "Clients refuse the node. Other nodes accept it for 30 days.".to_owned();
+                        "Clients refuse to connect to the node. Other nodes accept the certificate for 30 days \
+                         after it expires.".to_owned();
                     self.add(Severity::Critical, subject, what, why, RENEW);
                 }
             }
@@ -63,11 +63,11 @@ impl Evidence<'_> {
             && self.image.feature_level() >= SECURITY_LEVEL;
         if is_undecided && security.policy.mode == Mode::Off {
             let what = (
-                "The cluster serves every address without a login".to_owned(),
+                "The cluster accepts unauthenticated clients from any address".to_owned(),
                 None,
             );
-            let why = "Whoever reaches a port can read, write and delete everything.".to_owned();
-            let advice = "`quorate security` shows how to secure it.";
+            let why = "Anyone who can reach a port can read, write and delete all data.".to_owned();
+            let advice = "Run `quorate security` to see how to secure the cluster.";
             self.add(Severity::Warning, Subject::Cluster, what, why, advice);
         }
     }

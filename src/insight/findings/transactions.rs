@@ -42,17 +42,20 @@ fn finding(image: &MetadataImage, parts: &[PartitionTransaction]) -> Option<Find
         subject: Subject::Topic(names.first()?.clone()),
         also: Vec::new(),
         transaction: Some(key),
-        what: format!("Transaction {name} holds up committed readers"),
+        what: format!("Transaction {name} is blocking read_committed consumers"),
         since: Some(Timestamp::from_millis(
             Timestamp::now().millis() - age.as_millis() as i64,
         )),
         why: format!(
-            "Client {} has not ended it, and readers wait for {held} in {}. The cluster aborts it in {}.",
+            "Client {} has not committed or aborted it, so consumers are waiting for {held} in {}. The cluster \
+             will abort it in {}.",
             producer.client,
             topics(names.iter()),
             duration(left)
         ),
-        advice: format!("If the client is gone, abort it now: quorate transaction abort {name}"),
+        advice: format!(
+            "If the client is no longer running, abort the transaction now with `quorate transaction abort {name}`."
+        ),
     })
 }
 
