@@ -13,10 +13,10 @@ use crate::loads::Loads;
 #[allow(missing_docs)] // Fields are named after what they hold.
 pub enum Outage {
     /// More than a third of the brokers are gone.
-    #[error("{} are down, which is more than a third of {all}", nodes(gone.iter().copied(), "and"))]
+    #[error("{} are down, which is more than a third of the {all} nodes", nodes(gone.iter().copied(), "and"))]
     Brokers { gone: Vec<NodeId>, all: usize },
     /// All brokers of a rack with several are gone.
-    #[error("all nodes of rack {0} are down")]
+    #[error("all nodes in rack {0} are down")]
     Rack(String),
 }
 
@@ -55,16 +55,16 @@ impl Outage {
 pub enum Obstacle {
     /// Every broker that stays has a replica already.
     #[error(
-        "{} do not fit on {}: add a node, or use `quorate topic alter --replication-factor`",
+        "{} do not fit on {}; add a node, or use `quorate topic alter --replication-factor`",
         counted(*replicas as u64, "replica", "replicas"),
         counted(*brokers as u64, "node", "nodes")
     )]
     TooFewBrokers { replicas: usize, brokers: usize },
     /// The brokers without a replica cannot take one now.
-    #[error("the other nodes are down, or their disks lack room")]
+    #[error("the other nodes are down or do not have enough disk space")]
     NoOpenBroker,
     /// The planner leaves the target of a person's move alone.
-    #[error("a move that was asked for must end first")]
+    #[error("a manually requested move must finish first")]
     AskedMove,
     /// There is no log to copy from.
     #[error("there is no leader to copy from")]

@@ -48,16 +48,16 @@ impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Balanced => f.write_str(
-                "the load is even enough: balancing begins when a node is more than 20 % from the mean",
+                "the load is balanced; rebalancing starts when a node's load differs from the mean by more than 20%",
             ),
             Self::RecentlyMoved { partitions, wait } => write!(
                 f,
-                "{} moved within the last hour and cannot move again yet; the first can in {}",
+                "{} moved within the last hour and cannot move again yet; the first becomes eligible in {}",
                 counted(*partitions as u64, "partition has", "partitions have"),
                 counted(wait.as_secs().div_ceil(60), "minute", "minutes"),
             ),
             Self::MovesInProgress => {
-                f.write_str("the load is uneven, and further moves wait for those in progress")
+                f.write_str("the load is uneven, and further moves are waiting for those in progress")
             }
             Self::NoUsefulMove => f.write_str(
                 "the load is uneven, but no move would improve it: the partitions are too few or too large, or racks or \
@@ -70,10 +70,11 @@ impl fmt::Display for Finding {
             } => {
                 write!(
                     f,
-                    "the disk of node {node} is {percent} % full, and balancing adds no replicas to a disk above 85 %"
+                    "the disk of node {node} is {percent}% full, and rebalancing adds no replicas to a disk \
+                     that is more than 85% full"
                 )?;
                 if !has_destination {
-                    f.write_str("; no other node has room for its replicas: free some space or add a node")?;
+                    f.write_str("; no other node has space for its replicas, so free some space or add a node")?;
                 }
                 Ok(())
             }

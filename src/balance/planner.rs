@@ -43,31 +43,33 @@ impl Default for BalanceTiming {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Pause {
     /// Partitions cannot move yet.
-    #[error("nothing moves below feature level {MOVES_LEVEL}")]
+    #[error("replica moves require feature level {MOVES_LEVEL}")]
     OldLevel,
     /// The setting forbids all moves.
-    #[error("nothing moves by itself, because the cluster has balance=off")]
+    #[error("automatic moves are disabled because the cluster has balance=off")]
     Off,
     /// Copying would make an outage worse.
-    #[error("nothing moves by itself, because {0}")]
+    #[error("automatic moves are paused because {0}")]
     Outage(Outage),
     /// The setting allows only repairs.
-    #[error("replicas only leave dead and draining nodes, because the cluster has balance=repair")]
+    #[error(
+        "replicas move only off dead and draining nodes because the cluster has balance=repair"
+    )]
     RepairOnly,
     /// Repairs come first.
-    #[error("balancing waits until replicas have left dead and draining nodes")]
+    #[error("rebalancing is paused until all replicas have left dead and draining nodes")]
     Repairing,
     /// A broker with replicas does not serve.
-    #[error("balancing waits for node {0}, which is away")]
+    #[error("rebalancing is paused until node {0} is back")]
     BrokerAway(NodeId),
     /// An upgrade is under way.
-    #[error("balancing waits until all nodes run the same version")]
+    #[error("rebalancing is paused until all nodes run the same version")]
     VersionsDiffer,
     /// A replica is out of sync.
-    #[error("balancing waits until all replicas are in sync")]
+    #[error("rebalancing is paused until all replicas are in sync")]
     OutOfSync,
     /// A broker has not reported its load twice.
-    #[error("balancing waits until the load of node {0} is known")]
+    #[error("rebalancing is paused until the load of node {0} is known")]
     LoadMissing(NodeId),
 }
 

@@ -28,9 +28,9 @@ pub fn with_factor(
         .filter(|it| it.mark.stays())
         .count();
     if !(1..=count).contains(&factor) {
-        let brokers = counted(count as u64, "broker", "brokers");
+        let brokers = counted(count as u64, "node", "nodes");
         return Err(refuse(format!(
-            "replication factor {factor} with {brokers}: choose 1 to {count}"
+            "replication factor {factor} is not possible with {brokers}; choose a value from 1 to {count}"
         )));
     }
     let mut layout = Layout::new(image, loads, false);
@@ -46,7 +46,8 @@ pub fn with_factor(
         while target.len() < factor {
             target.push(layout.best_broker(number, &target).ok_or_else(|| {
                 refuse(format!(
-                    "no broker can take another replica of partition {}: the others are down or lack disk space",
+                    "no node can accept another replica of partition {} because the other nodes are down or \
+                     lack disk space",
                     partition.id.partition
                 ))
             })?);
@@ -81,7 +82,7 @@ pub fn check_room(
                 return Some(Refusal {
                     code: ErrorCode::InvalidReplicaAssignment,
                     message: format!(
-                        "broker {node} has {free} free for copies, and the partition needs {size}"
+                        "node {node} has only {free} free for copies, but the partition needs {size}"
                     ),
                 });
             }

@@ -297,7 +297,7 @@ fn nothing_is_copied_in_an_outage_until_a_person_removes_a_broker() {
     cluster.set_up(2, false);
     let why = cluster.pass(60).pause.unwrap().to_string();
     assert!(
-        why.contains("nodes 1 and 2 are down, which is more than a third of 5"),
+        why.contains("nodes 1 and 2 are down, which is more than a third of the 5 nodes"),
         "{why}"
     );
     assert_eq!(cluster.copies, 0);
@@ -373,7 +373,7 @@ fn a_plan_without_changes_says_why() {
     uneven.used = [(1, 82 * GB)].into();
     assert_eq!(
         uneven.plan().findings[0].to_string(),
-        "1 partition has moved within the last hour and cannot move again yet; the first can in 60 minutes"
+        "1 partition has moved within the last hour and cannot move again yet; the first becomes eligible in 60 minutes"
     );
 
     let mut full = Cluster::new(&[""; 3]);
@@ -485,7 +485,7 @@ fn people_get_an_even_factor_and_no_move_that_does_not_fit() {
         assert!((1..=4).all(|id| cluster.replicas_on(id).abs_diff(factor * 3) <= 1));
     }
     let refusal = with_factor(&cluster.image, &Loads::default(), TOPIC, 5).unwrap_err();
-    assert!(refusal.message.contains("with 4 brokers"));
+    assert!(refusal.message.contains("with 4 nodes"));
 
     let mut full = Cluster::new(&[""; 2]);
     (full.bytes, full.used) = (2 * GB, [(2, 95 * GB)].into());
@@ -499,7 +499,7 @@ fn people_get_an_even_factor_and_no_move_that_does_not_fit() {
     assert_eq!(refusals[0], None);
     let why = &refusals[1].as_ref().unwrap().message;
     assert!(
-        why.starts_with("broker 2 has 1") && why.contains("needs 2"),
+        why.starts_with("node 2 has only 1") && why.contains("needs 2"),
         "{why}"
     );
 }

@@ -246,19 +246,18 @@ impl Active {
                 };
                 error!(
                     node = %beat.node, ?difference,
-                    "a broker's metadata differs from the controller's: the broker must stop"
+                    "a node's metadata differs from the controller's, so that node must stop"
                 );
                 Some(difference)
             }
             Verdict::ControllerIsWrong => {
                 self.quorum.fail(format!(
-                    "this node is the active controller, and its metadata differs from that of most \
-                     brokers: at entry {index} its hash is {ours:016x}, that of node {} is \
-                     {theirs:016x}. Make sure that all nodes run the same version, then start this \
-                     node again: it rebuilds its metadata from its snapshot and log. If it stops \
-                     again, this is a bug: keep a copy of the data directory for the report. Then, \
-                     while the other voters have a quorum, empty the directory, and the node joins \
-                     as a new member",
+                    "this node is the active controller, and its metadata differs from that of most nodes: at \
+                     entry {index} its hash is {ours:016x}, but node {} has {theirs:016x}. Make sure that all \
+                     nodes run the same version, then restart this node, which rebuilds its metadata from its \
+                     snapshot and log. If it stops again, this is a bug, so keep a copy of the data directory \
+                     for the report. Then, while the other controllers have a quorum, empty the directory so \
+                     that the node joins as a new member",
                     beat.node
                 ));
                 None
@@ -290,7 +289,7 @@ impl Active {
                     let failed_before = is_failing.swap(failed, Ordering::Relaxed);
                     match outcome {
                         Err(error) if failed && !failed_before => {
-                            warn!(%error, "the quorum did not decide a proposal of the controller");
+                            warn!(%error, "the metadata quorum did not commit a proposal from the controller");
                         }
                         Err(error) => debug!(%error, "the quorum did not decide a proposal"),
                         Ok(_) => {}

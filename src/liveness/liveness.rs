@@ -292,7 +292,7 @@ impl Liveness {
                 left,
             },
             ProbeResult::Refused => {
-                let cause = format!("{PROCESS_GONE}: its address refuses connections");
+                let cause = format!("{PROCESS_GONE} (connection refused)");
                 self.fence(broker, cause, now, out);
                 return;
             }
@@ -322,7 +322,7 @@ impl Liveness {
             return;
         }
         if let Some(broker) = image.broker(node).filter(|broker| broker.epoch == epoch) {
-            let cause = format!("{PROCESS_GONE}: its address refused connections");
+            let cause = format!("{PROCESS_GONE} (connection was refused)");
             self.fence(broker, cause, now, out);
         }
     }
@@ -354,7 +354,7 @@ impl Liveness {
                 && let Some(silence) = pulses.vanished_for(node, last_heartbeat, now)
                 && self.stays_a_minority(pulses, node, now)
             {
-                let cause = format!("{VANISHED}: no pulse for {} ms", silence.as_millis());
+                let cause = format!("{VANISHED} (no heartbeat for {} ms)", silence.as_millis());
                 self.fence(broker, cause, now, out);
             }
         }
@@ -462,11 +462,11 @@ impl Liveness {
                 let (what, lasts) = match (is_silent, is_behind) {
                     (true, _) => ("no heartbeat", since_heartbeat),
                     (_, true) => (
-                        "it sends heartbeats, but does not receive the metadata log",
+                        "it sends heartbeats, but has not received the metadata log",
                         silent,
                     ),
                     _ => (
-                        "it sends heartbeats, but its partitions stand still",
+                        "it sends heartbeats, but its partitions have made no progress",
                         silent,
                     ),
                 };

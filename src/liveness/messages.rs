@@ -94,19 +94,18 @@ impl fmt::Display for StaysFenced {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Refused => {
-                f.write_str("this broker's internal address refuses connections from the controller")
+                f.write_str("this node's internal address refuses connections from the controller")
             }
             Self::Silent => {
-                f.write_str("the controller gets no answer from this broker's internal address")
+                f.write_str("the controller gets no response from this node's internal address")
             }
             Self::Other(node) => write!(
                 f,
-                "at this broker's internal address the controller reaches another process, which is \
-                 node {node}"
+                "the controller reaches a different process, node {node}, at this node's internal address"
             ),
             Self::Often => f.write_str(
-                "this broker was fenced several times recently: the controller waits longer each time \
-                 before it unfences it",
+                "this node was fenced several times recently, and the controller waits longer each time before \
+                 unfencing it",
             ),
         }
     }

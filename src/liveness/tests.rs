@@ -221,7 +221,7 @@ fn a_broker_whose_partitions_do_not_move_is_fenced_within_a_session_and_comes_ba
     }
     assert!(controller.stalled_for <= step * 7, "{fenced:?}");
     let fence = fenced.unwrap();
-    assert!(format!("{fence:?}").contains("its partitions stand still"));
+    assert!(format!("{fence:?}").contains("its partitions have made no progress"));
     controller.carry_out(&[fence]);
     assert!(!controller.is_let_in());
     controller.stalled_for = Duration::ZERO;
@@ -241,7 +241,7 @@ fn a_broker_that_does_not_receive_the_metadata_log_is_fenced_until_it_does() {
         controller.beat(false);
         fences = controller.pass(500);
     }
-    assert!(format!("{fences:?}").contains("does not receive the metadata log"));
+    assert!(format!("{fences:?}").contains("has not received the metadata log"));
     controller.carry_out(&fences[..1]);
     assert!(!controller.is_let_in());
     controller.stuck_at = None;

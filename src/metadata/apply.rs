@@ -71,7 +71,7 @@ impl PendingImage<'_> {
     fn run(&mut self, command: &Command) -> Outcome {
         match command {
             _ if command.needs_moves_level() && self.image.feature_level < MOVES_LEVEL => {
-                let message = format!("this needs feature level {MOVES_LEVEL}");
+                let message = format!("this operation requires feature level {MOVES_LEVEL}");
                 Outcome::refused(ErrorCode::UnsupportedVersion, message)
             }
             Command::BootstrapCluster { cluster_id, level } => self.bootstrap(*cluster_id, *level),
@@ -234,7 +234,10 @@ impl MetadataImage {
             && required != at.term
             && fault != Some(Fault::AnyTerm)
         {
-            let message = format!("was meant for term {required}, this is {}", at.term);
+            let message = format!(
+                "the change was proposed for term {required}, but the current term is {}",
+                at.term
+            );
             return refuse(ErrorCode::NotController, message);
         }
         let mut window = match self.window(envelope) {
@@ -252,7 +255,7 @@ impl MetadataImage {
             SequenceStatus::Forgotten => {
                 return refuse(
                     ErrorCode::StaleProposal,
-                    "older than what is kept".to_owned(),
+                    "the proposal is too old to be checked for duplicates".to_owned(),
                 );
             }
         }
@@ -273,7 +276,7 @@ impl MetadataImage {
         match self.origins.get(&(origin.node, origin.directory)) {
             Some(known) if known.incarnation == incarnation => Ok(known.clone()),
             Some(known) if known.incarnation.start >= incarnation.start => Err(format!(
-                "node {} lives as {} now",
+                "node {} has restarted and is now running as incarnation {}",
                 origin.node, known.incarnation
             )),
             _ => Ok(OriginWindow::new(incarnation)),

@@ -20,8 +20,8 @@ const FALSE_ALARM_MS: u64 = 10_000;
 /// the directory has acknowledged since.
 fn refuse_older_copy(node: NodeId, seen: RaftIndex, known: RaftIndex) -> Outcome {
     let message = format!(
-        "the data directory of node {node} is an older copy of itself: it has seen the metadata log \
-         up to entry {seen}, and had seen entry {known}"
+        "the data directory of node {node} is an older copy of itself: it has seen the metadata log up to \
+         entry {seen}, but the node had already seen entry {known}"
     );
     Outcome::refused(ErrorCode::StaleBrokerEpoch, message)
 }
@@ -113,7 +113,9 @@ impl PendingImage<'_> {
             if registered.directory != register.directory && !registered.is_gone() {
                 return Outcome::refused(
                     ErrorCode::DuplicateBrokerRegistration,
-                    format!("node {node} lives with another data directory: stop that one first"),
+                    format!(
+                        "node {node} is already running with a different data directory; stop that process first"
+                    ),
                 );
             }
             cause = Reason::Restart {
@@ -161,12 +163,12 @@ impl PendingImage<'_> {
         );
         if !(min..=max).contains(&level) {
             let message = format!(
-                "the cluster is at feature level {level}, the broker speaks {min} to {max}"
+                "the cluster is at feature level {level}, but the node supports only levels {min} to {max}"
             );
             return Err(Outcome::refused(ErrorCode::UnsupportedVersion, message));
         }
         if self.image.removed_at(register.directory).is_some() {
-            let message = format!("broker {} was removed from the cluster", register.node);
+            let message = format!("node {} was removed from the cluster", register.node);
             return Err(Outcome::refused(ErrorCode::BrokerIdNotRegistered, message));
         }
         Ok(())
@@ -258,7 +260,7 @@ impl PendingImage<'_> {
             Err(refused) => return refused,
             Ok(BrokerState::Active) => return Outcome::Done,
             Ok(BrokerState::ShuttingDown) => {
-                let message = format!("broker {node} is shutting down");
+                let message = format!("node {node} is shutting down");
                 return Outcome::refused(ErrorCode::InvalidRequest, message);
             }
             Ok(BrokerState::Fenced) => {}
@@ -311,7 +313,7 @@ impl PendingImage<'_> {
             Err(refused) => return refused,
             Ok(BrokerState::ShuttingDown) => return Outcome::Done,
             Ok(BrokerState::Fenced) => {
-                let message = format!("broker {node} is fenced");
+                let message = format!("node {node} is fenced");
                 return Outcome::refused(ErrorCode::InvalidRequest, message);
             }
             Ok(BrokerState::Active) => {}
@@ -361,11 +363,11 @@ impl PendingImage<'_> {
         match self.image.broker(node) {
             None => Err(Outcome::refused(
                 ErrorCode::BrokerIdNotRegistered,
-                format!("broker {node} is not registered"),
+                format!("node {node} is not registered"),
             )),
             Some(broker) if broker.epoch != epoch => Err(Outcome::refused(
                 ErrorCode::StaleBrokerEpoch,
-                format!("broker {node} is at epoch {}, not {epoch}", broker.epoch),
+                format!("node {node} is at epoch {}, not {epoch}", broker.epoch),
             )),
             Some(broker) => Ok(broker.state),
         }

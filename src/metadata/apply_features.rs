@@ -12,7 +12,7 @@ impl PendingImage<'_> {
     pub(crate) fn bootstrap(&mut self, id: ClusterId, level: u32) -> Outcome {
         match self.image.cluster_id {
             Some(known) if known != id => {
-                let message = format!("the cluster is {known}");
+                let message = format!("the cluster already has the id {known}");
                 return Outcome::refused(ErrorCode::InconsistentClusterId, message);
             }
             Some(_) => {}
@@ -32,13 +32,13 @@ impl PendingImage<'_> {
         if level < now {
             return Outcome::refused(
                 ErrorCode::InvalidRequest,
-                format!("the cluster is at feature level {now}, and the level never falls"),
+                format!("the cluster is at feature level {now}, and the level cannot be lowered"),
             );
         }
         // Brokers register the levels that they support. Without any, the new level may be one that
         // no binary supports.
         if self.image.brokers.is_empty() {
-            let message = "no broker is registered".to_owned();
+            let message = "no node is registered".to_owned();
             return Outcome::refused(ErrorCode::BrokerNotAvailable, message);
         }
         let brokers = self.image.brokers.values();
@@ -46,12 +46,12 @@ impl PendingImage<'_> {
             .filter(|broker| level < broker.min_level || level > broker.max_level)
             .map(|broker| {
                 let (node, min, max) = (broker.node, broker.min_level, broker.max_level);
-                format!("broker {node} speaks {min} to {max}")
+                format!("node {node} supports {min} to {max}")
             })
             .collect();
         if !unsupporting.is_empty() {
             let brokers = unsupporting.join(", ");
-            let message = format!("not every broker speaks feature level {level}: {brokers}");
+            let message = format!("not every node supports feature level {level}: {brokers}");
             return Outcome::refused(ErrorCode::UnsupportedVersion, message);
         }
         self.image.feature_level = level;
@@ -116,7 +116,7 @@ mod tests {
         register_levels(&mut cluster, 2, 1, 1);
         let outcome = cluster.run(Command::SetFeature { level: 2 });
         assert_eq!(refused(&outcome), ErrorCode::UnsupportedVersion);
-        assert!(format!("{outcome:?}").contains("broker 2 speaks 1 to 1"));
+        assert!(format!("{outcome:?}").contains("node 2 supports 1 to 1"));
         // Node 2 comes back with a newer version.
         let newer = crate::RegisterBroker {
             max_level: 2,

@@ -21,7 +21,7 @@ const REMOVED_MAX: usize = 1_000;
 impl PendingImage<'_> {
     pub(crate) fn mark_broker(&mut self, node: NodeId, mark: BrokerMark) -> Outcome {
         let Some(broker) = self.image.brokers.get_mut(&node) else {
-            let message = format!("broker {node} does not exist");
+            let message = format!("node {node} does not exist");
             return Outcome::refused(ErrorCode::BrokerIdNotRegistered, message);
         };
         if std::mem::replace(&mut broker.mark, mark) == mark {
@@ -51,7 +51,7 @@ impl PendingImage<'_> {
         let leaving = known.filter(|it| it.mark == BrokerMark::Leaves);
         let empty = leaving.filter(|_| self.partitions_of(node).is_empty());
         let Some(directory) = empty.map(|broker| broker.directory) else {
-            let message = format!("broker {node} does not leave, or still has replicas");
+            let message = format!("node {node} is not marked for removal, or still has replicas");
             return Outcome::refused(ErrorCode::InvalidRequest, message);
         };
         self.release_transactions_of(node);
@@ -88,7 +88,7 @@ impl PendingImage<'_> {
             if let Some((_, Some(node))) = Throttle::from_key(key)
                 && self.image.broker(node).is_none()
             {
-                return refuse(format!("{key}: broker {node} does not exist"));
+                return refuse(format!("{key}: node {node} does not exist"));
             }
         }
         config.extend(set.clone());
@@ -110,6 +110,8 @@ pub(crate) fn describe_settings(set: &BTreeMap<String, String>, unset: &[String]
     let given = set
         .iter()
         .map(|(key, value)| format!("{key}={}", truncated(value)));
-    let defaults = unset.iter().map(|key| format!("{key} by default"));
+    let defaults = unset
+        .iter()
+        .map(|key| format!("{key} reset to its default"));
     given.chain(defaults).collect::<Vec<_>>().join(", ")
 }

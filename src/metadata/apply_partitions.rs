@@ -97,7 +97,7 @@ impl PendingImage<'_> {
         let members: BTreeSet<NodeId> = alter.isr.iter().map(|(node, _)| *node).collect();
         let known = members.iter().all(|node| old.has_replica(*node));
         if members.len() != alter.isr.len() || !known || !members.contains(&alter.leader) {
-            let message = "an ISR is made of different replicas, the leader among them";
+            let message = "an ISR must include the leader and must not list a replica twice";
             return refuse(ErrorCode::InvalidRequest, message.to_owned());
         }
         for (node, epoch) in &alter.isr {
@@ -106,7 +106,7 @@ impl PendingImage<'_> {
             let eligible = self.check_broker_epoch(*node, *epoch) == Ok(BrokerState::Active)
                 || self.fault == Some(Fault::AnyBrokerEpoch) && self.image.is_active(*node);
             if !eligible && *node != alter.leader {
-                let message = format!("broker {node} at epoch {epoch} may not be in an ISR");
+                let message = format!("node {node} at epoch {epoch} is not eligible for the ISR");
                 return refuse(ErrorCode::IneligibleReplica, message);
             }
         }
@@ -184,7 +184,7 @@ impl PendingImage<'_> {
             return Outcome::refused(ErrorCode::InvalidUpdateVersion, message);
         }
         if report.to.is_some_and(|to| to <= from) {
-            let message = "a range ends after it begins";
+            let message = "the end of the offset range must be after its start";
             return Outcome::refused(ErrorCode::InvalidRequest, message);
         }
         let mut new = Registration::clone(&old);

@@ -33,7 +33,7 @@ impl MetadataImage {
             (Some(target), _) => target,
             (None, Some(moving)) => return Ok(moving.before.clone()),
             (None, None) => {
-                let message = "the partition does not move".to_owned();
+                let message = "the partition is not being moved".to_owned();
                 return refuse(ErrorCode::NoReassignmentInProgress, message);
             }
         };
@@ -44,20 +44,22 @@ impl MetadataImage {
         for (number, node) in target.iter().enumerate() {
             let wrong = match self.broker(*node) {
                 None => "does not exist",
-                Some(_) if target[..number].contains(node) => "is named twice",
+                Some(_) if target[..number].contains(node) => "is listed twice",
                 Some(_) if registration.has_replica(*node) => continue,
-                Some(broker) if !broker.mark.stays() => "drains: undrain it first",
+                Some(broker) if !broker.mark.stays() => "is draining; undrain it first",
                 // As in Kafka, a person's move can wait for its target.
                 Some(_) if change.reason == MoveReason::Asked => continue,
                 Some(broker) if broker.is_gone() => "is down",
                 Some(_) => continue,
             };
-            let message = format!("broker {node} {wrong}");
+            let message = format!("node {node} {wrong}");
             return refuse(ErrorCode::InvalidReplicaAssignment, message);
         }
         let (old, new) = (registration.replication_factor(), target.len());
         if change.keeps_factor && new != old {
-            let message = format!("the request forbids a change from {old} to {new} replicas");
+            let message = format!(
+                "the request does not allow the replication factor to change from {old} to {new}"
+            );
             return refuse(ErrorCode::InvalidReplicationFactor, message);
         }
         Ok(target.clone())
@@ -68,7 +70,7 @@ impl PendingImage<'_> {
     pub(crate) fn alter_replicas(&mut self, changes: &[ReplicaChange]) -> Outcome {
         let most = ReplicaChange::MAX_IN_COMMAND;
         if changes.len() > most {
-            let message = format!("one command moves at most {most} partitions");
+            let message = format!("a single request can move at most {most} partitions");
             return Outcome::refused(ErrorCode::InvalidRequest, message);
         }
         let mut refused = Vec::new();
@@ -252,7 +254,7 @@ impl PendingImage<'_> {
             Err(refused) => return refused,
         };
         if old.leader_epoch != leader_epoch || !old.has_replica(node) || old.is_electable(node) {
-            let message = "the replica may be elected, or follows a former leader";
+            let message = "the replica is eligible for election, or is following a former leader";
             return Outcome::refused(ErrorCode::FencedLeaderEpoch, message);
         }
         let mut new = Registration::clone(&old);
@@ -268,14 +270,17 @@ impl PendingImage<'_> {
             Err(refused) => return refused,
         };
         if old.leader.is_some() {
-            return Outcome::refused(ErrorCode::ElectionNotNeeded, "the partition has a leader");
+            return Outcome::refused(
+                ErrorCode::ElectionNotNeeded,
+                "the partition already has a leader",
+            );
         }
         let wrong = if !self.settings(id).unclean_leader_election {
             "the topic does not have unclean.leader.election.enable=true".to_owned()
         } else if !self.are_electable_gone(&old, None) {
             "a replica with all acknowledged records is about to return".to_owned()
         } else if !old.has_replica(node) || !self.image.is_active(node) {
-            format!("broker {node} has no replica that can lead")
+            format!("node {node} has no replica that can lead")
         } else {
             let mut new = Registration::clone(&old);
             elect_unclean(&mut new, node);

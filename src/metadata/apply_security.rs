@@ -12,7 +12,7 @@ use crate::group_command::RefusedItem;
 
 impl PendingImage<'_> {
     fn check_security_level(&self) -> Option<Outcome> {
-        let message = format!("security needs feature level {SECURITY_LEVEL}");
+        let message = format!("security requires feature level {SECURITY_LEVEL}");
         (self.image.feature_level < SECURITY_LEVEL)
             .then(|| Outcome::refused(ErrorCode::UnsupportedVersion, message))
     }

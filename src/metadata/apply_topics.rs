@@ -29,16 +29,16 @@ const PRODUCER_IDS_MAX: u32 = 10_000;
 impl PendingImage<'_> {
     pub(crate) fn create_topic(&mut self, create: &CreateTopic) -> Outcome {
         if self.image.topic_ids.contains_key(&create.name) {
-            let message = format!("topic {} exists", create.name);
+            let message = format!("topic {} already exists", create.name);
             return Outcome::refused(ErrorCode::TopicAlreadyExists, message);
         }
         if self.image.topics.contains_key(&create.topic_id) {
-            let message = format!("topic id {} is taken", create.topic_id);
+            let message = format!("topic id {} is already in use", create.topic_id);
             return Outcome::refused(ErrorCode::InvalidRequest, message);
         }
         if create.partitions == 0 || create.partitions > PARTITIONS_MAX {
             let message = format!(
-                "{} partitions: 1 to {PARTITIONS_MAX} are possible",
+                "cannot create {} partitions: the number must be from 1 to {PARTITIONS_MAX}",
                 create.partitions
             );
             return Outcome::refused(ErrorCode::InvalidPartitions, message);
@@ -62,9 +62,10 @@ impl PendingImage<'_> {
         let is_chosen = !create.assignment.is_empty();
         if !is_chosen && (factor == 0 || factor > brokers.count()) {
             let message = match brokers.count() {
-                0 => "no broker is active yet: try again".to_owned(),
+                0 => "no node is active yet; try again".to_owned(),
                 count => format!(
-                    "replication factor {factor} with {count} brokers: choose 1 to {count}, or start more"
+                    "replication factor {factor} is not possible with {count} nodes; choose a value from 1 to \
+                     {count}, or start more nodes"
                 ),
             };
             return Outcome::refused(ErrorCode::InvalidReplicationFactor, message);
@@ -106,12 +107,14 @@ impl PendingImage<'_> {
             return None;
         }
         if chosen != partitions as usize {
-            let why = format!("replicas are named for {chosen} partitions instead of {partitions}");
+            let why = format!(
+                "the replica assignment covers {chosen} partitions instead of {partitions}"
+            );
             return Some(refuse(why));
         }
         let drains = |node: &&NodeId| self.image.broker(**node).is_some_and(|it| !it.mark.stays());
         if let Some(node) = assignment.iter().flatten().find(drains) {
-            return Some(refuse(format!("broker {node} drains: undrain it first")));
+            return Some(refuse(format!("node {node} is draining; undrain it first")));
         }
         let is_active = |node| {
             self.image
@@ -166,7 +169,7 @@ impl PendingImage<'_> {
         let (name, first) = (topic.name.clone(), topic.partitions);
         if add.partitions <= first || add.partitions > PARTITIONS_MAX {
             let message = format!(
-                "topic {name} has {first} partitions: choose a higher number, up to {PARTITIONS_MAX}"
+                "topic {name} already has {first} partitions; choose a higher number, up to {PARTITIONS_MAX}"
             );
             return Outcome::refused(ErrorCode::InvalidPartitions, message);
         }
@@ -185,7 +188,7 @@ impl PendingImage<'_> {
         let is_chosen = !add.assignment.is_empty();
         if !is_chosen && (last.is_empty() || last.len() > brokers.count()) {
             let message = format!(
-                "the partitions of topic {name} have {} replicas, but there are only {} brokers: start more",
+                "the partitions of topic {name} have {} replicas, but there are only {} nodes; start more nodes",
                 last.len(),
                 brokers.count()
             );
@@ -255,7 +258,7 @@ impl PendingImage<'_> {
                 return Outcome::refused(ErrorCode::InvalidConfig, message);
             }
             if alter.set.contains_key(key) {
-                let message = format!("{key}: both set and unset");
+                let message = format!("{key}: cannot be both set and unset");
                 return Outcome::refused(ErrorCode::InvalidConfig, message);
             }
             topic.config.remove(key);
@@ -327,7 +330,9 @@ impl PendingImage<'_> {
 
     pub(crate) fn allocate_producer_ids(&mut self, count: u32) -> Outcome {
         if count == 0 || count > PRODUCER_IDS_MAX {
-            let message = format!("{count} producer ids: 1 to {PRODUCER_IDS_MAX} are possible");
+            let message = format!(
+                "cannot allocate {count} producer ids: the number must be from 1 to {PRODUCER_IDS_MAX}"
+            );
             return Outcome::refused(ErrorCode::InvalidRequest, message);
         }
         let first = self.image.next_producer_id;
@@ -343,15 +348,16 @@ impl PendingImage<'_> {
     /// epoch is no longer known.
     pub(crate) fn bump_producer_epoch(&mut self, id: ProducerId, epoch: ProducerEpoch) -> Outcome {
         if id.get() >= self.image.next_producer_id {
-            let message = format!("producer id {id} was never given out");
+            let message = format!("producer id {id} was never allocated");
             return Outcome::refused(ErrorCode::UnknownProducerId, message);
         }
         let epochs = &mut self.image.producer_epochs;
         if !epochs.is_forgotten(id) {
             let newest = epochs.of(id);
             if newest == CLOSED {
-                let message =
-                    format!("producer id {id} has no epochs left: another took its place");
+                let message = format!(
+                    "producer id {id} has exhausted its epochs and was replaced by a new id"
+                );
                 return Outcome::refused(ErrorCode::InvalidProducerEpoch, message);
             }
             if epoch != newest {

@@ -37,7 +37,7 @@ type Judged = Result<TransactionResult, ErrorCode>;
 impl PendingImage<'_> {
     pub(crate) fn alter_transactions(&mut self, changes: &[TransactionChange]) -> Outcome {
         if self.image.feature_level < TRANSACTIONS_LEVEL {
-            let message = format!("transactions need feature level {TRANSACTIONS_LEVEL}");
+            let message = format!("transactions require feature level {TRANSACTIONS_LEVEL}");
             return Outcome::refused(ErrorCode::UnsupportedVersion, message);
         }
         let judge = |change: &TransactionChange| {
@@ -431,7 +431,10 @@ impl PendingImage<'_> {
     pub(crate) fn note_settled(&mut self, node: NodeId, settled: RaftIndex) -> Outcome {
         let all = &mut self.image.transactions;
         if !all.are_used() || !(all.last_election..self.at.index).contains(&settled) {
-            return Outcome::refused(ErrorCode::FencedLeaderEpoch, "leaders have changed since");
+            return Outcome::refused(
+                ErrorCode::FencedLeaderEpoch,
+                "partition leaders have changed in the meantime",
+            );
         }
         all.settled.insert(node, settled);
         let leaders = self

@@ -170,9 +170,9 @@ impl fmt::Display for Cause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &*self.0 {
             Reason::Asked => f.write_str("on request"),
-            Reason::AskedBy(who) => write!(f, "on request of {who}"),
+            Reason::AskedBy(who) => write!(f, "requested by {who}"),
             Reason::Created => f.write_str("the topic was created"),
-            Reason::FirstStart => f.write_str("its first start"),
+            Reason::FirstStart => f.write_str("the node started for the first time"),
             Reason::Restart {
                 node,
                 clean,
@@ -180,22 +180,22 @@ impl fmt::Display for Cause {
                 other_directory,
             } => {
                 let before = if *clean { "after" } else { "without" };
-                write!(f, "node {node} started again {before} a clean shutdown")?;
+                write!(f, "node {node} restarted {before} a clean shutdown")?;
                 if *booted {
-                    f.write_str(", its machine was booted")?;
+                    f.write_str(", following a reboot")?;
                 }
                 if *other_directory {
-                    f.write_str(", with another data directory")?;
+                    f.write_str(", with a different data directory")?;
                 }
                 Ok(())
             }
             Reason::CacheLost { node } => write!(
                 f,
-                "the machine of node {node} was booted without a clean shutdown: what was not \
-                 synced is lost"
+                "the machine of node {node} rebooted without a clean shutdown, so data that was not flushed to \
+                 disk is lost"
             ),
             Reason::Damaged { node, found } => {
-                write!(f, "the replica of node {node} is damaged")?;
+                write!(f, "the replica on node {node} is damaged")?;
                 match &**found {
                     "" => Ok(()),
                     found => write!(f, ": {found}"),
@@ -203,20 +203,19 @@ impl fmt::Display for Cause {
             }
             Reason::Ready => f.write_str("ready and reachable"),
             Reason::Back { node } => {
-                write!(f, "node {node} is back, with all that was acknowledged")
+                write!(f, "node {node} is back with all acknowledged records")
             }
             Reason::Again { node } => write!(
                 f,
-                "node {node} was in sync when its disk failed, and can go on"
+                "node {node} was in sync when its disk failed and can lead again"
             ),
             Reason::Unsure { node } => write!(
                 f,
-                "node {node} is back, and no replica is left that is sure to hold all that was \
-                 acknowledged"
+                "node {node} is back, and no remaining replica is known to have all acknowledged records"
             ),
             Reason::Fenced { node, why } => write!(f, "node {node} was fenced: {why}"),
             Reason::Stopping { node } => {
-                write!(f, "node {node} is shutting down: it was asked to stop")
+                write!(f, "node {node} was asked to shut down")
             }
             Reason::Followed { joined, left } => match (&joined[..], &left[..]) {
                 ([], []) => f.write_str("requested by its leader"),
@@ -230,7 +229,10 @@ impl fmt::Display for Cause {
                 ),
             },
             Reason::Resigned { node } => {
-                write!(f, "node {node} resigned: a disk or network problem")
+                write!(
+                    f,
+                    "node {node} resigned as leader because of a disk or network problem"
+                )
             }
             Reason::FullDisk { node } => write!(f, "the disk of node {node} is full"),
             Reason::Preferred { node } => {

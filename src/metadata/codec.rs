@@ -17,7 +17,7 @@ pub(crate) const VERSION: u8 = 2;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
     /// The version byte is unknown.
-    #[error("metadata format {0} is not known to this program: upgrade it")]
+    #[error("this version of Quorate does not support metadata format {0}; upgrade it")]
     Version(u8),
     /// The bytes are damaged, or have a field or command that is unknown.
     #[error("metadata entry is not readable: {0}")]
@@ -28,7 +28,7 @@ pub enum CodecError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ImageError {
     /// The checksum is wrong.
-    #[error("metadata snapshot is torn or corrupt")]
+    #[error("metadata snapshot is incomplete or corrupt")]
     Checksum,
     /// The format is unknown or damaged.
     #[error(transparent)]

@@ -292,7 +292,7 @@ fn an_unclean_election_and_its_data_loss_are_reported() {
     assert_eq!(
         lost.to_string(),
         format!(
-            "t-0: the unclean election at epoch {} lost records of the offsets 3 to 8",
+            "t-0: the unclean election at epoch {} lost records at offsets 3 to 8",
             now.leader_epoch
         )
     );

@@ -101,7 +101,8 @@ event_kinds! { subject;
     #[serde(rename = "fenced")]
     BrokerFenced = "broker-fenced", "{subject} fenced";
     /// A broker that was fenced for silence is back as the same process within seconds (M30).
-    FalseAlarm = "false-alarm", "{subject} was fenced by a false alarm: for ten minutes it may be silent twice as long";
+    FalseAlarm = "false-alarm", "{subject} is responding again; for the next ten minutes, it may be \
+         unresponsive for twice as long before it is fenced";
     /// A broker was asked to stop, and its roles move to others.
     #[serde(rename = "stopping")]
     BrokerShuttingDown = "broker-shutting-down", "{subject} is shutting down";
@@ -112,11 +113,12 @@ event_kinds! { subject;
     /// A partition has a new leader that may lack acknowledged records (R7).
     #[serde(rename = "unclean-led")]
     UncleanLeaderElected(leader: NodeId, epoch: LeaderEpoch) = "unclean-leader-elected",
-        "{subject}: node {leader} leads at epoch {epoch} by an unclean election: acknowledged records may be lost";
+        "{subject}: node {leader} leads at epoch {epoch} after an unclean election, so acknowledged records \
+         may be lost";
     /// The unclean election at `epoch` has lost some or all records from `from` to before `to`.
     #[serde(rename = "lost")]
     DataLost(epoch: LeaderEpoch, from: Offset, to: Offset) = "data-lost",
-        "{subject}: the unclean election at epoch {epoch} lost records of the offsets {from} to {}",
+        "{subject}: the unclean election at epoch {epoch} lost records at offsets {from} to {}",
         to.get().saturating_sub(1);
     /// A partition has no leader.
     #[serde(rename = "offline")]
@@ -127,7 +129,7 @@ event_kinds! { subject;
     IsrChanged(leader: Option<NodeId>, epoch: LeaderEpoch, isr: Box<[NodeId]>) = "isr-changed",
         "{subject}: in sync: {}", listed(isr);
     /// The feature level has risen. From now on commands may have new effects.
-    FeatureLevelRaised(level: u32) = "feature-level-raised", "feature level {level}";
+    FeatureLevelRaised(level: u32) = "feature-level-raised", "feature level raised to {level}";
     /// A user, a right or the mode of security has changed.
     SecurityChanged(change: Arc<str>) = "security-changed", "{change}";
     /// A topic was created.
@@ -140,20 +142,20 @@ event_kinds! { subject;
     TopicDeleted = "topic-deleted", "{subject} deleted";
     /// A replica's disk failed or lost data.
     #[serde(rename = "damaged")]
-    ReplicaDamaged(node: NodeId) = "replica-damaged", "{subject}: the replica of node {node} is damaged";
+    ReplicaDamaged(node: NodeId) = "replica-damaged", "{subject}: the replica on node {node} is damaged";
     /// The space that records have left on a broker's disk has changed.
     #[serde(rename = "disk")]
     DiskStateChanged(state: DiskState) = disk_change(*state).0, "the disk of {subject} {}", disk_change(*state).1;
     /// Damaged records on a broker's disk were replaced by copies from another replica.
     #[serde(rename = "repaired")]
-    DiskRepaired = "disk-repaired", "damaged records on the disk of {subject} are repaired";
+    DiskRepaired = "disk-repaired", "damaged records on the disk of {subject} were repaired";
     /// A partition has a new target for its replicas.
     MoveBegun(before: Box<[NodeId]>, target: Box<[NodeId]>) = "move-begun",
-        "{subject} moves from {} to {}", listed(before), listed(target);
+        "{subject} is moving from {} to {}", listed(before), listed(target);
     /// A partition's target is again what it had before its move.
-    MoveCancelled(before: Box<[NodeId]>) = "move-cancelled", "{subject} moves back to {}", listed(before);
+    MoveCancelled(before: Box<[NodeId]>) = "move-cancelled", "{subject} is moving back to {}", listed(before);
     /// A partition has the replicas of its target, and no others.
-    MoveEnded(replicas: Box<[NodeId]>) = "move-ended", "{subject} has its replicas on {}", listed(replicas);
+    MoveEnded(replicas: Box<[NodeId]>) = "move-ended", "{subject} finished moving to {}", listed(replicas);
     /// A broker drains, leaves, or does so no longer.
     BrokerMarked(mark: BrokerMark) = "broker-marked", "{subject} {}", mark_change(*mark);
     /// A broker is no longer part of the cluster.
@@ -164,9 +166,9 @@ event_kinds! { subject;
 
 fn mark_change(mark: BrokerMark) -> &'static str {
     match mark {
-        BrokerMark::Stays => "takes replicas again",
-        BrokerMark::Drains => "drains",
-        BrokerMark::Leaves => "leaves the cluster",
+        BrokerMark::Stays => "accepts replicas again",
+        BrokerMark::Drains => "is draining",
+        BrokerMark::Leaves => "is leaving the cluster",
     }
 }
 
@@ -174,7 +176,7 @@ fn disk_change(state: DiskState) -> (&'static str, &'static str) {
     match state {
         DiskState::HasSpace => ("disk-has-space", "has space again"),
         DiskState::Low => ("disk-low", "is almost full"),
-        DiskState::Full => ("disk-full", "is full: it takes no records"),
+        DiskState::Full => ("disk-full", "is full, so new records are rejected"),
     }
 }
 

@@ -21,8 +21,8 @@ pub const MOVES_LEVEL: u32 = 9;
 /// The image's feature level, which this binary does not support.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the cluster is at feature level {0}, this program supports {MIN_LEVEL} to {MAX_LEVEL}: run the \
-     version that the other nodes run"
+    "the cluster is at feature level {0}, but this version supports only levels {MIN_LEVEL} to {MAX_LEVEL}; \
+     run the same version as the other nodes"
 )]
 pub struct UnknownLevel(pub u32);
 

@@ -44,18 +44,17 @@ fn events_name_their_causes() {
     cluster.run(Command::RegisterBroker(again));
     assert_eq!(
         last(&cluster),
-        "t-0: node 3 leads at epoch 2, in sync: 3 (node 2 started again after a clean shutdown)"
+        "t-0: node 3 leads at epoch 2, in sync: 3 (node 2 restarted after a clean shutdown)"
     );
     cluster.run(Command::RegisterBroker(register(3, 2, 3, 8)));
     assert_eq!(
         last(&cluster),
-        "t-0: no leader at epoch 3, in sync: 3 (node 3 started again without a clean shutdown, its \
-         machine was booted)"
+        "t-0: no leader at epoch 3, in sync: 3 (node 3 restarted without a clean shutdown, following a reboot)"
     );
     cluster.unfence(3);
     assert_eq!(
         last(&cluster),
-        "t-0: node 3 leads at epoch 4, in sync: 3 (node 3 is back, with all that was acknowledged)"
+        "t-0: node 3 leads at epoch 4, in sync: 3 (node 3 is back with all acknowledged records)"
     );
     cluster.unfence(2);
     cluster.alter(&[2, 3]);
@@ -70,9 +69,9 @@ fn events_name_their_causes() {
     assert_eq!(
         brokers,
         [
-            "its first start",
+            "the node started for the first time",
             "ready and reachable",
-            "node 3 started again without a clean shutdown, its machine was booted",
+            "node 3 restarted without a clean shutdown, following a reboot",
             "ready and reachable"
         ]
     );
@@ -93,8 +92,8 @@ fn damage_events_say_what_was_found() {
     assert_eq!(
         history[history.len() - 2..],
         [
-            "t-0: the replica of node 1 is damaged (a checksum does not fit)",
-            "t-0: node 2 leads at epoch 1, in sync: 2,3 (the replica of node 1 is damaged: a \
+            "t-0: the replica on node 1 is damaged (a checksum does not fit)",
+            "t-0: node 2 leads at epoch 1, in sync: 2,3 (the replica on node 1 is damaged: a \
              checksum does not fit)",
         ]
     );
@@ -126,7 +125,7 @@ fn damage_events_say_what_was_found() {
             .last()
             .unwrap()
             .cause
-            .contains("another data directory")
+            .contains("a different data directory")
     );
 }
 

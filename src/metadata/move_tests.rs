@@ -145,9 +145,9 @@ fn wrong_targets_are_refused_with_the_broker() {
         cluster.image.check_change(&change).unwrap_err()
     };
     for (target, why) in [
-        (&[1, 2, 9][..], "broker 9 does not exist"),
-        (&[1, 2, 5], "broker 5 drains"),
-        (&[1, 2, 2], "broker 2 is named twice"),
+        (&[1, 2, 9][..], "node 9 does not exist"),
+        (&[1, 2, 5], "node 5 is draining"),
+        (&[1, 2, 2], "node 2 is listed twice"),
         (&[], "at least one"),
     ] {
         assert_eq!(
@@ -232,7 +232,7 @@ fn only_a_person_may_choose_a_broker_that_is_down() {
 
     change.reason = crate::MoveReason::Balance;
     let refusal = cluster.image.check_change(&change).unwrap_err();
-    assert_eq!(refusal.message, "broker 4 is down");
+    assert_eq!(refusal.message, "node 4 is down");
 }
 
 #[test]

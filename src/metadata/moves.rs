@@ -39,8 +39,10 @@ impl fmt::Display for MoveReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Asked => f.write_str("on request"),
-            Self::Drain(node) => write!(f, "node {node} drains"),
-            Self::Replace(node) => write!(f, "node {node} is down for good"),
+            Self::Drain(node) => write!(f, "node {node} is draining"),
+            Self::Replace(node) => {
+                write!(f, "node {node} has been down for longer than replace-after")
+            }
             Self::Racks => f.write_str("two replicas share a rack"),
             Self::Disk(node) => write!(f, "the disk of node {node} is almost full"),
             Self::Balance => f.write_str("to balance the load"),

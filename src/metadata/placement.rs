@@ -72,19 +72,19 @@ pub(crate) fn check_assignment(
         if replicas.is_empty() || replicas.len() != factor {
             let count = replicas.len();
             return Err(format!(
-                "a partition has {count} replicas, the first one has {factor}"
+                "a partition has {count} replicas, but the first partition has {factor}"
             ));
         }
         for (number, node) in replicas.iter().enumerate() {
             if is_active(*node).is_none() {
-                return Err(format!("there is no broker {node}"));
+                return Err(format!("there is no node {node}"));
             }
             if replicas[..number].contains(node) {
-                return Err(format!("broker {node} is named twice for one partition"));
+                return Err(format!("node {node} is listed twice for one partition"));
             }
         }
         if !replicas.iter().any(|node| is_active(*node) == Some(true)) {
-            return Err(format!("no broker of {replicas:?} is active"));
+            return Err(format!("none of the nodes {replicas:?} is active"));
         }
     }
     Ok(())

@@ -23,8 +23,8 @@ impl Display for SharedAddress {
         let nodes: Vec<String> = self.nodes.iter().map(ToString::to_string).collect();
         write!(
             f,
-            "nodes {} advertise the same address to clients, {}: give each its own (`advertise`, \
-             `kafka-listen`)",
+            "nodes {} advertise the same address to clients, {}; give each node its own address with \
+             `advertise` or `kafka-listen`",
             nodes.join(" and "),
             self.address
         )
