@@ -211,7 +211,9 @@ impl Acl {
     /// `INVALID_REQUEST` without a colon; those of [`Principal::in_acl`].
     pub fn parse_principal(text: &str) -> Result<(Option<String>, Principal), RequestError> {
         let Some((kind, name)) = text.split_once(':') else {
-            return Err(invalid(format!("a principal is written {USER_TYPE}:NAME")));
+            return Err(invalid(format!(
+                "a principal must have the form {USER_TYPE}:NAME"
+            )));
         };
         let principal_type = (kind != USER_TYPE).then(|| kind.to_owned());
         Ok((principal_type, Principal::in_acl(name)?))
@@ -262,17 +264,17 @@ impl Acl {
         };
         if !is_valid(&self.name, MAX_NAME) {
             return Err(invalid(format!(
-                "the name of a resource has 1 to {MAX_NAME} bytes, and no control characters"
+                "a resource name must have 1 to {MAX_NAME} bytes and no control characters"
             )));
         }
         if !is_valid(self.kafka_principal_type(), MAX_TYPE) {
             return Err(invalid(format!(
-                "the type of a principal has 1 to {MAX_TYPE} bytes, and no control characters"
+                "a principal type must have 1 to {MAX_TYPE} bytes and no control characters"
             )));
         }
         if self.resource_type == ResourceType::Cluster && !self.matches_name(CLUSTER) {
             return Err(invalid(format!(
-                "the name of the cluster in ACLs is {CLUSTER}"
+                "the name of the cluster resource must be {CLUSTER}"
             )));
         }
 
@@ -293,16 +295,17 @@ impl Acl {
 
         let why = if let Some(principal_type) = &self.principal_type {
             format!(
-                "no caller has the type {principal_type:?}: a principal is written {USER_TYPE}:NAME"
+                "the principal type {principal_type:?} would never match; use the form {USER_TYPE}:NAME"
             )
         } else if !self.hosts.can_match() {
             format!(
-                "the host {:?} would never match: write an address, a network such as 10.0.0.0/24, or *",
+                "the host {:?} would never match; use an IP address, a network such as 10.0.0.0/24, or *",
                 self.hosts.as_str()
             )
         } else if !is_any && name.ends_with(ANY_NAME) {
             format!(
-                "* in {name:?} is no wildcard: use a prefixed ACL (--prefix) without it, or * alone for every {kind}"
+                "* in {name:?} is not a wildcard; use a prefixed ACL (--prefix) without it, or * alone for \
+                 every {kind}"
             )
         } else if kind == ResourceType::Topic
             && !is_any

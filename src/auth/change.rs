@@ -81,7 +81,7 @@ fn checked_keys(mut keys: Vec<ScramKeys>) -> Result<Vec<ScramKeys>, RequestError
             .any(|pair| pair[0].mechanism == pair[1].mechanism)
     {
         return Err(invalid(
-            "a user needs keys, and at most one set for each mechanism",
+            "a user must have at least one credential, and at most one per mechanism",
         ));
     }
     Ok(keys)
@@ -171,7 +171,7 @@ impl Security {
             UserChange::Create { .. } if before.is_some() => {
                 let word = shell_word(name.as_str());
                 let why = format!(
-                    "user {name} exists; `quorate user password {word}` sets another password"
+                    "user {name} already exists; to change the password, run `quorate user password {word}`"
                 );
                 return Err(RequestError::new(ErrorCode::DuplicateResource, why));
             }
@@ -228,7 +228,7 @@ impl Security {
 impl fmt::Display for SecurityChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::InitKey(_) => f.write_str("the cluster has a key"),
+            Self::InitKey(_) => f.write_str("the cluster's secret key was generated"),
             Self::SetPolicy(policy) => write!(f, "security is {policy}"),
             Self::User(name, UserChange::Create { is_super: true, .. }) => {
                 write!(f, "super user {name} created")
@@ -241,7 +241,7 @@ impl fmt::Display for SecurityChange {
                 write!(f, "user {name} has a new password for {}", keys.mechanism)
             }
             Self::User(name, UserChange::DeleteKeys(mechanism)) => {
-                write!(f, "user {name} has no password for {mechanism} any more")
+                write!(f, "the {mechanism} password of user {name} was removed")
             }
             Self::User(name, UserChange::Delete) => write!(f, "user {name} deleted"),
             Self::AddAcl(acl) => write!(f, "ACL added: {acl}"),
@@ -250,7 +250,7 @@ impl fmt::Display for SecurityChange {
                 write!(f, "{} of {entity} is {}", kind.name(), rate.get())
             }
             Self::SetQuota(entity, kind, None) => write!(f, "{} of {entity} removed", kind.name()),
-            Self::SetIssuer(Some(issuer)) => write!(f, "tokens of {} are accepted", issuer.url),
+            Self::SetIssuer(Some(issuer)) => write!(f, "tokens from {} are accepted", issuer.url),
             Self::SetIssuer(None) => f.write_str("tokens are no longer accepted"),
             Self::Revoke(fingerprint, name) => {
                 write!(f, "certificate {name:?} revoked ({fingerprint})")

@@ -67,7 +67,7 @@ pub enum LoginMethod {
 impl fmt::Display for LoginMethod {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::None => "no login",
+            Self::None => "not authenticated",
             Self::Password(_) => "password",
             Self::Token(_) => "token",
             Self::Certificate(_) => "certificate",

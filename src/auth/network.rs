@@ -60,7 +60,7 @@ impl FromStr for Hosts {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         if text.len() > MAX_HOST || text.contains(char::is_control) {
             return Err(invalid(format!(
-                "a host has at most {MAX_HOST} bytes, and no control characters"
+                "a host can have at most {MAX_HOST} bytes and no control characters"
             )));
         }
 

@@ -30,8 +30,8 @@ impl Principal {
     /// `INVALID_REQUEST` for a name that is empty or too long, has a control character, or is `ANONYMOUS` or `*`.
     pub fn new(name: &str) -> Result<Self, RequestError> {
         match name {
-            ANONYMOUS => Err(invalid("ANONYMOUS is the name of callers without a login")),
-            EVERYBODY => Err(invalid("* stands for everybody in ACLs")),
+            ANONYMOUS => Err(invalid("ANONYMOUS is reserved for unauthenticated clients")),
+            EVERYBODY => Err(invalid("* is reserved for the wildcard in ACLs")),
             _ => Self::in_acl(name),
         }
     }
@@ -43,7 +43,7 @@ impl Principal {
     pub fn in_acl(name: &str) -> Result<Self, RequestError> {
         if name.is_empty() || name.len() > MAX_BYTES || name.contains(char::is_control) {
             return Err(invalid(format!(
-                "a user's name has 1 to {MAX_BYTES} bytes, and no control characters"
+                "a user name must have 1 to {MAX_BYTES} bytes and no control characters"
             )));
         }
         Ok(Self(name.into()))

@@ -66,7 +66,9 @@ impl FromStr for QuotaKind {
         let found = Self::ALL.into_iter().find(|kind| kind.name() == name);
         found.ok_or_else(|| {
             let known = Self::ALL.map(Self::name).join(", ");
-            invalid(format!("there is no quota {name:?}, only {known}"))
+            invalid(format!(
+                "unknown quota {name:?}; the supported quotas are {known}"
+            ))
         })
     }
 }
@@ -88,7 +90,7 @@ impl Rate {
             return Ok(Self(value));
         }
         Err(invalid(
-            "a quota must be a number above 0: remove it to lift the limit, or deny the right with an ACL",
+            "a quota must be greater than 0; delete the quota to lift the limit, or use an ACL to deny access",
         ))
     }
 
@@ -162,7 +164,7 @@ impl QuotaEntity {
         let has_client = self.user != QuotaName::Absent || self.client_id != QuotaName::Absent;
         if has_client == (self.ip != QuotaName::Absent) {
             return Err(invalid(
-                "a quota is for a user, for a client id, for both, or for an IP address alone",
+                "a quota must apply to a user, a client id, both, or only an IP address",
             ));
         }
 
@@ -171,7 +173,7 @@ impl QuotaEntity {
                 && !(1..=MAX_BYTES).contains(&name.len())
             {
                 return Err(invalid(format!(
-                    "a name in a quota has 1 to {MAX_BYTES} bytes"
+                    "a name in a quota must have 1 to {MAX_BYTES} bytes"
                 )));
             }
         }
@@ -189,7 +191,7 @@ impl QuotaEntity {
             return Ok(());
         }
         Err(invalid(format!(
-            "there is no quota {} for {self}",
+            "the quota {} does not apply to {self}",
             kind.name()
         )))
     }

@@ -160,10 +160,10 @@ impl ScramKeys {
                 ITERATIONS.end()
             )
         } else if !SALT.contains(&self.salt.expose().len()) {
-            format!("a salt has {} to {} bytes", SALT.start(), SALT.end())
+            format!("a salt must have {} to {} bytes", SALT.start(), SALT.end())
         } else if lengths != [self.mechanism.length(); 2] {
             format!(
-                "the keys of {} have {} bytes",
+                "{} keys must have {} bytes",
                 self.mechanism,
                 self.mechanism.length()
             )

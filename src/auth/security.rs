@@ -186,10 +186,10 @@ impl Security {
         let issuer_version = self.issuer.as_ref().map(|(_, version)| *version);
         let ended = match &login.method {
             LoginMethod::Password(version) if user_version() != Some(*version) => {
-                "the user was deleted or has another password"
+                "the user was deleted or the password was changed"
             }
             LoginMethod::Token(version) if issuer_version != Some(*version) => {
-                "the cluster has another issuer of tokens"
+                "the cluster's token issuer was changed"
             }
             LoginMethod::Certificate(print) if self.revoked.contains_key(print) => {
                 "the certificate is revoked"
@@ -259,16 +259,17 @@ impl Denial {
         let refused = |why: String| RequestError::new(ErrorCode::SaslAuthenticationFailed, why);
         match self {
             Self::TooFar => refused(format!(
-                "this cluster has no security, so it serves only private networks, not {}: secure it with \
-                 `quorate security on`, or open it to everybody with `quorate security off --public`",
+                "security is off, so this cluster accepts clients only from private networks and not from {}. \
+                 Secure it with `quorate security on`, or open it to all addresses with `quorate security off \
+                 --public`",
                 login.host
             )),
             Self::Unencrypted => refused(
-                "this cluster needs TLS: set --tls-dir (QUORATE_TLS_DIR) to a folder with its ca.crt, or \
-                 security.protocol to SSL or SASL_SSL"
+                "this cluster requires TLS; set --tls-dir (QUORATE_TLS_DIR) to a directory that contains its \
+                 ca.crt, or set security.protocol to SSL or SASL_SSL"
                     .to_owned(),
             ),
-            Self::Ended(why) => refused(format!("the login of {} has ended, because {why}", login.principal)),
+            Self::Ended(why) => refused(format!("the session of {} has ended because {why}", login.principal)),
             Self::NotAllowed | Self::Denied => self.missing_right(login, operation, resource),
         }
     }
@@ -298,19 +299,20 @@ impl Denial {
         };
         let user = shell_word(who.as_str());
         let remedy = match (self, operation) {
-            (Self::Denied, _) => format!("an ACL denies it, see `quorate acl list {user}`"),
+            (Self::Denied, _) => format!("an ACL denies it (see `quorate acl list {user}`)"),
             _ if who.is_anonymous() => {
-                "log in with --tls-dir (QUORATE_TLS_DIR), with SASL, or with a client certificate"
+                "authenticate with --tls-dir (QUORATE_TLS_DIR), SASL or a client certificate"
                     .to_owned()
             }
             (_, Operation::IdempotentWrite) => {
-                format!("`quorate acl allow {user} --write --topic TOPIC` allows it")
+                format!("to allow it, run `quorate acl allow {user} --write --topic TOPIC`")
             }
             // Producers and consumers describe their topic first.
             (_, Operation::Describe) if kind == ResourceType::Topic => format!(
-                "`quorate acl allow {user} --describe {flag}` allows it; a producer needs --write instead, a consumer --read"
+                "to allow it, run `quorate acl allow {user} --describe {flag}` (use --write instead for a \
+                 producer, or --read for a consumer)"
             ),
-            _ => format!("`quorate acl allow {user} --{operation} {flag}` allows it"),
+            _ => format!("to allow it, run `quorate acl allow {user} --{operation} {flag}`"),
         };
         let code = match kind {
             ResourceType::Topic => ErrorCode::TopicAuthorizationFailed,

@@ -315,7 +315,7 @@ fn a_refusal_names_its_remedy_and_forges_no_line() {
     };
     assert_eq!(
         told(Resource::topic("orders")),
-        "alice may not write to topic orders; `quorate acl allow alice --write --topic orders` allows it"
+        "alice may not write to topic orders; to allow it, run `quorate acl allow alice --write --topic orders`"
     );
     assert!(!told(Resource::topic("a\nb")).contains('\n'));
 }

@@ -45,7 +45,8 @@ impl TokenIssuer {
             .starts_with(HTTPS)
         {
             return Err(invalid(
-                "the address of an issuer or of its keys must begin with https://, or anybody on the way could replace the keys",
+                "the URLs of an issuer and its keys must begin with https://, because an attacker on the \
+                 network could otherwise replace the keys",
             ));
         }
 
@@ -56,7 +57,8 @@ impl TokenIssuer {
         };
         if !texts.all(is_valid) || self.audiences.len() > MAX_AUDIENCES {
             return Err(invalid(format!(
-                "an issuer has at most {MAX_AUDIENCES} audiences, and each of its settings has 1 to {MAX_TEXT} bytes"
+                "an issuer can have at most {MAX_AUDIENCES} audiences, and each of its settings must have 1 to \
+                 {MAX_TEXT} bytes"
             )));
         }
         Ok(())
@@ -147,7 +149,7 @@ impl TokenKeys {
 
         let now = now.millis() as f64 / 1_000.0;
         let Some(end) = claims["exp"].as_f64() else {
-            return Err(TokenError::Invalid("the token lacks the claim exp"));
+            return Err(TokenError::Invalid("the token has no exp claim"));
         };
         if end + CLOCK_BEHIND <= now {
             return Err(TokenError::Invalid("the token has expired"));
@@ -160,8 +162,9 @@ impl TokenKeys {
         }
 
         let name = claims[&issuer.claim].as_str().unwrap_or_default();
-        let principal = Principal::new(name)
-            .map_err(|_| TokenError::Invalid("the token lacks the claim with a valid name"))?;
+        let principal = Principal::new(name).map_err(|_| {
+            TokenError::Invalid("the token's user name claim is missing or invalid")
+        })?;
         Ok((principal, Timestamp::from_millis((end * 1_000.0) as i64)))
     }
 
@@ -187,7 +190,7 @@ impl TokenKeys {
         let algorithm = header["alg"].as_str().unwrap_or("none");
         if algorithm == "none" || algorithm.starts_with("HS") || signature.is_empty() {
             return Err(TokenError::Invalid(
-                "the token is not signed with a public key",
+                "the token is not signed with a public-key algorithm",
             ));
         }
         if !header["crit"].is_null() {

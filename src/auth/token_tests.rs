@@ -95,7 +95,7 @@ fn only_current_tokens_of_the_issuer_for_this_cluster_are_accepted() {
 
     for (changes, words) in [
         (json!({"exp": 970}), "expired"),
-        (json!({"exp": null}), "lacks the claim exp"),
+        (json!({"exp": null}), "has no exp claim"),
         (json!({"nbf": 1_061}), "not valid yet"),
         (
             json!({"aud": "billing", "client_id": "quorate"}),
@@ -107,7 +107,7 @@ fn only_current_tokens_of_the_issuer_for_this_cluster_are_accepted() {
             "another issuer",
         ),
         (json!({"iss": null}), "another issuer"),
-        (json!({"sub": "ANONYMOUS"}), "valid name"),
+        (json!({"sub": "ANONYMOUS"}), "user name claim"),
     ] {
         let why = verify(&changes).unwrap_err().to_string();
         assert!(why.contains(words), "{changes}: {why}");
@@ -177,7 +177,7 @@ fn a_token_cannot_choose_its_own_key() {
     assert_eq!(verify(&header, &foreign.0), Err(TokenError::UnknownKey));
 
     let unsigned = Err(TokenError::Invalid(
-        "the token is not signed with a public key",
+        "the token is not signed with a public-key algorithm",
     ));
     assert_eq!(verify(&Header::new(Algorithm::HS256), &shared), unsigned);
     let token = token_signed_by(&json!({"alg": "none"}), |_| Vec::new());

@@ -44,7 +44,7 @@ impl Plane {
     fn close_all(&self, logs: Vec<(PartitionLog<Disk>, Option<FlushDone>)>) -> bool {
         let mut is_clean = true;
         let mut failed = |name: &str, error: &LogError| {
-            error!(partition = name, %error, "could not close a log cleanly: the next start recovers it");
+            error!(partition = name, %error, "could not close a log cleanly; it will be recovered at the next start");
             is_clean = false;
         };
         let mut flushed = Vec::with_capacity(logs.len());

@@ -72,7 +72,10 @@ pub(crate) async fn watch_space(
             match state {
                 DiskState::HasSpace => info!(free, reserve, "the disk has space again"),
                 DiskState::Low => warn!(free, reserve, "the disk is almost full"),
-                DiskState::Full => warn!(free, reserve, "the disk is full: no more records"),
+                DiskState::Full => warn!(
+                    free,
+                    reserve, "the disk is full, so new records are rejected"
+                ),
             }
         }
         let image = quorum.image();
@@ -82,7 +85,7 @@ pub(crate) async fn watch_space(
         {
             let mebibytes = |bytes: u64| bytes >> 20;
             let why = format!(
-                "{} MiB are free, and records must leave {} MiB for metadata and deletions",
+                "{} MiB are free, and {} MiB are reserved for metadata and deletions",
                 mebibytes(free),
                 mebibytes(reserve)
             );

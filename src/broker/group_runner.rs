@@ -220,8 +220,8 @@ impl RunnerState {
             tracing::warn!(
                 groups,
                 limit,
-                "there are almost as many groups as `max-groups` allows: at the limit, a new group replaces the one \
-                 that has had no members for longest, with its committed offsets"
+                "the number of groups is close to `max-groups`; at the limit, creating a group deletes the \
+                 group that has been empty the longest, along with its committed offsets"
             );
         }
         // Not again for each group that comes and goes.
@@ -417,10 +417,10 @@ fn log_change(change: &AlterGroup) {
     let joining = names(joiners.map(|change| &change.member).collect());
     let leaving = names(change.gone.iter().collect());
     if !joining.is_empty() {
-        tracing::info!(%group, members = joining, "members join the group or change their subscription");
+        tracing::info!(%group, members = joining, "members joined the group or changed their subscription");
     }
     if !leaving.is_empty() {
-        tracing::info!(%group, members = leaving, "members leave the group or their sessions have expired");
+        tracing::info!(%group, members = leaving, "members left the group or their sessions expired");
     }
 }
 

@@ -125,7 +125,8 @@ impl Plane {
         self.disk_work.write(move || {
             for path in damaged {
                 if let Err(error) = clear_damage_mark(&*dir, &path) {
-                    warn!(path, %error, "could not clear the damage mark: the next start reports the replica again");
+                    warn!(path, %error, "could not clear the damage marker, so the replica will be reported \
+                         again at the next start");
                 }
             }
         });
@@ -189,7 +190,7 @@ impl Plane {
         let OpenedLogs { ids, logs: opening } = opened;
         let results: Vec<_> = match opening {
             Err(error) => {
-                error!(%error, "cannot create new replicas: trying again");
+                error!(%error, "cannot create new replicas; retrying");
                 let failure = OpenFailure {
                     can_retry: true,
                     reason: error.to_string(),
@@ -216,11 +217,11 @@ impl Plane {
             // The log has its damage mark: the next start reports the replica and hosts what is left of it.
             Ok((log, report)) => {
                 let partition = log.name();
-                error!(%partition, "replica is damaged: restart this node to recover it");
+                error!(%partition, "replica is damaged; restart this node to recover it");
                 (false, report.damaged.unwrap_or_default())
             }
             Err(error) => {
-                error!(partition = %id, %error, "cannot create the replica: trying again");
+                error!(partition = %id, %error, "cannot create the replica; retrying");
                 (true, error.to_string())
             }
         };

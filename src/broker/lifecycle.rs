@@ -137,7 +137,7 @@ impl Lifecycle {
             }
             let command = Command::RegisterBroker(self.registration());
             if let Err(error) = self.quorum.propose(vec![command], PROPOSE_TIMEOUT).await {
-                debug!(%error, "could not register the listeners for Kafka clients: trying again");
+                debug!(%error, "could not register the listeners for Kafka clients; retrying");
             }
             backoff.wait().await;
         }
@@ -164,7 +164,7 @@ impl Lifecycle {
                     {
                         self.quorum.mark_older_copy(refusal.message);
                     }
-                    other => warn!(?other, "registration refused: trying again"),
+                    other => warn!(?other, "registration refused; retrying"),
                 },
                 Err(error) => debug!(%error, "the quorum has not decided the registration yet"),
             }
@@ -184,7 +184,7 @@ impl Lifecycle {
                 Ok(Err(error)) => error.to_string(),
                 Err(panicked) => panicked.to_string(),
             };
-            warn!(%error, "cannot write to the data directory: this node waits until it can");
+            warn!(%error, "cannot write to the data directory; waiting until it becomes writable");
             backoff.wait().await;
         }
     }
@@ -244,7 +244,7 @@ impl Lifecycle {
         self.stays_fenced.send_if_modified(|known| {
             let changed = *known != current;
             if changed && let Some(why) = &current {
-                warn!(why, "the controller keeps this broker fenced");
+                warn!(why, "the controller is keeping this node fenced");
             }
             *known = current;
             changed
@@ -427,9 +427,9 @@ fn replaced_by(mine: &RegisterBroker, epoch: BrokerEpoch, now: &Registered) -> O
     }
     let (node, directory) = (mine.node, now.directory);
     Some(format!(
-        "another process has registered as node {node}, with data directory {directory} (this one's is \
-         {}). Make sure that only one process uses this node id. If no other one runs, the \
-         registration came late from a process that has ended: start this node again",
+        "another process has registered as node {node}, with data directory {directory} (this process has {}). \
+         Make sure that only one process uses this node id. If no other process is running, the registration \
+         arrived late from one that has exited, and you can start this node again",
         mine.directory
     ))
 }
@@ -442,12 +442,11 @@ fn image_differs(controller: NodeId, differs: &ImageDifference) -> String {
         broker: ours,
     } = differs;
     format!(
-        "this node's metadata differs from that of the active controller, node {controller}: at entry \
-         {index} its hash is {ours:016x}, the controller's is {theirs:016x}. Make sure that all nodes \
-         run the same version, then start this node again: it rebuilds its metadata from its snapshot \
-         and log. If it stops again, this is a bug: keep a copy of the data directory for the report. \
-         Then, while the other voters have a quorum, empty the directory, and the node joins as a new \
-         member"
+        "this node's metadata differs from that of the active controller, node {controller}: at entry {index} \
+         its hash is {ours:016x}, but the controller has {theirs:016x}. Make sure that all nodes run the same \
+         version, then restart this node, which rebuilds its metadata from its snapshot and log. If it stops \
+         again, this is a bug, so keep a copy of the data directory for the report. Then, while the other \
+         controllers have a quorum, empty the directory so that the node joins as a new member"
     )
 }
 

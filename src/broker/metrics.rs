@@ -39,13 +39,13 @@ pub fn describe() {
     );
     describe_counter!(
         "quorate_produce_errors_total",
-        "Batches refused or not acknowledged in time, by error code"
+        "Batches that were rejected or not acknowledged in time, by error code"
     );
     describe_histogram!(
         "quorate_produce_stage_duration_seconds",
         Unit::Seconds,
-        "Time that a batch spends per stage. `memory`: waiting for memory; `queue`: waiting for the \
-         leader; `commit`: append, sync and replication until the answer"
+        "Time that a batch spends in each stage. `memory`: waiting for memory; `queue`: waiting for the \
+         leader; `commit`: append, fsync and replication until the response"
     );
     describe_counter!(
         "quorate_fetched_bytes_total",
@@ -68,7 +68,7 @@ pub fn describe() {
     );
     describe_counter!(
         "quorate_group_commit_proposals_total",
-        "Proposals of committed offsets; each is one entry of the metadata log"
+        "Offset commit proposals, each of which is one entry in the metadata log"
     );
     describe_counter!(
         "quorate_group_changes_total",
@@ -76,7 +76,7 @@ pub fn describe() {
     );
     describe_counter!(
         "quorate_group_change_proposals_total",
-        "Proposals of such changes; each is one entry of the metadata log"
+        "Group membership proposals, each of which is one entry in the metadata log"
     );
     describe_gauge!(
         "quorate_groups_coordinated",
@@ -96,12 +96,12 @@ fn describe_transactions() {
     describe_gauge!(
         "quorate_transaction_oldest_age_seconds",
         Unit::Seconds,
-        "Age of the oldest of these transactions"
+        "Age of the oldest open transaction in the partitions that this node leads"
     );
     describe_histogram!(
         "quorate_transaction_marker_duration_seconds",
         Unit::Seconds,
-        "Time from when the broker takes the decision of a transaction until a partition has its marker"
+        "Time from when this node learns a transaction's outcome until its marker is written to a partition"
     );
 }
 
@@ -113,12 +113,12 @@ fn describe_disk_work() {
     );
     describe_counter!(
         "quorate_repaired_segments_total",
-        "Damaged segments that were repaired with records of another replica"
+        "Damaged segments that were repaired from another replica"
     );
     describe_counter!(
         "quorate_moved_bytes_total",
         Unit::Bytes,
-        "Bytes that this node has received for replicas that moves add"
+        "Bytes that this node has received for replica moves"
     );
     describe_counter!(
         "quorate_compacted_bytes_total",

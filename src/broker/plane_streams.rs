@@ -106,7 +106,7 @@ impl Plane {
         {
             warn!(
                 follower = %outgoing.follower,
-                "closed a follower's stream: the follower has gone, or reads too slowly"
+                "closed a follower's stream because the follower disconnected or is reading too slowly"
             );
             // The other end sees that no more messages come, and reports the close.
             self.streams.followers.remove(&stream);

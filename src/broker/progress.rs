@@ -59,7 +59,7 @@ impl fmt::Display for Stall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { what, duration } = self;
         let ms = duration.as_millis();
-        write!(f, "{what} for {ms} ms: check whether the disk hangs")
+        write!(f, "{what} for {ms} ms; check whether the disk is hanging")
     }
 }
 
@@ -165,7 +165,8 @@ impl Progress {
             check.tick().await;
             let stall = self.stall();
             if !stalled && stall.duration > limit {
-                error!(why = %stall, "this node is blocked: the controller fences it, and other nodes take over its partitions");
+                error!(why = %stall, "this node is blocked, so the controller will fence it and other nodes \
+                     will take over its partitions");
             } else if stalled && stall.duration <= limit {
                 info!("this node is no longer blocked");
             }

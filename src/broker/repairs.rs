@@ -43,7 +43,7 @@ impl Repairer {
     ) -> Result<Repaired, String> {
         let repaired = ticket.run(|range| {
             if has_stopped.load(Ordering::Acquire) {
-                Err("the broker stops".to_owned())
+                Err("the node is shutting down".to_owned())
             } else {
                 self.copy(partition, sources, range, has_stopped)
             }
@@ -83,7 +83,7 @@ impl Repairer {
                         .copy(*source, &broker.internal, partition, range.clone());
                 match self.runtime.block_on(copying) {
                     Ok(copied) if copied.slice.to > range.start => return Ok(copied),
-                    Ok(_) => errors.push(format!("node {source} has nothing from there on")),
+                    Ok(_) => errors.push(format!("node {source} has no records from that offset")),
                     Err(error) => errors.push(error.to_string()),
                 }
             }

@@ -88,7 +88,8 @@ impl Scrubber {
 
     fn note(&self, progress: ScrubProgress) {
         if let Err(error) = self.directory.note_scrubbed(progress) {
-            warn!(%error, "cannot note how far the logs are checked: the next start checks some again");
+            warn!(%error, "cannot save the progress of the log check, so some segments will be checked again \
+                 at the next start");
         }
     }
 

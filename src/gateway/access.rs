@@ -45,7 +45,8 @@ impl Gateway {
             }
             let me = self.me();
             let why = format!(
-                "node {me} cannot confirm users and rights, because no metadata quorum answers: try again"
+                "node {me} cannot verify users and permissions because the metadata quorum is not responding; \
+                 try again"
             );
             Err(RequestError::new(ErrorCode::LeaderNotAvailable, why))
         })

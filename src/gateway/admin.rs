@@ -63,7 +63,7 @@ impl Gateway {
         loop {
             sleep(OUTAGE_CHECK).await;
             if self.quorum().missing_nodes().is_some() {
-                let message = "the change may still be made later";
+                let message = "the change may still take effect later";
                 let undecided = RequestError::new(ErrorCode::RequestTimedOut, message);
                 return self.name_missing_nodes(undecided);
             }
@@ -112,7 +112,7 @@ impl Gateway {
     fn check_assignment_level(&self, assignment: &[Vec<NodeId>]) -> Result<(), RequestError> {
         match assignment {
             [] => Ok(()),
-            _ => self.check_level("choosing replicas", CreateTopic::ASSIGNMENT_LEVEL),
+            _ => self.check_level("assigning replicas manually", CreateTopic::ASSIGNMENT_LEVEL),
         }
     }
 
@@ -124,8 +124,8 @@ impl Gateway {
             return Ok(());
         }
         let message = format!(
-            "{what} needs feature level {needed}, the cluster is at {level}: once every node runs the new \
-             version, raise it with `quorate cluster set-feature {needed}`"
+            "{what} requires feature level {needed}, but the cluster is at level {level}. Once every node runs \
+             the new version, raise the level with `quorate cluster set-feature {needed}`"
         );
         Err(RequestError::new(ErrorCode::UnsupportedVersion, message))
     }
@@ -228,7 +228,7 @@ impl Topics<'_> {
         {
             return Err(RequestError::new(
                 ErrorCode::RequestTimedOut,
-                "the topic was created, but this node has not seen it yet: ask again",
+                "the topic was created, but this node has not seen it yet; try again",
             ));
         }
         let created = self.caller.metadata().topic(topic_id).cloned();
@@ -255,7 +255,7 @@ impl Topics<'_> {
         let (gateway, topics) = (self.gateway, self.to(Operation::AlterConfigs));
         let topic = topics.find(TopicKey::Name(name)).await?;
         if set.is_empty() && unset.is_empty() {
-            let message = "nothing to alter: name settings to set or to unset";
+            let message = "nothing to alter; specify settings to set or unset";
             return Err(RequestError::new(ErrorCode::InvalidRequest, message));
         }
         let alter = AlterTopic {

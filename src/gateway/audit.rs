@@ -91,7 +91,7 @@ impl LineBudget {
         };
         self.minute = minute;
         if self.used == MAX_LINES {
-            warn!(target: "quorate::audit", "too many lines: the audit log pauses until the next minute");
+            warn!(target: "quorate::audit", "the audit log has reached its rate limit and is paused until the next minute");
         }
         let before = entry.logged.map_or(0, |(_, count)| count);
         (self.used < MAX_LINES).then(|| {
@@ -206,7 +206,7 @@ impl Audit {
             let why = match security.policy.mode {
                 Mode::Off if lacks_tls(login) => Some("it does not use TLS".to_owned()),
                 Mode::Off if !security.has_rights(login) => {
-                    Some(format!("no ACL allows {} anything", login.principal))
+                    Some(format!("no ACL grants {} any permission", login.principal))
                 }
                 _ => None,
             };

@@ -99,7 +99,7 @@ impl NamedOffset<'_> {
             return Ok(());
         }
         let place = self.place();
-        let message = format!("{place}: metadata has at most {MAX_METADATA} characters");
+        let message = format!("{place}: metadata can have at most {MAX_METADATA} characters");
         Err(RequestError::new(
             ErrorCode::OffsetMetadataTooLarge,
             message,

@@ -24,7 +24,7 @@ impl Gateway {
         let deadline = Instant::now() + limit;
         while self.fresh_image().await.is_none() {
             if Instant::now() >= deadline {
-                let why = "the metadata quorum did not answer, so nothing was changed";
+                let why = "the metadata quorum did not respond, so nothing was changed";
                 return Err(
                     self.name_missing_nodes(RequestError::new(ErrorCode::RequestTimedOut, why))
                 );
@@ -106,7 +106,8 @@ impl Caller {
         let lacks_login = login.method == LoginMethod::None && !security.has_rights(login);
         if (security.needs_super_user(change) || lacks_login) && !security.is_super(login) {
             let why = format!(
-                "{} may not do this, but a super user may: set --tls-dir to the folder of an administrator or of a node",
+                "{} may not do this because it requires a super user; set --tls-dir to the credentials \
+                 directory of an administrator or a node",
                 login.principal
             );
             return Err(RequestError::new(
@@ -171,7 +172,10 @@ impl Caller {
                     .iter()
                     .filter_map(|item| Some((*indexes.get(item.group as usize)?, item.code)));
                 for (index, code) in failed {
-                    outcomes[index] = Err(RequestError::new(code, "another change came first"));
+                    outcomes[index] = Err(RequestError::new(
+                        code,
+                        "a concurrent change was applied first",
+                    ));
                 }
             }
         }

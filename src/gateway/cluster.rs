@@ -41,7 +41,7 @@ impl Election {
             (_, None) => Err(self.failed()),
             (Self::Preferred, leader) if leader != preferred => Ok(()),
             (_, Some(leader)) => {
-                let why = format!("node {leader} leads it already");
+                let why = format!("node {leader} is already the leader");
                 Err(RequestError::new(ErrorCode::ElectionNotNeeded, why))
             }
         }
@@ -52,11 +52,11 @@ impl Election {
         let (code, why) = match self {
             Self::Preferred => (
                 ErrorCode::PreferredLeaderNotAvailable,
-                "the first replica is not in sync or its node is down",
+                "the preferred replica is not in sync, or its node is down",
             ),
             Self::Unclean => (
                 ErrorCode::EligibleLeadersNotAvailable,
-                "no in-sync replica is up. To accept that records are lost, set \
+                "no in-sync replica is up. To elect another replica and accept the loss of records, set \
                  unclean.leader.election.enable=true on the topic",
             ),
         };
@@ -146,7 +146,7 @@ impl Caller {
             .controller()
             .and_then(|leader| image.broker(leader));
         let leader = known.ok_or_else(|| {
-            let why = "the metadata quorum has no leader at present";
+            let why = "the metadata quorum currently has no leader";
             RequestError::new(ErrorCode::LeaderNotAvailable, why)
         })?;
         if leader.node == self.gateway.me() {

@@ -41,7 +41,7 @@ impl Caller {
             return look_up();
         }
         let message = format!(
-            "{}, according to node {}, but no metadata quorum confirmed it: try again",
+            "{}, according to node {}, but the metadata quorum could not confirm this; try again",
             missing.message,
             self.gateway.me()
         );
@@ -66,7 +66,8 @@ impl Gateway {
     ) -> Result<Arc<MetadataImage>, RequestError> {
         let Some(image) = self.fresh_image().await else {
             let message = format!(
-                "node {} cannot confirm that it still leads {}-{}: no metadata quorum answered, try again",
+                "node {} cannot confirm that it still leads {}-{} because the metadata quorum did not respond; \
+                 try again",
                 self.me(),
                 partition.topic.name,
                 partition.id.partition

@@ -111,6 +111,6 @@ impl ForwardError {
             Retry::Unsafe if was_sent => ErrorCode::RequestTimedOut,
             _ => unsent,
         };
-        RequestError::new(code, format!("{node} did not answer: {why}"))
+        RequestError::new(code, format!("{node} did not respond: {why}"))
     }
 }

@@ -254,7 +254,7 @@ impl Gateway {
     ) -> Result<Outcome, RequestError> {
         let answer = self.quorum().propose(commands, timeout).await;
         let outcomes = answer.map_err(|error| {
-            let message = format!("the metadata quorum did not decide: {error}");
+            let message = format!("the metadata quorum did not confirm the change: {error}");
             self.name_missing_nodes(RequestError::new(ErrorCode::RequestTimedOut, message))
         })?;
         match outcomes.into_iter().next_back() {
@@ -264,7 +264,7 @@ impl Gateway {
             Some(outcome) => Ok(outcome),
             None => Err(RequestError::new(
                 ErrorCode::UnknownServerError,
-                "the metadata quorum answered without an outcome",
+                "the metadata quorum responded without a result",
             )),
         }
     }

@@ -181,7 +181,7 @@ impl Gateway {
             ErrorCode::NotCoordinator => {
                 format!("node {} does not coordinate the group {group}", self.me())
             }
-            _ => format!("no coordinator of the group {group} can be reached"),
+            _ => format!("the coordinator of group {group} is not available"),
         };
         self.name_coordinator(RequestError::new(code, message), group)
     }

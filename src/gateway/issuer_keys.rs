@@ -122,7 +122,8 @@ impl IssuerKeys {
             return Ok(outcome);
         }
         let why = problem.unwrap_or_else(|| {
-            "the token is not signed with a known key, and this node has just asked the issuer for its keys: try again".to_owned()
+            "the token is not signed with a known key, and this node has only just refreshed the issuer's \
+             keys; try again".to_owned()
         });
         Err(RequestError::new(ErrorCode::BrokerNotAvailable, why))
     }
@@ -152,9 +153,7 @@ impl IssuerKeys {
             Ok(keys) => (Some(Arc::new(keys)), None),
             Err(why) => (
                 None,
-                Some(format!(
-                    "the keys of the issuer of tokens cannot be fetched: {why}"
-                )),
+                Some(format!("cannot fetch the token issuer's keys: {why}")),
             ),
         };
 
@@ -186,7 +185,7 @@ impl IssuerKeys {
                 discovery = serde_json::from_slice(&get(&address).await?).unwrap_or_default();
                 let missing = || {
                     format!(
-                        "{address} lacks `jwks_uri`: name the address of the keys with --keys-url"
+                        "{address} has no `jwks_uri`; specify the URL of the keys with --keys-url"
                     )
                 };
                 discovery["jwks_uri"].as_str().ok_or_else(missing)?
@@ -220,7 +219,7 @@ impl IssuerKeys {
             tokio::fs::rename(&temporary, file).await
         };
         if let Err(error) = written.await {
-            warn!(%error, file = %file.display(), "cannot keep the keys of the issuer of tokens for the next start");
+            warn!(%error, file = %file.display(), "cannot save the token issuer's keys for the next start");
         }
     }
 

@@ -48,10 +48,10 @@ pub use transactions::KeptClient;
 pub fn describe_metrics() {
     metrics::describe_counter!(
         "quorate_access_refused_total",
-        "Failed logins, and requests refused for a missing right"
+        "Failed authentications and requests denied for lack of permission"
     );
     metrics::describe_counter!(
         "quorate_throttled_requests_total",
-        "Requests that waited for a quota"
+        "Requests throttled by a quota"
     );
 }

@@ -46,7 +46,7 @@ pub struct ScramLogin {
 }
 
 fn busy<E>(_: E) -> RequestError {
-    let why = "too many logins at a time: try again later";
+    let why = "too many concurrent authentication attempts; try again later";
     RequestError::new(ErrorCode::ThrottlingQuotaExceeded, why)
 }
 
@@ -114,7 +114,8 @@ impl Logins {
         if !self.takes_plain_secrets() {
             self.gateway.confirm_rights().await?;
         }
-        let why = "a password or a token needs TLS: connect with https, with --tls-dir, or with security.protocol=SASL_SSL";
+        let why = "password and token authentication require TLS; connect with https, --tls-dir or \
+             security.protocol=SASL_SSL";
         self.takes_plain_secrets()
             .then_some(())
             .ok_or_else(|| self.refuse(None, why))
@@ -155,7 +156,10 @@ impl Logins {
             // A proxy in front of an open cluster may have a header of its own.
             _ if mode == Mode::Off => return Ok(self.by_connection()),
             _ => {
-                return Err(self.refuse(None, "the header `authorization` must be Basic or Bearer"));
+                return Err(self.refuse(
+                    None,
+                    "the `authorization` header must use the Basic or Bearer scheme",
+                ));
             }
         };
         peer.remember(whole, login.clone());
@@ -393,7 +397,7 @@ impl Logins {
             }
 
             if has_changed() {
-                let why = "the user has just changed: log in again";
+                let why = "the user's credentials have just changed; authenticate again";
                 return Err(RequestError::new(ErrorCode::LeaderNotAvailable, why));
             }
             answer.ok_or_else(|| self.refuse(Some(&user), WRONG_PASSWORD))
@@ -426,7 +430,7 @@ impl Logins {
 
     async fn check_token(&self, token: &Secret) -> Result<Result<Login, TokenError>, RequestError> {
         let Some((issuer, version)) = self.gateway.security().0.issuer.clone() else {
-            let why = "this cluster accepts no tokens: `quorate security tokens` names an issuer";
+            let why = "this cluster does not accept tokens; configure an issuer with `quorate security tokens`";
             return Ok(Err(TokenError::Invalid(why)));
         };
         let verified = self

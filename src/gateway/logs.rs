@@ -106,7 +106,7 @@ impl<'a> Logs<'a> {
         let Some(node) = partition.registration.leader else {
             let topic = &partition.topic.name;
             let message = format!(
-                "{topic}-{} has no leader: none of its in-sync replicas is available",
+                "{topic}-{} has no leader because none of its in-sync replicas is available",
                 partition.id.partition
             );
             return Err(RequestError::new(ErrorCode::LeaderNotAvailable, message));
@@ -340,7 +340,8 @@ impl<'a> Logs<'a> {
         };
         let call = self.list_offset(partition, lookup);
         let answer = timeout(LEADER_TIMEOUT, call).await;
-        let late = |_| RequestError::new(ErrorCode::RequestTimedOut, "the leader does not answer");
+        let late =
+            |_| RequestError::new(ErrorCode::RequestTimedOut, "the leader is not responding");
         Ok(answer.map_err(late)??.offset)
     }
 
@@ -395,8 +396,8 @@ impl<'a> Logs<'a> {
         if !partition.topic.settings.cleanup.deletes {
             let name = &partition.topic.name;
             let why = format!(
-                "records of {name} cannot be deleted by offset, because its cleanup.policy is compact: produce a record \
-                 without a value for each key, or add delete to the policy"
+                "records of {name} cannot be deleted by offset because its cleanup.policy is compact; produce \
+                 a tombstone for each key, or add delete to the policy"
             );
             return Err(RequestError::new(ErrorCode::InvalidRequest, why));
         }

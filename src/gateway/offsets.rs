@@ -45,7 +45,7 @@ impl Groups<'_> {
         if offsets.len() > MAX_OFFSETS {
             let count = offsets.len();
             return invalid(format!(
-                "{count} offsets: a commit has {MAX_OFFSETS} at most"
+                "the commit has {count} offsets, but the limit is {MAX_OFFSETS}"
             ));
         }
         let image = self.caller.metadata();
@@ -80,7 +80,7 @@ impl Groups<'_> {
                 }
             };
             if !seen.insert(partition) {
-                return invalid(format!("{} is named twice", offset.place()));
+                return invalid(format!("{} is listed twice", offset.place()));
             }
             let is_end = !matches!(offset.offset, None | Some(CommittedPosition::Offset(_)));
             if is_end && image.feature_level() < CommittedPosition::ENDS_LEVEL {

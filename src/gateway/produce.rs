@@ -68,7 +68,7 @@ fn too_few_in_sync(partition: &str, error: &ProduceError, lagging: Vec<NodeId>) 
     let exception = if lagging.is_empty() {
         String::new()
     } else {
-        format!(", but not {}", nodes(lagging, "and"))
+        format!("; out of sync: {}", nodes(lagging, "and"))
     };
     format!("{partition}: {error}{exception}")
 }
@@ -199,8 +199,8 @@ impl Logs<'_> {
         for key in keys {
             let partition = partition_for_key(key, partitions);
             if chosen.is_some_and(|other| other != partition) {
-                let message = "the records' keys belong to different partitions: send a request \
-                               for each, or name the partition";
+                let message = "the records' keys belong to different partitions; send one request per \
+                     partition, or specify the partition";
                 return Err(RequestError::new(ErrorCode::InvalidRequest, message));
             }
             chosen = Some(partition);
@@ -237,7 +237,7 @@ impl Gateway {
             if let ProduceError::TooLarge { limit, .. } = error
                 && topic.is_some_and(|found| found.settings.max_message_bytes != limit)
             {
-                let message = "`max.message.bytes` has just changed: send the batch again";
+                let message = "`max.message.bytes` has just changed; send the batch again";
                 return Err(RequestError::new(ErrorCode::NotLeaderOrFollower, message));
             }
         }
@@ -270,7 +270,10 @@ mod tests {
             too_few_in_sync("orders-4", &error, lagging)
         };
         let known = "orders-4: 1 of 2 required replicas are in sync (min.insync.replicas)";
-        assert_eq!(told(&[2, 3]), format!("{known}, but not nodes 2 and 3"));
+        assert_eq!(
+            told(&[2, 3]),
+            format!("{known}; out of sync: nodes 2 and 3")
+        );
         assert_eq!(told(&[]), known);
     }
 }

@@ -74,7 +74,7 @@ fn check_targets_are_up(image: &MetadataImage, change: &ReplicaChange) -> Result
     for node in change.target.iter().flatten() {
         let is_new = registration.is_some_and(|registration| !registration.has_replica(*node));
         if is_new && image.broker(*node).is_some_and(|broker| broker.is_gone()) {
-            let message = format!("broker {node} is down: start it first");
+            let message = format!("node {node} is down; start it first");
             return Err(RequestError::new(
                 ErrorCode::InvalidReplicaAssignment,
                 message,
@@ -181,7 +181,8 @@ impl Replicas<'_> {
                 .await?
             {
                 for item in refused {
-                    let late = RequestError::new(item.code, "another change came first");
+                    let late =
+                        RequestError::new(item.code, "a concurrent change was applied first");
                     outcomes[places[item.group as usize]] = Err(late);
                 }
             }
@@ -300,8 +301,9 @@ impl Replicas<'_> {
                 .copied()
                 .filter(|node| image.is_active(*node));
             if let Some(silent) = live.clone().find(|node| loads.of(*node).is_none()) {
-                let why =
-                    format!("node {silent} has a copy, but has not said how long it is: try again");
+                let why = format!(
+                    "node {silent} has a copy but has not reported its length yet; try again"
+                );
                 return Err(RequestError::new(ErrorCode::RequestTimedOut, why));
             }
             let end = |node: &NodeId| loads.of_replica(*node, &partition).map(|it| it.log_end);

@@ -25,22 +25,24 @@ pub(crate) const NODE_PREFIX: &str = "__node-";
 pub(crate) fn refusal(code: ErrorCode) -> RequestError {
     let why = match code {
         ErrorCode::ProducerFenced => {
-            "the transaction has timed out or was aborted, or another instance with the same transactional id has taken over: \
-             initialize the producer again"
+            "the transaction has timed out or was aborted, or another instance with the same transactional id \
+             has taken over; initialize the producer again"
         }
         ErrorCode::InvalidProducerIdMapping => {
-            "the producer id is not that of the transactional id, which may have expired: initialize the producer again"
+            "the producer id does not match the transactional id, which may have expired; initialize the \
+             producer again"
         }
-        ErrorCode::NotCoordinator => "this node is fenced: find the coordinator again",
-        ErrorCode::InvalidTxnState => "the transaction has already ended with the other outcome",
+        ErrorCode::NotCoordinator => "this node is fenced; find the coordinator again",
+        ErrorCode::InvalidTxnState => "the transaction has already ended with the opposite outcome",
         ErrorCode::InvalidCommitOffsetSize => {
-            "a transaction has at most 10,000 offsets, and a request 2 MiB of them"
+            "a transaction can commit at most 10,000 offsets, and a request can contain at most 2 MiB of offsets"
         }
         ErrorCode::CoordinatorLoadInProgress => {
-            "too many transactions wait for the quorum, or for partitions without a leader: try again"
+            "too many transactions are waiting for the metadata quorum or for partitions without a leader; try again"
         }
         _ => {
-            "the group no longer has this member or has given its partitions to another one: abort and join again"
+            "the member has left the group, or its partitions were reassigned; abort the transaction and \
+             rejoin the group"
         }
     };
     RequestError::new(code, why)
@@ -51,11 +53,11 @@ fn kept_epoch_error(error: KeptEpochError) -> RequestError {
         KeptEpochError::Fenced => refusal(ErrorCode::ProducerFenced),
         KeptEpochError::NotBegun => RequestError::new(
             ErrorCode::InvalidTxnState,
-            "no transaction has begun: send AddPartitionsToTxn or AddOffsetsToTxn first",
+            "no transaction is in progress; send AddPartitionsToTxn or AddOffsetsToTxn first",
         ),
         KeptEpochError::Repeat | KeptEpochError::Superseded => RequestError::new(
             ErrorCode::ConcurrentTransactions,
-            "the request may belong to an earlier transaction: send it again",
+            "the request may belong to an earlier transaction; send it again",
         ),
     }
 }
@@ -85,7 +87,7 @@ impl Transactions<'_> {
             Some(TransactionResult::Refused(code)) => Err(refusal(code)),
             Some(result) => Ok(result),
             None => {
-                let why = "the metadata quorum did not decide on the transaction in time: repeat the request";
+                let why = "the metadata quorum did not confirm the transaction's outcome in time; retry the request";
                 Err(self
                     .gateway
                     .name_missing_nodes(RequestError::new(ErrorCode::RequestTimedOut, why)))
@@ -102,7 +104,7 @@ impl Transactions<'_> {
             TransactionResult::Done(key) | TransactionResult::Repeated(key) => Ok(key),
             TransactionResult::OffsetsRefused(code) | TransactionResult::Refused(code) => {
                 let why = format!(
-                    "the transaction was aborted, because its group has refused its offsets with {code}: join the group again"
+                    "the transaction was aborted because the group rejected its offsets with {code}; rejoin the group"
                 );
                 Err(RequestError::new(ErrorCode::ProducerFenced, why))
             }
@@ -111,7 +113,7 @@ impl Transactions<'_> {
 
     async fn confirmed_image(self) -> Result<Arc<MetadataImage>, RequestError> {
         self.gateway.fresh_image().await.ok_or_else(|| {
-            let why = format!("node {} cannot confirm the transaction, because no metadata quorum answers: try again", self.gateway.me());
+            let why = format!("node {} cannot confirm the transaction because the metadata quorum is not responding; try again", self.gateway.me());
             RequestError::new(ErrorCode::CoordinatorNotAvailable, why)
         })
     }
@@ -143,7 +145,7 @@ impl Transactions<'_> {
         let invalid = |why: String| RequestError::new(ErrorCode::InvalidRequest, why);
         if operation == Operation::Write && name.starts_with(NODE_PREFIX) {
             return Err(invalid(format!(
-                "transactional ids that begin with {NODE_PREFIX} belong to the nodes"
+                "transactional ids that begin with {NODE_PREFIX} are reserved for internal use"
             )));
         }
         TransactionalId::new(name).map_err(|error| invalid(error.to_string()))
@@ -161,7 +163,8 @@ impl Transactions<'_> {
         let most = self.gateway.config().max_transaction_timeout;
         if timeout_ms == 0 || Duration::from_millis(timeout_ms.into()) > most {
             let why = format!(
-                "the transaction timeout is {timeout_ms} ms: choose one between 1 ms and {} (transaction-timeout-max)",
+                "a transaction timeout of {timeout_ms} ms is not allowed; choose a value between 1 ms and {} \
+                 (transaction-timeout-max)",
                 duration(most)
             );
             return Err(RequestError::new(ErrorCode::InvalidTransactionTimeout, why));

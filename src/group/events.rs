@@ -99,14 +99,12 @@ pub enum GroupError {
     },
     /// This node has not heard from the controller for too long.
     #[error(
-        "this node has lost contact with the controller and cannot answer for the group: try \
-         again"
+        "this node has lost contact with the controller and cannot coordinate the group; try again"
     )]
     CutOff,
     /// The group has no such member.
     #[error(
-        "the group has no member {0}: it left, or its session timed out; join again with a \
-         new member id"
+        "the group has no member {0} because it left or its session timed out; join again with a new member id"
     )]
     UnknownMember(MemberId),
     /// The group does not exist.
@@ -120,32 +118,32 @@ pub enum GroupError {
     },
     /// Another member uses the same instance id.
     #[error(
-        "another member uses this instance id: wait until its session times out, or choose \
-         another instance id"
+        "another member is using this instance id; wait until its session times out, or choose another instance id"
     )]
     UnreleasedInstance,
     /// The group has the maximum number of members.
-    #[error("the group has {0} members, the maximum of `group-max-members`")]
+    #[error("the group already has {0} members, which is the limit set by `group-max-members`")]
     GroupFull(usize),
     /// The cluster has the maximum number of groups, and all of them have members.
     #[error(
-        "the cluster has {0} groups with members, and `max-groups` allows no more: raise it on every node"
+        "the cluster already has {0} groups with members, which is the limit set by `max-groups`; raise it on \
+         every node"
     )]
     TooManyGroups(usize),
     /// The group still has members.
-    #[error("the group has members: stop them first")]
+    #[error("the group has members; stop them first")]
     NonEmpty,
     /// The members use the other group protocol, or have no assignor in common with a new one.
     #[error(
-        "the group's members use another group protocol, or no assignor of this member: choose another group id, \
-         or stop them first"
+        "the group's members use a different group protocol or share no assignor with this member; choose \
+         another group id, or stop them first"
     )]
     OtherProtocol,
     /// The members of a classic group must join again.
-    #[error("the group is rebalancing: join it again")]
+    #[error("the group is rebalancing; rejoin the group")]
     Rebalancing,
     /// The request names another generation of a classic group.
-    #[error("the group is at generation {current}: join it again")]
+    #[error("the group is now at generation {current}; rejoin the group")]
     IllegalGeneration {
         /// The current generation.
         current: GroupEpoch,
@@ -154,14 +152,16 @@ pub enum GroupError {
     #[error("join the group again with the member id {0}")]
     MemberIdRequired(MemberId),
     /// Another member has taken over the instance id.
-    #[error("another member has joined with this instance id: each member needs one of its own")]
+    #[error(
+        "another member has joined with this instance id; each member needs a unique instance id"
+    )]
     FencedInstance,
     /// No member has the instance id.
     #[error("the group has no member with this instance id")]
     UnknownInstance,
     /// What the members say of themselves, or what the leader assigns, is too large.
     #[error(
-        "the group's subscriptions or assignments would have {bytes} bytes, and `group-max-bytes` is {limit}: \
+        "the group's subscriptions or assignments would take {bytes} bytes, but `group-max-bytes` is {limit}; \
          raise it on every node"
     )]
     TooLarge {
@@ -174,10 +174,10 @@ pub enum GroupError {
     #[error("{0}")]
     Invalid(String),
     /// The quorum did not decide in time.
-    #[error("the metadata quorum did not decide in time")]
+    #[error("the metadata quorum did not confirm the change in time")]
     Undecided,
     /// Too many commits wait for the quorum.
-    #[error("too many offset commits are waiting for the metadata quorum: try again later")]
+    #[error("too many offset commits are waiting for the metadata quorum; try again later")]
     Throttled,
 }
 

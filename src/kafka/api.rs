@@ -211,7 +211,7 @@ fn duplicates<K: Ord + Clone>(keys: impl IntoIterator<Item = K>) -> BTreeSet<K> 
 
 /// Kafka's error for a topic or another resource that a request changes more than once.
 fn named_twice() -> RequestError {
-    let why = "the request names it more than once";
+    let why = "the request lists it more than once";
     RequestError::new(ErrorCode::InvalidRequest, why)
 }
 

@@ -59,7 +59,7 @@ impl BatchOrder {
         if let Some(error) = &mut error
             && error.code == ErrorCode::UnknownProducerId
         {
-            let why = "an earlier batch of this producer was not appended: send the batches again in order";
+            let why = "an earlier batch from this producer was not appended; send the batches again in order";
             **error = RequestError::new(ErrorCode::NotEnoughReplicas, why);
         }
 

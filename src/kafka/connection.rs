@@ -49,7 +49,7 @@ enum CloseReason {
     Read(#[from] ReadError),
     #[error("{}", .0.message)]
     Refused(RequestError),
-    #[error("API {key} version {version} is not served here")]
+    #[error("API {key} version {version} is not supported")]
     Unsupported { key: i16, version: i16 },
     #[error("{api:?} version {version} of client {client:?}: {error}")]
     Request {

@@ -404,9 +404,11 @@ impl<R: AsyncRead + Unpin> Frames<R> {
 /// What to tell the user if the first bytes belong to another protocol.
 fn other_protocol(first: [u8; 4]) -> Option<&'static str> {
     match &first {
-        b"PRI " => Some("the client speaks HTTP/2: gRPC clients connect to the port of `listen`"),
+        b"PRI " => Some(
+            "the client is using HTTP/2, but this port is for Kafka clients; gRPC clients must use the `listen` port",
+        ),
         b"GET " | b"POST" | b"HEAD" | b"PUT " => {
-            Some("the client speaks HTTP, but this is the port for Kafka clients")
+            Some("the client is using HTTP, but this port is for Kafka clients")
         }
         _ => None,
     }

@@ -14,16 +14,16 @@ const MAX_VERSIONS: usize = 20;
 pub fn describe() {
     describe_counter!(
         "quorate_kafka_requests_total",
-        "Answered requests of Kafka clients, by API and version"
+        "Completed Kafka requests, by API and version"
     );
     describe_histogram!(
         "quorate_kafka_request_duration_seconds",
         Unit::Seconds,
-        "From the last byte of a request to its response, including the waits that the client asked for"
+        "Time from the last byte of a request to its response, including any wait that the client requested"
     );
     describe_counter!(
         "quorate_kafka_connections_closed_total",
-        "Connections of Kafka clients that were closed because of what the client did"
+        "Kafka connections that were closed because of a client error"
     );
 }
 

@@ -117,14 +117,14 @@ impl<'a> Reader<'a> {
         let bytes = self.take(length)?;
         match std::str::from_utf8(bytes) {
             Ok(text) => Ok(Some(text)),
-            Err(_) => self.malformed("a string before here is not UTF-8"),
+            Err(_) => self.malformed("the preceding string is not UTF-8"),
         }
     }
 
     pub(crate) fn string(&mut self) -> Decoded<&'a str> {
         match self.nullable_string()? {
             Some(text) => Ok(text),
-            None => self.malformed("a string before here must not be null"),
+            None => self.malformed("the preceding string must not be null"),
         }
     }
 
@@ -161,7 +161,7 @@ impl<'a> Reader<'a> {
     pub(crate) fn list<T>(&mut self, item: impl FnMut(&mut Self) -> Decoded<T>) -> Decoded<Vec<T>> {
         match self.nullable_list(item)? {
             Some(items) => Ok(items),
-            None => self.malformed("an array before here must not be null"),
+            None => self.malformed("the preceding array must not be null"),
         }
     }
 

@@ -58,7 +58,8 @@ impl RefreshPrompt {
             self.refused = None;
             return Ok(());
         }
-        let why = "another broker has vanished: refresh the metadata and send the batch again";
+        let why =
+            "another node has become unreachable; refresh the metadata and send the batch again";
         Err(RequestError::new(ErrorCode::NotLeaderOrFollower, why))
     }
 }

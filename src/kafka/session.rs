@@ -123,7 +123,7 @@ impl Session {
         if !matches!(self.sasl, SaslState::Idle) {
             return Err(RequestError::new(
                 ErrorCode::IllegalSaslState,
-                "its login has failed or is not complete",
+                "authentication has failed or is not complete",
             ));
         }
         self.caller.check_login().await?;

@@ -76,7 +76,7 @@ impl DataDirectory {
         };
         if meta.node != node {
             return Err(refused(format!(
-                "belongs to node {}, this is node {node}: give each node its own directory",
+                "belongs to node {}, but this is node {node}; give each node its own directory",
                 meta.node
             )));
         }
@@ -257,7 +257,7 @@ impl DataDirectory {
             // If a thread already runs, it stays, and this one ends.
             Ok(removal) => drop(self.removal.set(removal)),
             Err(error) => {
-                warn!(%error, "cannot start a thread to remove deleted partitions: they stay on disk");
+                warn!(%error, "cannot start a thread to remove deleted partitions, so they remain on disk");
             }
         }
     }
@@ -307,7 +307,9 @@ fn lock(root: &Path) -> Result<Flock<File>, String> {
         .open(&path)
         .map_err(|error| format!("cannot be written: {error}"))?;
     Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, error)| {
-        format!("is used by another process ({error}): stop it or choose another directory")
+        format!(
+            "is used by another process ({error}); stop that process or choose another directory"
+        )
     })
 }
 

@@ -183,7 +183,7 @@ impl<D: Dir> DirectoryState<D> {
             if let Some((topic, id)) = parse_name(&entry.name) {
                 found.push(FoundPartition { topic, id, path });
             } else if deleted_at(&entry.name).is_none() {
-                warn!(path, "not a partition's directory: ignored");
+                warn!(path, "ignoring an entry that is not a partition directory");
             }
         }
         Ok(found)

@@ -130,7 +130,7 @@ impl<D: Dir> Flusher<D> {
             && let Some(groups) = &self.groups
             && groups.send(std::mem::take(&mut self.next)).is_err()
         {
-            error!("the flush thread has ended: restart the node");
+            error!("the flush thread has exited; restart the node");
         }
     }
 

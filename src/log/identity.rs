@@ -54,12 +54,12 @@ impl Meta {
         let version = needed("version")?;
         if version != FORMAT {
             return Err(format!(
-                "this program does not know format version {version}"
+                "this version of Quorate does not support format version {version}"
             ));
         }
         let changed = || {
-            "the crc in the last line is wrong: the file was changed or damaged; restore it, or \
-             empty the whole data directory so that the node joins as a new member"
+            "the crc in the last line is wrong, so the file was edited or damaged; restore it, or empty the \
+             whole data directory so that the node joins as a new member"
                 .to_owned()
         };
         let body = text.find(CRC_KEY).map_or(text, |at| &text[..at]);

@@ -8,7 +8,7 @@ use metrics::{Counter, Histogram, Unit, counter, describe_counter, describe_hist
 pub fn describe() {
     describe_counter!(
         "quorate_log_flushes_total",
-        "Group commits. Each syncs the new records of all partitions together"
+        "Group commits, each of which flushes the new records of all partitions to disk"
     );
     describe_counter!(
         "quorate_log_flushed_partitions_total",
@@ -16,7 +16,7 @@ pub fn describe() {
     );
     describe_counter!(
         "quorate_log_flush_errors_total",
-        "Partitions whose sync failed (R13)"
+        "Partitions whose fsync failed"
     );
     describe_histogram!(
         "quorate_log_flush_duration_seconds",

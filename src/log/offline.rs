@@ -84,8 +84,8 @@ impl Offline {
             let Some(base) = SegmentFile::Log.offset_in(&name) else {
                 return Err(refused(
                     path,
-                    "is not a segment (20 digits and .log): give a data directory, a partition's \
-                     directory or a segment",
+                    "is not a segment (20 digits and .log); specify a data directory, a partition directory or \
+                     a segment",
                 ));
             };
             let folder = path.parent().filter(|folder| *folder != Path::new(""));

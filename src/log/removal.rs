@@ -81,7 +81,7 @@ impl RemovalSchedule {
         for (name, at) in due.iter_mut().filter(|(_, at)| **at <= now) {
             let path = format!("{LOGS}/{name}");
             if let Err(error) = dir.remove_dir_all(&path) {
-                warn!(path, %error, "cannot remove a deleted partition: trying again later");
+                warn!(path, %error, "cannot remove a deleted partition; retrying later");
                 *at = now + RETRY;
             }
         }

@@ -267,7 +267,7 @@ impl<D: Dir> RepairTicket<D> {
                 Ok(Some(SegmentPart::Damage { .. })) => continue,
                 Ok(None) => break,
                 Err(error) => {
-                    warn!(%error, "the rest of a segment cannot be read: it is copied from another replica");
+                    warn!(%error, "the rest of a segment cannot be read; copying it from another replica");
                     break;
                 }
             };
@@ -320,7 +320,7 @@ impl<D: Dir> RepairTicket<D> {
                 let is_ours = self.epochs.epoch_at(base) == Some(batch.leader_epoch());
                 if base < next || end > range.end || !is_ours {
                     return Err(format!(
-                        "the other replica has another batch at offset {next}"
+                        "the other replica has a different batch at offset {next}"
                     ));
                 }
                 mended.has_gaps |= base > next || !batch.header().is_dense();

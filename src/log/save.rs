@@ -187,8 +187,8 @@ impl<D: Dir> Saver<D> {
             .spawn(move || {
                 for work in queue {
                     let then = match &work {
-                        FileWork::Save(_) => "cannot save the index of a segment: the next start reads the segment",
-                        FileWork::Remove(_) => "cannot remove deleted segments: they go with the next ones or at the next start",
+                        FileWork::Save(_) => "cannot save the index of a segment, so it will be rebuilt at the next start",
+                        FileWork::Remove(_) => "cannot remove deleted segments; retrying with the next deletion or at the next start",
                         FileWork::Evict(_) => "cannot drop records from the page cache",
                     };
                     if let Err(error) = work.run() {
@@ -207,7 +207,9 @@ impl<D: Dir> Saver<D> {
         if let Some(queue) = &self.work
             && queue.send(work).is_err()
         {
-            error!("the thread that saves indexes has ended: the next start reads the segments");
+            error!(
+                "the thread that saves indexes has exited, so they will be rebuilt at the next start"
+            );
         }
     }
 

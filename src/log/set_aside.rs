@@ -41,7 +41,7 @@ pub(crate) fn copy_aside<D: Dir>(
 /// anyway.
 pub(crate) fn warn_if_not_kept(kept: Result<(), LogError>, segment: &str) {
     if let Err(error) = kept {
-        warn!(file = segment, %error, "cannot keep the data that is cut from the log");
+        warn!(file = segment, %error, "cannot save a copy of the data that is truncated from the log");
     }
 }
 

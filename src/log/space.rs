@@ -205,7 +205,7 @@ impl DiskSpace {
             && state.warned.is_none_or(|at| at.elapsed() >= WARN_EVERY)
         {
             warn!(
-                "{full}; delete topics or enlarge the disk: until then, the node refuses new records"
+                "{full}; the node rejects new records until you delete topics or enlarge the disk"
             );
             state.warned = Some(Instant::now());
         }

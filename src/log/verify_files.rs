@@ -108,7 +108,7 @@ fn check_positions(path: &str, file: &[u8], findings: &mut Findings) -> Option<(
             ),
             Some(last) if number < last => (
                 Severity::Corruption,
-                "a record has a wrong CRC or version; later ones are intact and count",
+                "a record has a wrong CRC or version; later records are intact and are used",
             ),
             _ => (
                 Severity::TornTail,

@@ -371,7 +371,8 @@ impl<D: Dir> SegmentCheck<'_, D> {
                 .next_base
                 .is_some_and(|next| next <= self.known.recovery_point());
         if trusted {
-            "A start does not check closed segments, so reads of this batch will fail".to_owned()
+            "Closed segments are not checked at startup, so reads of this batch will fail"
+                .to_owned()
         } else if offset < self.known.expected() {
             "The next start truncates the log here, marks the replica as damaged and copies it \
              from the other replicas"

@@ -109,7 +109,8 @@ impl Connection {
         if self.has_spoken || !read.first().is_some_and(|first| is_kafka(*first)) {
             return Ok(());
         }
-        let why = "the client speaks Kafka's protocol: its ports are those of `listen` and `kafka-listen`";
+        let why = "the client is using the Kafka protocol, which is served only on the `listen` and \
+             `kafka-listen` ports";
         let peer = self.peer.address;
         if self.log_limit.allows(peer.ip(), why) {
             warn!(%peer, why, "closed a connection");
@@ -139,7 +140,8 @@ impl Connection {
             let _dropped = std::task::ready!(Pin::new(displaced).poll(cx));
             self.displaced = None;
         }
-        let why = "there are too many connections, and this one makes room for another";
+        let why =
+            "there are too many connections, so this one was closed to make room for a new one";
         Poll::Ready(io::Error::new(io::ErrorKind::ConnectionAborted, why))
     }
 

@@ -92,11 +92,14 @@ impl Handshakes {
         } else if self.is_internal && self.needs_login() {
             self.report(
                 &peer,
-                &io::Error::other("the port for nodes needs TLS with a node's certificate"),
+                &io::Error::other("the internal port requires TLS with a node certificate"),
             );
             return None;
         } else if self.is_internal {
-            stream.end_when(self.tls.plaintext_ends(None), "nodes use TLS from now on");
+            stream.end_when(
+                self.tls.plaintext_ends(None),
+                "connections between nodes now require TLS",
+            );
         }
         if self.is_internal || peer.certificate.is_some() {
             peer.admit();
@@ -109,7 +112,7 @@ impl Handshakes {
                     std::future::pending().await
                 }
             };
-            stream.end_when(late, "the client has not logged in within 10 s");
+            stream.end_when(late, "the client did not authenticate within 10 s");
             stream.limit_until_login(peer.clone());
         }
         Some(Accepted {
@@ -129,7 +132,7 @@ impl Handshakes {
         let lacking = || {
             io::Error::new(
                 io::ErrorKind::Unsupported,
-                "the caller uses TLS, and this node has no certificate in its `tls-dir`",
+                "the peer is using TLS, but this node has no certificate in its `tls-dir`",
             )
         };
         let identity = self.tls.identity().ok_or_else(lacking)?;

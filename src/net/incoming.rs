@@ -55,7 +55,7 @@ impl Incoming {
                 Ok(accepted) => accepted,
                 Err(error) => {
                     count_refused_connection(port);
-                    warn!(port, %error, "cannot accept a connection: trying again");
+                    warn!(port, %error, "cannot accept a connection; retrying");
                     sleep(ACCEPT_BACKOFF).await;
                     continue;
                 }
@@ -88,7 +88,7 @@ impl Incoming {
             warn!(
                 port,
                 limit,
-                "too many connections: those without a request are closed, and if there are none, new ones"
+                "too many connections; idle connections are closed first, then new ones are refused"
             );
         }
     }

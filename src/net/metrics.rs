@@ -7,7 +7,7 @@ pub fn describe() {
     describe_gauge!("quorate_connections", "Open connections");
     describe_counter!(
         "quorate_connections_refused_total",
-        "Connections closed because there were too many, or that the system could not accept"
+        "Connections that were closed at the connection limit or that the operating system could not accept"
     );
 }
 

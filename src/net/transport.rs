@@ -56,7 +56,7 @@ async fn encrypt(
     shaken.map_err(|error| match error.kind() {
         io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => io::Error::new(
             error.kind(),
-            "TLS: the other end closed the connection; it may have no certificate",
+            "TLS: the peer closed the connection, possibly because it has no certificate",
         ),
         _ => explain(error),
     })
@@ -89,13 +89,13 @@ impl NodeTls {
     fn without_tls(&self, stream: TcpStream, to: &Endpoint) -> io::Result<Conn> {
         if self.mode() == Mode::On {
             return Err(io::Error::other(
-                "security is on, and this node has no certificate in its `tls-dir`",
+                "security is on, but this node has no certificate in its `tls-dir`",
             ));
         }
         let mut conn = Conn::plain(stream);
         conn.end_when(
             self.plaintext_ends(Some(to.clone())),
-            "nodes use TLS from now on",
+            "connections between nodes now require TLS",
         );
         Ok(conn)
     }
@@ -162,7 +162,9 @@ impl NodeTls {
 
             let location = response.headers().get(http::header::LOCATION);
             let Some(location) = location.filter(|_| status.is_redirection()) else {
-                return Err(io::Error::other(format!("the answer is {status}")));
+                return Err(io::Error::other(format!(
+                    "the server responded with {status}"
+                )));
             };
             let mut target = http::Uri::try_from(location.as_bytes())
                 .map_err(io::Error::other)?

@@ -37,7 +37,7 @@ pub enum NodeError {
         reason: String,
     },
     /// The node was told to stop, and a part did not close in time.
-    #[error("{part} could not be closed: {reason}. The next start checks the logs")]
+    #[error("{part} could not be closed: {reason}. The logs will be checked at the next start")]
     NotClosed {
         /// The part.
         part: &'static str,

@@ -85,7 +85,7 @@ impl Gauges {
         let ready = u8::from(self.broker.ready().is_ok());
         text.single(
             "quorate_ready",
-            "Whether the node serves as a member of the cluster",
+            "1 if the node is ready to serve clients as a member of the cluster, otherwise 0",
             ready,
         );
         self.partitions(&mut text, &image);
@@ -103,17 +103,18 @@ impl Gauges {
         };
         text.single(
             "quorate_disk_size_bytes",
-            "Size of the data directory's disk",
+            "Size of the file system that holds the data directory",
             space.size,
         );
         text.single(
             "quorate_disk_free_bytes",
-            "Free space of the data directory's disk",
+            "Free space on the file system that holds the data directory",
             space.free,
         );
         text.single(
             "quorate_disk_reserve_bytes",
-            "Free space that records may not use: the node refuses records when it is reached",
+            "Disk space reserved for metadata and deletions. The node rejects records when its free space \
+             falls to this level",
             space.reserve,
         );
     }
@@ -131,24 +132,24 @@ impl Gauges {
         let led_here = counts.node(self.me).led;
         text.single(
             "quorate_partitions_under_replicated",
-            "Partitions led by this node with a replica out of sync",
+            "Partitions led by this node that have a replica out of sync",
             led_here.under_replicated,
         );
         text.single(
             "quorate_partitions_under_min_isr",
-            "Partitions led by this node that refuse acks=all: too few in-sync replicas",
+            "Partitions led by this node that reject acks=all because too few replicas are in sync",
             led_here.below_min_isr,
         );
         text.single(
             "quorate_partitions_offline",
-            "Partitions of the cluster without a leader, as far as this node knows",
+            "Partitions in the cluster that have no leader, as seen by this node",
             counts.all.offline,
         );
         let registrations = image.partitions().values();
         let unclean = registrations.filter(|registration| registration.unclean_epoch.is_some());
         text.single(
             "quorate_partitions_unclean",
-            "Partitions of the cluster that ever had an unclean election, as far as this node knows",
+            "Partitions in the cluster that have ever had an unclean election, as seen by this node",
             unclean.count(),
         );
         let losses = image
@@ -169,7 +170,7 @@ impl Gauges {
         };
         text.single(
             "quorate_high_watermark_lag_records",
-            "Records not committed yet, in the partitions led by this node",
+            "Records above the high watermark in the partitions led by this node",
             led.iter().map(|partition| lag(partition)).sum::<u64>(),
         );
         if led.len() > MAX_PARTITION_LINES {
@@ -195,7 +196,7 @@ impl Gauges {
         );
         each(
             "quorate_partition_log_end_offset",
-            "Log end offset: the next record gets it",
+            "Log end offset: the offset of the next record to be appended",
             &|partition| partition.log_end.get(),
         );
         each(
@@ -217,8 +218,8 @@ impl Gauges {
     fn groups(&self, text: &mut Text, image: &MetadataImage) {
         text.gauge(
             "quorate_group_lag",
-            "Records between a group's committed offset and the last record of the log. Reported by each \
-             partition's leader, for at most 2000 pairs of group and partition, groups with members first",
+            "Records between a group's committed offset and the end of the log. Each partition's leader \
+             reports at most 2000 group-partition pairs, starting with groups that have members",
         );
         let logs = led_logs(&self.broker);
         let lags = lags(image, &logs).filter_map(|row| {
@@ -239,33 +240,33 @@ impl Gauges {
         let controller = self.insight.controller();
         text.single(
             "quorate_controller_active",
-            "Whether this node is the active controller",
+            "1 if this node is the active controller, otherwise 0",
             u8::from(controller == Some(self.me)),
         );
         text.single(
             "quorate_raft_leader_known",
-            "Whether this node knows a leader of the metadata quorum that a majority follows",
+            "1 if this node knows of a metadata leader that a majority follows, otherwise 0",
             u8::from(controller.is_some()),
         );
         let index = |index: Option<quorate_types::RaftIndex>| index.unwrap_or_default();
         text.single(
             "quorate_raft_last_log_index",
-            "Last entry in this node's metadata log",
+            "Index of the last entry in this node's metadata log",
             index(quorum.last_log),
         );
         text.single(
             "quorate_raft_applied_index",
-            "Last entry of the metadata log that this node has applied",
+            "Index of the last metadata log entry that this node has applied",
             image.applied().index,
         );
         text.single(
             "quorate_raft_snapshot_index",
-            "Last entry in this node's newest metadata snapshot",
+            "Index of the last entry in this node's newest metadata snapshot",
             index(quorum.snapshot),
         );
         self.pulses(text);
         text.single("quorate_topics", "Topics", image.topics().len());
-        text.gauge("quorate_brokers", "Brokers of the cluster, by state");
+        text.gauge("quorate_brokers", "Nodes in the cluster, by state");
         for (state, name) in [
             (BrokerState::Active, "active"),
             (BrokerState::Fenced, "fenced"),
@@ -283,7 +284,7 @@ impl Gauges {
         let name = "quorate_identity_conflicts";
         text.gauge(
             name,
-            "Recent conflicts with a second process of a node or with nodes of another cluster, by kind",
+            "Recent conflicts with a duplicate node id or with nodes of another cluster, by kind",
         );
         let conflicts = self.quorum.conflicts();
         for kind in ConflictKind::ALL {
@@ -299,7 +300,7 @@ impl Gauges {
         let name = "quorate_pulse_gap_max_seconds";
         text.gauge(
             name,
-            "Longest time without a pulse from another node in the last five minutes",
+            "Longest gap between heartbeats from another node in the last five minutes",
         );
         let peers = self
             .quorum
@@ -311,7 +312,7 @@ impl Gauges {
         let limits = "quorate_silence_limit_seconds";
         text.gauge(
             limits,
-            "Time without a pulse after which another node is silent",
+            "Time without a heartbeat after which another node is considered unresponsive",
         );
         for peer in &peers {
             text.value(limits, &label(peer.node), peer.limit.as_secs_f64());
@@ -320,12 +321,12 @@ impl Gauges {
         for (counter, help, count) in [
             (
                 "quorate_vanished_brokers_total",
-                "Fencings of brokers that most nodes did not hear",
+                "Number of times that a node was fenced because most nodes stopped receiving its heartbeats",
                 vanished,
             ),
             (
                 "quorate_false_alarms_total",
-                "Such fencings after which the same process was back within 10 s",
+                "Number of times that a node was fenced as unresponsive and the same process was back within 10 s",
                 false_alarms,
             ),
         ] {
@@ -343,7 +344,7 @@ impl Gauges {
         }
         text.gauge(
             "quorate_queue_limit",
-            "Most entries or bytes in a bounded queue",
+            "Capacity of a bounded queue, in entries or bytes",
         );
         for queue in &queues {
             let label = format!("queue=\"{}\"", queue.name);

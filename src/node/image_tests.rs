@@ -99,7 +99,7 @@ async fn a_node_whose_image_differs_stops_and_the_others_go_on() {
     let ended = timeout(DEADLINE, differing.task).await;
     let why = ended.expect("it stops").unwrap().unwrap_err().to_string();
     println!("{why}");
-    for part in ["at entry ", "its hash is ", "start this node again"] {
+    for part in ["at entry ", "its hash is ", "restart this node"] {
         assert!(why.contains(part), "{part}: {why}");
     }
     all_take_part(&running).await;

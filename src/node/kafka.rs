@@ -29,7 +29,8 @@ pub(crate) async fn listen_for_clients(
             Err(error) if settings.given.contains_key("kafka-listen") => return Err(error),
             Err(error) => warn!(
                 %error,
-                "Kafka clients are not served: free the port, or set `kafka-listen` to another one, or to none"
+                "cannot open the port for Kafka clients; free the port, or set `kafka-listen` to another \
+                 address or to none"
             ),
         }
     }
@@ -76,8 +77,8 @@ pub(crate) async fn registered(
         if !warned && image.cluster_id().is_some() && image.feature_level() < needed {
             warned = true;
             warn!(
-                "Kafka clients are served from feature level {needed} on: once every node runs this version, \
-                 raise it with `quorate cluster set-feature {needed}`"
+                "Kafka clients require feature level {needed}. Once every node runs this version, raise the \
+                 level with `quorate cluster set-feature {needed}`"
             );
         }
         if images.changed().await.is_err() {
@@ -94,7 +95,7 @@ const BROKER_SETTINGS: [NamedSetting; 22] = [
     (
         "advertised.listeners",
         |settings| listeners(settings, |listener| &listener.advertise),
-        "Where Kafka clients reach this node (`kafka-listen`)",
+        "The addresses that this node advertises to Kafka clients (`kafka-listen`)",
     ),
     (
         "auto.create.topics.enable",
@@ -104,17 +105,17 @@ const BROKER_SETTINGS: [NamedSetting; 22] = [
     (
         "broker.id",
         |settings| settings.node_id.to_string(),
-        "The number of this node (`node-id`)",
+        "The id of this node (`node-id`)",
     ),
     (
         "compression.type",
         |settings| topic_default(settings, "compression.type"),
-        "Codec of a new topic (`compression.type`)",
+        "Default compression codec for new topics (`compression.type`)",
     ),
     (
         "default.replication.factor",
         |settings| settings.default_replication_factor.to_string(),
-        "Replicas of a new topic (`default-replication-factor`)",
+        "Default replication factor for new topics (`default-replication-factor`)",
     ),
     (
         "delete.topic.enable",
@@ -124,12 +125,12 @@ const BROKER_SETTINGS: [NamedSetting; 22] = [
     (
         "group.max.session.timeout.ms",
         |settings| settings.group_session_timeout_max.as_millis().to_string(),
-        "Longest session timeout of a member (`group-session-timeout-max`)",
+        "Maximum session timeout of a group member (`group-session-timeout-max`)",
     ),
     (
         "group.min.session.timeout.ms",
         |settings| settings.group_session_timeout_min.as_millis().to_string(),
-        "Shortest session timeout of a member (`group-session-timeout-min`)",
+        "Minimum session timeout of a group member (`group-session-timeout-min`)",
     ),
     (
         "listeners",
@@ -139,7 +140,7 @@ const BROKER_SETTINGS: [NamedSetting; 22] = [
     (
         "log.cleanup.policy",
         |settings| topic_default(settings, "cleanup.policy"),
-        "What happens to old records of a new topic (`cleanup.policy`)",
+        "Default cleanup policy for new topics (`cleanup.policy`)",
     ),
     (
         "log.dirs",
@@ -149,42 +150,42 @@ const BROKER_SETTINGS: [NamedSetting; 22] = [
     (
         "log.message.timestamp.type",
         |settings| topic_default(settings, "message.timestamp.type"),
-        "Source of the timestamps in a new topic (`message.timestamp.type`)",
+        "Default timestamp type for new topics (`message.timestamp.type`)",
     ),
     (
         "log.retention.bytes",
         |settings| topic_default(settings, "retention.bytes"),
-        "Size that a partition of a new topic keeps (`retention.bytes`)",
+        "Default retention size per partition for new topics (`retention.bytes`)",
     ),
     (
         "log.retention.ms",
         |settings| topic_default(settings, "retention.ms"),
-        "How long a new topic keeps records (`retention.ms`)",
+        "Default retention time for new topics (`retention.ms`)",
     ),
     (
         "log.segment.bytes",
         |settings| topic_default(settings, "segment.bytes"),
-        "Size of the segments of a new topic (`segment.bytes`)",
+        "Default segment size for new topics (`segment.bytes`)",
     ),
     (
         "message.max.bytes",
         |settings| topic_default(settings, "max.message.bytes"),
-        "Largest batch of a new topic (`max.message.bytes`)",
+        "Default maximum batch size for new topics (`max.message.bytes`)",
     ),
     (
         "min.insync.replicas",
         |settings| topic_default(settings, "min.insync.replicas"),
-        "In-sync replicas that acks=all needs in a new topic (`min.insync.replicas`)",
+        "Default minimum number of in-sync replicas for acks=all in new topics (`min.insync.replicas`)",
     ),
     (
         "node.id",
         |settings| settings.node_id.to_string(),
-        "The number of this node (`node-id`)",
+        "The id of this node (`node-id`)",
     ),
     (
         "num.partitions",
         |settings| settings.num_partitions.to_string(),
-        "Partitions of a new topic (`num-partitions`)",
+        "Default number of partitions for new topics (`num-partitions`)",
     ),
     (
         "offsets.retention.minutes",
@@ -194,12 +195,12 @@ const BROKER_SETTINGS: [NamedSetting; 22] = [
     (
         "transaction.max.timeout.ms",
         |settings| settings.transaction_timeout_max.as_millis().to_string(),
-        "Longest timeout of a transaction (`transaction-timeout-max`)",
+        "Maximum transaction timeout (`transaction-timeout-max`)",
     ),
     (
         "unclean.leader.election.enable",
         |settings| topic_default(settings, "unclean.leader.election.enable"),
-        "Whether a new topic allows unclean elections (`unclean.leader.election.enable`)",
+        "Whether new topics allow unclean elections by default (`unclean.leader.election.enable`)",
     ),
 ];
 

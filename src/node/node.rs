@@ -331,7 +331,7 @@ impl Node {
                 }
                 // No orderly shutdown: the broken part might hang. The next start recovers the logs.
                 StopReason::Failed(error) => {
-                    error!(%error, "the node stops");
+                    error!(%error, "the node is stopping");
                     return Err(error);
                 }
             }
@@ -340,7 +340,7 @@ impl Node {
 
     /// Restarts the node under a new directory id, like a new disk that already has records (R9).
     async fn restart_as(self, directory: DirectoryId) -> Result<Self, NodeError> {
-        warn!(%directory, "the data directory is an older copy of itself: restarting under a new directory id");
+        warn!(%directory, "the data directory is an older copy of itself; restarting with a new directory id");
         let (settings, tools) = (self.settings.clone(), self.tools.clone());
         let closed = Arc::clone(&self.directory);
         self.close(Instant::now() + MAX_RECOVERY_TIME).await?;
@@ -356,7 +356,7 @@ impl Node {
         let died = |part, reason: String| NodeError::Died { part, reason };
         let why = |result: Result<Result<(), tonic::transport::Error>, tokio::task::JoinError>| {
             match result {
-                Ok(Ok(())) => "it ended unexpectedly".to_owned(),
+                Ok(Ok(())) => "it exited unexpectedly".to_owned(),
                 Ok(Err(error)) => error.to_string(),
                 Err(panicked) => panicked.to_string(),
             }
@@ -366,7 +366,7 @@ impl Node {
                 let reason = changed.ok().and_then(|failed| failed.clone());
                 died("the metadata quorum", reason.unwrap_or_default())
             }
-            reason = self.broker.wait_for_failure() => died("the broker", reason),
+            reason = self.broker.wait_for_failure() => died("the partition service", reason),
             result = &mut self.clients.task => died("the server for clients", why(result)),
             result = &mut self.kafka.task => died("the server for Kafka clients", why(result)),
             result = &mut self.internal.task => died("the server for nodes", why(result)),
@@ -386,15 +386,19 @@ impl Node {
         };
         // One deadline for all waits on other nodes: without a quorum, every one of them would time out.
         let deadline = Instant::now() + shutdown_timeout + GRACE_PERIOD;
-        info!("shutting down: the controller moves this node's leaderships away");
+        info!(
+            "shutting down; waiting for the controller to move partition leadership to other nodes"
+        );
         match self.broker.controlled_shutdown(shutdown_timeout).await {
             ShutdownOutcome::Released => {}
             ShutdownOutcome::TimedOut => warn!(
                 ?shutdown_timeout,
-                "the controller did not move all leaderships away in time: stopping anyway"
+                "the controller did not move all partition leadership in time; stopping anyway"
             ),
             ShutdownOutcome::NoController => {
-                warn!("no controller answers, so the leaderships stay here: stopping anyway");
+                warn!(
+                    "no controller is responding, so partition leadership cannot be moved; stopping anyway"
+                );
             }
         }
         if timeout_at(deadline, self.quorum.handle.transfer_leadership())
@@ -428,7 +432,7 @@ impl Node {
             if let Some(epoch) = clean
                 && let Err(error) = directory.write_clean(epoch)
             {
-                error!(%error, "could not write the clean-shutdown mark: the next start checks the logs");
+                error!(%error, "could not write the clean-shutdown marker, so the logs will be checked at the next start");
             }
         });
         self.cancel.cancel();

@@ -366,7 +366,7 @@ async fn the_feature_level_is_shown_and_cannot_exceed_what_the_brokers_support()
     let level = highest + 1;
     let refused = client.set_feature(v1::SetFeatureRequest { level }).await;
     let why = refused.unwrap_err().message().to_owned();
-    assert!(why.contains("not every broker speaks"), "{why}");
+    assert!(why.contains("not every node supports"), "{why}");
     stop(running).await;
 }
 

@@ -75,7 +75,7 @@ impl TlsKeeper {
                 None => keeper.with_remedy(format!("{} has no tls.crt", keeper.folder.display())),
             };
             if told.is_none_or(|at| at.elapsed() >= LONG_INTERVAL) {
-                warn!("the node waits for its certificate: {why}");
+                warn!("the node is waiting for its certificate: {why}");
                 told = Some(Instant::now());
             }
             sleep(CHECK_INTERVAL / 4).await;
@@ -85,7 +85,8 @@ impl TlsKeeper {
     fn with_remedy(&self, problem: impl std::fmt::Display) -> String {
         let names = self.advertised.join(",");
         format!(
-            "{problem}; `quorate cert create CERTS --node {names}` makes a folder for this node"
+            "{problem}; to create a credentials directory for this node, run `quorate cert create CERTS --node \
+             {names}`"
         )
     }
 
@@ -101,7 +102,7 @@ impl TlsKeeper {
             }
             Ok(Err(problem)) if self.tls.has_certificate() && before.as_ref() != Some(&problem) => {
                 warn!(
-                    "the node keeps its certificate: {}",
+                    "the node continues to use its previous certificate: {}",
                     self.with_remedy(problem)
                 );
             }
@@ -113,7 +114,7 @@ impl TlsKeeper {
         let [_, shown] = self.tls.certificates()?;
         let missing = self.advertised.iter().find(|host| !shown.is_for(host))?;
         Some(self.with_remedy(format!(
-            "clients refuse the certificate in {}, because it lacks the advertised name {missing}",
+            "clients will reject the certificate in {} because it lacks the advertised name {missing}",
             self.folder.display()
         )))
     }
@@ -216,7 +217,7 @@ impl TlsKeeper {
             let others = image.brokers().keys().filter(|node| **node != self.me);
             let failure = |node: &NodeId| match probes.get(node) {
                 Some((_, outcome)) => Some((*node, outcome.clone().err()?)),
-                None => Some((*node, "it has not tried yet".to_owned())),
+                None => Some((*node, "no connection has been attempted yet".to_owned())),
             };
             report.unreached = others.filter_map(failure).collect();
             report.certificate = Some(CertificateReport {

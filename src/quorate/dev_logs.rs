@@ -57,7 +57,7 @@ impl ExpectedSilence {
 /// Whether a line warns that a member of the quorum does not answer, and names this node.
 fn misses(node: NodeId, line: &[u8]) -> bool {
     let text = String::from_utf8_lossy(line);
-    text.contains("a quorum member does not answer") && text.contains(&format!(" member={node}."))
+    text.contains("a quorum member is not responding") && text.contains(&format!(" member={node}."))
 }
 
 /// Whether a line has one of these levels. Lines without a level, such as the reason of a failed start, do
@@ -191,7 +191,7 @@ mod tests {
         assert_eq!(shown("2026-01-31T12:00:00Z  INFO quorate: well\n"), "");
         assert_eq!(shown("{\"timestamp\":\"…\",\"level\":\"INFO\"}\n"), "");
         // Everybody knows that node 2 was killed.
-        let silent = |node| format!("… WARN a quorum member does not answer member={node}.5f\n");
+        let silent = |node| format!("… WARN a quorum member is not responding member={node}.5f\n");
         assert_eq!(shown(&silent(2)), "");
         assert_ne!(shown(&silent(3)), "");
         assert_eq!(shown("2026-01-31T12:00:00Z  WARN quorate: half"), "");

@@ -276,8 +276,8 @@ pub(crate) async fn answer_check_in(
             None
         }
         Admission::Postponed { address } => Some(Objection::Wait(format!(
-            "another process may still run as node {node} at {address}, where nothing answers. If a process \
-             is frozen there, resume it or end it"
+            "another process may still be running as node {node} at {address}, which is not responding. If a \
+             process is frozen there, resume or stop it"
         ))),
         Admission::Duplicate { address, directory } => {
             if !is_self {

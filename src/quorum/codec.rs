@@ -96,7 +96,7 @@ fn from_wire(entry: WireEntry) -> io::Result<Entry> {
         Some(Payload::Envelope(bytes)) => EntryPayload::Normal(Proposal(bytes)),
         Some(Payload::Membership(json)) => EntryPayload::Membership(from_json(&json)?),
         None => {
-            return Err(invalid("this version does not know the kind of this entry"));
+            return Err(invalid("this version does not support this type of entry"));
         }
     };
     Ok(Entry {

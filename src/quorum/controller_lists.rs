@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_types::NodeId;
+use quorate_types::{NodeId, words};
 
 use crate::core::Core;
 use crate::ids::Membership;
@@ -25,7 +25,7 @@ pub(crate) async fn warn_of_differing_lists(core: Arc<Core>) {
         if warning != warned {
             match &warning {
                 Some(text) => tracing::warn!("{text}"),
-                None => tracing::info!("every --controllers list names the voters again"),
+                None => tracing::info!("all --controllers lists match the voters again"),
             }
             warned = warning;
         }
@@ -66,10 +66,9 @@ pub(crate) fn lists_differ(membership: &Membership) -> Option<String> {
         )
     });
     let started: Vec<String> = sentences.collect();
-    let names = join_nodes(&voters, ", ");
+    let names = words::nodes(voters.iter().copied(), "and");
     let mut warning = format!(
-        "{}, but the voters of the metadata quorum are nodes {names}. The list does not change \
-         who votes",
+        "{}, but the metadata quorum consists of {names}. Changing --controllers does not add or remove controllers",
         started.join(" and ")
     );
     if !unlisted.is_empty() {
@@ -79,7 +78,9 @@ pub(crate) fn lists_differ(membership: &Membership) -> Option<String> {
             join_nodes(&unlisted, " or ")
         ));
     }
-    warning.push_str(&format!(". Name nodes {names} in every list"));
+    warning.push_str(&format!(
+        ". Start every node with exactly {names} in --controllers"
+    ));
     Some(warning)
 }
 
@@ -116,10 +117,10 @@ mod tests {
         assert_eq!(warning(&[voters, voters, voters, voters]), None);
         assert_eq!(
             warning(&[voters, voters, voters, &[1, 2, 4]]).unwrap(),
-            "node 4 was started with --controllers 1,2,4, but the voters of the metadata quorum \
-             are nodes 1, 2, 3. The list does not change who votes. To replace the machine of node \
-             3, start the new one with --node-id 3 and an empty data directory. Name nodes 1, 2, 3 \
-             in every list"
+            "node 4 was started with --controllers 1,2,4, but the metadata quorum consists of nodes 1, 2 and 3. \
+             Changing --controllers does not add or remove controllers. To replace the machine of node 3, start \
+             the new one with --node-id 3 and an empty data directory. Start every node with exactly nodes 1, 2 \
+             and 3 in --controllers"
         );
     }
 

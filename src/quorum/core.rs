@@ -219,7 +219,7 @@ impl Core {
         self.failure.send_if_modified(|failure| {
             let first = failure.is_none();
             if first {
-                tracing::error!(%reason, "the metadata quorum failed on this node: it must stop");
+                tracing::error!(%reason, "the metadata quorum failed on this node, so the node must stop");
                 *failure = Some(reason);
             }
             first
@@ -357,7 +357,7 @@ pub(crate) async fn follow_raft(core: Arc<Core>) {
         tokio::select! {
             () = core.cancel.cancelled() => return,
             () = core.view.ended.cancelled() => {
-                core.fail("the state machine has stopped: no entry is applied any more".to_owned());
+                core.fail("the state machine has stopped, so no more entries can be applied".to_owned());
                 return;
             }
             changed = metrics.changed() => if changed.is_err() {

@@ -42,8 +42,7 @@ impl DirectoryAge {
             if first {
                 tracing::error!(
                     %why,
-                    "this node does not vote: it joins again as a new member, under a new \
-                     directory id"
+                    "this node cannot vote and will rejoin as a new member with a new directory id"
                 );
                 *older = Some(why);
             }

@@ -71,8 +71,8 @@ fn damaged(what: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
-const ADVICE: &str = "restore the directory or, if the other voters have a quorum, empty the whole \
-                      data directory so that the node joins as a new member";
+const ADVICE: &str = "restore the directory or, if the other controllers have a quorum, empty the whole data \
+     directory so that the node joins as a new member";
 
 /// If the error means that the file is damaged, names the file and says what to do. Other errors
 /// may be temporary, and stay as they are.
@@ -92,8 +92,8 @@ fn sled_failure(path: &Path, why: &SledFailure) -> io::Error {
         SledFailure::TimedOut => io::Error::new(
             io::ErrorKind::TimedOut,
             format!(
-                "{}: {why}: start the node again when the disk is less busy. If this happens every \
-                 time, the file is damaged",
+                "{}: {why}. Start the node again when the disk is less busy. If this happens every time, the \
+                 file is damaged",
                 path.display()
             ),
         ),
@@ -195,7 +195,7 @@ impl Disk {
         } else if found.vote.is_some() || found.last.is_some() {
             tracing::warn!(
                 file = %promise.display(),
-                "the note of the last vote and entry is missing: the Raft log is assumed to be complete"
+                "the file that records the last vote and entry is missing; assuming that the Raft log is complete"
             );
         }
         let now = Promise {
@@ -239,8 +239,7 @@ impl Disk {
         let order = found.vote.partial_cmp(&promised.vote);
         if order.is_none_or(Ordering::is_lt) {
             return Err(damaged(format!(
-                "this member has given the vote {}, but the file holds {}: it could vote twice in \
-                 a term",
+                "this member has cast the vote {}, but the file holds {}, so it could vote twice in a term",
                 shown(promised.vote.map(|vote| vote.to_string())),
                 shown(found.vote.map(|vote| vote.to_string())),
             )));

@@ -99,7 +99,7 @@ async fn wait_for_silence(core: &Core, known: Option<&Leader>) {
 }
 
 async fn replace_vanished(core: &Core, leader: &Leader) {
-    tracing::info!(leader = %leader.id, "most voters hear nothing from the metadata leader");
+    tracing::info!(leader = %leader.id, "most voters are no longer receiving heartbeats from the metadata leader");
     replace(core, leader).await;
 }
 
@@ -152,7 +152,7 @@ async fn replace(core: &Core, leader: &Leader) {
             let dropped = core.raft.handle_transfer_leader(request.clone());
             join(dropped, join_all(told)).await.0.map(|_| ())
         } else if stalled.should_stand(vote, Instant::now(), ranking.rank(core.me())) {
-            tracing::info!(%vote, "nobody has won the election: standing again");
+            tracing::info!(%vote, "no candidate won the election; starting another one");
             core.raft.trigger().elect(true).await
         } else {
             Ok(())

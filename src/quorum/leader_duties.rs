@@ -113,7 +113,9 @@ fn plan_voter_change(
         let mut members = voters.clone();
         members.remove(old);
         members.insert(new);
-        let why = format!("a voter came back with another disk: moving the vote of {old} to {new}");
+        let why = format!(
+            "a voter came back with a different data directory; moving the vote of {old} to {new}"
+        );
         Some((members, why))
     })
 }

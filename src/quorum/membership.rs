@@ -242,20 +242,24 @@ fn wait_for_leader(core: &Core, answers: &ControllerAnswers) -> JoinProgress {
     let silent = answers
         .iter()
         .filter(|(_, _, who)| who.is_none())
-        .map(|(node, endpoint, _)| format!("; controller {node} at {endpoint} does not answer"));
+        .map(|(node, endpoint, _)| format!("; controller {node} at {endpoint} is not responding"));
     let why = silent.collect::<String>();
     JoinProgress::Waiting(format!(
-        "no leader has added this node{why}{}",
+        "waiting for the metadata leader to add this node{why}{}",
         tls_hint(core, &why)
     ))
 }
 
-/// The words to add if controllers are `silent`: a node with an empty disk does not fall back to plaintext (SEC-10).
+/// The hint to add if controllers are `silent`. A node with an empty disk does not fall back to plaintext (SEC-10), and
+/// it cannot tell a secured controller that refuses it from one that is down.
 fn tls_hint(core: &Core, silent: &str) -> &'static str {
-    if silent.is_empty() || !core.config.tls.has_certificate() {
-        return "";
+    if silent.is_empty() {
+        ""
+    } else if core.config.tls.has_certificate() {
+        " (this node has a certificate, so the controllers also need certificates from the same CA)"
+    } else {
+        " (if the cluster is secured, this node needs a certificate from `quorate cert create` in its tls-dir)"
     }
-    " (this node has a certificate, so the controllers need certificates of the same CA, too)"
 }
 
 /// Creates the quorum if that is up to this node and all controllers are ready. Returns what the
@@ -267,14 +271,14 @@ async fn try_create_quorum(core: &Core, answers: &ControllerAnswers) -> String {
     };
     let mut controllers = core.config.controllers.iter();
     if controllers.any(|(node, _)| *node < core.config.node) {
-        return "the controller with the lowest id creates the quorum".to_owned();
+        return "waiting for the controller with the lowest id to create the quorum".to_owned();
     }
     tracing::info!(?members, "creating a new metadata quorum");
     match core.raft.initialize(members).await {
         Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
         Err(error) => tracing::warn!(%error, "the metadata quorum could not be created"),
     }
-    "the new quorum elects its leader".to_owned()
+    "the new quorum is electing its leader".to_owned()
 }
 
 /// The members of a new quorum, or the reason why it cannot be created yet.
@@ -285,13 +289,13 @@ fn first_members(
     let mut members = BTreeMap::new();
     for (node, endpoint, answer) in answers {
         let Some(identity) = answer else {
-            let why = format!("controller {node} at {endpoint} does not answer");
+            let why = format!("controller {node} at {endpoint} is not responding");
             return Err(format!("{why}{}", tls_hint(core, &why)));
         };
         if identity.id.node != *node {
             let other = identity.id.node;
             return Err(format!(
-                "node {other} answers at {endpoint} instead of controller {node}"
+                "node {other} responded at {endpoint} instead of controller {node}"
             ));
         }
         if !identity.pristine {

@@ -45,7 +45,7 @@ impl MissingNodes {
         if !self.foreign.is_empty() {
             let foreign = nodes(self.foreign.iter().copied(), "and");
             return format!(
-                "Another cluster answers instead of {foreign}, so there is no controller"
+                "Another cluster responds in place of {foreign}, so there is no active controller"
             );
         }
 
@@ -59,8 +59,8 @@ impl MissingNodes {
         let (state, remedy) = match (self.hangs, down) {
             (false, 1) => ("is down", "Start"),
             (false, _) => ("are down", "Start"),
-            (true, 1) => ("does not answer", "Start or resume"),
-            (true, _) => ("do not answer", "Start or resume"),
+            (true, 1) => ("is not responding", "Start or resume"),
+            (true, _) => ("are not responding", "Start or resume"),
         };
         let start = match (to_start, &self.down[..]) {
             (_, [node]) => format!("node {node}"),
@@ -144,7 +144,7 @@ mod tests {
             assert_eq!(describe(down, all, nodes).as_deref(), Some(text));
         }
         let frozen = MissingNodes::new(vec![NodeId::new(1), NodeId::new(2)], 3, 3);
-        let text = "2 of 3 nodes do not answer. Start or resume one of them";
+        let text = "2 of 3 nodes are not responding. Start or resume one of them";
         assert_eq!(frozen.unwrap().hanging(true).describe(), text);
     }
 }

@@ -72,7 +72,7 @@ impl Peers {
         let is_replaced = |epoch| request.sender_seen > 0 && request.sender_seen < epoch;
         // A disk that has seen nothing was not replaced: it may be newer than this node's image.
         if other.is_some_and(|broker| is_replaced(broker.epoch.get())) && !is_member() {
-            let why = "another disk has replaced its data directory";
+            let why = "its data directory has been replaced by a different one";
             // The directory has forgotten nothing, so it joins again under its own id (M1). Under a new one, the partitions
             // that wait for it would not recognize it.
             return Err(Status::already_exists(why));
@@ -103,10 +103,10 @@ async fn join_under_new_id(core: &Core) {
         Err(_stopped) => return,
     };
     let outage = format!(
-        "node {} does not vote: {why}. It joins as a new member once the other voters have a \
-         leader. Only if the newer directories are lost for good: remove the file `seen-index` \
-         from this one and restart the node, which then votes with the data that it has. If a \
-         newer directory turns up later, empty it before its node starts",
+        "node {} does not vote: {why}. It will join as a new member once the other controllers have a leader. \
+         Only if the newer directories are permanently lost, remove the file `seen-index` from this directory \
+         and restart the node, which then votes with the data that it has. If a newer directory turns up \
+         later, empty it before starting its node",
         core.config.node
     );
     *core.outage.lock() = Some(outage.into());

@@ -55,8 +55,9 @@ impl Peers {
             );
             self.conflicts.note(ConflictKind::SecondCluster, me, why);
         } else {
-            let why =
-                format!("It belongs to cluster {theirs}, and called node {me} of cluster {ours}.");
+            let why = format!(
+                "It belongs to cluster {theirs} and tried to connect to node {me} of cluster {ours}."
+            );
             self.conflicts
                 .note(ConflictKind::ForeignCaller, caller, why);
         }

@@ -177,7 +177,9 @@ fn explain(voters: &[VoterCheck]) -> String {
     let (up, all) = (count_up(voters), voters.len());
     let needed = all / 2 + 1;
     if can_elect(voters) {
-        return format!("{up} of {all} voters answer this node, but none of them leads yet");
+        return format!(
+            "{up} of {all} voters are reachable from this node, but none has been elected leader yet"
+        );
     }
     let mut why = format!("{up} of {all} voters can vote, but an election needs {needed}");
     let mut down = Vec::new();
@@ -187,24 +189,23 @@ fn explain(voters: &[VoterCheck]) -> String {
             VoterState::Up => {}
             VoterState::Silent | VoterState::Hangs => {
                 down.push(node.to_string());
-                why.push_str(&format!("; node {node} at {address} does not answer"));
+                why.push_str(&format!("; node {node} at {address} is not responding"));
             }
             VoterState::Foreign => why.push_str(&format!(
-                "; the process at {address} belongs to another cluster: stop it, and start node {node} \
-                 with its original data directory"
+                "; the process at {address} belongs to another cluster, so stop it and start node {node} with \
+                 its original data directory"
             )),
             VoterState::OlderCopy => why.push_str(&format!(
-                "; node {node} came back with an older copy of its data directory, and only a \
-                 leader can give it a vote again"
+                "; node {node} came back with an older copy of its data directory and cannot vote until a \
+                 leader readmits it"
             )),
             VoterState::Replaced(other) if other.node == node => why.push_str(&format!(
-                "; node {node} came back with another disk, and only a leader can give it a vote \
-                 again"
+                "; node {node} came back with a different data directory and cannot vote until a leader readmits it"
             )),
             VoterState::Replaced(other) => {
                 down.push(node.to_string());
                 why.push_str(&format!(
-                    "; node {} answers at {address} instead of node {node}",
+                    "; node {} responds at {address} instead of node {node}",
                     other.node
                 ));
             }
@@ -212,8 +213,7 @@ fn explain(voters: &[VoterCheck]) -> String {
     }
     if !down.is_empty() {
         why.push_str(&format!(
-            ": start node {} again; if it has a new address, start this node with that address in \
-             --controllers",
+            ". Start node {} again. If it has a new address, restart this node with that address in --controllers",
             down.join(" or ")
         ));
     }
@@ -247,10 +247,9 @@ mod tests {
         ]);
         assert_eq!(
             why,
-            "1 of 3 voters can vote, but an election needs 2; node 2 at host2:7071 does not \
-             answer; node 3 came back with another disk, and only a leader can give it a vote \
-             again: start node 2 again; if it has a new address, start this node with that address \
-             in --controllers"
+            "1 of 3 voters can vote, but an election needs 2; node 2 at host2:7071 is not responding; node 3 came \
+             back with a different data directory and cannot vote until a leader readmits it. Start node 2 again. \
+             If it has a new address, restart this node with that address in --controllers"
         );
     }
 
@@ -272,7 +271,7 @@ mod tests {
             voter(2, VoterState::Up),
             voter(3, VoterState::Silent),
         ]);
-        assert!(why.starts_with("2 of 3 voters answer"), "{why}");
-        assert!(!why.contains("start node"), "{why}");
+        assert!(why.starts_with("2 of 3 voters are reachable"), "{why}");
+        assert!(!why.contains("Start node"), "{why}");
     }
 }

@@ -212,12 +212,12 @@ impl Peers {
                 self.call_failed.notify_one();
                 if silent.len() < MAX_SILENT && silent.insert(member) {
                     let why = status.message();
-                    tracing::warn!(%member, address, why, "a quorum member does not answer");
+                    tracing::warn!(%member, address, why, "a quorum member is not responding");
                 }
             }
             None => {
                 if silent.remove(&member) {
-                    tracing::info!(%member, address, "the quorum member answers again");
+                    tracing::info!(%member, address, "the quorum member is responding again");
                 }
             }
         }
@@ -274,7 +274,9 @@ pub(crate) async fn within<T>(
 ) -> Result<T, Status> {
     match tokio::time::timeout(limit, call).await {
         Ok(result) => result,
-        Err(_) => Err(Status::deadline_exceeded(format!("no answer in {limit:?}"))),
+        Err(_) => Err(Status::deadline_exceeded(format!(
+            "no response within {limit:?}"
+        ))),
     }
 }
 
@@ -310,14 +312,14 @@ pub(crate) fn raft_id(received: Option<proto::RaftId>) -> Result<RaftId, Status>
     Ok(RaftId {
         node: NodeId::new(id.node_id),
         directory: DirectoryId::from_slice(&id.directory_id)
-            .ok_or_else(|| Status::invalid_argument("a directory id has 16 bytes"))?,
+            .ok_or_else(|| Status::invalid_argument("a directory id must have 16 bytes"))?,
     })
 }
 
 pub(crate) fn cluster_id(bytes: Option<&[u8]>) -> Result<Option<ClusterId>, Status> {
     let read = |bytes| {
         ClusterId::from_slice(bytes)
-            .ok_or_else(|| Status::invalid_argument("a cluster id has 16 bytes"))
+            .ok_or_else(|| Status::invalid_argument("a cluster id must have 16 bytes"))
     };
     bytes.map(read).transpose()
 }

@@ -83,7 +83,7 @@ pub(crate) fn find_fault(file: &[u8]) -> Option<(u64, String)> {
         let slot = file.get(number * RECORD_BYTES..(number + 1) * RECORD_BYTES);
         slot.and_then(decode).is_none()
     })?;
-    let what = "one of the two notes of the last vote and entry is damaged";
+    let what = "one of the two copies of the last vote and entry is damaged";
     Some(((bad * RECORD_BYTES).min(file.len()) as u64, what.to_owned()))
 }
 
@@ -98,7 +98,7 @@ impl PromiseFile {
             read => read?,
         };
         if let Some((position, why)) = find_fault(&bytes) {
-            tracing::warn!(file = %path.display(), position, why, "using the other note");
+            tracing::warn!(file = %path.display(), position, why, "using the other copy");
         }
         let newest = bytes
             .chunks_exact(RECORD_BYTES)
@@ -108,7 +108,7 @@ impl PromiseFile {
             Some((_, promise)) => Ok(Some(promise)),
             None => Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                "both notes of the last vote and entry are damaged",
+                "both copies of the last vote and entry are damaged",
             )),
         }
     }

@@ -98,16 +98,16 @@ impl Core {
                 let attempt = tokio::select! {
                     attempt = self.try_propose_at(&target, envelope.clone()) => attempt,
                     () = wait_for_other_leader(&mut leaders, &target) => {
-                        WriteResult::Unknown(format!("node {} no longer leads", target.id.node))
+                        WriteResult::Unknown(format!("node {} is no longer the leader", target.id.node))
                     }
                     () = sleep_until(deadline) => {
-                        WriteResult::Unknown(format!("no answer from node {}", target.id.node))
+                        WriteResult::Unknown(format!("no response from node {}", target.id.node))
                     }
                 };
                 match attempt {
                     WriteResult::Applied { outcomes, .. } => return decode(&outcomes),
                     WriteResult::NotLeader(leader) => {
-                        progress.reason = format!("node {} does not lead", target.id.node);
+                        progress.reason = format!("node {} is not the leader", target.id.node);
                         hint = leader.filter(|known| known.id != target.id);
                     }
                     WriteResult::NotWritten(reason) => progress.reason = reason,
@@ -147,7 +147,7 @@ impl Core {
         let leadership = *self.leadership.borrow();
         if !leadership.is_self || leadership.term != term {
             return Err(ProposeError::NotCommitted(format!(
-                "this node does not lead in term {term}"
+                "this node is not the leader in term {term}"
             )));
         }
         let reserved = self.reserve_sequence(deadline).await?;
@@ -206,7 +206,7 @@ impl Core {
                 let address = hint.address;
                 WriteResult::NotLeader(leader.map(|id| Leader { id, address }))
             }
-            None => WriteResult::Unknown("the answer has no result".to_owned()),
+            None => WriteResult::Unknown("the response has no result".to_owned()),
         })
     }
 

@@ -168,7 +168,8 @@ pub(crate) async fn receive(
     mut messages: Streaming<proto::PulseMessage>,
 ) -> Result<(), Status> {
     let first = messages.message().await?.and_then(|message| message.sender);
-    let sender = first.ok_or_else(|| Status::invalid_argument("pulses begin with their sender"))?;
+    let sender = first
+        .ok_or_else(|| Status::invalid_argument("a heartbeat stream must begin with its sender"))?;
     let from = NodeId::new(sender.node_id);
     let incarnation = Incarnation {
         start: sender.incarnation_start,
@@ -178,7 +179,7 @@ pub(crate) async fn receive(
     core.peers
         .require_same_cluster(from, cluster_id(cluster.as_deref())?)?;
     if sender.receiver != core.config.node.get() || cluster != core.peers.cluster_bytes() {
-        let why = "these pulses are for another node";
+        let why = "these heartbeats are addressed to another node";
         return Err(Status::failed_precondition(why));
     }
     while let Some(message) = messages.message().await? {

@@ -254,7 +254,7 @@ impl Quorum {
         }
         if !self.closer.is_closed() {
             tracing::warn!(
-                "the Raft log did not close within {CLOSE_TIMEOUT:?}: check whether the disk hangs"
+                "the Raft log did not close within {CLOSE_TIMEOUT:?}; check whether the disk is hanging"
             );
         }
     }

@@ -97,10 +97,10 @@ impl Removals {
         if since.elapsed() >= NOTICE
             && let Ok(_one_change) = core.membership_change.try_lock()
         {
-            tracing::info!(?removed, "removed brokers leave the metadata quorum");
+            tracing::info!(?removed, "removing former nodes from the metadata quorum");
             let change = ChangeMembers::RemoveNodes(removed);
             if let Err(error) = core.raft.change_membership(change, false).await {
-                tracing::warn!(%error, "removed brokers are still observers of the metadata quorum");
+                tracing::warn!(%error, "removed nodes are still observers of the metadata quorum");
             }
         }
     }

@@ -138,7 +138,8 @@ impl RaftService {
             .borrow()
             .clone()
             .filter(|leader| leader.id != self.core.me());
-        let unknown = || Status::failed_precondition("this node knows no metadata leader");
+        let unknown =
+            || Status::failed_precondition("this node does not know of a metadata leader");
         other.map(|leader| Some(leader.address)).ok_or_else(unknown)
     }
 

@@ -37,7 +37,7 @@ pub(crate) fn run_guarded<T: Send + 'static>(
         Err(mpsc::RecvTimeoutError::Disconnected) => {
             Err(SledFailure::Failed(match thread.join() {
                 Err(panic) => format!("sled panicked: {}", panic_text(&*panic)),
-                Ok(()) => "sled gave no answer".to_owned(),
+                Ok(()) => "sled returned no result".to_owned(),
             }))
         }
     }

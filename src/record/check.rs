@@ -104,7 +104,7 @@ fn check_body(
     mut records: impl BufRead,
     limit: usize,
 ) -> Result<RecordSummary, BatchError> {
-    const LENGTH: BatchError = BatchError::Records("a record has another length than its fields");
+    const LENGTH: BatchError = BatchError::Records("a record's length does not match its fields");
     let mut summary = RecordSummary {
         max_timestamp: Timestamp::from_millis(-1),
         min_timestamp: None,
@@ -157,7 +157,9 @@ impl RecordSummary {
             self.min_timestamp = Some(time);
         }
         if i64::from(read_int(record)?) != i64::from(number) {
-            return Err(BatchError::Records("the offsets are not 0, 1, 2 and so on"));
+            return Err(BatchError::Records(
+                "the record offsets are not consecutive from 0",
+            ));
         }
         let key = read_int(record)?;
         self.has_all_keys &= key >= 0;

@@ -112,7 +112,7 @@ fn tokens(text: &str) -> Result<Vec<Token>, FilterError> {
             rest = &rest[1..];
         } else if first == '"' || first == '\'' {
             let Some(end) = rest[1..].find(first) else {
-                return fail(format!("a {first} is missing at the end"));
+                return fail(format!("a closing {first} is missing"));
             };
             tokens.push(Token::Quoted(rest[1..=end].to_owned()));
             rest = &rest[end + 2..];
@@ -138,12 +138,18 @@ fn path(text: &str) -> Result<Vec<Step>, FilterError> {
             let (index, more) = rest.split_once(']').unwrap_or((rest, "?"));
             match index.parse() {
                 Ok(place) => steps.push(Step::Index(place)),
-                Err(_) => return fail(format!("{text}: a place in a list is written as lines[0]")),
+                Err(_) => {
+                    return fail(format!(
+                        "{text} has an invalid array index; use the form lines[0]"
+                    ));
+                }
             }
             indexes = more;
         }
         if !indexes.is_empty() {
-            return fail(format!("{text} is not a path: use one like lines[0].sku"));
+            return fail(format!(
+                "{text} is not a path; use a path such as lines[0].sku"
+            ));
         }
     }
     Ok(steps)
@@ -200,7 +206,7 @@ fn test(field: &Field, operator: &str, literal: &str) -> Result<Test, FilterErro
         (Field::Time, Some(time)) => time.to_string(),
         (Field::Time, None) => {
             return fail(format!(
-                "{literal} is not a time: use one like 2026-12-21T14:00:00Z"
+                "{literal} is not a time; use a time such as 2026-12-21T14:00:00Z"
             ));
         }
         _ => literal.to_owned(),
@@ -246,7 +252,7 @@ impl Parser {
     fn one(&mut self) -> Result<Condition, FilterError> {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
-            return fail("there are too many brackets");
+            return fail("parentheses are nested too deeply");
         }
         let condition = self.single();
         self.depth -= 1;
@@ -262,7 +268,7 @@ impl Parser {
                 let inner = self.any()?;
                 return match self.tokens.next() {
                     Some(Token::Close) => Ok(inner),
-                    _ => fail("a ) is missing"),
+                    _ => fail("a closing ) is missing"),
                 };
             }
             Some(Token::Word(word)) => (word, false),
@@ -271,7 +277,7 @@ impl Parser {
                 return fail(format!("there is nothing before {operator}"));
             }
             Some(Token::Close) => return fail("there is nothing before )"),
-            None => return fail("something is missing at the end"),
+            None => return fail("the filter is incomplete"),
         };
         let next = self
             .tokens
@@ -416,7 +422,7 @@ impl Filter {
     /// Says what is wrong.
     pub fn parse(text: &str) -> Result<Self, FilterError> {
         if text.len() > MAX_LENGTH {
-            return fail(format!("a filter has at most {MAX_LENGTH} bytes"));
+            return fail(format!("a filter can have at most {MAX_LENGTH} bytes"));
         }
         if text.trim().is_empty() {
             return Ok(Self::default());
@@ -443,9 +449,9 @@ impl Filter {
                 condition,
                 paths: parser.paths,
             }),
-            Some(_) => {
-                fail("put and, or between the conditions, and quotes around a text with spaces")
-            }
+            Some(_) => fail(
+                "join conditions with `and` or `or`, and put quotes around text that contains spaces",
+            ),
         }
     }
 
@@ -549,12 +555,12 @@ mod tests {
             ("status =", "nothing after status ="),
             ("= 3", "nothing before ="),
             ("(a = 1", ") is missing"),
-            ("a = 1 b = 2", "put and, or between"),
+            ("a = 1 b = 2", "join conditions with"),
             ("a = 'x", "' is missing"),
             ("a[x] = 1", "lines[0]"),
             ("key ~ '('", "not a regular expression"),
             ("time > soon", "not a time"),
-            ("a = 1 and", "missing at the end"),
+            ("a = 1 and", "is incomplete"),
         ] {
             let error = Filter::parse(filter).unwrap_err().to_string();
             assert!(error.contains(why), "{filter}: {error}");

@@ -111,7 +111,7 @@ impl Batch {
                 let inner = next(&mut messages)?;
                 if inner.attributes & 7 != 0 {
                     return Err(BatchError::Records(
-                        "a compressed message has another in it",
+                        "a compressed message contains another compressed message",
                     ));
                 }
                 let at = inner.timestamp.or(message.timestamp).unwrap_or(now);

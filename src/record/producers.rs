@@ -114,7 +114,9 @@ pub enum SequenceError {
         got: Sequence,
     },
     /// The producer is unknown or forgotten, and this is not its first batch. The leader may append it nevertheless (R11).
-    #[error("sequence {got} of an unknown producer: a new one starts with sequence 0")]
+    #[error(
+        "the producer is unknown and sent sequence {got}, but a new producer must start at sequence 0"
+    )]
     UnknownProducer {
         /// The batch's sequence.
         got: Sequence,

@@ -209,7 +209,7 @@ fn read_record(
     let offset_delta = i64::from(read_int(&mut (&mut record).reader())?);
     if !(lowest_delta..=header.last_offset_delta.into()).contains(&offset_delta) {
         return Err(BatchError::Records(
-            "an offset does not rise, or is beyond the end of the batch",
+            "an offset does not increase, or is beyond the end of the batch",
         ));
     }
     let key = take_field(&mut record)?;

@@ -368,7 +368,9 @@ pub enum ProduceError {
     NotLeader,
     /// The leader may have lost the leadership, or stops, before the batch was acknowledged. The
     /// outcome is unknown.
-    #[error("this node may no longer lead the partition: the batch may still appear")]
+    #[error(
+        "this node may no longer lead the partition; the batch may or may not have been written"
+    )]
     LeadershipLost,
     /// The request has an old leader epoch.
     #[error("the request's leader epoch is older than the current one, {current}")]
@@ -384,10 +386,10 @@ pub enum ProduceError {
         required: usize,
     },
     /// The batch was not acknowledged in time. It may have been appended, and may still appear, once.
-    #[error("the batch was not acknowledged in time: it may still appear")]
+    #[error("the batch was not acknowledged in time; it may or may not have been written")]
     TimedOut,
     /// The budget for unacknowledged bytes did not free up in time. Nothing was appended.
-    #[error("too many bytes are waiting for acknowledgement on this node: try again later")]
+    #[error("too many bytes are waiting for acknowledgment on this node; try again later")]
     Throttled,
     /// The batch is larger than `max.message.bytes`.
     #[error("the batch has {size} bytes, but the topic's max.message.bytes is {limit}")]
@@ -397,9 +399,9 @@ pub enum ProduceError {
     InvalidRecord(String),
     /// A record's timestamp is too far ahead of the cluster's time.
     #[error(
-        "a record's time, {time_ms}, is {ahead_ms} ms ahead of the cluster's time, and the topic \
-         allows {limit_ms} (message.timestamp.after.max.ms); times are milliseconds since 1970: \
-         check the producer's unit and clock"
+        "a record's timestamp, {time_ms}, is {ahead_ms} ms ahead of the cluster's time, but the topic allows \
+         {limit_ms} ms (message.timestamp.after.max.ms). Timestamps are milliseconds since 1970; check the \
+         producer's unit and clock"
     )]
     InvalidTimestamp {
         time_ms: i64,
@@ -409,8 +411,8 @@ pub enum ProduceError {
     },
     /// A record's timestamp is too far behind the leader's clock.
     #[error(
-        "a record's time, {time_ms}, is more than {limit_ms} ms in the past \
-         (message.timestamp.before.max.ms); times are milliseconds since 1970"
+        "a record's timestamp, {time_ms}, is more than {limit_ms} ms in the past \
+         (message.timestamp.before.max.ms). Timestamps are milliseconds since 1970"
     )]
     TimestampTooOld { time_ms: i64, limit_ms: u64 },
     /// The sequence leaves a gap, or the batch has both old and new sequences.
@@ -429,7 +431,7 @@ pub enum ProduceError {
     StaleProducerEpoch { current: ProducerEpoch },
     /// The batch's transaction is not the open one of its producer (TX-4).
     #[error(
-        "the transaction of {0} has ended, for example at its timeout or because another instance has taken over: \
+        "the transaction of {0} has ended, for example because it timed out or another instance took over; \
          abort it and begin a new one"
     )]
     TransactionEnded(TransactionKey),
@@ -437,24 +439,25 @@ pub enum ProduceError {
     #[error("a transaction needs acks=all")]
     TransactionNeedsAcks,
     /// The partition has as many open transactions as allowed (TX-8).
-    #[error("the partition has {0} open transactions: try again when some have ended")]
+    #[error("the partition has {0} open transactions; try again when some have ended")]
     TooManyTransactions(usize),
     /// The log has another transaction of the batch's producer, which waits for its abort (TX-9).
-    #[error("the transaction of {0} is still open in the partition: try again")]
+    #[error("the transaction of {0} is still open in the partition; try again")]
     EarlierTransactionOpen(TransactionKey),
     /// This leader has lost contact with the controller and may have been replaced (R6).
     #[error("the leader has lost contact with the controller and accepts only acks=all")]
     ControllerSilent,
     /// This leader cannot tell whether it is about to be fenced for silence (M29). Nothing was appended.
     #[error(
-        "too few other nodes hear the leader, so it accepts only acks=all: check the network between the nodes"
+        "too few other nodes are receiving the leader's heartbeats, so it accepts only acks=all; check the \
+         network between the nodes"
     )]
     NoLease,
     /// This leader has lost contact with the controller and with an in-sync replica, so it may have been
     /// replaced, and no write can succeed (R18). Nothing was appended.
     #[error(
-        "the leader has lost contact with the controller and with in-sync replica {member}: another \
-         node may lead by now"
+        "the leader has lost contact with the controller and with in-sync replica {member}, so another node \
+         may be the leader by now"
     )]
     CutOff {
         /// The in-sync replica.
@@ -462,8 +465,8 @@ pub enum ProduceError {
     },
     /// A disk has no space for records. Nothing was appended.
     #[error(
-        "the disk of node {node} is full: it has {} free, which are reserved for metadata and \
-         deletions; delete topics or give the node a larger disk",
+        "the disk of node {node} is full: the remaining {} are reserved for metadata and deletions; delete \
+         topics or give the node a larger disk",
         ByteSize(*.free)
     )]
     DiskFull {

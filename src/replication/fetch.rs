@@ -55,13 +55,13 @@ pub enum FetchError {
     #[error("this node does not lead the partition")]
     NotLeader,
     /// The caller knows only an older leader epoch.
-    #[error("leader epoch is {current}, the request's is older")]
+    #[error("the request's leader epoch is older than the current one, {current}")]
     FencedEpoch {
         /// The current epoch.
         current: LeaderEpoch,
     },
     /// The caller knows a newer leader epoch than this node.
-    #[error("leader epoch is {current} here, the request's is newer")]
+    #[error("the request's leader epoch is newer than {current}, the latest that this node knows")]
     UnknownEpoch {
         /// The newest epoch that this node knows.
         current: LeaderEpoch,
@@ -78,8 +78,8 @@ pub enum FetchError {
     },
     /// An unclean election lost records that the caller had read or would read next (R7).
     #[error(
-        "the unclean election at leader epoch {epoch} lost the records at offsets {from} to {}: \
-         read on from offset {from}",
+        "the unclean election at leader epoch {epoch} lost the records at offsets {from} to {}; continue from \
+         offset {from}",
         to.get().saturating_sub(1)
     )]
     DataLoss {
@@ -92,16 +92,18 @@ pub enum FetchError {
     },
     /// There is nothing more to read here, and the controller has been silent for a session: a new leader
     /// may have more records (R6).
-    #[error("this node has lost contact with the controller: another node may lead by now")]
+    #[error(
+        "this node has lost contact with the controller, so another node may be the leader by now"
+    )]
     ControllerSilent,
     /// A new leader does not know yet what is committed (R10).
-    #[error("the new leader does not know the high watermark yet: try again")]
+    #[error("the new leader does not know the high watermark yet; try again")]
     OffsetNotAvailable,
     /// Some in-sync replicas have not confirmed the deletion of records in time.
-    #[error("not every in-sync replica has deleted the records yet: try again")]
+    #[error("not every in-sync replica has deleted the records yet; try again")]
     NotDeletedYet,
     /// Responses that slow clients have not read yet take all the memory.
-    #[error("no memory for the response: try again later, or raise `memory`")]
+    #[error("not enough memory for the response; try again later, or raise `memory`")]
     Throttled,
     /// The disk failed or returned damaged data.
     #[error("the log could not be read: {0}")]
@@ -114,7 +116,7 @@ fn outside(offset: Offset, log_start: Offset, log_end: Offset) -> String {
             "offset {offset} is not in the log, which begins at {log_start} and ends before {log_end}"
         ),
         gone => format!(
-            "the {gone} records from offset {offset} on were deleted: the log begins at offset {log_start}"
+            "the {gone} records starting at offset {offset} were deleted; the log now begins at offset {log_start}"
         ),
     }
 }

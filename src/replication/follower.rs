@@ -303,7 +303,7 @@ impl ReplicaFollower {
         let batches = match Batch::split(message.bytes) {
             Ok(batches) => batches,
             Err(error) => {
-                warn!(%partition, %error, "the leader sent an invalid batch: subscribing again");
+                warn!(%partition, %error, "the leader sent an invalid batch; subscribing again");
                 self.back_off(timing, cx.now);
                 return MessageOutcome::Done;
             }
@@ -316,7 +316,7 @@ impl ReplicaFollower {
         let is_newer =
             |batch: &Batch| batch.leader_epoch() > self.epoch && !D::Faults::has(Fault::AnyEpoch);
         if batches.iter().any(is_newer) {
-            warn!(%partition, "the leader sent a batch of a newer epoch: subscribing again");
+            warn!(%partition, "the leader sent a batch of a newer epoch; subscribing again");
             self.back_off(timing, cx.now);
             return MessageOutcome::Done;
         }
@@ -329,7 +329,7 @@ impl ReplicaFollower {
         match log.append_range(message.from..message.to, &batches, cx.wall) {
             Ok(()) => self.unacknowledged += size,
             Err(error @ (LogError::NotAtEnd { .. } | LogError::EpochFell { .. })) => {
-                warn!(%partition, %error, "the leader's batches do not continue the log: subscribing again");
+                warn!(%partition, %error, "the leader's batches do not continue the log; subscribing again");
                 self.back_off(timing, cx.now);
                 return MessageOutcome::Done;
             }
@@ -338,7 +338,7 @@ impl ReplicaFollower {
                 // full.
                 info!(
                     partition = %log.name(), free = full.free,
-                    "the disk is full: following without new records"
+                    "the disk is full, so this follower has paused copying records"
                 );
                 self.space_needed = Some(size);
                 self.phase = Phase::Delayed(cx.now);

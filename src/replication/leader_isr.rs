@@ -279,10 +279,10 @@ impl<F: Faults> ReplicaLeader<F> {
                 continue;
             };
             if flushes_slowly {
-                warn!(%node, "a slow disk holds back the acknowledgements: the replica leaves the ISR");
+                warn!(%node, "a slow disk is delaying acknowledgments; removing the replica from the ISR");
                 follower.slow_at = Some(cx.now);
             } else if is_silent {
-                warn!(%node, "records wait for a replica that does not answer: it leaves the ISR");
+                warn!(%node, "records are waiting for a replica that is not responding; removing it from the ISR");
                 follower.on_silence(cx.now);
             }
         }

@@ -137,7 +137,7 @@ impl<D: Dir> Replica<D> {
             Ok(true) if self.log.clean_end() >= self.compaction.wanted => return,
             Ok(_) => CONTINUE,
             Err(error) => {
-                warn!(partition = self.log.name(), %error, "the log was not compacted: later");
+                warn!(partition = self.log.name(), %error, "the log could not be compacted; retrying later");
                 if let Some(damage) = error.damage().filter(|damage| self.can_repair(damage)) {
                     self.on_unreadable(cx, damage, out);
                 }

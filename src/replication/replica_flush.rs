@@ -176,7 +176,7 @@ impl<D: Dir> Replica<D> {
             return false;
         }
         if self.damaged_from.take().is_some() {
-            warn!(partition = %self.log.name(), end = %kept_end, "the damaged log is truncated: the leader has the rest");
+            warn!(partition = %self.log.name(), end = %kept_end, "truncating the damaged log; the remaining records will be copied from the leader");
         }
         true
     }
@@ -193,7 +193,7 @@ impl<D: Dir> Replica<D> {
             LogError::Corrupt { .. } => {
                 error!(
                     partition = %self.log.name(), %error,
-                    "the log cannot be truncated: the replica stops"
+                    "the log cannot be truncated; stopping the replica"
                 );
                 self.stop_damaged(&error.to_string());
                 self.report_damaged(cx.now, &error.to_string());
@@ -201,7 +201,7 @@ impl<D: Dir> Replica<D> {
             LogError::Failed(_) => {
                 error!(
                     partition = %self.log.name(), %error,
-                    "only a restart can repair the log: the replica stops"
+                    "only a restart can repair the log; stopping the replica"
                 );
                 self.role = Role::Damaged;
                 self.report_damaged(cx.now, &error.to_string());
@@ -258,7 +258,7 @@ impl<D: Dir> Replica<D> {
                 // It is truncated anyway.
                 return;
             }
-            error!(partition = %self.log.name(), why, "the replica is damaged, and others must lead");
+            error!(partition = %self.log.name(), why, "the replica is damaged, so another replica must lead");
             self.leave_role(out);
             self.disk_backoff.on_failure(cx.now);
             let epoch = self
@@ -269,7 +269,7 @@ impl<D: Dir> Replica<D> {
         } else {
             error!(
                 partition = %self.log.name(),
-                why, "replica is damaged and stops: restart the node to repair it"
+                why, "replica is damaged and has stopped; restart the node to repair it"
             );
             self.leave_role(out);
             self.stop_damaged(&why);
@@ -284,7 +284,7 @@ impl<D: Dir> Replica<D> {
         if let Err(error) = self.log.mark_damaged(why) {
             error!(
                 partition = %self.log.name(), %error,
-                "cannot mark the log as damaged: the next start may not notice"
+                "cannot mark the log as damaged, so the damage may go unnoticed at the next start"
             );
         }
     }

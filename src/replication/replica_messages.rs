@@ -161,7 +161,7 @@ impl<D: Dir> Replica<D> {
             MessageOutcome::Damaged(why) => {
                 error!(
                     partition = %self.log.name(),
-                    why, "replica is damaged and stops: restart the node to repair it"
+                    why, "replica is damaged and has stopped; restart the node to repair it"
                 );
                 self.role = Role::Damaged;
                 self.report_damaged(cx.now, &why);

@@ -145,7 +145,7 @@ impl<D: Dir> Replica<D> {
             }) => {
                 warn!(
                     partition = self.log.name(),
-                    "the disk is too full to repair a segment: later"
+                    "the disk is too full to repair a segment; retrying later"
                 );
                 self.disk_backoff.on_failure(cx.now);
             }
@@ -173,7 +173,7 @@ impl<D: Dir> Replica<D> {
                     path,
                     ?copied,
                     why,
-                    "a damaged segment is repaired"
+                    "a damaged segment was repaired"
                 );
             }
             Err(error) => {

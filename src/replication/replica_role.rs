@@ -162,7 +162,7 @@ impl<D: Dir> Replica<D> {
         if is_unclean {
             warn!(
                 partition = %self.log.name(), %epoch, start = %epoch_start,
-                "became leader by an unclean election: acknowledged records from this offset on are lost"
+                "became leader through an unclean election; acknowledged records from this offset onward are lost"
             );
         }
         let mut leader = Box::new(ReplicaLeader::new(view, epoch_start, cx.now));

@@ -116,7 +116,10 @@ async fn check_access(
         .then(|| strangers.try_acquire_owned())
         .transpose()
     else {
-        let status = overloaded("too many calls without a login", "log in with --tls-dir");
+        let status = overloaded(
+            "too many unauthenticated calls",
+            "authenticate with --tls-dir",
+        );
         return status.into_http::<Body>();
     };
     head.extensions.insert(caller.clone());

@@ -63,10 +63,10 @@ fn refusal(status: &Status) -> Response {
 /// The response to a caller that does not speak gRPC over HTTP/2.
 fn not_grpc(is_method: bool) -> Response {
     if is_method {
-        let why = "this is a gRPC method: it needs HTTP/2\n";
+        let why = "this is a gRPC method, which requires HTTP/2\n";
         return (StatusCode::HTTP_VERSION_NOT_SUPPORTED, why).into_response();
     }
-    let why = "not found; there are /healthz, /readyz, /metrics, and gRPC over HTTP/2\n";
+    let why = "not found; this port serves /healthz, /readyz, /metrics, and gRPC over HTTP/2\n";
     (StatusCode::NOT_FOUND, why).into_response()
 }
 

@@ -137,7 +137,7 @@ impl RequestBody {
             (Some(bytes), Some(permit)) => Some(Ok(self.accept(bytes, permit))),
             _ => {
                 let status = overloaded(
-                    "no memory for the request",
+                    "not enough memory for the request",
                     "this port is receiving too many bytes",
                 );
                 Some(Err(status))

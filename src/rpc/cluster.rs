@@ -275,7 +275,7 @@ impl Cluster for Edge {
         }
         let refuse = |code, why: String| to_status(&ErrorInfo::new(code, why));
         let Some(control) = &self.config().log_level else {
-            let why = "this process does not let its log level be changed".to_owned();
+            let why = "the log level of this process cannot be changed".to_owned();
             return Err(refuse(ErrorCode::InvalidRequest, why));
         };
         let changed = control(request.get_ref().level.as_deref());
@@ -323,7 +323,7 @@ impl Cluster for Edge {
                         allowed.map(|()| describe::event(&event)).map_err(refused)
                     }
                     Err(broadcast::error::RecvError::Lagged(missed)) => {
-                        let message = format!("{missed} events were missed: watch again");
+                        let message = format!("{missed} events were missed; start a new watch");
                         let code = ErrorCode::ThrottlingQuotaExceeded;
                         Err(to_status(&ErrorInfo::new(code, message)))
                     }

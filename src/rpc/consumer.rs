@@ -135,7 +135,7 @@ impl Edge {
                 OffsetPosition::Timestamp(Timestamp::from_millis(*millis))
             }
             None => {
-                let message = "a position is needed: earliest, latest, records_end, timestamp_ms or max_timestamp";
+                let message = "a position is required: earliest, latest, records_end, timestamp_ms or max_timestamp";
                 return Err(ErrorInfo::new(ErrorCode::InvalidRequest, message));
             }
         };

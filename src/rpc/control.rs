@@ -165,7 +165,7 @@ impl ControllerLink for ControlLink {
         let mut client = ControllerClient::new(channel);
         let answer = timeout(OPEN_TIMEOUT, client.session(request))
             .await
-            .map_err(|_| failed("no answer in time".to_owned()))?
+            .map_err(|_| failed("no response in time".to_owned()))?
             .map_err(|status| failed(status.message().to_owned()))?;
         let mut answers = answer.into_inner();
         // Both tasks end with the broker's ends of the channels, or with the connection.

@@ -71,7 +71,8 @@ impl Edge {
                 Ok(Ok(())) => {}
                 Ok(Err(_disconnected)) => return Ok(()),
                 Err(_elapsed) => {
-                    let message = format!("the client read no response for {read_timeout:?}");
+                    let message =
+                        format!("the client has not read a response for {read_timeout:?}");
                     return Err(Status::deadline_exceeded(message));
                 }
             }
@@ -92,7 +93,7 @@ impl Edge {
                     .await
             }
             Err(_full) => {
-                let message = "too many fetches wait at this node: try again later";
+                let message = "too many fetches are waiting on this node; try again later";
                 Err(ErrorInfo::new(ErrorCode::ThrottlingQuotaExceeded, message))
             }
         };

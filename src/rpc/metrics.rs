@@ -27,14 +27,14 @@ const PRODUCE_METHODS: [&str; 3] = [
 pub fn describe() {
     describe_counter!(
         "quorate_requests_shed_total",
-        "Requests refused at a limit of the port"
+        "Requests rejected because a limit of the port was reached"
     );
-    describe_counter!("quorate_grpc_requests_total", "Finished calls");
-    describe_gauge!("quorate_grpc_calls", "Calls in progress, streams included");
+    describe_counter!("quorate_grpc_requests_total", "Completed calls");
+    describe_gauge!("quorate_grpc_calls", "Calls in progress, including streams");
     describe_histogram!(
         "quorate_grpc_request_duration_seconds",
         Unit::Seconds,
-        "From the head of a call to the end of its answer, without streams"
+        "Time from the request headers to the end of the response, excluding streaming calls"
     );
     describe_counter!(
         "quorate_grpc_request_bytes_total",
@@ -44,7 +44,7 @@ pub fn describe() {
     describe_counter!(
         "quorate_grpc_response_bytes_total",
         Unit::Bytes,
-        "Bytes of messages handed to connections"
+        "Bytes of messages sent"
     );
 }
 

@@ -45,7 +45,7 @@ const LIST_TRANSACTIONS: &str = "/quorate.v1.Transactions/List";
 const READ_HISTORY: &str = "/quorate.v1.Cluster/ReadHistory";
 
 /// Why a request to a node that was fenced meanwhile has no answer.
-pub(crate) const REPLACED: &str = "the node did not answer, and another one has taken over";
+pub(crate) const REPLACED: &str = "the node did not respond, and another node has taken over";
 
 /// How long the network may take, besides the time that a request may wait at the other node.
 pub(crate) const NETWORK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -64,7 +64,7 @@ pub struct Peers {
 
 /// An answer with a number out of its range.
 fn malformed(error: impl std::fmt::Display) -> ForwardError {
-    let message = format!("the other node's answer is malformed: {error}");
+    let message = format!("the other node's response is malformed: {error}");
     ForwardError::Refused(RequestError::new(ErrorCode::UnknownServerError, message))
 }
 
@@ -207,7 +207,7 @@ impl Peers {
             .map_err(|status| match status.code() {
                 Code::Unimplemented => {
                     let why = format!(
-                        "the node at {to} runs an older version, which does not know {method}"
+                        "the node at {to} runs an older version that does not support {method}"
                     );
                     ForwardError::Refused(RequestError::new(ErrorCode::UnsupportedVersion, why))
                 }

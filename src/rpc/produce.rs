@@ -70,7 +70,7 @@ impl Edge {
             None if has_producer(request)? => {
                 // Sequence numbers count per partition: a retry must not reach another one.
                 let message =
-                    "an idempotent producer must name the `partition` in every produce request";
+                    "an idempotent producer must specify the `partition` in every produce request";
                 return Err(ErrorInfo::new(ErrorCode::InvalidRequest, message));
             }
             None => {

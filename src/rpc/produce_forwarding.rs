@@ -223,7 +223,7 @@ impl LeaderForwarder {
                 _ = tick.tick() => self.fail_late_requests(Instant::now()),
             }
             if !open && self.queued.is_empty() && self.in_flight.is_empty() {
-                return Status::cancelled("nothing more is forwarded");
+                return Status::cancelled("forwarding has stopped");
             }
         }
     }
@@ -260,7 +260,7 @@ impl LeaderForwarder {
                 metadata: error.metadata.into_iter().collect(),
             }),
             None => {
-                let message = "the leader's answer is empty";
+                let message = "the leader's response is empty";
                 Err(ErrorInfo::new(ErrorCode::RequestTimedOut, message))
             }
         };
@@ -271,7 +271,7 @@ impl LeaderForwarder {
         let is_late = |(id, sent): (&u64, &SentProduce)| (sent.deadline <= now).then_some(*id);
         let late: Vec<u64> = self.in_flight.iter().filter_map(is_late).collect();
         for sent in late.iter().filter_map(|id| self.in_flight.remove(id)) {
-            let message = "the leader did not answer in time";
+            let message = "the leader did not respond in time";
             let error = ErrorInfo::new(ErrorCode::RequestTimedOut, message);
             let _gone = sent.result.send(Err(error));
         }
@@ -283,7 +283,8 @@ impl LeaderForwarder {
                 self.queued.push_back(queued);
                 continue;
             }
-            let message = "the leader accepts no more requests: this one was not sent, try again";
+            let message =
+                "the leader is not accepting more requests, so this one was not sent; try again";
             let error = ErrorInfo::new(ErrorCode::ThrottlingQuotaExceeded, message);
             let _gone = queued.result.send(Err(error));
         }

@@ -99,7 +99,7 @@ impl Edge {
                     continue;
                 }
                 () = &mut read_deadline, if unread.is_some() => {
-                    let message = format!("the client read no answer for {read_timeout:?}");
+                    let message = format!("the client has not read a response for {read_timeout:?}");
                     return Err(Status::deadline_exceeded(message));
                 }
                 () = responses.closed() => return Ok(()),
@@ -152,7 +152,7 @@ impl Edge {
             let pending = forwarder.send(self.peers(), leader, queued, caller).await;
             return Ok(Box::pin(async move {
                 pending.await.unwrap_or_else(|_ended| {
-                    let message = "the stream to the leader ended without an answer";
+                    let message = "the stream to the leader ended without a response";
                     Err(ErrorInfo::new(ErrorCode::RequestTimedOut, message))
                 })
             }));

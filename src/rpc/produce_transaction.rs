@@ -75,17 +75,19 @@ impl Edge {
             .transactions()
             .node_producer(writer, milliseconds(minutes), bytes);
         let busy = |_| match writer {
-            Some(_) => timed_out("an earlier transaction of the writer has not ended: try again"),
+            Some(_) => timed_out("an earlier transaction of this writer has not ended; try again"),
             None => ErrorInfo::new(
                 ErrorCode::ThrottlingQuotaExceeded,
-                "the node makes too many transactions: try again",
+                "the node has too many transactions in progress; try again",
             ),
         };
         let producer = timeout_at(call.deadline, waiting).await.map_err(busy)??;
         let (edge, _cancels) = (self.clone(), call.cancel.clone().drop_guard());
         let task = tokio::spawn(async move { edge.transact(&call, &producer).await });
         task.await.map_err(|_| {
-            timed_out("the node is stopping: the transaction may have been committed")
+            timed_out(
+                "the node is shutting down, and the transaction may or may not have been committed",
+            )
         })?
     }
 
@@ -98,7 +100,7 @@ impl Edge {
         let deadline = Instant::now() + limit;
         if request.writer.is_empty() != (request.number == 0) {
             return Err(invalid_request(
-                "`writer` and `number` go together, and numbers begin at 1",
+                "`writer` and `number` must be set together, and numbers start at 1",
             ));
         }
         if request.writes.len() > MAX_WRITES
@@ -117,7 +119,8 @@ impl Edge {
                 || write.transactional
             {
                 return Err(invalid_request(
-                    "the writes of a transaction need ACKS_ALL and no producer id: the node is their producer",
+                    "the writes of a transaction must use ACKS_ALL and must not set a producer id, because the \
+                     node acts as their producer",
                 ));
             }
             (write.payload, write.current_leader_epoch) = (None, None);
@@ -195,7 +198,7 @@ impl Edge {
             // Two nodes that both began anew would fence each other for ever.
             if producer.is_used_by_another_node() {
                 return Err(timed_out(
-                    "another node makes a transaction of this writer: try again",
+                    "another node is running a transaction for this writer; try again",
                 ));
             }
         }

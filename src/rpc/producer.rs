@@ -22,7 +22,7 @@ fn previous_id(request: &v1::InitProducerRequest) -> Result<Option<TransactionKe
         (None, None) => return Ok(None),
         (Some(id), Some(epoch)) => (id, epoch),
         _ => {
-            let message = "producer_id and producer_epoch go together: give both, or none of them";
+            let message = "producer_id and producer_epoch must be set together or not at all";
             return Err(ErrorInfo::new(ErrorCode::InvalidRequest, message));
         }
     };

@@ -84,7 +84,7 @@ impl Replicas for Edge {
         let most = ReplicaChange::MAX_IN_COMMAND;
         if asked.targets.len() > most {
             return Err(refused(invalid_request(format!(
-                "a request has at most {most} targets: send several"
+                "a request can have at most {most} targets; split it into several requests"
             ))));
         }
         let each = asked.targets.into_iter().map(|target| Target {
@@ -218,7 +218,7 @@ impl Replicas for Edge {
                 .map_err(|error| refused(error.of_node(controller.node)));
         }
         let Some(plan) = self.last_plan().borrow().clone() else {
-            let why = "no active controller has run the planner yet: try again";
+            let why = "no active controller has run the planner yet; try again";
             return Err(refused(RequestError::new(ErrorCode::NotController, why)));
         };
         let brokers = plan.shares.iter().map(|share| v1::BrokerShare {

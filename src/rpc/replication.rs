@@ -172,13 +172,15 @@ impl ReplicationService {
     async fn stream(&self, body: Body) -> Result<Response, Status> {
         if self.broker.plane_runtime().map(Handle::id) != Some(Handle::current().id()) {
             return Err(Status::unavailable(
-                "this node recovers its logs, or is blocked",
+                "this node is recovering its logs or is blocked",
             ));
         }
         let mut reader = MessageReader::new(body);
         let first: proto::FollowerMessage = first_message(&mut reader).await?;
         let Some(proto::follower_message::Message::Hello(greeting)) = first.message else {
-            return Err(Status::invalid_argument("a stream begins with a greeting"));
+            return Err(Status::invalid_argument(
+                "a stream must begin with a greeting",
+            ));
         };
         let from = check_greeting(&greeting, self.me, &self.quorum)
             .map_err(Status::failed_precondition)?;
@@ -327,7 +329,7 @@ impl ReplicationLink {
             return Err("no greeting".to_owned());
         };
         if check_greeting(&hello, self.me, &self.quorum)? != to {
-            return Err(format!("node {} answered instead", hello.node_id));
+            return Err(format!("node {} responded instead", hello.node_id));
         }
         limit.store(most_in_one(&hello), Ordering::Relaxed);
         let incoming = received(reader, to, each_of_leader, leader_from_proto).boxed();
@@ -352,7 +354,7 @@ impl ReplicationTransport for ReplicationLink {
         match timeout(COPY_TIMEOUT, client.copy(request)).await {
             Ok(Ok(response)) => Ok(copied_from_proto(response.into_inner())),
             Ok(Err(status)) => Err(failed(status.message().to_owned())),
-            Err(_) => Err(failed("no answer in time".to_owned())),
+            Err(_) => Err(failed("no response in time".to_owned())),
         }
     }
 
@@ -360,7 +362,7 @@ impl ReplicationTransport for ReplicationLink {
         let failed = |reason: String| TransportError { to, reason };
         match timeout(GREETING_TIMEOUT, self.connect(to, endpoint)).await {
             Ok(opened) => opened.map_err(failed),
-            Err(_) => Err(failed("no answer in time".to_owned())),
+            Err(_) => Err(failed("no response in time".to_owned())),
         }
     }
 }

@@ -32,15 +32,14 @@ fn node_obstacles(reports: &Reports, force: bool) -> BTreeSet<String> {
     let mut obstacles = BTreeSet::new();
     for (node, answer) in reports {
         let Some(report) = answer else {
-            obstacles.extend(
-                (!force)
-                    .then(|| format!("node {node} does not answer; --force goes on without it")),
-            );
+            obstacles.extend((!force).then(|| {
+                format!("node {node} is not responding; use --force to continue without it")
+            }));
             continue;
         };
         if report.certificate.is_none() {
             let why = report.problems.first().map_or(
-                "copy its folder from `quorate cert create` to it",
+                "create its credentials directory with `quorate cert create` and copy it to the node",
                 String::as_str,
             );
             obstacles.insert(format!("node {node} has no certificate: {why}"));
@@ -57,7 +56,7 @@ fn node_obstacles(reports: &Reports, force: bool) -> BTreeSet<String> {
             .filter(|(other, _)| has_certificate(other));
         obstacles.extend(
             unreached.map(|(other, why)| {
-                format!("node {node} does not reach node {other} by TLS: {why}")
+                format!("node {node} cannot reach node {other} over TLS: {why}")
             }),
         );
     }
@@ -106,7 +105,7 @@ impl Edge {
             reports = self.security_reports(caller).await;
         }
         not_switched(
-            "the nodes are not ready for it",
+            "the nodes are not ready for security to be turned on",
             &node_obstacles(&reports, force),
         )?;
         let refusals = reports
@@ -115,7 +114,8 @@ impl Edge {
             .flat_map(|report| &report.refusals);
         let shut_out = refusals.filter(|it| it.is_trial && !force);
         not_switched(
-            "it would shut out callers of the last hour; `quorate security trial` begins the list anew, --force goes on",
+            "turning security on would lock out these clients, which were active in the last hour (run \
+             `quorate security trial` to reset the list, or use --force to continue anyway)",
             &shut_out
                 .map(|it| format!("{} ({}): {}", it.principal, it.host, it.why))
                 .collect(),
@@ -212,7 +212,7 @@ impl Security for Edge {
         let caller = caller_of(&request)?;
         if !(1..=MAX_CHANGES).contains(&request.get_ref().changes.len()) {
             return Err(refused(invalid_request(format!(
-                "a request has 1 to {MAX_CHANGES} changes"
+                "a request must have 1 to {MAX_CHANGES} changes"
             ))));
         }
         self.alter_security(request.into_inner(), &caller)

@@ -28,7 +28,7 @@ pub(crate) fn partition_starts(
     use v1::partition_start::Start as Own;
     let position = |number: i32| {
         let position = v1::Position::try_from(number);
-        position.map_err(|_| invalid_request(format!("{number} is no position")))
+        position.map_err(|_| invalid_request(format!("{number} is not a valid position")))
     };
     let common = match request.start {
         Some(Common::Position(number)) => Start::Position(position(number)?),
@@ -38,8 +38,8 @@ pub(crate) fn partition_starts(
     if request.partitions.is_empty() {
         if count as usize > MAX_PARTITIONS {
             return Err(invalid_request(format!(
-                "the topic has {count} partitions, one stream reads {MAX_PARTITIONS} at most: name \
-                 some"
+                "the topic has {count} partitions, but a stream can read at most {MAX_PARTITIONS}; specify \
+                 which partitions to read"
             )));
         }
         let all = (0..count).map(|number| (PartitionId::new(number), common));
@@ -47,7 +47,7 @@ pub(crate) fn partition_starts(
     }
     if request.partitions.len() > MAX_PARTITIONS {
         return Err(invalid_request(format!(
-            "{} partitions: one stream reads {MAX_PARTITIONS} at most",
+            "the request has {} partitions, but a stream can read at most {MAX_PARTITIONS}",
             request.partitions.len()
         )));
     }
@@ -63,7 +63,7 @@ pub(crate) fn partition_starts(
         }
         if !seen.insert(partition) {
             return Err(invalid_request(format!(
-                "partition {partition} is named twice"
+                "partition {partition} is listed twice"
             )));
         }
         let start = match named.start {

@@ -46,7 +46,7 @@ pub fn from_status(status: &Status) -> Option<ErrorInfo> {
 
 /// The status of a request that a limit refuses. Clients try again later.
 pub(crate) fn overloaded(what: &str, why: &str) -> Status {
-    let message = format!("{what}: try again later ({why})");
+    let message = format!("{what}; try again later ({why})");
     to_status(&ErrorInfo::new(ErrorCode::ThrottlingQuotaExceeded, message))
 }
 

@@ -20,10 +20,10 @@ pub struct Endpoint {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidEndpoint {
     /// It contains several addresses.
-    #[error("{0:?} contains a space: write host:port, and put commas between several addresses")]
+    #[error("{0:?} contains a space; use host:port, and separate multiple addresses with commas")]
     Space(String),
     /// It is a URL, or a listener in Kafka's form.
-    #[error("leave out {scheme:?}: write host:port, as in {address}")]
+    #[error("leave out {scheme:?} and use host:port, as in {address}")]
     Scheme {
         /// The part before the address.
         scheme: String,
@@ -31,10 +31,10 @@ pub enum InvalidEndpoint {
         address: String,
     },
     /// The port is missing.
-    #[error("{0:?} has no port: write host:port, as in 127.0.0.1:7070")]
+    #[error("{0:?} has no port; use host:port, as in 127.0.0.1:7070")]
     NoPort(String),
     /// The port is not a number from 1 to 65535.
-    #[error("{0:?} is not a port: a port is a number from 1 to 65535")]
+    #[error("{0:?} is not a port; use a number from 1 to 65535")]
     Port(String),
     /// It is an IPv6 address without brackets, whose last part could be a port.
     #[error("an IPv6 address needs brackets, as in [::1]:7070")]
@@ -154,7 +154,7 @@ mod tests {
             ("host:7070/", "\"7070/\" is not a port"),
             ("host:70000", "\"70000\" is not a port"),
             ("host:0", "\"0\" is not a port"),
-            ("a:7071 2@b:7071", "put commas between"),
+            ("a:7071 2@b:7071", "addresses with commas"),
             ("PLAINTEXT://a:7070", "leave out \"PLAINTEXT://\""),
             ("http://a:7070/x", "as in a:7070"),
             ("::1:7070", "needs brackets"),

@@ -9,7 +9,7 @@ use std::sync::Arc;
 pub enum InvalidName {
     #[error("a {0} must not be empty")]
     Empty(&'static str),
-    #[error("a {what} has at most {max_len} bytes, this one has {length}")]
+    #[error("a {what} can have at most {max_len} bytes, but this one has {length}")]
     TooLong {
         /// The kind of name, such as `group id`.
         what: &'static str,

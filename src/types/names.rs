@@ -17,13 +17,13 @@ pub enum InvalidTopicName {
     #[error("a topic name must not be empty")]
     Empty,
     #[error(
-        "a topic name has at most {} characters, this one has {length}",
+        "a topic name can have at most {} characters, but this one has {length}",
         TopicName::MAX_LEN
     )]
     TooLong { length: usize },
     #[error("a topic cannot be called \".\" or \"..\"")]
     Dots,
-    #[error("a topic name is made of a-z, A-Z, 0-9, '.', '_' and '-': {0:?} is not allowed")]
+    #[error("{0:?} is not allowed in a topic name; use only a-z, A-Z, 0-9, '.', '_' and '-'")]
     IllegalCharacter(char),
 }
 

@@ -15,15 +15,13 @@ pub enum WireError {
     #[error("{0} is out of range: it must be 0 or more, and fit its field in a batch")]
     Range(&'static str),
     /// The number is not a value of `acks`.
-    #[error("acks is {0}: must be 0 (all), 1 (leader) or 2 (none)")]
+    #[error("acks is {0}, but must be 0 (all), 1 (leader) or 2 (none)")]
     Acks(i32),
     /// The produce request has no records.
     #[error("the list of records is empty: a produce request needs at least one")]
     NoRecords,
     /// Only some of the fields of an idempotent producer are set.
-    #[error(
-        "producer_id, producer_epoch and base_sequence go together: give all three, or none of them"
-    )]
+    #[error("producer_id, producer_epoch and base_sequence must be set together or not at all")]
     HalfProducer,
 }
 

@@ -52,8 +52,9 @@ pub fn instance_id(name: Option<&str>) -> Result<Option<InstanceId>, ErrorInfo> 
 pub fn client_id(name: &str) -> Result<String, ErrorInfo> {
     if name.len() > CLIENT_ID_BYTES {
         let length = name.len();
-        let message =
-            format!("client_id has at most {CLIENT_ID_BYTES} bytes, this one has {length}");
+        let message = format!(
+            "client_id can have at most {CLIENT_ID_BYTES} bytes, but this one has {length}"
+        );
         return Err(invalid(message));
     }
     if name.chars().any(char::is_control) {
@@ -71,7 +72,7 @@ pub fn assignor(number: i32) -> Result<Assignor, ErrorInfo> {
         Ok(v1::Assignor::Uniform) => Ok(Assignor::Uniform),
         Ok(v1::Assignor::Range) => Ok(Assignor::Range),
         Err(_) => {
-            let message = format!("assignor is {number}: must be 0 (uniform) or 1 (range)");
+            let message = format!("assignor is {number}, but must be 0 (uniform) or 1 (range)");
             Err(ErrorInfo::new(ErrorCode::UnsupportedAssignor, message))
         }
     }

@@ -190,7 +190,7 @@ def tools(cluster):
     (folder / "login").write_text(f"carol:{password}")
     assert cluster.attempt("produce", TOPIC, folder=folder, stdin="by carol\n")[0]
     acls("--remove", "--force", *rule)
-    cluster.refuses("`quorate acl allow carol --describe --topic logins` allows it", "topic", "describe", TOPIC, folder=folder)
+    cluster.refuses("to allow it, run `quorate acl allow carol --describe --topic logins`", "topic", "describe", TOPIC, folder=folder)
     configs("--alter", "--delete-config", "SCRAM-SHA-256")
     configs("--alter", "--delete-config", "producer_byte_rate")
     cluster.refuses("password is wrong", "topic", "list", folder=folder)
@@ -243,7 +243,7 @@ def wrong_logins(cluster, token):
     # Without TLS a client sees only that its connection is closed.
     plaintext = confluent_kafka.Producer({"bootstrap.servers": cluster.kafka, "client.id": "forged\n2026 INFO line", "log_level": 0})
     plaintext.produce(TOPIC, "never")
-    until("the refusals", lambda: all(words in str(cluster.security()["refused"]) for words in ("PLAIN needs TLS", "needs TLS: set --tls-dir")))
+    until("the refusals", lambda: all(words in str(cluster.security()["refused"]) for words in ("PLAIN requires TLS", "requires TLS; set --tls-dir")))
     plaintext.purge()
     assert not any("\n2026 INFO line" in cluster.log(node) for node in NODES)
     foreign = rsa.generate_private_key(65537, 2048)

@@ -256,7 +256,7 @@ def dead_nodes():
         time.sleep(15)
         assert [it["replicas"] for it in partitions("data")] == placed
         status = subprocess.run(quorate_command("cluster", "status"), capture_output=True, text=True).stdout
-        expect(status, "Lost replicas are not replaced", "outage")
+        expect(status, "Lost replicas are not being replaced", "outage")
         for node in (4, 5):
             cluster.control("start", node)
         cluster.wait_in_sync("data")
@@ -456,10 +456,10 @@ def bad_input():
             expect(line.split("refused")[1], "INVALID_REPLICA_ASSIGNMENT", broker)
         assert [len(it["replicas"]) for it in partitions("data")] == [3, 3, 3, 3, 3, 2]
         expect(refusal("partition", "reassign", "data", "--partition", 0, "--cancel"), "NO_REASSIGNMENT_IN_PROGRESS")
-        expect(refusal("topic", "alter", "data", "--replication-factor", 6), "4 brokers")
+        expect(refusal("topic", "alter", "data", "--replication-factor", 6), "4 nodes")
         quorate("topic", "alter", "data", "--replication-factor", 3, "--wait")
         cluster.wait_in_sync("data")
-        expect(quorate("broker", "drain", 3), "-0, ", "stay")
+        expect(quorate("broker", "drain", 3), "-0, ", "cannot move")
         expect(refusal("cluster", "set", "move-bytes=0"), "at least 1")
 
 

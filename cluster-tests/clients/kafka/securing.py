@@ -128,7 +128,7 @@ def secure(cluster, clients):
     assert cluster.security()["would_be_refused"] == []
     cluster.run("security", "on", "--yes")
     cluster.refuses("--tls-dir", "topic", "list")
-    assert "on request of root (127.0.0.1)" in cluster.run("cluster", "events")
+    assert "requested by root (127.0.0.1)" in cluster.run("cluster", "events")
     return alice
 
 

@@ -54,8 +54,8 @@ fn bad_names() -> [(String, &'static str); 5] {
         (String::new(), "must not be empty"),
         ("..".to_owned(), "cannot be called"),
         ("x".repeat(250), "at most 249"),
-        ("a/b".to_owned(), "is made of a-z"),
-        ("tüpfel".to_owned(), "is made of a-z"),
+        ("a/b".to_owned(), "use only a-z"),
+        ("tüpfel".to_owned(), "use only a-z"),
     ]
 }
 

@@ -88,7 +88,11 @@ async fn acknowledged_records_survive_the_kill_of_any_node_and_of_all() {
     let line = told.lines().find(|line| line.contains(&fenced));
     let election = line.unwrap_or_else(|| panic!("no election says why: {told}"));
     assert!(election.contains("leads at epoch"), "{election}");
-    let reasons = ["its process is gone", "no heartbeat for", "no pulse for"];
+    let reasons = [
+        "its process is gone",
+        "no heartbeat for",
+        "most nodes do not hear it",
+    ];
     let names = |why: &&str| election.contains(&format!("{fenced}{why}"));
     assert!(reasons.iter().any(names), "{election}");
     assert!(
@@ -131,7 +135,7 @@ async fn acknowledged_records_survive_the_kill_of_any_node_and_of_all() {
     );
     let again = |event: &Value| {
         let cause = event["cause"].as_str().unwrap_or_default();
-        cause.contains("started again without a clean shutdown")
+        cause.contains("restarted without a clean shutdown")
     };
     assert!(after.iter().any(again), "{after:#?}");
 

@@ -204,7 +204,7 @@ async fn readers_are_told_what_a_replica_that_was_left_behind_lacks() {
         (number(&told, "lost_from"), number(&told, "lost_to")),
         (20, 50)
     );
-    assert!(told.message.contains("read on from offset 20"), "{told:?}");
+    assert!(told.message.contains("continue from offset 20"), "{told:?}");
     assert_eq!(test.produce(behind, 5).await, 25);
 
     // The replica with the lost records reports them, truncates its log and follows the new leader.

@@ -197,7 +197,7 @@ async fn subscriptions_that_nobody_reads_take_what_they_may_and_end() {
         let ended = timeout(DEADLINE, why_ended(call)).await.unwrap();
         assert_eq!(ended.code(), Code::DeadlineExceeded, "{ended}");
         assert!(
-            ended.message().contains("the client read no response"),
+            ended.message().contains("has not read a response"),
             "{ended}"
         );
     }

@@ -183,7 +183,7 @@ async fn by_stream(node: &Endpoint, end: i64) -> (Vec<(i64, String)>, Vec<(i64, 
                     let place = ["offset", "next_offset"].map(|key| field(key).parse().unwrap());
                     assert_eq!(place[0], next, "nothing before it is left out");
                     assert!(
-                        refusal.message.contains("read on from offset"),
+                        refusal.message.contains("continue from offset"),
                         "{refusal:?}"
                     );
                     refused.push((place[0], place[1]));

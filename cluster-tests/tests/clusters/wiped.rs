@@ -86,9 +86,9 @@ async fn one_wiped_and_one_down_is_no_quorum_until_that_one_is_back() {
     cluster.processes.start_node(wiped).unwrap();
     let expected = [
         format!("node {down} at "),
-        "does not answer".to_owned(),
-        format!("node {wiped} came back with another disk"),
-        format!("start node {down} again"),
+        "is not responding".to_owned(),
+        format!("node {wiped} came back with a different data directory"),
+        format!("Start node {down} again"),
     ];
     eventually("the survivor to say what is wrong", || async {
         let reported = seen_by(&addresses[0]).await?.quorum.unwrap().outage;

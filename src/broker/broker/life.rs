@@ -39,7 +39,7 @@ impl Broker {
 
         match (self.has_session(), quorum.outage()) {
             (session, None) => session,
-            (Ok(()), Some(outage)) => Err(format!("no controller: {}", outage.why)),
+            (Ok(()), Some(outage)) => Err(format!("no active controller: {}", outage.why)),
             (Err(why), Some(outage)) => Err(format!("{why}: {}", outage.why)),
         }
     }
@@ -66,13 +66,13 @@ impl Broker {
                 .map(|why| format!(": {why}"))
                 .unwrap_or_default();
             return Err(format!(
-                "fenced: the controller has not admitted this broker{why}"
+                "fenced: the controller has not admitted this node{why}"
             ));
         }
         let silent = self.silence();
         if silent > inner.session_timeout {
             return Err(format!(
-                "no answer from the controller for {} ms",
+                "no response from the controller for {} ms",
                 silent.as_millis()
             ));
         }
@@ -198,7 +198,7 @@ impl Broker {
                 }
                 sleep(CHECK_INTERVAL).await;
             }
-            Err("closing all of them takes longer than `shutdown-timeout`".to_owned())
+            Err("closing all logs took longer than `shutdown-timeout`".to_owned())
         };
         let closed = tokio::select! {
             closed = stop => closed.unwrap_or(false),
@@ -236,7 +236,7 @@ impl Broker {
             }
             let tasks = self.inner.tasks.lock();
             if !self.inner.cancel.is_cancelled() && tasks.iter().any(JoinHandle::is_finished) {
-                return "a task of the broker has ended unexpectedly".to_owned();
+                return "a background task has ended unexpectedly".to_owned();
             }
         }
     }

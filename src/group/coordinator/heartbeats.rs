@@ -118,7 +118,8 @@ impl Coordinator {
             return Err(GroupError::UnknownMember(beat.member));
         }
         let Some(profile) = beat.profile else {
-            let message = "a member that joins must name the topics that it reads".to_owned();
+            let message =
+                "a joining member must specify the topics that it subscribes to".to_owned();
             return Err(GroupError::Invalid(message));
         };
         self.check_joinable(&beat.group, group, |members| members.consumer().is_some())?;

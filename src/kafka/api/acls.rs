@@ -114,7 +114,7 @@ fn unknown(what: &str) -> RequestError {
 fn find_matches(acls: &Acls, filters: &[AclFields<'_>]) -> Result<Vec<Vec<Acl>>, RequestError> {
     let too_large = |why| Err(RequestError::new(ErrorCode::InvalidRequest, why));
     if filters.len() > MAX_FILTERS {
-        return too_large(format!("a request has at most {MAX_FILTERS} filters"));
+        return too_large(format!("a request can have at most {MAX_FILTERS} filters"));
     }
 
     let mut matches = vec![Vec::new(); filters.len()];
@@ -128,7 +128,7 @@ fn find_matches(acls: &Acls, filters: &[AclFields<'_>]) -> Result<Vec<Vec<Acl>>,
         }
         if count > MAX_MATCHES {
             return too_large(format!(
-                "the filters match more than {MAX_MATCHES} times: send fewer at once"
+                "the filters have more than {MAX_MATCHES} matches; send fewer filters per request"
             ));
         }
     }
@@ -139,7 +139,7 @@ async fn authorize(session: &Session, operation: Operation) -> Result<(), Reques
     if session.gateway().security().1 == Mode::Off
         && session.caller.login().method == LoginMethod::None
     {
-        let why = "security is off: only a super user, with its login, can work with ACLs";
+        let why = "while security is off, only an authenticated super user can manage ACLs";
         return Err(RequestError::new(ErrorCode::SecurityDisabled, why));
     }
     session.caller.authorize(operation, Resource::CLUSTER).await

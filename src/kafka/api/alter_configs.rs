@@ -149,7 +149,7 @@ async fn alter(
 
     if !duplicates(alteration.changes.iter().map(|change| change.key)).is_empty() {
         return Err(invalid_request(
-            "the request names a setting more than once",
+            "the request lists a setting more than once",
         ));
     }
     for change in &alteration.changes {
@@ -157,7 +157,7 @@ async fn alter(
             (DELETE, _) | (SET | APPEND | SUBTRACT, Some(_)) => {}
             (SET | APPEND | SUBTRACT, None) => {
                 return Err(invalid_request(
-                    "a value is null: use DELETE to remove a setting",
+                    "a value is null; use DELETE to remove a setting",
                 ));
             }
             (other, _) => return Err(invalid_request(format!("there is no operation {other}"))),
@@ -168,7 +168,7 @@ async fn alter(
         TOPIC => alter_topic(session, alteration, validate_only).await,
         BROKER => alter_throttles(session, alteration, validate_only).await,
         other => Err(invalid_request(format!(
-            "resources of type {other} have no settings here"
+            "resources of type {other} have no settings in Quorate"
         ))),
     }
 }
@@ -218,7 +218,7 @@ fn altered_list(
 ) -> Result<String, RequestError> {
     let setting = TopicSetting::find(change.key).filter(|setting| setting.kind.is_list());
     let Some(setting) = setting else {
-        let why = "only lists have APPEND and SUBTRACT: set the value, or delete it";
+        let why = "APPEND and SUBTRACT apply only to lists; set or delete the value instead";
         return Err(RequestError::new(ErrorCode::InvalidConfig, why));
     };
     let before = config
@@ -245,7 +245,9 @@ async fn alter_throttles(
     let broker = match alteration.name {
         "" => None,
         name => Some(name.parse::<NodeId>().map_err(|_| {
-            invalid_request("a broker is named by its id, and the default by an empty name")
+            invalid_request(
+                "the resource name must be a broker id, or empty for the cluster-wide default",
+            )
         })?),
     };
 
@@ -270,8 +272,8 @@ async fn alter_throttles(
             (None, DELETE) => {}
             (None, _) => {
                 return Err(invalid_request(
-                    "only the throttles of replication can be set here: the other settings of a broker are in \
-                     its file, environment or flags",
+                    "only replication throttles can be changed through this API; set other broker settings in \
+                     the node's configuration file, environment or flags",
                 ));
             }
         }

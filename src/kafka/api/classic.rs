@@ -75,7 +75,7 @@ fn log_if_too_large(session: &Session, error: &RequestError) {
     if error.code == ErrorCode::MessageTooLarge
         && session.shared.log_limit.allows(client, "group too large")
     {
-        warn!(%client, reason = error.message, "a member of a group was refused");
+        warn!(%client, reason = error.message, "a member was not allowed to join its group");
     }
 }
 
@@ -102,7 +102,7 @@ impl JoinRequest<'_> {
             |time: std::time::Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
         let session_timeout_ms = u32::try_from(self.session_timeout_ms).unwrap_or(0);
         if !(millis(shortest)..=millis(longest)).contains(&session_timeout_ms) {
-            let why = format!("a session lasts from {shortest:?} to {longest:?}");
+            let why = format!("the session timeout must be from {shortest:?} to {longest:?}");
             return Err(RequestError::new(ErrorCode::InvalidSessionTimeout, why));
         }
         let instance = instance_id(self.instance)?;
@@ -119,8 +119,9 @@ impl JoinRequest<'_> {
         Ok(Join {
             group: group_id(self.group)?,
             member: member_id(self.member)?,
-            new_id: member_id(&new_id)?
-                .ok_or_else(|| RequestError::new(ErrorCode::UnknownMemberId, "an id is needed"))?,
+            new_id: member_id(&new_id)?.ok_or_else(|| {
+                RequestError::new(ErrorCode::UnknownMemberId, "an id is required")
+            })?,
             joins_twice: version >= 4,
             can_skip_assignment: version >= 9,
             protocol_type: self.protocol_type.to_owned(),
@@ -225,7 +226,7 @@ fn read_caller(
         ..3 => None,
         _ => request.nullable_string()?,
     };
-    let no_member = || RequestError::new(ErrorCode::UnknownMemberId, "a member id is needed");
+    let no_member = || RequestError::new(ErrorCode::UnknownMemberId, "a member id is required");
     let caller = || {
         Ok(ClassicCaller {
             group: group_id(group)?,

@@ -47,7 +47,7 @@ fn check_filters(filters: &[QuotaFilter<'_>]) -> Result<(), RequestError> {
     for (kind, how, name) in filters {
         if kind.is_empty() || !types.insert(*kind) {
             return Err(invalid(
-                "each part of a filter needs an entity type of its own",
+                "each component of a filter must have a different entity type",
             ));
         }
         if ![USER, CLIENT_ID, IP].contains(kind) {
@@ -56,14 +56,14 @@ fn check_filters(filters: &[QuotaFilter<'_>]) -> Result<(), RequestError> {
         }
         if !matches!((*how, name), (EXACT, Some(_)) | (DEFAULT | SPECIFIED, None)) {
             return Err(invalid(
-                "a filter matches an exact name, or else the default or any name without giving one",
+                "a filter must specify a name for an exact match, and no name for a default or any match",
             ));
         }
     }
 
     if types.contains(IP) && types.len() > 1 {
         return Err(invalid(
-            "a filter by address cannot also have a user or a client id",
+            "a filter by IP address cannot also have a user or a client id",
         ));
     }
     Ok(())

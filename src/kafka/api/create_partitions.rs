@@ -33,7 +33,7 @@ pub(crate) async fn handle(
             _ if repeated.contains(name) => Err(named_twice()),
             Some(none) if none.is_empty() => Err(RequestError::new(
                 ErrorCode::InvalidReplicaAssignment,
-                "the replicas of 0 partitions are named",
+                "the replica assignment is empty",
             )),
             given => nodes(given.iter().flatten()),
         };

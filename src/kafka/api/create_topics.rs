@@ -137,7 +137,7 @@ async fn create(
     let topics = session.caller.topics();
     let created = timeout(limit, topics.create(new.clone(), validate_only)).await;
     let topic = created.unwrap_or_else(|_late| {
-        let why = "the topic may still be created: ask for it before you try again";
+        let why = "the topic may still be created; check whether it exists before you try again";
         Err(RequestError::new(ErrorCode::RequestTimedOut, why))
     })?;
     Ok((topic.map(|topic| topic.id), topics.with_defaults(new)?))
@@ -146,13 +146,13 @@ async fn create(
 /// Takes over the replicas that the client has chosen. As in Kafka, it may not give their numbers besides.
 fn assign(new: &mut NewTopic, assignments: &[(i32, Vec<i32>)]) -> Result<(), RequestError> {
     if new.partitions.is_some() || new.replication_factor.is_some() {
-        let why = "the replicas are chosen, so the numbers of partitions and replicas must be -1";
+        let why = "with a manual replica assignment, the number of partitions and the replication factor must be -1";
         return Err(RequestError::new(ErrorCode::InvalidRequest, why));
     }
     let sorted: BTreeMap<i32, &Vec<i32>> =
         assignments.iter().map(|(at, nodes)| (*at, nodes)).collect();
     if sorted.len() != assignments.len() || !sorted.keys().copied().eq((0..).take(sorted.len())) {
-        let why = "replicas must be chosen for each partition from 0 on, once";
+        let why = "the replica assignment must list each partition exactly once, starting at 0";
         return Err(RequestError::new(ErrorCode::InvalidReplicaAssignment, why));
     }
     new.assignment = nodes(sorted.into_values())?;

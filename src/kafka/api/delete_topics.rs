@@ -75,7 +75,7 @@ async fn delete(
         (Some(name), None) => topics.delete(TopicKey::Name(name)).await.map_err(by_name),
         (None, Some(id)) => topics.delete(TopicKey::Id(id)).await,
         _ => {
-            let why = "give either the name of the topic or its id";
+            let why = "specify either the topic's name or its id";
             Err(RequestError::new(ErrorCode::InvalidRequest, why))
         }
     }

@@ -28,7 +28,7 @@ pub(crate) fn handle(session: &Session, version: i16, mut request: Reader<'_>) -
     };
     request.tags()?;
     if kind != BROKERS {
-        let why = "controllers have no addresses for clients: connect to the brokers";
+        let why = "controller endpoints are not available to clients; connect to the brokers";
         let error = match kind {
             CONTROLLERS => ResponseError::MismatchedEndpointType,
             _ => ResponseError::UnsupportedEndpointType,

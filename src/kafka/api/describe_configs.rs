@@ -197,7 +197,10 @@ async fn settings(
             Ok(own.chain(throttles(image.config(), Some(me))).collect())
         }
         BROKER => {
-            let why = format!("this is broker {me}: ask broker {} itself", requested.name);
+            let why = format!(
+                "this is broker {me}; send the request to broker {} instead",
+                requested.name
+            );
             Err(RequestError::new(ErrorCode::InvalidRequest, why))
         }
         // These have no settings here. Tools that show everything about a cluster ask for them.

@@ -214,7 +214,7 @@ pub(crate) async fn describe_producers(
             let found = async {
                 let partition = session.find_partition(Operation::Read, TopicKey::Name(name), number).await?;
                 let all = session.caller.logs().producers(&partition).await?;
-                let why = format!("the partitions have more than {MAX_PRODUCERS} producers: ask for fewer at a time");
+                let why = format!("the partitions have more than {MAX_PRODUCERS} producers; request fewer partitions at a time");
                 room = room.checked_sub(all.len()).ok_or_else(|| RequestError::new(ErrorCode::InvalidRequest, why))?;
                 Ok::<_, RequestError>(all)
             }

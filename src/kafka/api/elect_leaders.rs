@@ -18,7 +18,7 @@ fn election(kind: i8) -> Result<Election, RequestError> {
         1 => Ok(Election::Unclean),
         _ => Err(RequestError::new(
             ErrorCode::InvalidRequest,
-            "the type of an election is 0 (preferred) or 1 (unclean)",
+            "the election type must be 0 (preferred) or 1 (unclean)",
         )),
     }
 }

@@ -112,7 +112,7 @@ async fn find(session: &Session, kind: i8, key: &str) -> Result<(NodeId, Endpoin
                 .transaction_coordinator(&name)
         }
         other => {
-            let why = format!("coordinators of kind {other} do not exist here");
+            let why = format!("coordinator type {other} is not supported");
             return Err(RequestError::new(ErrorCode::InvalidRequest, why));
         }
     };
@@ -127,7 +127,7 @@ async fn find(session: &Session, kind: i8, key: &str) -> Result<(NodeId, Endpoin
     known.ok_or_else(|| {
         RequestError::new(
             ErrorCode::CoordinatorNotAvailable,
-            format!("no coordinator of the {kinds} can be reached"),
+            format!("the coordinator of the {kinds} is not available"),
         )
     })
 }

@@ -124,7 +124,7 @@ async fn look_up(
         -5 => return Ok(None),
         time if time >= 0 => OffsetPosition::Timestamp(Timestamp::from_millis(time)),
         other => {
-            let why = format!("{other} stands for no offset");
+            let why = format!("{other} is not a supported timestamp");
             return Err(RequestError::new(ErrorCode::UnsupportedVersion, why));
         }
     };

@@ -78,7 +78,7 @@ async fn delete<'a>(
         .and_then(|known| known.members.classic())
         .filter(|classic| !classic.members.is_empty());
     let subscribed = members.map(|classic| {
-        let why = format!("group {id} has members that do not tell which topics they read");
+        let why = format!("group {id} has members whose subscribed topics are unknown");
         topics_of_all(classic).ok_or_else(|| RequestError::new(ErrorCode::NonEmptyGroup, why))
     });
     let read = subscribed.transpose()?.unwrap_or_default();

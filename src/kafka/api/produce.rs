@@ -272,7 +272,7 @@ async fn prepare(
     };
     let batch = decoded.map_err(|error| batch_error(&error))?;
     if batch.header().compression == Compression::Zstd && version < ZSTD_FROM {
-        let why = format!("zstd needs version {ZSTD_FROM} of Produce");
+        let why = format!("zstd requires Produce version {ZSTD_FROM} or later");
         let code = ErrorCode::UnsupportedCompressionType;
         return Err(RequestError::new(code, why));
     }

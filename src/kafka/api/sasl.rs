@@ -40,7 +40,7 @@ pub(crate) fn handshake(
         NONE
     } else {
         let why = match wanted {
-            PLAIN | OAUTHBEARER => format!("{wanted} needs TLS: set security.protocol=SASL_SSL"),
+            PLAIN | OAUTHBEARER => format!("{wanted} requires TLS; set security.protocol=SASL_SSL"),
             _ => format!("the SASL mechanism must be one of {}", offered.join(", ")),
         };
         session.logins.refuse(None, why);
@@ -92,7 +92,7 @@ pub(crate) async fn step(session: &mut Session, message: &[u8]) -> Result<Bytes,
         SaslState::Idle | SaslState::Failed => {
             return Err(RequestError::new(
                 ErrorCode::IllegalSaslState,
-                "a login begins with SaslHandshake",
+                "authentication must begin with SaslHandshake",
             ));
         }
         SaslState::ScramFirst(mechanism) => {
@@ -127,9 +127,10 @@ async fn log_in(session: &mut Session, login: Login) -> Result<(), RequestError>
         LoginMethod::Password(_) | LoginMethod::Token(_)
     );
     if is_again && before.principal != login.principal {
-        return Err(session
-            .logins
-            .refuse(Some(&login.principal), "a connection keeps its user"));
+        return Err(session.logins.refuse(
+            Some(&login.principal),
+            "the user cannot change during reauthentication",
+        ));
     }
 
     let has_ended = login

@@ -46,7 +46,7 @@ pub(crate) async fn describe(
         let user = match Principal::new(name).ok().and_then(|it| users.get(&it)) {
             _ if count > 1 => Err(RequestError::new(
                 ErrorCode::DuplicateResource,
-                "the request names this user twice",
+                "the request lists this user twice",
             )),
             Some(user) => Ok(user),
             None => Err(RequestError::new(

@@ -96,7 +96,8 @@ impl Authority {
             certificate
                 .is_ok_and(|(_, it)| it.public_key().subject_public_key.data == key.der_bytes())
         });
-        let found = own.ok_or_else(|| FolderError::new(key_file, "it is the key of another CA"))?;
+        let found =
+            own.ok_or_else(|| FolderError::new(key_file, "the key belongs to a different CA"))?;
         let issuer = Issuer::from_ca_cert_der(found, key);
         issuer
             .map(Self)

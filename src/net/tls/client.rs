@@ -48,13 +48,16 @@ impl LoadedFolder {
                 Some(format!("Basic {}", STANDARD.encode(&*login)))
             }
             (Some(_), _) => {
-                return Err(files.error(LOGIN_FILE, "it must have one line, USER:PASSWORD"));
+                return Err(files.error(
+                    LOGIN_FILE,
+                    "it must contain a single line of the form USER:PASSWORD",
+                ));
             }
             (None, token) => token.map(|text| format!("Bearer {text}")),
         };
         let parsed = header.map(AsciiMetadataValue::try_from).transpose();
-        let mut authorization =
-            parsed.map_err(|_| files.error(TOKEN_FILE, "it must have one line, the token"))?;
+        let mut authorization = parsed
+            .map_err(|_| files.error(TOKEN_FILE, "it must contain a single line with the token"))?;
         authorization
             .iter_mut()
             .for_each(|value| value.set_sensitive(true));
@@ -74,7 +77,7 @@ impl ClientFolder {
     /// There is no such folder, or one of its files cannot be used.
     pub fn open(path: &Path) -> Result<Self, FolderError> {
         if !path.is_dir() {
-            return Err(FolderError::new(path, "there is no such folder"));
+            return Err(FolderError::new(path, "there is no such directory"));
         }
         let loaded = LoadedFolder::parse(Files::read(path, &NAMES)?)?;
         Ok(Self {

@@ -69,7 +69,7 @@ pub(crate) fn certificates(
 ) -> Result<Vec<CertificateDer<'static>>, FolderError> {
     let parsed = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>();
     let found = parsed.ok().filter(|all| !all.is_empty());
-    found.ok_or_else(|| FolderError::new(file, "it has no complete certificate in PEM"))
+    found.ok_or_else(|| FolderError::new(file, "it contains no complete certificate in PEM format"))
 }
 
 /// Some files of a folder as they were at one moment. Comparing two shows whether something has changed.
@@ -140,7 +140,7 @@ impl Files {
         let unreadable = |_| {
             self.error(
                 key_file,
-                "it has no complete, unencrypted private key in PEM",
+                "it contains no complete, unencrypted private key in PEM format",
             )
         };
         let private = PrivateKeyDer::from_pem_slice(key).map_err(unreadable)?;
@@ -155,7 +155,7 @@ impl Files {
             .public_key()
             .is_some_and(|public| *public != *certificate.public_key().raw)
         {
-            let why = format!("it is the key of another certificate than {chain_file}");
+            let why = format!("the key does not match the certificate in {chain_file}");
             return Err(self.error(key_file, why));
         }
         Ok(Some(Arc::new(CertifiedKey::new(chain, key))))

@@ -169,8 +169,7 @@ impl NodeTls {
         };
         let own = first(&identity.cert, CERTIFICATE_FILE)?;
         if own.role != CertificateRole::Node {
-            let why =
-                "it is not a node's certificate: it lacks the URI spiffe://DOMAIN/quorate/node";
+            let why = "it is not a node certificate because it lacks the URI spiffe://DOMAIN/quorate/node";
             return Err(files.error(CERTIFICATE_FILE, why));
         }
         if self

@@ -196,18 +196,14 @@ fn a_new_set_of_files_is_used_whole_or_not_at_all() {
         (
             ours.folder(Node, "x", 0),
             &[CERTIFICATE_FILE][..],
-            "tls.key cannot be used: it is the key of another",
+            "tls.key cannot be used: the key does not match the certificate",
         ),
         (
             theirs.folder(Node, "x", 0),
             both,
             "not signed by a CA in ca.crt",
         ),
-        (
-            ours.folder(Client, "x", 0),
-            both,
-            "not a node's certificate",
-        ),
+        (ours.folder(Client, "x", 0), both, "not a node certificate"),
         (ours.folder(Node, "y", 0), both, "another cluster"),
         (ours.folder(Node, "x", 810), both, "has expired"),
         (ours.folder(Node, "x", -2), both, "not valid yet"),

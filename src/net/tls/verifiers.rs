@@ -227,7 +227,7 @@ pub(crate) fn describe(error: &Error) -> String {
         C::InvalidPurpose => {
             "has a key usage or an extended key usage that does not allow this use"
         }
-        C::ApplicationVerificationFailure => "is not that of a node of this cluster",
+        C::ApplicationVerificationFailure => "does not belong to a node of this cluster",
         other => return format!("is not accepted: {other}"),
     };
     clause.to_owned()
@@ -236,25 +236,25 @@ pub(crate) fn describe(error: &Error) -> String {
 /// Puts a failed handshake into words that say what to look at.
 pub(crate) fn explain(error: io::Error) -> io::Error {
     use AlertDescription as A;
-    let refused = |why| format!("the other end refuses this end's certificate: it {why}");
+    let refused = |why| format!("the peer rejected our certificate because it {why}");
     let why = match error
         .get_ref()
         .and_then(|cause| cause.downcast_ref::<Error>())
     {
         Some(invalid @ Error::InvalidCertificate(_)) => {
-            format!("the other end's certificate {}", describe(invalid))
+            format!("the peer's certificate {}", describe(invalid))
         }
         Some(Error::AlertReceived(A::UnknownCA | A::DecryptError)) => {
-            refused("is not signed by a CA in its ca.crt")
+            refused("is not signed by a CA in the peer's ca.crt")
         }
         Some(Error::AlertReceived(A::CertificateExpired)) => {
             refused("has expired or is not valid yet")
         }
         Some(Error::AlertReceived(A::CertificateRevoked)) => refused("is revoked"),
         Some(Error::AlertReceived(A::AccessDenied)) => {
-            refused("is not that of a node of its cluster")
+            refused("does not belong to a node of the peer's cluster")
         }
-        Some(Error::InvalidMessage(_)) => "the other end does not speak TLS".to_owned(),
+        Some(Error::InvalidMessage(_)) => "the peer is not using TLS".to_owned(),
         _ => return error,
     };
     io::Error::new(error.kind(), format!("TLS: {why}"))

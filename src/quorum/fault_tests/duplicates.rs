@@ -33,7 +33,7 @@ async fn wait_until_postponed(process: &Voter) {
     let handle = process.handle().unwrap();
     eventually("the duplicate to wait for the original", || {
         let outage = handle.outage().unwrap_or_default();
-        outage.why.contains("another process may still run")
+        outage.why.contains("another process may still be running")
     })
     .await;
 }

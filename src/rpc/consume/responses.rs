@@ -329,7 +329,7 @@ impl ResponseBuilder {
     /// The error for a log that was truncated to `end`, below the client's offset.
     fn truncated(&self, end: Offset) -> ErrorInfo {
         let message = format!(
-            "{}-{}: the log was truncated to offset {end} below what was read (KIP-320)",
+            "{}-{}: the log was truncated to offset {end}, which is before the consumer's position (KIP-320)",
             self.topic, self.partition
         );
         let mut error = ErrorInfo::new(ErrorCode::OffsetOutOfRange, message);
@@ -340,9 +340,9 @@ impl ResponseBuilder {
 
     fn too_large(&self, what: &str, offset: Offset, bytes: usize) -> ErrorInfo {
         let message = format!(
-            "{}-{}: the {what} at offset {offset} has {bytes} bytes, more than this client \
-             accepts in a message: raise `grpc.max_receive_message_length` of its channel and give \
-             the same size in `receive_limit_bytes`",
+            "{}-{}: the {what} at offset {offset} has {bytes} bytes, which exceeds this client's message size \
+             limit; raise `grpc.max_receive_message_length` on its channel and pass the same size in \
+             `receive_limit_bytes`",
             self.topic, self.partition
         );
         ErrorInfo::new(ErrorCode::MessageTooLarge, message)
@@ -358,7 +358,7 @@ impl ResponseBuilder {
         if let Some(next) = end {
             let offset = next.to_string();
             error.message = format!(
-                "{}; read on from offset {offset} to skip them",
+                "{}; continue from offset {offset} to skip them",
                 error.message
             );
             error.metadata.insert("next_offset".to_owned(), offset);

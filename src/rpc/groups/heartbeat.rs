@@ -33,7 +33,7 @@ pub(crate) fn check_profile(
     };
     if session < shortest || session > longest {
         return Err(invalid_request(format!(
-            "session_timeout_ms is {}: must be from {} to {}",
+            "session_timeout_ms is {}, but must be from {} to {}",
             session.as_millis(),
             shortest.as_millis(),
             longest.as_millis()
@@ -45,7 +45,7 @@ pub(crate) fn check_profile(
     };
     if rebalance > MAX_REBALANCE_TIMEOUT {
         return Err(invalid_request(format!(
-            "rebalance_timeout_ms is {}: must be {} or less",
+            "rebalance_timeout_ms is {}, but must be {} or less",
             rebalance.as_millis(),
             MAX_REBALANCE_TIMEOUT.as_millis()
         )));
@@ -67,7 +67,7 @@ fn parse_leave(number: i32) -> Result<Leave, ErrorInfo> {
         Ok(v1::Leave::ForGood) => Ok(Leave::ForGood),
         Ok(v1::Leave::ForNow) => Ok(Leave::ForNow),
         Err(_) => Err(invalid_request(format!(
-            "leave is {number}: must be 0 (no), 1 (for good) or 2 (for now)"
+            "leave is {number}, but must be 0 (no), 1 (permanently) or 2 (temporarily)"
         ))),
     }
 }
@@ -163,7 +163,8 @@ pub(crate) fn parse_partitions(
 ) -> Result<BTreeSet<TopicPartition>, ErrorInfo> {
     let count: usize = topics.iter().map(|topic| topic.partitions.len()).sum();
     if count > MAX_PARTITIONS {
-        let message = format!("{count} partitions: {MAX_PARTITIONS} at most");
+        let message =
+            format!("the request has {count} partitions, but the limit is {MAX_PARTITIONS}");
         return Err(invalid_request(message));
     }
     let mut partitions = BTreeSet::new();

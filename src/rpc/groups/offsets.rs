@@ -64,8 +64,8 @@ impl Edge {
         // A coordinator deletes offsets for Kafka's tools in the name of a member of a classic group.
         let is_classic = caller.metadata().consumer_members(&id).is_none();
         if committer.is_some() && deletes && !is_classic {
-            let message = "a member cannot delete committed offsets (`offset` is missing): \
-             delete them without `member_id` when the group has no members";
+            let message = "a member cannot delete committed offsets (`offset` is missing); delete them without \
+                 `member_id` while the group has no members";
             return Err(invalid_request(message));
         }
         let parsed = request.offsets.iter().map(parse_offset);
@@ -126,7 +126,7 @@ impl Edge {
         Err(ErrorInfo::new(
             *code,
             format!(
-                "the offset of {topic}-{partition} cannot be committed ({code}), so nothing is written"
+                "the offset of {topic}-{partition} cannot be committed ({code}), so nothing was written"
             ),
         ))
     }
@@ -178,7 +178,7 @@ impl Edge {
 /// The metadata with every offset that was committed before this call.
 pub(crate) async fn image_with_commits(caller: &Caller) -> Result<Arc<MetadataImage>, ErrorInfo> {
     caller.fresh_metadata().await.ok_or_else(|| {
-        let message = "no metadata quorum confirmed the committed offsets: try again";
+        let message = "the metadata quorum could not confirm the committed offsets; try again";
         ErrorInfo::new(ErrorCode::CoordinatorNotAvailable, message)
     })
 }
@@ -208,7 +208,7 @@ fn requested_partitions(
     };
     if topics.len() > quorate_wire::SUBSCRIPTION_TOPICS {
         return Err(invalid_request(format!(
-            "{} topics: ask for {} at most",
+            "the request has {} topics, but the limit is {}",
             topics.len(),
             quorate_wire::SUBSCRIPTION_TOPICS
         )));

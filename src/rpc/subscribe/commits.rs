@@ -129,7 +129,7 @@ pub(super) fn commit_with_writes(
     }) = checked.refused.first()
     {
         let why = format!(
-            "the offset of {topic}-{partition} cannot be committed ({reason}), so nothing is written: subscribe again"
+            "the offset of {topic}-{partition} cannot be committed ({reason}), so nothing was written; subscribe again"
         );
         return Err(ErrorInfo::new(ErrorCode::PartitionNotOwned, why));
     }

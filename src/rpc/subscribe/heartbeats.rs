@@ -122,7 +122,7 @@ impl Heartbeats {
             let response = node.group_heartbeat(request, &by);
             let answered = timeout(time_limit.unwrap_or(ANSWER_TIMEOUT), response).await;
             let late = |_elapsed| {
-                let message = "the group's coordinator did not answer in time";
+                let message = "the group's coordinator did not respond in time";
                 Err(ErrorInfo::new(ErrorCode::RequestTimedOut, message))
             };
             HeartbeatResult {

@@ -35,18 +35,19 @@ impl SubscribeOptions {
         caller: &Caller,
     ) -> Result<(Self, Credit), ErrorInfo> {
         quorate_wire::group_id(&join.group)?;
-        let requested = join
-            .profile
-            .ok_or_else(|| invalid_request("join needs a profile: the topics to read"))?;
+        let requested = join.profile.ok_or_else(|| {
+            invalid_request("join requires a profile that lists the topics to read")
+        })?;
         let profile = check_profile(
             caller.groups().timing(),
             &requested,
             &caller.login().host.to_string(),
         )?;
         let position = v1::Position::try_from(join.start);
-        let start = position.map_err(|_| invalid_request("start is no position"))?;
+        let start = position.map_err(|_| invalid_request("start is not a valid position"))?;
         let granted = Credit::new(join.credit_bytes);
-        let credit = granted.ok_or_else(|| invalid_request("credit_bytes: 64 MiB at most"))?;
+        let credit =
+            granted.ok_or_else(|| invalid_request("credit_bytes must be at most 64 MiB"))?;
         let options = Self {
             group: join.group,
             profile: requested,

@@ -34,12 +34,12 @@ pub(crate) async fn admin(node: &Endpoint) {
     let factor = expected(
         InvalidArgument,
         "INVALID_REPLICATION_FACTOR",
-        "choose 1 to 3",
+        "choose a value from 1 to 3",
     );
     let partitions = expected(
         InvalidArgument,
         "INVALID_PARTITIONS",
-        "1 to 10000 are possible",
+        "must be from 1 to 10000",
     );
     let config_of = |says| expected(InvalidArgument, "INVALID_CONFIG", says);
     let good = ("segment.bytes", "4096");
@@ -90,7 +90,7 @@ pub(crate) async fn admin(node: &Endpoint) {
         (
             "nothing",
             alter(TOPIC, &[], &[]),
-            invalid("name settings to set or to unset"),
+            invalid("specify settings to set or unset"),
         ),
         (
             "unknown",

@@ -32,7 +32,7 @@ pub(crate) async fn heartbeats(node: &Endpoint) {
     let connected = GroupsClient::connect(format!("http://{node}")).await;
     let mut client = connected.unwrap();
     let illegal = |says| expected(InvalidArgument, "INVALID_GROUP_ID", says);
-    let topic = expected(InvalidArgument, "INVALID_TOPIC_EXCEPTION", "is made of a-z");
+    let topic = expected(InvalidArgument, "INVALID_TOPIC_EXCEPTION", "use only a-z");
     let assignor = expected(InvalidArgument, "UNSUPPORTED_ASSIGNOR", "must be 0");
     let unknown = expected(FailedPrecondition, "UNKNOWN_MEMBER_ID", "join again");
     let many: Vec<String> = (0..1_001).map(|number| format!("t{number}")).collect();
@@ -70,7 +70,7 @@ pub(crate) async fn heartbeats(node: &Endpoint) {
         (
             "no profile",
             heartbeat(|r| r.profile = None),
-            invalid("the topics that it reads"),
+            invalid("the topics that it subscribes to"),
         ),
         (
             "no topics",
@@ -161,11 +161,11 @@ pub(crate) async fn commits(node: &Endpoint) {
             with(&|r| r.offsets.clear()),
             invalid("no offsets"),
         ),
-        ("a partition twice", with(&twice), invalid("named twice")),
+        ("a partition twice", with(&twice), invalid("listed twice")),
         (
             "10,001 offsets",
             with(&|r| r.offsets = vec![r.offsets[0].clone(); 10_001]),
-            invalid("10000 at most"),
+            invalid("the limit is 10000"),
         ),
         (
             "partition -1",

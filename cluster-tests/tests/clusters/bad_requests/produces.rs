@@ -51,15 +51,17 @@ pub(crate) fn bad_produces(epoch: i32) -> Vec<(String, v1::ProduceRequest, Expec
     add("no records", invalid("at least one"), &|r| {
         r.payload = Some(Payload::Records(v1::RecordList::default()));
     });
-    add("only a producer id", invalid("go together"), &|r| {
-        r.producer_id = Some(1)
-    });
-    add("no sequence", invalid("go together"), &|r| {
+    add(
+        "only a producer id",
+        invalid("must be set together"),
+        &|r| r.producer_id = Some(1),
+    );
+    add("no sequence", invalid("must be set together"), &|r| {
         (r.producer_id, r.producer_epoch) = (Some(1), Some(0));
     });
     add(
         "a producer without a partition",
-        invalid("must name the `partition`"),
+        invalid("must specify the `partition`"),
         &|r| {
             (r.producer_id, r.producer_epoch, r.base_sequence) = (Some(1), Some(0), Some(0));
             r.partition = None;

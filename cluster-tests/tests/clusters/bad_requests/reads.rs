@@ -145,7 +145,7 @@ pub(crate) async fn consumes(node: &Endpoint) {
             TOPIC,
             vec![first(0), first(0)],
             None,
-            invalid("named twice"),
+            invalid("listed twice"),
         ),
         (
             "offset -1",
@@ -159,7 +159,7 @@ pub(crate) async fn consumes(node: &Endpoint) {
             TOPIC,
             vec![],
             Some(Start::Position(7)),
-            invalid("7 is no position"),
+            invalid("7 is not a valid position"),
         ),
         (
             "offset 999",

@@ -354,6 +354,6 @@ async fn calls_without_a_login_take_few_places() {
     });
     let mut calls: stream::FuturesUnordered<_> = without_end.collect();
     let first = calls.next().await.unwrap().unwrap_err();
-    assert!(first.message().contains("without a login"), "{first}");
+    assert!(first.message().contains("unauthenticated calls"), "{first}");
     cluster.client().list_topics().await.unwrap();
 }

@@ -20,7 +20,7 @@ impl Call {
         match message {
             ClientMessage::Join(_) => {
                 return Err(invalid_request(
-                    "`join` was sent twice: a call joins one group",
+                    "`join` was sent twice, but a call can join only one group",
                 ));
             }
             ClientMessage::Credit(credit) => {
@@ -30,8 +30,8 @@ impl Call {
                 }
             }
             ClientMessage::Commit(late) if self.has_lost_records && !late.writes.is_empty() => {
-                let why = "the member has lost partitions with records that were not committed, so nothing is written: \
-                           subscribe again";
+                let why = "the member has lost partitions with uncommitted records, so nothing was written; \
+                     subscribe again";
                 return Err(ErrorInfo::new(ErrorCode::PartitionNotOwned, why));
             }
             ClientMessage::Commit(requested) => {
@@ -91,7 +91,7 @@ impl Call {
             let checked = match (topic_id, next) {
                 (_, None) => {
                     return Err(invalid_request(
-                        "`offset` is missing: a member cannot delete commits",
+                        "`offset` is missing, and a member cannot delete committed offsets",
                     ));
                 }
                 (None, _) => Err(ErrorCode::PartitionNotOwned),

@@ -60,7 +60,7 @@ pub(in crate::subscribe) async fn run(
             ))),
         }),
         Err(_elapsed) => Err(Status::deadline_exceeded(
-            "the client sent no `join` in time",
+            "the client did not send `join` in time",
         )),
     };
     let mut call = match opened {
@@ -103,20 +103,20 @@ fn after_unreadable(status: Status) -> CallEnd {
     if status.code() != Code::OutOfRange {
         return CallEnd::Disconnected;
     }
-    let why = format!("{}: commit fewer writes at a time", status.message());
+    let why = format!("{}; commit fewer writes at a time", status.message());
     CallEnd::Failed(to_status(&ErrorInfo::new(ErrorCode::MessageTooLarge, why)))
 }
 
 fn shutting_down() -> ErrorInfo {
-    let message = "this node is shutting down: subscribe at another one";
+    let message = "this node is shutting down; subscribe through another node";
     ErrorInfo::new(ErrorCode::BrokerNotAvailable, message)
 }
 
 fn client_hangs(rebalance_timeout: Duration) -> Status {
     Status::deadline_exceeded(format!(
-        "the client has neither returned credit, nor committed, nor given up revoked partitions \
-         for {rebalance_timeout:?} (`rebalance_timeout_ms`): other members read its partitions now; subscribe \
-         again to read on"
+        "the client has not returned credit, committed, or released revoked partitions for \
+         {rebalance_timeout:?} (`rebalance_timeout_ms`), so its partitions were assigned to other members; \
+         subscribe again to continue"
     ))
 }
 
@@ -159,7 +159,7 @@ impl Call {
                 }
                 () = &mut read_deadline, if has_responses => {
                     let message = format!(
-                        "the client read no response for {read_timeout:?}: subscribe again"
+                        "the client has not read a response for {read_timeout:?}; subscribe again"
                     );
                     return CallEnd::Failed(Status::deadline_exceeded(message));
                 }
