@@ -319,7 +319,7 @@ impl Node {
                         restarted = self.restart_as(id) => restarted?,
                         () = stop.cancelled() => {
                             let part = "the data directory, which was getting a new id,";
-                            let reason = "the node was told to stop meanwhile".to_owned();
+                            let reason = "the node was stopped in the meantime".to_owned();
                             return Err(NodeError::NotClosed { part, reason });
                         }
                     }
@@ -443,7 +443,7 @@ impl Node {
         };
         let extended = deadline.max(Instant::now() + METADATA_CLOSE_TIMEOUT);
         timeout_at(extended, metadata).await.map_err(|_elapsed| {
-            let reason = "closing it takes too long: check whether the disk hangs";
+            let reason = "closing it timed out; check whether the disk is hanging";
             not_closed("the metadata log", reason.to_owned())
         })?;
         self.internal.stop(extended).await;

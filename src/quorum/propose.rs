@@ -224,7 +224,7 @@ impl Core {
                         Err(why) => reason = why,
                     },
                     () = wait_for_other_leader(&mut leaders, &target) => continue,
-                    () = sleep_until(deadline) => reason = "no answer in time".to_owned(),
+                    () = sleep_until(deadline) => reason = "no response in time".to_owned(),
                 }
             }
             if Instant::now() >= deadline || self.cancel.is_cancelled() {
