@@ -2,10 +2,14 @@
 
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
+use quorate_metadata::Command as MetadataCommand;
 use quorate_proto::v1::consumer_client::ConsumerClient;
 
-use crate::tests::{create, eventually, plan, produce, read, start, start_some, stop, url};
+use crate::tests::{
+    create, create_of, eventually, plan, produce, read, start, start_some, stop, url,
+};
 
 fn copy(from: &Path, to: &Path) {
     let copied = Command::new("cp").arg("-a").args([from, to]).status();
@@ -70,5 +74,52 @@ async fn a_node_with_a_restored_disk_rejoins_by_itself_and_no_record_is_lost() {
         assert_eq!(now[..earlier.len()], earlier[..]);
     }
     assert_ne!(directory_id(&data), id, "it counts as another disk");
+    stop(running).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_sole_controller_on_a_restored_disk_decides_nothing() {
+    let root = tempfile::tempdir().unwrap();
+    let backup_root = tempfile::tempdir().unwrap();
+    let nodes = plan(2);
+    let controllers = &nodes[..1];
+    let broker_address = &nodes[1].1;
+    let mut running = start_some(controllers, &nodes, root.path(), |_| {}).await;
+    eventually("a topic is created", || create_of(broker_address, 1, 2)).await;
+    stop(vec![running.remove(0)]).await;
+    copy(&root.path().join("1"), &backup_root.path().join("1"));
+
+    // Registering again records that the directory has seen more than its backup.
+    let seen = || running[0].quorum.image().broker(nodes[0].0).unwrap().seen;
+    for _ in 0..2 {
+        let seen_before = seen();
+        let original = start_some(controllers, controllers, root.path(), |_| {}).await;
+        eventually("the controller has registered", async || {
+            original[0].broker.ready()?;
+            (seen() > seen_before)
+                .then_some(())
+                .ok_or(format!("seen {}", seen()))
+        })
+        .await;
+        stop(original).await;
+    }
+
+    let restored = start_some(controllers, controllers, backup_root.path(), |_| {}).await;
+    for node in [&restored[0], &running[0]] {
+        eventually("the older copy is reported", async || {
+            let why = node.broker.ready().err().unwrap_or_default();
+            why.contains("older copy").then_some(()).ok_or(why)
+        })
+        .await;
+
+        let timeout = Duration::from_millis(300);
+        let change = MetadataCommand::RequestedBy { who: "test".into() };
+        assert!(node.quorum.propose(vec![change], timeout).await.is_err());
+        assert!(node.quorum.read_index_within(timeout).await.is_err());
+    }
+    stop(restored).await;
+
+    running.extend(start_some(controllers, controllers, root.path(), |_| {}).await);
+    eventually("a record is written", || produce(broker_address, 0, "a")).await;
     stop(running).await;
 }

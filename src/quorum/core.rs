@@ -240,6 +240,10 @@ impl Core {
                 envelope.len()
             ));
         }
+        // A copy of the only voter elects itself. What it wrote would fork the log (M2, M32).
+        if let Err(refusal) = self.peers.may_take_part().await {
+            return WriteResult::NotWritten(refusal.message().to_owned());
+        }
         match self.raft.client_write(Proposal(envelope)).await {
             Ok(written) => WriteResult::Applied {
                 outcomes: written.data.0.into(),
@@ -259,6 +263,9 @@ impl Core {
     /// As the leader, gives the index that a reader must have applied. A quorum confirms it, never
     /// a lease alone: leases prove nothing after [`crate::failover`] has dropped one.
     pub(crate) async fn confirm(&self) -> Result<RaftIndex, ConfirmError> {
+        if let Err(refusal) = self.peers.may_take_part().await {
+            return Err(ConfirmError::Failed(refusal.message().to_owned()));
+        }
         match self.raft.get_read_log_id(ReadPolicy::ReadIndex).await {
             Ok((read, _applied)) => Ok(RaftIndex::new(read.index())),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => {
@@ -316,7 +323,8 @@ impl Core {
             .is_some_and(|applied| applied.committed_leader_id().term == metrics.current_term);
         let is_self = metrics.state == ServerState::Leader
             && metrics.current_leader == Some(self.me())
-            && own_entry_applied;
+            && own_entry_applied
+            && self.peers.age.refuse_older().is_ok();
         let leadership = Leadership {
             term: Term::new(metrics.current_term),
             leader: metrics.current_leader.map(|id| id.node),

@@ -87,8 +87,11 @@ impl PeerConnection {
         F: Future<Output = Result<Response<proto::RaftReply>, Status>>,
     {
         let address = self.peers.address_of(self.target, &self.registered);
+        // This failure is not the member's, so it is not reported as one.
+        let permission = self.peers.may_take_part().await;
+        permission.map_err(|status| unreachable(&status))?;
+
         let sending = async {
-            self.peers.may_take_part().await?;
             let client = self.peers.client(&address)?;
             within(limit, call(client, self.request(payload))).await
         };

@@ -110,6 +110,9 @@ async fn join_under_new_id(core: &Core) {
         core.config.node
     );
     *core.outage.lock() = Some(outage.into());
+    // If this node is the active controller, it steps down.
+    core.on_metrics(&core.metrics());
+
     let new = RaftId {
         node: core.config.node,
         directory: DirectoryId::from(uuid::Uuid::new_v4()),
