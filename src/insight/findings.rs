@@ -108,6 +108,8 @@ impl Evidence<'_> {
         let refusing = counts.offline + counts.below_min_isr;
         let headline = if refusing == counts.partitions {
             format!("No writes: {}", missing.describe())
+        } else if refusing == 0 {
+            missing.describe()
         } else {
             format!(
                 "{} of {} cannot accept writes: {}",
@@ -116,6 +118,19 @@ impl Evidence<'_> {
                 missing.describe()
             )
         };
+        if !missing.wrong_directory.is_empty() {
+            let why = sentence(self.quorum.outage.as_deref().unwrap_or_default());
+            let advice =
+                "Start a majority of the controllers with their original data directories.";
+            return self.add(
+                Severity::Critical,
+                Subject::Cluster,
+                (headline, None),
+                why,
+                advice,
+            );
+        }
+
         let led = counted(self.counts.node(me).leads.into(), "partition", "partitions");
         let down = missing.down.iter().copied();
         let why = format!(

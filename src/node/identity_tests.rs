@@ -158,3 +158,26 @@ async fn a_node_on_the_volume_of_an_earlier_cluster_leaves_the_others_ready() {
     stop(stray).await;
     stop(running).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_wiped_controllers_count_as_unavailable() {
+    let root = tempfile::tempdir().unwrap();
+    let nodes = plan(3);
+    let mut running = start_some(&nodes, &nodes, root.path(), |_| {}).await;
+    wait_until_ready(&running).await;
+    eventually("a topic is created", || create_of(&nodes[0].1, 3, 3)).await;
+
+    stop(running.split_off(1)).await;
+    let empty_root = tempfile::tempdir().unwrap();
+    running.extend(start_some(&nodes, &nodes[1..], empty_root.path(), |_| {}).await);
+    eventually("the survivor reports that no write works", async || {
+        let findings = describe(&nodes[0].1).await.findings;
+        let is_reported = findings.iter().any(|finding| {
+            finding.what.starts_with("No writes")
+                && finding.what.contains("missing on nodes 2 and 3")
+        });
+        is_reported.then_some(()).ok_or(format!("{findings:?}"))
+    })
+    .await;
+    stop(running).await;
+}

@@ -67,12 +67,14 @@ pub(crate) struct LastReadIndex(pub(crate) tokio::sync::Mutex<Option<(Instant, b
 pub struct Outage {
     /// The reason, and what to do.
     pub why: String,
-    /// The voters that do not answer this node, sorted.
+    /// The voters that do not answer this node, or cannot take part for one of the reasons below. Sorted.
     pub silent: Vec<NodeId>,
     /// Whether one of them lets calls wait instead of refusing them: its process may be frozen, or cut off.
     pub hangs: bool,
     /// Those of the silent voters at whose address a node of another cluster answers (M33).
     pub foreign: Vec<NodeId>,
+    /// Those of the silent voters that run on another data directory or on an older copy (M1, M2).
+    pub wrong_directory: Vec<NodeId>,
 }
 
 impl From<String> for Outage {

@@ -19,6 +19,8 @@ pub struct MissingNodes {
     hangs: bool,
     /// Those of them at whose address a node of another cluster answers (M33).
     pub foreign: Vec<NodeId>,
+    /// Those of them that run on another data directory or on an older copy (M1, M2).
+    pub wrong_directory: Vec<NodeId>,
 }
 
 impl MissingNodes {
@@ -31,6 +33,7 @@ impl MissingNodes {
             has_others: cluster_size > all,
             hangs: false,
             foreign: Vec::new(),
+            wrong_directory: Vec::new(),
         })
     }
 
@@ -46,6 +49,13 @@ impl MissingNodes {
             let foreign = nodes(self.foreign.iter().copied(), "and");
             return format!(
                 "Another cluster responds in place of {foreign}, so there is no active controller"
+            );
+        }
+
+        if !self.wrong_directory.is_empty() {
+            let affected = nodes(self.wrong_directory.iter().copied(), "and");
+            return format!(
+                "There is no active controller, because the current data directory is missing on {affected}"
             );
         }
 
@@ -94,6 +104,7 @@ impl QuorumHandle {
         let missing = MissingNodes::new(outage.silent, voters, self.image().brokers().len());
         missing.map(|missing| MissingNodes {
             foreign: outage.foreign,
+            wrong_directory: outage.wrong_directory,
             ..missing.hanging(outage.hangs)
         })
     }

@@ -99,6 +99,7 @@ async fn watch_for_outages(core: &Core) {
             foreign: foreign.map(|(voter, ..)| voter.node).collect(),
             why: explain(&voters),
             silent: silent(&voters),
+            wrong_directory: wrong_directory(&voters),
             hangs: voters.iter().any(|(.., state)| *state == VoterState::Hangs),
         };
         if reported.as_ref() != Some(&outage) {
@@ -150,17 +151,20 @@ async fn check_voters(core: &Core) -> Vec<VoterCheck> {
     .await
 }
 
-/// The nodes that are down, as far as this one can tell.
+/// The voters that cannot take part, as far as this node can tell.
 fn silent(voters: &[VoterCheck]) -> Vec<NodeId> {
-    let is_silent = |voter: &RaftId, state: &VoterState| match state {
-        VoterState::Silent | VoterState::Hangs | VoterState::Foreign => true,
-        VoterState::Replaced(other) => other.node != voter.node,
-        VoterState::Up | VoterState::OlderCopy => false,
-    };
-    let silent = voters
-        .iter()
-        .filter(|(voter, _, state)| is_silent(voter, state));
-    silent.map(|(voter, _, _)| voter.node).collect()
+    let silent = voters.iter().filter(|(.., state)| *state != VoterState::Up);
+    let nodes: BTreeSet<NodeId> = silent.map(|(voter, ..)| voter.node).collect();
+    nodes.into_iter().collect()
+}
+
+/// The voters that run, but not on the data directory that has their vote.
+fn wrong_directory(voters: &[VoterCheck]) -> Vec<NodeId> {
+    let affected = voters.iter().filter(|(voter, _, state)| match state {
+        VoterState::Replaced(other) => other.node == voter.node,
+        state => *state == VoterState::OlderCopy,
+    });
+    affected.map(|(voter, ..)| voter.node).collect()
 }
 
 /// The number of voters that are up.
@@ -254,14 +258,15 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_with_another_disk_is_not_silent() {
+    fn a_voter_with_another_disk_is_unavailable() {
         let voters = [
             voter(1, VoterState::Up),
             voter(2, VoterState::Silent),
             voter(3, VoterState::Replaced(id(3, 9))),
             voter(4, VoterState::Replaced(id(9, 9))),
         ];
-        assert_eq!(silent(&voters), [2, 4].map(NodeId::new));
+        assert_eq!(silent(&voters), [2, 3, 4].map(NodeId::new));
+        assert_eq!(wrong_directory(&voters), [NodeId::new(3)]);
     }
 
     #[test]
