@@ -204,6 +204,7 @@ impl Topics<'_> {
             .confirm_refusal(|| self.caller.check(Operation::Create, resource()))
             .await?;
         gateway.wait_while_forming().await;
+        gateway.refuse_accidental_cluster()?;
         gateway.check_assignment_level(&new.assignment)?;
         let id = Uuid::new_v4();
         let topic_id = TopicId::from(id);

@@ -157,6 +157,7 @@ impl Logs<'_> {
         call: &ProduceCall,
     ) -> Result<(), RequestError> {
         self.authorize(Operation::Write, partition).await?;
+        self.gateway.refuse_accidental_cluster()?;
         // The leader refuses other ids.
         let transaction = call.batch.header().transaction();
         let Some(key) = transaction.filter(|it| it.id.transactional_number().is_some()) else {

@@ -113,6 +113,10 @@ async fn a_wiped_sole_controller_is_refused_and_both_sides_report_it() {
     let refusal = read(controller_address, 0).await.unwrap_err();
     assert!(refusal.contains("another cluster"), "{refusal}");
 
+    // What it acknowledged would be lost when the original directory returns.
+    let refusal = create_of(controller_address, 1, 1).await.unwrap_err();
+    assert!(refusal.contains("another cluster"), "{refusal}");
+
     // The broker forwards nothing to the second cluster, which would answer in the name of node 1.
     let mut client = ClusterClient::connect(url(broker_address)).await.unwrap();
     let request = v1::DescribeNodeRequest { node_id: Some(1) };

@@ -3,7 +3,9 @@
 //! A controller that has lost its disk cannot know its former cluster. If no other controller is left, it founds a
 //! second one at the same address, where the remaining nodes continue to call it.
 
-use quorate_types::{ClusterId, NodeId};
+use std::time::Duration;
+
+use quorate_types::{ClusterId, NodeId, Timestamp};
 use tonic::Status;
 use tonic::metadata::MetadataValue;
 
@@ -13,6 +15,8 @@ use crate::peers::Peers;
 
 /// The metadata key with which a refusal names the cluster of the node that refuses.
 const REFUSING_CLUSTER: &str = "quorate-refusing-cluster";
+/// Running nodes of the first cluster call a second one well within this time after its start.
+const DETECTION_TIME: Duration = Duration::from_secs(30);
 
 /// What a caller expects at this node's address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -142,5 +146,15 @@ impl QuorumHandle {
     pub fn second_cluster(&self) -> Option<Conflict> {
         let mut conflicts = self.conflicts().into_iter();
         conflicts.find(|conflict| conflict.kind == ConflictKind::SecondCluster)
+    }
+
+    /// Like [`Self::second_cluster`], but only if this cluster has no topics or was founded just before the conflict
+    /// appeared. It then accepts no topics and no records, which would be lost when the original directory returns.
+    pub fn accidental_cluster(&self) -> Option<Conflict> {
+        let conflict = self.second_cluster()?;
+        let conflict_age = Timestamp::now().since(conflict.since);
+        let is_new = self.core.config.cluster_id.is_none()
+            && self.core.started.elapsed() < conflict_age + DETECTION_TIME;
+        (is_new || self.image().topics().is_empty()).then_some(conflict)
     }
 }
