@@ -49,6 +49,14 @@ async fn end(client: &mut KafkaClient, key: Key, commits: bool) -> i16 {
 
 /// The group's offset of `t-0`, or the error code.
 async fn fetch_offset(client: &mut KafkaClient, require_stable: bool) -> Result<i64, i16> {
+    fetch_offset_in(client, 7, require_stable).await
+}
+
+async fn fetch_offset_in(
+    client: &mut KafkaClient,
+    version: i16,
+    require_stable: bool,
+) -> Result<i64, i16> {
     let topic = OffsetFetchRequestTopic::default()
         .with_name(name("t"))
         .with_partition_indexes(vec![0]);
@@ -57,7 +65,7 @@ async fn fetch_offset(client: &mut KafkaClient, require_stable: bool) -> Result<
         .with_topics(Some(vec![topic]))
         .with_require_stable(require_stable);
 
-    let response = client.call(7, &request).await;
+    let response = client.call(version, &request).await;
     let partition = &response.topics[0].partitions[0];
     match partition.error_code {
         0 => Ok(partition.committed_offset),
@@ -106,8 +114,9 @@ async fn a_transaction_commits_after_a_rebalance_and_the_members_wait_for_it() {
     let rejoined = rebalance(client, joined.member_id).await;
     assert!(rejoined.generation_id > joined.generation_id);
     assert_eq!(fetch_offset(client, true).await, unstable);
+    assert_eq!(fetch_offset(client, false).await, Ok(-1));
     assert_eq!(
-        fetch_offset(client, false).await,
+        fetch_offset_in(client, 6, false).await,
         Err(ErrorCode::CoordinatorLoadInProgress.number())
     );
 

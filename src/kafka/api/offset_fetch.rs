@@ -69,7 +69,10 @@ pub(crate) async fn handle(
             Ok(RequestedGroup { id, topics })
         })?,
     };
-    let require_stable = version >= 7 && request.bool()?;
+    let require_stable = match version {
+        7.. => Some(request.bool()?),
+        _ => None,
+    };
     request.tags()?;
     // The offsets are in the metadata, so any node can answer: clients get no error when a coordinator moves. That
     // matters, because some take one for "nothing was committed".
@@ -150,13 +153,14 @@ fn fetch<'a>(
 /// Withholds the offsets that open transactions may still change (TX-2).
 ///
 /// A client that sets `require_stable` gets `UNSTABLE_OFFSET_COMMIT` for them (KIP-447). Others get the committed offsets,
-/// as in Kafka, except for a member after a rebalance: it would process the transaction's input a second time. Its client
-/// does not know that code, so the whole group gets one that every client retries.
+/// as in Kafka. The exception is a member whose request is too old to have the flag (`None`): after a rebalance it would
+/// process the transaction's input a second time. Its client does not know that code, so the whole group gets one that
+/// every client retries.
 fn withhold_unstable(
     offsets: &mut GroupOffsets<'_>,
     caller: &Caller,
     image: &MetadataImage,
-    require_stable: bool,
+    require_stable: Option<bool>,
 ) {
     let Ok(group) = GroupId::new_or_empty(offsets.id) else {
         return;
@@ -174,7 +178,7 @@ fn withhold_unstable(
             };
             let stability =
                 image.offset_stability(&group, TopicPartition::new(topic_id, partition));
-            if require_stable && stability != OffsetStability::Stable {
+            if require_stable == Some(true) && stability != OffsetStability::Stable {
                 topic.unstable.insert(*number);
                 *offset = None;
             }
@@ -182,7 +186,7 @@ fn withhold_unstable(
         }
     }
 
-    if has_rebalanced && !require_stable && may_be_member(caller, image, &group) {
+    if has_rebalanced && require_stable.is_none() && may_be_member(caller, image, &group) {
         offsets.code = ErrorCode::CoordinatorLoadInProgress.number();
         for topic in &mut offsets.topics {
             topic.code = offsets.code;
