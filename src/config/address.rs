@@ -8,8 +8,8 @@ pub(crate) fn parse_advertised(text: &str) -> Result<Endpoint, String> {
     if endpoint.is_unspecified() {
         let host = &endpoint.host;
         return Err(format!(
-            "{host} stands for all addresses of a machine: use the name or address that others \
-             connect to"
+            "{host} is a wildcard address that cannot be connected to; use the name or address \
+             at which clients or other nodes reach this node"
         ));
     }
     Ok(endpoint)

@@ -103,17 +103,17 @@ impl ClusterSettings {
             (
                 "balance",
                 mode.map(|(name, _)| *name).collect(),
-                "Which replicas move by themselves: on, repair (only off dead and draining nodes) or off",
+                "Automatic replica moves: on, repair (only off failed and draining nodes) or off",
             ),
             (
                 Self::MOVE_BYTES,
                 format_bytes(self.move_bytes),
-                "Bytes a second that moves copy into one node",
+                "Maximum bytes per second that replica moves copy to each node",
             ),
             (
                 "replace-after",
                 format_duration(self.replace_after),
-                "How long a node must be down before others get its replicas",
+                "How long a node must be down before its replicas move to other nodes",
             ),
         ]
     }

@@ -41,12 +41,12 @@ fn parse(text: &str) -> Result<Vec<Written<'_>>, String> {
         let is_name = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
         if name.is_empty() || !name.chars().all(is_name) {
             return Err(format!(
-                "{name:?} is not a name: use letters, digits, - and _"
+                "{name:?} is not a valid listener name; use only letters, digits, - and _"
             ));
         }
         if listeners.iter().any(|other| other.name == name) {
             return Err(format!(
-                "two listeners have the name {name}: give each its own, as in \
+                "two listeners have the name {name}; give each a unique name, as in \
                  host=0.0.0.0:9092@127.0.0.1:9092,containers=0.0.0.0:19092@quorate-1:19092"
             ));
         }
@@ -145,9 +145,9 @@ mod tests {
     fn the_error_names_what_is_wrong_with_a_listener() {
         for (text, says) in [
             ("PLAINTEXT://a:9092", "leave out"),
-            ("0.0.0.0:9092@0.0.0.0:9092", "all addresses"),
+            ("0.0.0.0:9092@0.0.0.0:9092", "wildcard address"),
             ("0.0.0.0:9092,0.0.0.0:9093", "two listeners"),
-            ("a b=0.0.0.0:9092", "not a name"),
+            ("a b=0.0.0.0:9092", "not a valid listener name"),
         ] {
             let why = check(text).unwrap_err();
             assert!(why.contains(says), "{text}: {why}");

@@ -183,7 +183,7 @@ fn check_levels(text: &str) -> Result<(), String> {
                 .all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | ':'));
         if !named || !LEVELS.contains(&level) {
             return Err(format!(
-                "{part:?} is not a level: use {}, or module=level as in quorate_broker=debug",
+                "{part:?} is not a log level; use {}, or module=level as in quorate_broker=debug",
                 LEVELS.join(", ")
             ));
         }
@@ -198,7 +198,8 @@ fn check_levels(text: &str) -> Result<(), String> {
 pub fn parse_controllers(text: &str) -> Result<Vec<(NodeId, Endpoint)>, String> {
     let mut controllers: Vec<(NodeId, Endpoint)> = Vec::new();
     for part in text.split(',').map(str::trim) {
-        let wrong = || format!("{part:?} is not node@host:port, as in 1@127.0.0.1:7071");
+        let wrong =
+            || format!("{part:?} must have the form node@host:port, such as 1@127.0.0.1:7071");
         let (id, address) = part.split_once('@').ok_or_else(wrong)?;
         let parsed = id.parse().ok().filter(|node: &NodeId| node.get() > 0);
         let node = parsed.ok_or_else(wrong)?;
@@ -208,7 +209,7 @@ pub fn parse_controllers(text: &str) -> Result<Vec<(NodeId, Endpoint)>, String> 
             .any(|(other, at)| *other == node || *at == endpoint)
         {
             return Err(format!(
-                "{part:?}: this node or address is in the list twice"
+                "{part:?}: this node ID or address appears in the list twice"
             ));
         }
         controllers.push((node, endpoint));
@@ -216,7 +217,7 @@ pub fn parse_controllers(text: &str) -> Result<Vec<(NodeId, Endpoint)>, String> 
     if ![1, 3, 5].contains(&controllers.len()) {
         let count = controllers.len();
         return Err(format!(
-            "the list has {count} voters: a quorum has 1, 3 or 5"
+            "the list has {count} controllers, but a quorum must have 1, 3 or 5"
         ));
     }
     Ok(controllers)

@@ -69,124 +69,137 @@ settings! {
     /// Every setting of a node, in the order in which the help and `--print-config` show them.
     KEYS: Key;
 
-    /// Number of this node, 1 or more, unique in the cluster
+    /// ID of this node: a number of 1 or more that is unique in the cluster
     node_id: NodeId = key("node-id", Kind::Node, None);
-    /// Directory for all data of this node
+    /// Directory in which this node stores all its data
     data_dir: PathBuf = key("data-dir", Kind::Path, None);
-    /// The nodes that vote in the metadata quorum, with their internal addresses: 1, 3 or 5 of them, and the same list
-    /// on every node
+    /// The controllers (the nodes that vote in the metadata quorum) with their internal addresses.
+    /// List 1, 3 or 5 nodes, and use the same list on every node
     controllers: Vec<(NodeId, Endpoint)> = key("controllers", Kind::Controllers, None);
     // With port 0, the kernel chooses one.
-    /// Address to listen on for clients
+    /// Address to listen on for gRPC clients and the web console
     listen: String = key("listen", Kind::Listener, Some("0.0.0.0:7070"));
     /// Address to listen on for other nodes
     internal_listen: String = key("internal-listen", Kind::Listener, Some("0.0.0.0:7071"));
-    /// Address at which clients reach this node; by default that of `listen`, with the machine's name in place of
-    /// 0.0.0.0
+    /// Address that clients use to reach this node. Defaults to `listen`, with 0.0.0.0 replaced by
+    /// the host name
     advertise: Endpoint = key("advertise", Kind::Endpoint, None);
-    /// Addresses to listen on for Kafka clients, each with the one at which they reach this node, as in
-    /// host=0.0.0.0:9092@127.0.0.1:9092,lan=0.0.0.0:19092@a:19092; none for no listener; by default port 9092 on the
-    /// address of `listen`
+    /// Listeners for Kafka clients, each with the address to listen on and the address to
+    /// advertise, such as host=0.0.0.0:9092@127.0.0.1:9092,lan=0.0.0.0:19092@a:19092. Use `none` to
+    /// disable them. Defaults to port 9092 on the host of `listen`
     kafka_listeners: Vec<KafkaListener> = key("kafka-listen", Kind::KafkaListeners, None);
-    /// Address at which other nodes reach this node; by default that of `internal-listen`, with the machine's name in
-    /// place of 0.0.0.0
+    /// Address that other nodes use to reach this node. Defaults to `internal-listen`, with 0.0.0.0
+    /// replaced by the host name
     internal_advertise: Endpoint = key("internal-advertise", Kind::Endpoint, None);
-    /// The web console on the port for clients: whether people may look and change, or only look
+    /// Whether the web console on the client port allows changes, is read-only, or is disabled
     console: ConsoleMode = key("console", Kind::Word(&["on", "read-only", "off"]), Some("on"));
-    /// More names of this node that browsers may use, separated by commas; its advertised name and all addresses always
-    /// work
+    /// Additional comma-separated host names that browsers may use to reach this node's console.
+    /// The advertised name and all IP addresses are always allowed
     console_hosts: Vec<String> = key("console-hosts", Kind::Text, None);
-    /// Folder with this node's tls.crt, tls.key and ca.crt, as `quorate cert create` writes it; by default `tls` in the data
-    /// directory, if that exists
+    /// Credentials directory with this node's tls.crt, tls.key and ca.crt, as written by `quorate
+    /// cert create`; required to join a secured cluster. Defaults to `tls` in the data directory,
+    /// if it exists
     tls_dir: Option<PathBuf> = key("tls-dir", Kind::Path, None);
-    /// Rack or zone of this node; replicas are spread over racks
+    /// Rack or availability zone of this node; a partition's replicas are spread across racks
     rack: Option<String> = key("rack", Kind::Text, None);
-    /// Time for a controlled shutdown after SIGTERM
+    /// Time allowed for a controlled shutdown after SIGTERM
     shutdown_timeout: Duration = key("shutdown-timeout", Kind::Duration(0..=HOUR), Some("10s"));
-    /// Fence a broker after this long without progress, and after a sixth of it if most nodes do not hear it at all: other
-    /// brokers take over its partitions
+    /// How long a node may make no progress before it is fenced, which means that other nodes take
+    /// over its partitions. A node that most other nodes cannot hear at all is fenced after one
+    /// sixth of this time
     broker_session_timeout: Duration = key("broker-session-timeout", Kind::Duration(500..=5 * MINUTE), Some("3s"));
-    /// Disk space that records must leave free for metadata and deletions; by default 5 % of the disk, at least 256 MiB
-    /// and at most 2 GiB, but never more than a quarter of the disk
+    /// Disk space to keep free for metadata and deletions. Defaults to 5% of the disk, with a
+    /// minimum of 256 MiB and a maximum of 2 GiB, but never more than a quarter of the disk
     disk_reserve: Option<u64> = key("disk-reserve", Kind::Bytes(MIB..=1_024 * GIB), None);
-    /// Check every closed segment of the logs for damage once in this time
+    /// How often each closed log segment is checked for corruption
     scrub_interval: Duration = key("scrub-interval", Kind::Duration(SECOND..=365 * 24 * HOUR), Some("7d"));
-    /// Partitions of a new topic, unless the request has a number
+    /// Default number of partitions for a new topic
     num_partitions: u32 = key("num-partitions", Kind::Count(1..=10_000), Some("1"));
-    /// Replicas of its partitions, unless the request has a number; fewer if there are fewer brokers
+    /// Default number of replicas per partition for a new topic, limited to the number of nodes
     default_replication_factor: u32 = key("default-replication-factor", Kind::Count(1..=32), Some("3"));
-    /// Create a topic when a Kafka client asks for one that does not exist
+    /// Create a topic automatically when a Kafka client requests one that does not exist
     auto_create_topics: bool = key("auto-create-topics", Kind::Word(&["true", "false"]), Some("true"));
-    /// Memory for records that clients write and read, and for the newest ones of all partitions; at the limit,
-    /// requests wait or are refused. Connections need more: the log of the start has the sum
+    /// Memory for records that are being written and read, and for the cache of recent records. At
+    /// the limit, requests wait or are refused. Connections use additional memory; the node logs
+    /// the overall limit at startup
     memory: u64 = key("memory", Kind::Bytes(64 * MIB..=256 * GIB), Some("1408MiB"));
-    /// Open connections of gRPC clients, and as many of Kafka clients; then those without a request are closed, and if
-    /// there are none, new ones
+    /// Maximum number of connections per protocol (gRPC and Kafka). At the limit, idle connections
+    /// are closed first, then new ones are refused
     max_connections: usize = key("max-connections", Kind::Count(1..=1_000_000), Some("12000"));
-    /// Remove a member after this long without a heartbeat, unless it asked for its own timeout
+    /// How long a group member may go without a heartbeat before it is removed, unless it requests
+    /// its own timeout
     group_session_timeout: Duration = key("group-session-timeout", Kind::Duration(100..=HOUR), Some("45s"));
-    /// Consumer groups in the cluster. At the limit, a new one replaces the group that has had no members for longest,
-    /// with its committed offsets, if that is a day or more
+    /// Maximum number of consumer groups in the cluster. At the limit, creating a group deletes the
+    /// group that has been empty the longest, including its committed offsets, provided that it has
+    /// been empty for at least a day
     max_groups: usize = key("max-groups", Kind::Count(1..=1_000_000), Some("10000"));
-    /// Bytes of the subscriptions of all members of a classic group, which Kafka's clients use, and as many for their
-    /// assignments; members that do not fit are refused
+    /// Maximum total size of the members' subscriptions in a classic group (the kind that Kafka
+    /// clients use). The same limit applies separately to their assignments. Members that exceed it
+    /// are refused
     group_max_bytes: usize = key("group-max-bytes", Kind::Bytes(MIB..=MAX_GROUP_BYTES), Some("2MiB"));
-    /// Delete a consumer group, with its committed offsets, when it has had no members for this long (of the cluster's
-    /// uptime; up to 20 minutes later)
+    /// How long an empty consumer group and its committed offsets are kept. Only time during which
+    /// the cluster is running counts, and the deletion can take up to 20 minutes longer
     offsets_retention: Duration = key("offsets-retention", Kind::Duration(MINUTE..=365 * 24 * HOUR), Some("7d"));
-    /// Levels of the log: error, warn, info, debug or trace, also per module, as in info,quorate_broker=debug
+    /// Log level (error, warn, info, debug or trace), optionally per module, such as
+    /// info,quorate_broker=debug
     log_level: String = key("log-level", Kind::Levels, Some("info,openraft=error,sled=warn"));
-    /// Format of the log
+    /// Format of the log output
     log_format: String = key("log-format", Kind::Word(&["text", "json"]), Some("text"));
     // Those below are hidden.
-    /// The longest timeout that a producer may choose for its transactions. An open transaction holds up committed readers
+    /// Maximum transaction timeout that a producer may request. An open transaction blocks
+    /// read-committed consumers
     transaction_timeout_max: Duration = hidden("transaction-timeout-max", Kind::Duration(SECOND..=24 * HOUR), Some("15m"));
-    /// Remove a follower from the ISR if it has not caught up for this long
+    /// How long a follower may fail to catch up before it is removed from the ISR
     replica_lag_time_max: Duration = hidden("replica-lag-time-max", Kind::Duration(100..=HOUR), Some("10s"));
-    /// Read at most this many bytes a second for these checks
+    /// Maximum bytes per second read while checking segments for corruption
     scrub_bytes_per_second: u64 = hidden("scrub-bytes-per-second", Kind::Bytes(MIB..=16 * GIB), Some("20MiB"));
-    /// Keep the directory of a deleted partition for this long
+    /// How long the directory of a deleted partition is kept
     delete_grace: Duration = hidden("delete-grace", Kind::Duration(0..=30 * 24 * HOUR), Some("1m"));
-    /// Take a snapshot of the metadata after this many log entries
+    /// Number of metadata log entries after which a snapshot is taken
     snapshot_every_entries: u64 = hidden("snapshot-every-entries", Kind::Count(10..=10_000_000), Some("10000"));
-    /// Take a snapshot of the metadata after this much of its log, too
+    /// Number of metadata log bytes after which a snapshot is taken
     snapshot_every_bytes: u64 = hidden("snapshot-every-bytes", Kind::Bytes(MIB..=16 * GIB), Some("64MiB"));
-    /// Entries of the metadata log to keep although a snapshot covers them
+    /// Number of metadata log entries to keep after a snapshot covers them
     snapshot_keep_entries: u64 = hidden("snapshot-keep-entries", Kind::Count(1..=10_000_000), Some("1000"));
-    /// A partition forgets an idempotent producer that has written nothing to it for this long; no producer may retry a
-    /// record for longer
+    /// How long a partition remembers an idempotent producer after its last write. Producers must
+    /// not retry a record for longer than this
     producer_id_expiration: Duration =
         hidden("producer-id-expiration", Kind::Duration(HOUR..=365 * 24 * HOUR), Some("1d"));
-    /// Time that a produce request may wait, unless it sets its own
+    /// How long a produce request may wait, unless it sets its own timeout
     produce_timeout: Duration = hidden("produce-timeout", Kind::Duration(10..=5 * MINUTE), Some("30s"));
-    /// Time for the message of a request to arrive
+    /// Maximum time to receive the body of a request
     receive_timeout: Duration = hidden("receive-timeout", Kind::Duration(SECOND..=HOUR), Some("30s"));
-    /// Bytes of produced records that may wait for their acknowledgement; further requests wait until there is room. A
-    /// streamed batch counts as at least 32 KiB
+    /// Maximum bytes of produced records awaiting acknowledgment; further requests wait. A streamed
+    /// batch counts as at least 32 KiB
     produce_bytes: usize = hidden("produce-bytes", Kind::Bytes(MIB..=64 * GIB), None);
-    /// Bytes of produce requests that each port may be receiving at a time; further ones are refused
+    /// Maximum bytes of produce requests that each port receives at a time; further requests are
+    /// refused
     request_bytes: usize = hidden("request-bytes", Kind::Bytes(MIB..=64 * GIB), None);
-    /// Bytes of records on their way to consumers; above this, responses become small, then wait
+    /// Maximum bytes of records in transit to consumers; above the limit, responses first shrink
+    /// and then wait
     fetch_bytes: usize = hidden("fetch-bytes", Kind::Bytes(MIB..=64 * GIB), None);
-    /// Memory for the newest batches of all partitions, which serves followers and readers that keep up
+    /// Size of the cache of recent batches, which serves followers and consumers that are caught up
     tail_cache_bytes: usize = hidden("tail-cache-bytes", Kind::Bytes(0..=64 * GIB), None);
-    /// Concurrent requests on each port; further ones are refused
+    /// Maximum number of concurrent requests per port; further requests are refused
     max_requests: usize = hidden("max-requests", Kind::Count(1..=1_000_000), None);
-    /// Open streaming calls (Consume, ProduceStream, …) on each port; further ones are refused
+    /// Maximum number of open streaming calls, such as Consume and ProduceStream, per port; further
+    /// calls are refused
     max_streams: usize = hidden("max-streams", Kind::Count(1..=1_000_000), None);
-    /// Concurrent calls on one connection; the client holds back further ones
+    /// Maximum number of concurrent calls per connection; the client queues further calls
     max_streams_per_connection: u32 = hidden("max-streams-per-connection", Kind::Count(1..=100_000), Some("1024"));
-    /// Time between the heartbeats of a group's member; the coordinator holds each for at most this long
+    /// Interval between a group member's heartbeats, and the longest time that the coordinator
+    /// delays a heartbeat response
     group_heartbeat_interval: Duration = hidden("group-heartbeat-interval", Kind::Duration(50..=MINUTE), None);
-    /// Shortest session timeout that a member may ask for
+    /// Minimum session timeout that a group member may request
     group_session_timeout_min: Duration = hidden("group-session-timeout-min", Kind::Duration(100..=HOUR), Some("1s"));
-    /// Longest session timeout that a member may ask for
+    /// Maximum session timeout that a group member may request
     group_session_timeout_max: Duration = hidden("group-session-timeout-max", Kind::Duration(100..=HOUR), Some("30m"));
-    /// Members of a consumer group; by default 10000 in a classic group, which Kafka's clients use, and 1000 in others
+    /// Maximum number of members per consumer group. Defaults to 10000 for classic groups (the kind
+    /// that Kafka clients use) and 1000 for other groups
     group_max_members: Option<usize> = hidden("group-max-members", Kind::Count(1..=10_000), None);
-    /// Delay each sync of a log file by this many milliseconds, as a slower disk would
+    /// Delay each fsync of a log file by this many milliseconds to simulate a slower disk
     test_fsync_delay_ms: u64 = hidden("test-fsync-delay-ms", Kind::Count(0..=MINUTE), Some("0"));
-    /// Control socket of the `quorate dev` that runs this node, for its console
+    /// Control socket of the `quorate dev` process that runs this node; used by the console
     dev_socket: Option<PathBuf> = hidden("dev-socket", Kind::Path, None);
 }
 
@@ -252,7 +265,7 @@ mod tests {
             for every in ["0.0.0.0:7070", "[::]:7070"] {
                 assert_eq!(check(listens, every).as_deref(), Ok(every));
                 let why = check(reached, every).unwrap_err();
-                assert!(why.contains("all addresses"), "{why}");
+                assert!(why.contains("wildcard address"), "{why}");
             }
         }
         let why = check("advertise", "PLAINTEXT://a:7070").unwrap_err();
@@ -264,14 +277,14 @@ mod tests {
         let three = "1@a:7071, 2@b:7071,3@[::1]:7071";
         assert_eq!(parse_controllers(three).unwrap().len(), 3);
         for (wrong, says) in [
-            ("", "is not node@host:port"),
-            ("127.0.0.1:7071", "is not node@host:port"),
-            ("1@a:7071,2@b:7071", "2 voters"),
+            ("", "must have the form node@host:port"),
+            ("127.0.0.1:7071", "must have the form node@host:port"),
+            ("1@a:7071,2@b:7071", "2 controllers"),
             ("1@a:7071,1@b:7071,3@c:7071", "twice"),
             ("1@a:7071,2@a:7071,3@c:7071", "twice"),
             ("1@a:7071 2@b:7071 3@c:7071", "node 1: \"a:7071 2@b:7071"),
             ("1@a:7071,2@b,3@c:7071", "node 2: \"b\" has no port"),
-            ("1@0.0.0.0:7071", "node 1: 0.0.0.0 stands for all"),
+            ("1@0.0.0.0:7071", "node 1: 0.0.0.0 is a wildcard address"),
         ] {
             let why = parse_controllers(wrong).unwrap_err();
             assert!(why.contains(says), "{wrong:?}: {why}");

@@ -55,10 +55,11 @@ impl ConfigError {
         unknown.hint(match kafka_names::ours(name) {
             Some(ours) if is_topic_setting(ours) => {
                 format!(
-                    "Quorate calls it \"{ours}\", with the quotes, and only in the file of --config"
+                    "use \"{ours}\" instead, including the quotes; it can be set only in the \
+                     --config file"
                 )
             }
-            Some(ours) => format!("Quorate calls it {ours}"),
+            Some(ours) => format!("the equivalent Quorate setting is {ours}"),
             None => nearest(name),
         })
     }
@@ -72,11 +73,11 @@ impl ConfigError {
     pub(crate) fn value(place: &str, name: &str, value: &str, why: &str) -> Self {
         let found = Key::find(name);
         let default = match (found.and_then(|key| key.default), derived::origin(name)) {
-            (Some(default), _) => Some(format!("leave it out for the default, {default}")),
-            (None, Some(from)) => Some(format!("leave it out: it follows from {from}")),
+            (Some(default), _) => Some(format!("omit the setting to use the default, {default}")),
+            (None, Some(from)) => Some(format!("omit the setting to derive it from {from}")),
             (None, None) => None,
         };
-        let text = "`quorate server --help` describes the setting";
+        let text = "see `quorate server --help` for a description of the setting";
         let help = found.filter(|key| !key.hidden).map(|_| text.to_owned());
         let hint: Vec<String> = default.into_iter().chain(help).collect();
         Self {
@@ -149,7 +150,8 @@ impl Layers {
     fn set(mut self, name: &str, value: &str, place: String) -> Result<Self, ConfigError> {
         if REMOVED.contains(&name) {
             self.warnings.push(format!(
-                "{place}: {name} is ignored, because it now follows from broker-session-timeout: remove it"
+                "{place}: {name} is ignored, because it is now derived from \
+                 broker-session-timeout; remove it"
             ));
             return Ok(self);
         }
@@ -235,8 +237,9 @@ impl Layers {
             })?;
             let topic = name.replace('-', ".");
             if is_topic_setting(&topic) {
-                let what =
-                    format!("{topic}: set defaults for new topics only in the file of --config");
+                let what = format!(
+                    "{topic}: defaults for new topics can be set only in the --config file"
+                );
                 let hint = "for a single topic, use `quorate topic create NAME --config …`";
                 return Err(ConfigError::new(place, what).hint(hint));
             }
@@ -331,7 +334,7 @@ fn nearest(name: &str) -> String {
     let like = |known: &&str| strsim::jaro_winkler(name, known);
     match known.max_by(|a, b| like(a).total_cmp(&like(b))) {
         Some(nearest) if like(&nearest) > 0.8 => format!("did you mean {nearest}?"),
-        _ => "`quorate server --help` lists every setting".to_owned(),
+        _ => "see `quorate server --help` for the list of settings".to_owned(),
     }
 }
 
@@ -430,7 +433,7 @@ mod tests {
         let variable = variables(&[("QUORATE_MIN_INSYNC_REPLICAS", "3")]);
         let elsewhere = Layers::default().environment(variable).unwrap_err();
         assert!(
-            elsewhere.to_string().contains("only in the file"),
+            elsewhere.to_string().contains("only in the --config file"),
             "{elsewhere}"
         );
     }
@@ -438,7 +441,11 @@ mod tests {
     #[test]
     fn a_setting_by_kafkas_name_is_told_ours() {
         for (text, name, ours) in [
-            ("node.id = 1", "node.id", "Quorate calls it node-id"),
+            (
+                "node.id = 1",
+                "node.id",
+                "the equivalent Quorate setting is node-id",
+            ),
             ("\"log.dirs\" = \"/d\"", "log.dirs", "data-dir"),
             (
                 "log.segment.bytes = 9",
@@ -454,7 +461,10 @@ mod tests {
         }
         let variable = variables(&[("QUORATE_BROKER_ID", "1")]);
         let error = Layers::default().environment(variable).unwrap_err();
-        assert_eq!(error.hint.unwrap(), "Quorate calls it node-id");
+        assert_eq!(
+            error.hint.unwrap(),
+            "the equivalent Quorate setting is node-id"
+        );
     }
 
     #[test]

@@ -46,7 +46,7 @@ fn missing(name: &str) -> ConfigError {
         place: name.to_owned(),
         what: "must be set".to_owned(),
         hint: Some(format!(
-            "set it with --{name}, {variable}, or {name} in the file of --config"
+            "set it with --{name}, {variable}, or {name} in the --config file"
         )),
     }
 }

@@ -14,9 +14,9 @@ pub(crate) const TIMESTAMP_DIFFERENCE: &str = "message.timestamp.difference.max.
 pub(crate) const INTERNAL_SEGMENT_BYTES: &str = "internal.segment.bytes";
 
 const FLUSH: &str =
-    "Has no effect: with durability=fsync, acks=all waits until every record is on disk";
-const INDEX: &str = "Has no effect: the log chooses the size and density of its indexes";
-const TIERED: &str = "Has no effect: there is no tiered storage";
+    "Has no effect: with durability=fsync, acks=all waits until every record is flushed to disk";
+const INDEX: &str = "Has no effect: the size and density of indexes are chosen automatically";
+const TIERED: &str = "Has no effect: tiered storage is not supported";
 
 const fn without_effect(
     name: &'static str,
@@ -34,11 +34,11 @@ const fn without_effect(
 #[rustfmt::skip]
 pub(crate) static KAFKA_SETTINGS: [TopicSetting; 14] = [
     key(Throttle::Leader.replicas_name(),
-        "Replicas that send to moves at their broker's leader.replication.throttled.rate", Replicas, ""),
+        "Replicas whose outgoing traffic for replica moves is limited by their node's leader.replication.throttled.rate", Replicas, ""),
     key(Throttle::Follower.replicas_name(),
-        "Replicas that moves fill at their broker's follower.replication.throttled.rate", Replicas, ""),
+        "Replicas whose incoming traffic for replica moves is limited by their node's follower.replication.throttled.rate", Replicas, ""),
     without_effect("file.delete.delay.ms",
-        "Has no effect: the node setting delete-grace says how long a deleted partition is kept", Millis(0..=LONG_MAX), "60000"),
+        "Has no effect: the node setting delete-grace controls how long a deleted partition is kept", Millis(0..=LONG_MAX), "60000"),
     without_effect("flush.messages", FLUSH, Count(1..=LONG_MAX), NEVER),
     without_effect("flush.ms", FLUSH, Millis(0..=LONG_MAX), NEVER),
     without_effect("index.interval.bytes", INDEX, Bytes(0..=INT_MAX), "4096"),
@@ -55,12 +55,12 @@ pub(crate) static KAFKA_SETTINGS: [TopicSetting; 14] = [
 /// Settings of other versions of Kafka, and its internal one. They are listed only for topics that set them.
 #[rustfmt::skip]
 pub(crate) static OLDER_AND_NEWER_SETTINGS: [TopicSetting; 7] = [
-    key(INTERNAL_SEGMENT_BYTES, "Replaces segment.bytes, for tests; at least 1 KiB is used",
+    key(INTERNAL_SEGMENT_BYTES, "Overrides segment.bytes in tests; values below 1 KiB are raised to 1 KiB",
         Signed(i32::MIN as i64..=i32::MAX as i64), "1073741824"),
-    key(TIMESTAMP_DIFFERENCE, "The default of message.timestamp.before.max.ms and message.timestamp.after.max.ms",
+    key(TIMESTAMP_DIFFERENCE, "The default for message.timestamp.before.max.ms and message.timestamp.after.max.ms",
         Millis(0..=LONG_MAX), NEVER),
-    without_effect("errors.deadletterqueue.group.enable", "Has no effect: there are no share groups", Bool, "false"),
-    without_effect("message.downconversion.enable", "Has no effect: old clients always get their format", Bool, "true"),
+    without_effect("errors.deadletterqueue.group.enable", "Has no effect: share groups are not supported", Bool, "false"),
+    without_effect("message.downconversion.enable", "Has no effect: records are always converted for old clients", Bool, "true"),
     without_effect("message.format.version", "Has no effect: records are always stored in format 2", Text, "3.0-IV1"),
     without_effect("remote.copy.lag.bytes", TIERED, Signed(-1..=i64::MAX), "-1"),
     without_effect("remote.copy.lag.ms", TIERED, Signed(-1..=i64::MAX), "0"),
@@ -79,10 +79,11 @@ pub(crate) fn check_supported(
     match (key, value) {
         // Kafka refuses it too, unless the cluster has tiered storage.
         ("remote.storage.enable", "true") => {
-            Err("there is no tiered storage: leave it out".to_owned())
+            Err("tiered storage is not supported; omit this setting".to_owned())
         }
         ("flush.messages", "1") | ("flush.ms", "0") if skips_sync => Err(
-            "asks for a sync of every record, which durability=page-cache switches off: remove one of the two"
+            "requires an fsync for every record, which durability=page-cache disables; remove \
+             one of the two settings"
                 .to_owned(),
         ),
         _ => Ok(()),

@@ -45,10 +45,12 @@ impl Throttle {
     pub const fn help(self) -> &'static str {
         match self {
             Self::Leader => {
-                "Bytes a second that a broker sends to moves, for the replicas in leader.replication.throttled.replicas"
+                "Maximum bytes per second that a node sends for replica moves, for the replicas \
+                 in leader.replication.throttled.replicas"
             }
             Self::Follower => {
-                "Bytes a second that moves copy into a broker, for the replicas in follower.replication.throttled.replicas"
+                "Maximum bytes per second that a node receives for replica moves, for the \
+                 replicas in follower.replication.throttled.replicas"
             }
             Self::LogDirs => "Has no effect: a node has one data directory",
         }
@@ -87,7 +89,7 @@ impl Throttle {
         match value.parse::<i64>() {
             // The text is stored, and could have any number of leading zeros.
             Ok(0..) if value.len() <= 20 => Ok(()),
-            _ => Err("must be a number of bytes a second, 0 or more".to_owned()),
+            _ => Err("must be a number of bytes per second, 0 or more".to_owned()),
         }
     }
 

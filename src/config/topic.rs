@@ -30,50 +30,55 @@ settings! {
     /// Every setting of topics.
     TOPIC_SETTINGS: TopicSetting;
 
-    /// In-sync replicas that acks=all needs; all replicas if there are fewer
+    /// Minimum number of in-sync replicas for a write with acks=all, limited to the replication
+    /// factor
     min_insync_replicas: u32 = key("min.insync.replicas", TopicValue::Count(1..=INT_MAX), "2");
-    /// Largest batch that is accepted, in bytes; batches above 64 MiB are always refused
+    /// Maximum size of a record batch in bytes; batches above 64 MiB are always refused
     max_message_bytes: u32 = key("max.message.bytes", TopicValue::Bytes(0..=INT_MAX), "1048588");
-    /// Size at which a file of the log is closed and the next one begins
+    /// Size at which a log segment is closed and a new one is started
     segment_bytes: u64 = key("segment.bytes", TopicValue::Bytes(MIN_SEGMENT_BYTES..=2 << 30), "1073741824");
-    /// Age at which a file of the log is closed and the next one begins
+    /// Age at which a log segment is closed and a new one is started
     segment_ms: u64 = key("segment.ms", TopicValue::Millis(1..=LONG_MAX), "604800000");
-    /// Whether the producer or the leader sets the time of records
+    /// Whether record timestamps are set by the producer (CreateTime) or by the leader
+    /// (LogAppendTime)
     timestamp_type: TimestampType = key("message.timestamp.type",
         TopicValue::Word(&["CreateTime", "LogAppendTime"]), "CreateTime");
-    /// How far the time of a record may be ahead of the leader's clock, with CreateTime
+    /// How far a record's timestamp may be ahead of the leader's clock; applies to CreateTime
     timestamp_after_max_ms: u64 = key("message.timestamp.after.max.ms", TopicValue::Millis(0..=LONG_MAX), "3600000");
-    /// How far the time of a record may be behind the leader's clock, with CreateTime
+    /// How far a record's timestamp may be behind the leader's clock; applies to CreateTime
     timestamp_before_max_ms: u64 = key("message.timestamp.before.max.ms", TopicValue::Millis(0..=LONG_MAX), NEVER);
-    /// Codec of stored batches; producer keeps the one that the producer chose
+    /// Compression codec for stored batches; the value producer keeps the codec that the producer
+    /// used
     compression: Option<Compression> = key("compression.type", TopicValue::Word(&CODECS), "producer");
-    /// Whether acknowledged records are on the disks of all in-sync replicas, or only in their memory
+    /// Whether records are acknowledged after all in-sync replicas have flushed them to disk, or as
+    /// soon as the replicas have them in memory
     durability: Durability = key("durability", TopicValue::Word(&["fsync", "page-cache"]), "fsync");
-    /// Whether a replica may lead that lacks acknowledged records, if no other one is alive
+    /// Whether a replica that may be missing acknowledged records can become leader when no other
+    /// replica is available
     unclean_leader_election: bool = key("unclean.leader.election.enable", TopicValue::Bool, "false");
-    /// Whether old records are deleted, or replaced by later ones with the same key, or both
+    /// Whether old records are deleted, compacted to the latest record per key, or both
     cleanup: CleanupPolicy = since("cleanup.policy",
         TopicValue::Word(&["", "delete", "compact", "compact,delete", "delete,compact"]), "delete", (RETENTION, "delete"));
-    /// Age at which records are deleted, a whole segment at a time; -1 keeps them
+    /// How long records are kept before they are deleted, one segment at a time; -1 means no limit
     retention_ms: Option<u64> = since("retention.ms", TopicValue::MaxMillis, "604800000", (RETENTION, "-1"));
-    /// Size of a partition above which its oldest segments are deleted; -1 keeps them
+    /// Maximum size of a partition before its oldest segments are deleted; -1 means no limit
     retention_bytes: Option<u64> = since("retention.bytes", TopicValue::MaxBytes, "-1", (RETENTION, "-1"));
-    /// Share of a log that is new when it is compacted again
+    /// Fraction of the log that must be uncompacted before compaction runs again
     min_dirty_ratio: Millionths = since("min.cleanable.dirty.ratio", TopicValue::Ratio, "0.5", (RETENTION, "0.5"));
-    /// Age from which records are compacted
+    /// Minimum time before a record is compacted
     min_compaction_lag_ms: u64 = since("min.compaction.lag.ms",
         TopicValue::Millis(0..=LONG_MAX), "0", (RETENTION, "0"));
-    /// Age at which records are compacted even if little of the log is new
+    /// Maximum time before a record is compacted, regardless of min.cleanable.dirty.ratio
     max_compaction_lag_ms: u64 = since("max.compaction.lag.ms",
         TopicValue::Millis(1..=LONG_MAX), NEVER, (RETENTION, NEVER));
-    /// How long compaction keeps tombstones, for consumers that read slowly
+    /// How long compaction keeps tombstones, so that slow consumers can still read them
     delete_retention_ms: u64 = since("delete.retention.ms",
         TopicValue::Millis(0..=LONG_MAX), "86400000", (RETENTION, "86400000"));
-    /// How hard the leader compresses with gzip, if compression.type says so
+    /// Compression level that the leader uses when compression.type is gzip
     gzip_level: i32 = since("compression.gzip.level", TopicValue::Level(1..=9), "-1", (COMPRESSION, "-1"));
-    /// How hard the leader compresses with lz4, if compression.type says so; 9 is the fastest
+    /// Compression level that the leader uses when compression.type is lz4; 9 is the fastest
     lz4_level: i32 = since("compression.lz4.level", TopicValue::Level(1..=17), "9", (COMPRESSION, "9"));
-    /// How hard the leader compresses with zstd, if compression.type says so
+    /// Compression level that the leader uses when compression.type is zstd
     zstd_level: i32 = since("compression.zstd.level", TopicValue::Level(-131_072..=22), "3", (COMPRESSION, "3"));
 }
 
@@ -144,7 +149,10 @@ impl TopicSettings {
     /// Why a setting is refused that a feature level does not have. Nodes of all versions must agree on this text.
     pub fn unknown(level: u32) -> String {
         let known: Vec<_> = Self::names(level).collect();
-        format!("unknown setting; known are {}", known.join(", "))
+        format!(
+            "unknown setting; the supported settings are {}",
+            known.join(", ")
+        )
     }
 
     /// Parses settings as a cluster at a feature level does; the others get their defaults.
@@ -219,13 +227,17 @@ impl TopicSettings {
                 normalized(value)
             };
             if value.len() > TopicValue::MAX_LEN {
-                let reason = format!("a value has at most {} bytes", TopicValue::MAX_LEN);
+                let reason = format!(
+                    "the value must not be longer than {} bytes",
+                    TopicValue::MAX_LEN
+                );
                 return Err(InvalidSetting::new(key, value, reason));
             }
             if !setting.is_known_at(level) && value != setting.before {
                 let reason = format!(
-                    "only {} is possible at the cluster's feature level, {level}: once every node runs the \
-                     new version, raise it with `quorate cluster set-feature {}`",
+                    "the cluster's feature level, {level}, supports only the value {}; once \
+                     every node runs the new version, raise the level with `quorate cluster \
+                     set-feature {}`",
                     setting.before, setting.since
                 );
                 return Err(InvalidSetting::new(key, value, reason));

@@ -175,7 +175,7 @@ impl TopicValue {
             Self::MaxBytes if value.parse::<i64>().is_ok() => Ok(()),
             Self::MaxBytes => within_or_no_limit(" of bytes"),
             Self::MaxMillis if value == "-1" => Ok(()),
-            Self::MaxMillis => within_or_no_limit(" of milliseconds"),
+            Self::MaxMillis => within_or_no_limit(" of milliseconds (1 hour is 3600000)"),
             Self::Bytes(range) => within(range, " of bytes (1 MiB is 1048576)"),
             Self::Millis(range) => within(range, " of milliseconds (1 hour is 3600000)"),
             Self::Signed(range) => match value.parse::<i64>() {
@@ -207,7 +207,9 @@ impl TopicValue {
                     .filter(|word| !word.is_empty())
                     .collect();
                 let more = match value {
-                    "none" if words.contains(&"uncompressed") => "; for none, use uncompressed",
+                    "none" if words.contains(&"uncompressed") => {
+                        "; to disable compression, use uncompressed"
+                    }
                     _ => "",
                 };
                 Err(format!("must be {} or {last}{more}", others.join(", ")))

@@ -63,7 +63,7 @@ pub(crate) async fn admin(node: &Endpoint) {
         (
             "unknown",
             create("never", 1, 3, &[good, ("retention", "1")]),
-            config_of("known are"),
+            config_of("the supported settings are"),
         ),
         (
             "out of range",
@@ -95,7 +95,7 @@ pub(crate) async fn admin(node: &Endpoint) {
         (
             "unknown",
             alter(TOPIC, &[good, ("segment.byte", "9")], &[]),
-            config_of("known are"),
+            config_of("the supported settings are"),
         ),
         (
             "range",
