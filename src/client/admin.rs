@@ -54,7 +54,7 @@ impl Client {
                 let answer = match timeout(SLOW, &mut asked).await {
                     Ok(answer) => answer,
                     Err(_) => {
-                        wait_reason.set(format_args!("{node} has not answered yet"));
+                        wait_reason.set(format_args!("{node} has not responded yet"));
                         asked.await
                     }
                 };
@@ -65,7 +65,7 @@ impl Client {
                         (node_error(&node, status), unsent)
                     }
                     Err(_) => {
-                        let why = format!("{node}: no answer in time");
+                        let why = format!("{node}: no response in time");
                         (ClientError::Connection(why), false)
                     }
                 };
@@ -117,7 +117,7 @@ impl Client {
             .await?;
         created
             .topic
-            .ok_or_else(|| ClientError::Protocol("no topic in the answer".into()))
+            .ok_or_else(|| ClientError::Protocol("the response contains no topic".into()))
     }
 
     /// Changes a topic's settings; those in `unset` return to the cluster's defaults. The topic may
@@ -149,7 +149,7 @@ impl Client {
             .await?;
         altered
             .topic
-            .ok_or_else(|| ClientError::Protocol("no topic in the answer".into()))
+            .ok_or_else(|| ClientError::Protocol("the response contains no topic".into()))
     }
 
     /// Adds partitions to a topic until it has `partitions`. Groups that read the topic read the new ones from
@@ -179,7 +179,7 @@ impl Client {
             .await?;
         added
             .topic
-            .ok_or_else(|| ClientError::Protocol("no topic in the answer".into()))
+            .ok_or_else(|| ClientError::Protocol("the response contains no topic".into()))
     }
 
     /// Deletes a topic and its data.
@@ -310,7 +310,7 @@ impl Client {
             .await?;
         described
             .topic
-            .ok_or_else(|| ClientError::Protocol("no topic in the answer".into()))
+            .ok_or_else(|| ClientError::Protocol("the response contains no topic".into()))
     }
 
     /// Describes a topic's partitions in full, as one node knows them, ordered by number; only one
@@ -346,9 +346,8 @@ impl Client {
                 })
                 .await?;
             if *topic_id.get_or_insert(page.topic_id.clone()) != page.topic_id {
-                let why = format!(
-                    "topic {topic} was deleted and created again during the call: repeat it"
-                );
+                let why =
+                    format!("topic {topic} was deleted and recreated during the call; try again");
                 return Err(ClientError::Protocol(why));
             }
             described.append(&mut page.partitions);

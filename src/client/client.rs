@@ -165,7 +165,7 @@ impl Client {
     ) -> Result<Self, ClientError> {
         if bootstrap.is_empty() {
             return Err(ClientError::Invalid(
-                "at least one bootstrap address is needed".into(),
+                "at least one bootstrap address is required".into(),
             ));
         }
         Ok(Self {

@@ -19,13 +19,13 @@ pub enum ClientError {
     #[error("cannot connect to {0}")]
     Unreachable(String),
     /// A node did not answer, or the connection broke. It is unknown whether a write was applied.
-    #[error("no answer from the cluster: {0}")]
+    #[error("no response from the cluster: {0}")]
     Connection(String),
     /// The client gave up without a definite answer. It is unknown whether a write was applied.
     #[error("not acknowledged: {0}")]
     TimedOut(String),
     /// The server at the address is not a Quorate node.
-    #[error("{at} is {what}, not a Quorate node")]
+    #[error("{at} is {what}, not the gRPC port of a Quorate node")]
     NotQuorate {
         /// The address.
         at: Endpoint,
@@ -33,7 +33,7 @@ pub enum ClientError {
         what: &'static str,
     },
     /// A node's answer is invalid, or the call cannot continue with it.
-    #[error("unexpected answer: {0}")]
+    #[error("unexpected response: {0}")]
     Protocol(String),
     /// Records cannot be decoded. The log is intact: a producer wrote a batch with broken contents,
     /// which no consumer can read. Continue from `next` to skip it.

@@ -78,8 +78,8 @@ mod tests {
 
     #[test]
     fn what_a_node_said_counts_more_than_those_that_are_down() {
-        let said = ClientError::Connection("a:2: no answer in time".to_owned());
+        let said = ClientError::Connection("a:2: no response in time".to_owned());
         let told = round([(2, said), unreachable(3, "refused")]);
-        assert!(told.contains("no answer in time"), "{told}");
+        assert!(told.contains("no response in time"), "{told}");
     }
 }

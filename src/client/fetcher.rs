@@ -202,7 +202,7 @@ impl Fetcher {
         };
         let Ok(response) = answer else {
             stream.end_if_silent_since(requested_at);
-            let message = format!("{}: no answer in time", route.address());
+            let message = format!("{}: no response in time", route.address());
             return Err(ClientError::Connection(message));
         };
         match response?.result {
@@ -263,8 +263,8 @@ impl Fetcher {
         if let Some(diverging) = &fetched.diverging {
             let end = diverging.end_offset;
             let message = format!(
-                "{topic}-{partition}: the records that were read from offset {end} to {offset} are \
-                 no longer in the log: read on from offset {end}"
+                "{topic}-{partition}: the records that were read from offset {end} to {offset} \
+                 are no longer in the log; resume reading from offset {end}"
             );
             let mut error = ErrorInfo::new(ErrorCode::OffsetOutOfRange, message);
             error

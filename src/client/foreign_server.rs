@@ -29,7 +29,7 @@ pub(crate) async fn identify(at: &Endpoint) -> Option<&'static str> {
     }
     let answer = exchange(at, &API_VERSIONS).await?;
     if answer.get(4..8) == Some(CORRELATION) {
-        return Some("a Kafka broker");
+        return Some("a Kafka port");
     }
     let answer = exchange(at, &client_hello()).await?;
     matches!(answer[..], [0x15 | 0x16, 3, ..]).then_some(TLS)
@@ -55,7 +55,7 @@ fn by_answer_to_http(answer: &[u8]) -> Option<&'static str> {
     if answer.starts_with(&[0x15, 0x03]) {
         return Some(TLS);
     }
-    Some("a server of another kind")
+    Some("an unrecognized kind of server")
 }
 
 /// Sends `request` and returns what comes back until the server closes the connection or
@@ -118,7 +118,7 @@ mod tests {
         };
         let silent = |_: &[u8]| &b""[..];
         assert_eq!(identify(&serve(nginx).await).await, Some("a web server"));
-        assert_eq!(identify(&serve(kafka).await).await, Some("a Kafka broker"));
+        assert_eq!(identify(&serve(kafka).await).await, Some("a Kafka port"));
         let expects_tls = Some("a server that expects TLS");
         assert_eq!(identify(&serve(tls).await).await, expects_tls);
         assert_eq!(identify(&serve(strict_tls).await).await, expects_tls);

@@ -157,7 +157,7 @@ async fn open_stream<C: StreamCall>(
     let outgoing = to_leader(ReceiverStream::new(queued), &route);
     let answer = timeout(OPEN_TIMEOUT, C::open(channel, outgoing)).await;
     let opened = answer
-        .map_err(|_| ClientError::Connection(format!("{}: no answer in time", route.address())));
+        .map_err(|_| ClientError::Connection(format!("{}: no response in time", route.address())));
     let responses = opened.and_then(|response| Ok(response?.into_inner()));
     client.record_outcome(&route, &responses);
     let receivers = Arc::new(Mutex::new(Receivers {
@@ -181,7 +181,7 @@ async fn read_responses<C: StreamCall>(
     let error = loop {
         match responses.message().await {
             Ok(Some(response)) => receivers.lock().on_response(response),
-            Ok(None) => break ClientError::Connection("the leader ended the stream".into()),
+            Ok(None) => break ClientError::Connection("the leader closed the stream".into()),
             Err(status) => break status.into(),
         }
     };
@@ -292,7 +292,7 @@ impl<C: StreamCall> PartitionStream<C> {
         let _ended = self.requests.send(request).await;
         let ended = || {
             Err(ClientError::Connection(
-                "the stream to the leader ended".into(),
+                "the stream to the leader was closed".into(),
             ))
         };
         self.responses.recv().await.unwrap_or_else(ended)
@@ -302,7 +302,9 @@ impl<C: StreamCall> PartitionStream<C> {
     pub(crate) fn end_if_silent_since(&self, time: Instant) {
         let mut receivers = self.stream.receivers.lock();
         if receivers.last_response.is_none_or(|last| last < time) {
-            receivers.fail(&ClientError::Connection("the leader did not answer".into()));
+            receivers.fail(&ClientError::Connection(
+                "the leader did not respond".into(),
+            ));
         }
     }
 }

@@ -111,8 +111,8 @@ impl Producer {
         if size > inner.options.buffer_bytes {
             let limit = inner.options.buffer_bytes;
             return Err(ClientError::Invalid(format!(
-                "the record takes {size} bytes and the producer's buffer only has {limit}: raise \
-                 buffer_bytes"
+                "the record needs {size} bytes, but the producer's buffer holds only {limit}; \
+                 increase buffer_bytes"
             )));
         }
         let permits = u32::try_from(size).unwrap_or(u32::MAX);
@@ -192,7 +192,7 @@ impl Producer {
             Some(known) => {
                 warn!(
                     topic,
-                    "the topic was deleted and created again: records go to the new one"
+                    "the topic was deleted and recreated; records are now sent to the new topic"
                 );
                 known.accumulators.clone()
             }

@@ -45,7 +45,7 @@ impl ProducerIds {
     }
 
     async fn request_id(&self) -> Result<(ProducerId, ProducerEpoch), ClientError> {
-        let mut last = ClientError::Connection("no node is known".into());
+        let mut last = ClientError::Connection("no node address is known".into());
         for node in self.client.nodes() {
             let mut client = ProducerClient::new(self.client.channel(&node)?);
             match timeout(
@@ -63,7 +63,7 @@ impl ProducerIds {
                     return Ok((id, epoch));
                 }
                 Ok(Err(status)) => last = status.into(),
-                Err(_) => last = ClientError::Connection(format!("{node}: no answer in time")),
+                Err(_) => last = ClientError::Connection(format!("{node}: no response in time")),
             }
         }
         Err(last)

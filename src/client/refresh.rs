@@ -174,7 +174,7 @@ impl Client {
         let mut client =
             ClusterClient::new(self.channel(node)?).max_decoding_message_size(MESSAGE_BYTES);
         let answered = timeout(wait + ANSWER_TIMEOUT, client.describe(request)).await;
-        let late = |_| ClientError::Connection(format!("{node}: no answer in time"));
+        let late = |_| ClientError::Connection(format!("{node}: no response in time"));
         let response = answered.map_err(late)?;
         let answer = response
             .map_err(|status| node_error(node, status))?

@@ -138,7 +138,7 @@ impl PartitionSender {
                 Ok(StreamAction::Rejoin) => self.leave_stream().await,
                 Err(error) => {
                     let partition = self.partition;
-                    debug!(topic = self.topic, %partition, %error, "stream broke");
+                    debug!(topic = self.topic, %partition, %error, "the stream to the leader failed");
                     self.note_failure(error.to_string());
                     self.leave_stream().await;
                 }
@@ -233,7 +233,7 @@ impl PartitionSender {
     }
 
     async fn on_join_error(&mut self, error: ClientError) {
-        debug!(topic = self.topic, partition = %self.partition, %error, "no stream");
+        debug!(topic = self.topic, partition = %self.partition, %error, "cannot open a stream to the leader");
         self.note_failure(error.to_string());
         match error.code() {
             Some(ErrorCode::UnknownTopicOrPartition) => self.fail_oldest(error),
@@ -248,7 +248,7 @@ impl PartitionSender {
             return answer;
         }
         self.wait_reason
-            .set("the metadata quorum has not assigned a producer id yet");
+            .set("the metadata quorum has not assigned a producer ID yet");
         assigned.await
     }
 
@@ -307,7 +307,7 @@ impl PartitionSender {
             () = is_replaced, if oldest.is_some() => StreamAction::Rejoin,
             () = sleep_until(slow.unwrap_or(deadline)), if slow.is_some() => {
                 let (topic, partition) = (&self.topic, self.partition);
-                let why = format!("the leader of {topic}-{partition} has not acknowledged yet");
+                let why = format!("the leader of {topic}-{partition} has not acknowledged the records yet");
                 self.wait_reason.set(why);
                 StreamAction::Keep
             }
@@ -522,7 +522,7 @@ impl PartitionSender {
             .is_some_and(|entry| entry.maybe_appended)
             && let Some(entry) = self.in_flight.pop_front()
         {
-            let why = "an earlier record was given up; this one may or may not be in the log";
+            let why = "an earlier record failed; this record may or may not be in the log";
             let error = ClientError::TimedOut(why.to_owned());
             entry.promise.resolve(Err(error));
         }
@@ -554,7 +554,7 @@ impl PartitionSender {
         while let Some(oldest) = self.in_flight.front()
             && oldest.deadline <= now
         {
-            let reason = self.last_error.as_deref().unwrap_or("no answer");
+            let reason = self.last_error.as_deref().unwrap_or("no response");
             let explained = self.client.explain(reason.to_owned());
             let why = format!("{explained}; {}", oldest.promise.fate());
             self.stream = None;

@@ -288,7 +288,7 @@ impl Transaction<'_> {
     pub async fn flush(&mut self) -> Result<(), ClientError> {
         if std::mem::replace(&mut self.is_incomplete, true) {
             return Err(ClientError::Invalid(
-                "an earlier write has failed: abort the transaction".to_owned(),
+                "an earlier write failed; abort the transaction".to_owned(),
             ));
         }
         self.buffered_bytes = 0;

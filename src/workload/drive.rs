@@ -285,8 +285,8 @@ fn sum(tallies: &[Arc<Mutex<Tally>>], stats: &SendStats) -> Tally {
     if let Some(error) = &stats.error {
         tally.fail(stats.refused, error);
     }
-    tally.fail(unanswered, "no answer when the load ended");
-    let unsent = "the cluster accepted no more records, so some of the schedule were not sent";
+    tally.fail(unanswered, "no response had arrived when the run ended");
+    let unsent = "the cluster stopped accepting records, so some scheduled records were not sent";
     tally.fail(stats.unsent, unsent);
     tally
 }

@@ -178,7 +178,7 @@ impl FailoverRun {
         monitor: &Arc<Monitor>,
     ) -> Result<Self, LoadFailed> {
         let topic = &options.topic;
-        let starts = retry_until_ok("every partition's end", || async {
+        let starts = retry_until_ok("the end offset of every partition", || async {
             let answer = client.describe_topic(topic).await;
             let described = answer.map_err(|error| error.to_string())?;
             let ends = described.partitions.iter();
@@ -222,7 +222,8 @@ impl FailoverRun {
         retry_until_ok("every partition to acknowledge a record", || async {
             let so_far = self.writer.acknowledged();
             let all = self.writer.all_acknowledged_after(at);
-            all.then_some(()).ok_or(format!("{so_far} acknowledged"))
+            all.then_some(())
+                .ok_or(format!("{so_far} records acknowledged so far"))
         })
         .await
     }
@@ -236,7 +237,7 @@ impl FailoverRun {
                 .find(|p| p.leader.is_none() || p.isr.len() + p.adding.len() < p.replicas.len())
             {
                 None => Ok(()),
-                Some(p) => Err(format!("partition {}: isr {:?}", p.partition, p.isr)),
+                Some(p) => Err(format!("partition {} has ISR {:?}", p.partition, p.isr)),
             }
         })
         .await
@@ -251,7 +252,7 @@ impl FailoverRun {
         retry_until_ok("an active controller", || async {
             let answer = self.client.describe_cluster().await;
             let cluster = answer.map_err(|error| error.to_string())?;
-            let controller = cluster.controller.ok_or("there is none")?;
+            let controller = cluster.controller.ok_or("no controller is active")?;
             let all = cluster.brokers.iter().map(|broker| broker.node_id);
             let mut nodes: Vec<u32> = all
                 .filter(|node| plan.controller || *node != controller)
@@ -259,7 +260,7 @@ impl FailoverRun {
             nodes.sort_unstable();
             let after = before.map_or(0, NodeId::get);
             let found = nodes.iter().find(|node| **node > after).or(nodes.first());
-            let next = *found.ok_or("there is no other node")?;
+            let next = *found.ok_or("there is no other node to kill")?;
             Ok((NodeId::new(next), next == controller))
         })
         .await

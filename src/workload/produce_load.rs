@@ -117,7 +117,7 @@ pub(crate) async fn find_processes(clients: &[Client]) -> Result<Processes, Load
         return Ok(Processes::default());
     };
     let answer = client.refresh().await;
-    let metadata = answer.map_err(LoadFailed::client("the cluster does not answer"))?;
+    let metadata = answer.map_err(LoadFailed::client("the cluster is not responding"))?;
     let nodes: Vec<_> = metadata.brokers.values().cloned().collect();
     Ok(tokio::task::spawn_blocking(move || Processes::find(&nodes)).await?)
 }

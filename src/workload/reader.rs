@@ -71,7 +71,7 @@ pub async fn read_from(
         while next < end {
             let consumed = match consumer.poll().await {
                 Some(consumed) => consumed?,
-                None => return Err(unexpected(next, "the consumer has ended")),
+                None => return Err(unexpected(next, "the consumer stopped unexpectedly")),
             };
             next = consumed.next.to_signed();
             for record in consumed.records {

@@ -103,8 +103,8 @@ impl RequestSink {
             .filter(|partition| leader(*partition).is_some_and(|(at, _)| at == node))
             .collect();
         let opened = timeout(OPEN_TIMEOUT, connect(&self.client, &node)).await;
-        let (outgoing, answers) =
-            opened.map_err(|_| ClientError::Connection(format!("{node}: no answer in time")))??;
+        let (outgoing, answers) = opened
+            .map_err(|_| ClientError::Connection(format!("{node}: no response in time")))??;
         let pending = PendingRequests::new(Mutex::new(Some(HashMap::new())));
         self.stream = Some(Stream {
             outgoing,
@@ -164,7 +164,7 @@ impl Sink for RequestSink {
             sleep(RETRY_PAUSE).await;
             return Err(error);
         }
-        let broken = || ClientError::Connection("the stream broke".into());
+        let broken = || ClientError::Connection("the stream was interrupted".into());
         let Some(stream) = &self.stream else {
             return Err(broken());
         };
@@ -185,7 +185,7 @@ impl PendingDelivery for oneshot::Receiver<Result<(), String>> {
     async fn wait(self) -> Result<(), ClientError> {
         match self.await {
             Ok(result) => result.map_err(ClientError::Connection),
-            Err(_) => Err(ClientError::Connection("the stream broke".into())),
+            Err(_) => Err(ClientError::Connection("the stream was interrupted".into())),
         }
     }
 }
@@ -215,7 +215,7 @@ async fn receive_answers(
         let result = match answer.result {
             Some(Answer::Response(_)) => Ok(()),
             Some(Answer::Error(error)) => Err(format!("{}: {}", error.reason, error.message)),
-            None => Err("the answer is empty".to_owned()),
+            None => Err("the response is empty".to_owned()),
         };
         let known = pending
             .lock()

@@ -142,13 +142,14 @@ impl ReturnedOffsets {
     pub(super) fn of(membership: &Arc<Membership>) -> Result<Self, ClientError> {
         if membership.options.auto_commit.is_some() {
             return Err(ClientError::Invalid(
-                "a member that commits in transactions needs `auto_commit: None`".to_owned(),
+                "a member that commits offsets in transactions requires `auto_commit: None`"
+                    .to_owned(),
             ));
         }
         let member = membership.member.lock();
         if member.has_dropped_records() {
-            let why = "the member has lost a partition before its records were committed: abort the transaction, \
-                       close the member and make a new one";
+            let why = "the member lost a partition before its records were committed; abort the \
+                 transaction, close the member and create a new one";
             let error = ErrorInfo::new(ErrorCode::UnknownMemberId, why);
             return Err(ClientError::Refused(error));
         }

@@ -404,7 +404,8 @@ impl GroupConsumer {
                 Err(error) => tracing::warn!(
                     group = options.group,
                     %error,
-                    "cannot commit revoked partitions: their next owner reads some records again"
+                    "cannot commit the offsets of revoked partitions; their next owner will read \
+                     some records again"
                 ),
             }
         }))
@@ -554,7 +555,7 @@ impl GroupConsumer {
             // The next commit repeats it; a lost membership is reported separately.
             Err(error) => {
                 let group = &self.membership.options.group;
-                tracing::warn!(group, %error, "auto commit failed; the next one repeats it");
+                tracing::warn!(group, %error, "auto commit failed; the next commit will include these offsets");
             }
         }
     }

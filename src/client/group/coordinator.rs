@@ -153,7 +153,7 @@ impl Coordinator {
                 .map_err(|status| node_error(route.address(), status)),
             None => {
                 self.client.note_no_answer(route.address());
-                let why = format!("{}: no answer in time", route.address());
+                let why = format!("{}: no response in time", route.address());
                 Err(ClientError::Connection(why))
             }
         };

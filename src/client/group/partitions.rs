@@ -53,14 +53,14 @@ pub(super) fn parse_answer(
     answer: &v1::HeartbeatResponse,
 ) -> Result<Answer<TopicIdPartition>, String> {
     if answer.member_epoch == 0 {
-        return Err("a member's epoch is not 0".to_owned());
+        return Err("the member epoch must not be 0".to_owned());
     }
     let mut assigned = Vec::new();
     // A topic without a name was deleted, as far as the answering node knew.
     let topics = answer.assigned.iter();
     for topic in topics.filter(|topic| !topic.topic.is_empty()) {
         let parsed = TopicId::from_slice(&topic.topic_id);
-        let topic_id = parsed.ok_or("a topic id has 16 bytes")?;
+        let topic_id = parsed.ok_or("a topic ID must be 16 bytes long")?;
         for number in &topic.partitions {
             let partition = PartitionId::from_signed(*number).map_err(|error| error.to_string())?;
             assigned.push(TopicIdPartition {

@@ -39,7 +39,8 @@ impl Membership {
             tracing::warn!(
                 group,
                 %error,
-                "cannot commit processed records: revoked partitions are released later"
+                "cannot commit the offsets of processed records; revoked partitions will be \
+                 released later"
             );
             return;
         }
@@ -83,7 +84,7 @@ impl Membership {
                 tracing::warn!(
                     group,
                     %error,
-                    "cannot commit processed records before leaving the group"
+                    "cannot commit the offsets of processed records before leaving the group"
                 );
             }
         }
@@ -100,8 +101,8 @@ impl Membership {
         tracing::warn!(
             group,
             ?within,
-            "the application has not polled within the rebalance timeout: the member leaves the group \
-             until it polls again"
+            "the application has not polled within the rebalance timeout; the member is leaving \
+             the group until the next poll"
         );
         // Otherwise it leaves before it joins again.
         if self.leave(leave_request).await.is_ok() {

@@ -268,7 +268,8 @@ pub(super) async fn run(membership: Arc<Membership>) {
                 Ok(()) => {
                     backoff = Backoff::new();
                     if response.assigned.is_empty() {
-                        wait_reason.set("the group has no partitions for this member yet");
+                        wait_reason
+                            .set("the group has not assigned any partitions to this member yet");
                     } else {
                         wait_reason.clear();
                     }
@@ -284,7 +285,7 @@ pub(super) async fn run(membership: Arc<Membership>) {
                 }
                 Err(why) => {
                     let group = &membership.options.group;
-                    tracing::warn!(group, why, "cannot read the answer to a heartbeat");
+                    tracing::warn!(group, why, "cannot parse the heartbeat response");
                     backoff.next()
                 }
             },

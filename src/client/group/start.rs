@@ -158,9 +158,10 @@ async fn committed_starts(
     let mut budget = RetryBudget::despite_outages(coordinator.client().options().call_timeout);
     let (offsets, new) = committed_offsets(coordinator, group, partitions, &mut budget).await?;
     let each = offsets.into_iter().map(|committed| {
-        let wrong = |why: String| ClientError::Protocol(format!("a committed offset: {why}"));
+        let wrong = |why: String| ClientError::Protocol(format!("invalid committed offset: {why}"));
         let parsed = TopicId::from_slice(&committed.topic_id);
-        let topic_id = parsed.ok_or_else(|| wrong("a topic id has 16 bytes".to_owned()))?;
+        let topic_id =
+            parsed.ok_or_else(|| wrong("a topic ID must be 16 bytes long".to_owned()))?;
         let epoch = committed.leader_epoch;
         let start = match committed.position.map(|_| committed.position()) {
             Some(v1::Position::Earliest) => CommittedStart::Position(StartPosition::Earliest),
@@ -190,7 +191,7 @@ async fn look_up(
         };
         let id = Some(partition.topic_id);
         let answer = client.list_offset_of(&partition.topic, id, partition.partition, position);
-        let late = |_| ClientError::TimedOut("the leader does not answer".to_owned());
+        let late = |_| ClientError::TimedOut("the leader is not responding".to_owned());
         timeout(limit, answer).await.map_err(late)?
     };
     let offset_of = |number: Option<i64>| {
