@@ -54,7 +54,7 @@ fn acls(args: &AclArgs, permission: Permission) -> Result<Vec<Acl>, String> {
             |it: &&Operation| **it == Operation::All || resource.kind.operations().contains(it);
         if !operations.iter().any(|it| has(&it)) {
             return Err(format!(
-                "a {} has none of these operations, only {}",
+                "none of these operations applies to a {}; its operations are {}",
                 resource.kind,
                 output::list(resource.kind.operations())
             ));
@@ -75,7 +75,9 @@ fn acls(args: &AclArgs, permission: Permission) -> Result<Vec<Acl>, String> {
         .iter()
         .find(|it| all.iter().all(|acl| acl.operation != **it))
     {
-        Some(unused) => Err(format!("none of the resources has the operation {unused}")),
+        Some(unused) => Err(format!(
+            "the operation {unused} does not apply to any of the specified resources"
+        )),
         None => Ok(all),
     }
 }
@@ -105,9 +107,11 @@ pub(crate) async fn run(global: &Global, command: AclCommand) -> Outcome {
             let mut found = existing(global).await?;
             found.retain(|acl| named.contains(acl));
             if found.is_empty() {
-                let hint =
-                    "`quorate acl list` shows them; --prefix and --host must be as they were";
-                return Err(Failure::new("nothing was removed", "there is no such ACL").hint(hint));
+                let hint = "list the ACLs with `quorate acl list`; --prefix and --host must match the \
+                     ACL exactly";
+                return Err(
+                    Failure::new("nothing was removed", "no ACL matches these flags").hint(hint),
+                );
             }
             (found, Change::RemoveAcl, "removed")
         }
@@ -136,7 +140,7 @@ async fn list(global: &Global, user: Option<&str>) -> Outcome {
         return output::json(&rules.iter().map(row).collect::<Vec<_>>());
     }
     let columns: [Column<Acl>; 7] = [
-        Column::name("USER", Acl::shown_principal),
+        Column::name("PRINCIPAL", Acl::shown_principal),
         Column::words("PERMISSION", |acl| acl.permission.to_string()),
         Column::words("OPERATION", |acl| acl.operation.to_string()),
         Column::words("RESOURCE", |acl| acl.resource_type.to_string()),
@@ -197,7 +201,7 @@ async fn list_quotas(global: &Global) -> Outcome {
         return output::json(&quotas.iter().map(row).collect::<Vec<_>>());
     }
     let columns: [Column<v1::Quota>; 3] = [
-        Column::name("FOR", |it| quota_entity(it).to_string()),
+        Column::name("APPLIES TO", |it| quota_entity(it).to_string()),
         Column::words("QUOTA", |it| it.name.clone()),
         Column::number("PER NODE", |it| it.value().to_string()),
     ];

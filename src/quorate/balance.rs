@@ -36,8 +36,8 @@ pub(crate) async fn run(global: &Global, client: &Client) -> Outcome {
     let described = client
         .describe_balance(&v1::DescribeBalanceRequest {})
         .await;
-    let balance =
-        described.map_err(|error| client_failure("cannot describe the balance", &error))?;
+    let balance = described
+        .map_err(|error| client_failure("cannot describe the cluster's balance", &error))?;
     let listed = moves::list(client, Vec::new()).await?;
     if global.output == OutputFormat::Json {
         let named = |values: &[f64]| {

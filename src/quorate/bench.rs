@@ -85,7 +85,7 @@ pub(crate) async fn run(global: &Global, command: BenchCommand) -> Outcome {
 async fn on_signals(mut stop: Stop, monitor: &Monitor, bar: &ProgressBar) -> Failure {
     stop.wait().await;
     monitor.stop.cancel();
-    bar.suspend(|| output::notice("ending early; Ctrl-C again exits without a result"));
+    bar.suspend(|| output::notice("stopping early; press Ctrl-C again to exit without a result"));
     stop.wait_again().await;
     let done = counted(monitor.done(), "record", "records");
     let why = format!("interrupted twice after {done}");
@@ -96,7 +96,7 @@ async fn on_signals(mut stop: Stop, monitor: &Monitor, bar: &ProgressBar) -> Fai
 fn clients(global: &Global, count: u16) -> Result<Vec<Client>, Failure> {
     let one = || global.client_of(global.nodes(), ClientOptions::default());
     let clients: Result<Vec<Client>, _> = (0..count).map(|_| one()).collect();
-    clients.map_err(|error| Failure::new("cannot reach a cluster", error))
+    clients.map_err(|error| Failure::new("cannot connect to the cluster", error))
 }
 
 /// The value of a flag as a user types it.

@@ -16,32 +16,32 @@ const LONGEST: Duration = Duration::from_secs(24 * 3_600);
 /// `quorate bench`.
 #[derive(Debug, Subcommand)]
 pub enum BenchCommand {
-    /// Measure write throughput, and the latency until a record is acknowledged
+    /// Measure write throughput and acknowledgment latency
     #[command(after_help = "Examples:\n  \
         quorate bench produce --record-size 1000 --producers 2\n  \
-        quorate bench produce --rate 1000 --duration 30s      latency at a steady rate\n  \
-        quorate bench produce --one-per-request               each record a request of its own")]
+        quorate bench produce --rate 1000 --duration 30s    # measure latency at a steady rate\n  \
+        quorate bench produce --one-per-request             # send one request per record")]
     Produce(ProduceBench),
-    /// Measure read throughput, from the beginning of a topic to its end
+    /// Measure read throughput by reading a topic from beginning to end
     #[command(after_help = "Examples:\n  \
-        quorate bench consume --records 1000000    fills a temporary topic first\n  \
+        quorate bench consume --records 1000000    # fill a temporary topic, then read it\n  \
         quorate bench consume --topic demo --consumers 3")]
     Consume(ConsumeBench),
-    /// Measure the latency from a producer to a consumer
+    /// Measure the latency from producer to consumer
     #[command(after_help = "Example:\n  quorate bench end-to-end --rate 5000 --duration 20s")]
     EndToEnd(EndToEndBench),
-    /// Measure transactions a second, and the latency until one is committed
+    /// Measure transactions per second and commit latency
     #[command(
         after_help = "Each transaction writes to several partitions and commits an offset.\n\n\
-        Examples:\n  \
-        quorate bench transactions\n  \
-        quorate bench transactions --rate 1000 --read    also the time until readers have the records"
+            Examples:\n  \
+            quorate bench transactions\n  \
+            quorate bench transactions --rate 1000 --read    # also measure the latency to consumers"
     )]
     Transactions(TransactionsBench),
-    /// Measure how long clients wait when leaders change, and check that no acknowledged record is lost
+    /// Measure how long a failover delays writes, and verify that no acknowledged record is lost
     #[command(after_help = "Examples:\n  \
-        quorate bench failover --duration 30s      only watches; kills nothing\n  \
-        quorate bench failover --kill --kills 5    kills nodes of a running `quorate dev`")]
+        quorate bench failover --duration 30s      # observe failovers without causing any\n  \
+        quorate bench failover --kill --kills 5    # kill nodes of a running `quorate dev` cluster")]
     Failover(FailoverBench),
 }
 
@@ -49,7 +49,7 @@ pub enum BenchCommand {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Topic")]
 pub struct TopicArgs {
-    /// Use this existing topic [default: a new one, deleted at the end]
+    /// Use this existing topic [default: create a temporary topic and delete it afterward]
     #[arg(
         long,
         conflicts_with_all = ["partitions", "replication_factor", "config", "keep_topic"],
@@ -57,11 +57,11 @@ pub struct TopicArgs {
     )]
     pub topic: Option<String>,
 
-    /// Do not delete the new topic at the end
+    /// Keep the temporary topic after the run
     #[arg(long)]
     pub keep_topic: bool,
 
-    /// Partitions of the new topic
+    /// Number of partitions of the temporary topic
     #[arg(
         long,
         value_name = "N",
@@ -70,11 +70,11 @@ pub struct TopicArgs {
     )]
     pub partitions: u32,
 
-    /// Replicas of each partition [default: 3, or the number of brokers if there are fewer]
+    /// Number of replicas per partition [default: 3, or the number of nodes if there are fewer]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub replication_factor: Option<u32>,
 
-    /// A setting of the new topic, by Kafka's name; repeatable
+    /// A setting for the temporary topic, using Kafka's setting name; can be repeated
     #[arg(long = "config", value_parser = config_pair, value_name = "KEY=VALUE")]
     pub config: Vec<(String, String)>,
 }
@@ -82,15 +82,15 @@ pub struct TopicArgs {
 /// The length of a run.
 #[derive(Debug, Args)]
 pub struct LengthArgs {
-    /// Measure for this long [default: 10s; with --records at most 10m]
+    /// How long to measure [default: 10s, or at most 10m with --records]
     #[arg(long, value_parser = run_duration, value_name = "TIME")]
     pub duration: Option<Duration>,
 
-    /// Stop after N measured records
+    /// Stop after measuring N records
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..), value_name = "N")]
     pub records: Option<u64>,
 
-    /// Send records for this long before the measurement starts
+    /// How long to write before the measurement starts
     #[arg(long, value_parser = warm_up, default_value = "1s", value_name = "TIME")]
     pub warm_up: Duration,
 }
@@ -99,7 +99,7 @@ pub struct LengthArgs {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Writing")]
 pub struct WriteArgs {
-    /// Size of a record's value, which is random; records have no key
+    /// Size of each record's value; values are random, and records have no key
     #[arg(
         long,
         value_name = "BYTES",
@@ -117,8 +117,8 @@ pub struct WriteArgs {
     )]
     pub producers: u16,
 
-    /// Count a record as written when all in-sync replicas have it (all), when the leader has it
-    /// (1), or as soon as it is sent (0)
+    /// When a record counts as written: once all in-sync replicas have it (all), once the leader
+    /// has it (1), or as soon as it is sent (0)
     #[arg(
         long,
         value_enum,
@@ -140,16 +140,17 @@ pub struct WriteArgs {
     )]
     pub compression: CompressionArg,
 
-    /// Size of a full batch; one of 256 KiB is sent as soon as fewer than five are unacknowledged
+    /// Maximum batch size. A batch that has reached 256 KiB is sent as soon as fewer than five
+    /// batches are in flight
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u32).range(1..=16 << 20), value_name = "BYTES")]
     pub batch_size: u32,
 
-    /// Send a smaller batch after it has waited this long for more records
+    /// How long to wait for more records before sending a batch that is not full
     #[arg(long, value_parser = warm_up, default_value = "5ms", value_name = "TIME")]
     pub linger: Duration,
 
-    /// Unacknowledged records of a producer, after which it waits [default: 16 MiB of records, at
-    /// most 100000; 1000 with --one-per-request]
+    /// Maximum number of unacknowledged records per producer [default: as many as fit in 16 MiB, up
+    /// to 100000; 1000 with --one-per-request]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1_000_000), value_name = "N")]
     pub max_in_flight: Option<u32>,
 }
@@ -160,14 +161,14 @@ pub struct ProduceBench {
     #[command(flatten)]
     pub length: LengthArgs,
 
-    /// Records per second of all producers together. Latencies then run from the time at which a
-    /// record is due, so that a stall counts for every record that it delays [default: as fast as
-    /// records are acknowledged, with latencies from the send]
+    /// Target rate in records per second, across all producers. Latency is then measured from each
+    /// record's scheduled send time, so a stall counts against every record that it delays
+    /// [default: unlimited, with latency measured from the actual send time]
     #[arg(long, value_parser = rate, value_name = "N")]
     pub rate: Option<f64>,
 
-    /// Send each record as a request of its own, pipelined on one ProduceStream, to partitions that
-    /// the connected node leads; without batches and idempotence
+    /// Send each record in its own request, without batching or idempotence. Requests are pipelined
+    /// on one ProduceStream and go to partitions that the connected node leads
     #[arg(long, conflicts_with_all = ["batch_size", "linger"])]
     pub one_per_request: bool,
 
@@ -180,20 +181,20 @@ pub struct ProduceBench {
 /// `quorate bench consume`.
 #[derive(Debug, Args)]
 pub struct ConsumeBench {
-    /// Read at most N records; a new topic is filled with as many [default: all; 1000000 in a new
-    /// topic]
+    /// Maximum number of records to read; a temporary topic is first filled with this many
+    /// [default: all records, or 1000000 for a temporary topic]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..), value_name = "N")]
     pub records: Option<u64>,
 
-    /// Read for at most this long
+    /// Maximum time to read
     #[arg(long, value_parser = run_duration, default_value = "10m", value_name = "TIME")]
     pub duration: Duration,
 
-    /// Read for this long before the measurement starts
+    /// How long to read before the measurement starts
     #[arg(long, value_parser = warm_up, default_value = "0s", value_name = "TIME")]
     pub warm_up: Duration,
 
-    /// Size of a record's value in a new topic
+    /// Size of each record's value in the temporary topic
     #[arg(
         long,
         value_name = "BYTES",
@@ -202,7 +203,7 @@ pub struct ConsumeBench {
     )]
     pub record_size: u32,
 
-    /// Compress the batches of a new topic with lz4, zstd, snappy or gzip
+    /// Compress the batches in the temporary topic with lz4, zstd, snappy or gzip
     #[arg(
         short = 'z',
         long,
@@ -223,7 +224,7 @@ pub struct ConsumeBench {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Reading")]
 pub struct ReadArgs {
-    /// Number of consumers, each with its own connections; they share the partitions
+    /// Number of consumers, each with its own connections; the partitions are divided among them
     #[arg(
         long,
         value_name = "N",
@@ -232,7 +233,7 @@ pub struct ReadArgs {
     )]
     pub consumers: u16,
 
-    /// Largest response to a fetch
+    /// Maximum size of a fetch response
     #[arg(long, default_value_t = 1 << 20, value_parser = clap::value_parser!(u32).range(1..=64 << 20), value_name = "BYTES")]
     pub fetch_size: u32,
 }
@@ -243,8 +244,8 @@ pub struct EndToEndBench {
     #[command(flatten)]
     pub length: LengthArgs,
 
-    /// Records per second of all producers together; latencies run from the time at which a record
-    /// is due
+    /// Target rate in records per second, across all producers. Latency is measured from each
+    /// record's scheduled send time
     #[arg(long, value_parser = rate, default_value = "1000", value_name = "N")]
     pub rate: f64,
 
@@ -262,23 +263,24 @@ pub struct TransactionsBench {
     #[command(flatten)]
     pub length: LengthArgs,
 
-    /// Transactions per second [default: as many as possible]
+    /// Target rate in transactions per second [default: unlimited]
     #[arg(long, value_parser = rate, value_name = "N")]
     pub rate: Option<f64>,
 
-    /// Transactions that may be open at the same time
+    /// Maximum number of concurrent transactions
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=1_024))]
     pub producers: u16,
 
-    /// Records in each transaction, each for another partition
+    /// Number of records per transaction, each written to a different partition
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     pub writes: u32,
 
-    /// Size of a record's value
+    /// Size of each record's value
     #[arg(long, value_name = "BYTES", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub record_size: u32,
 
-    /// Also measure the time from the answer to a commit until a committed reader has its records
+    /// Also measure the time from the commit response until a read-committed consumer receives the
+    /// records
     #[arg(long)]
     pub read: bool,
 
@@ -289,20 +291,20 @@ pub struct TransactionsBench {
 /// `quorate bench failover`.
 #[derive(Debug, Args)]
 pub struct FailoverBench {
-    /// Measure for at most this long [default: 30s; with --kill 1m for each kill]
+    /// Maximum time to measure [default: 30s, or 1m per kill with --kill]
     #[arg(long, value_parser = run_duration, value_name = "TIME")]
     pub duration: Option<Duration>,
 
-    /// Write for this long before the measurement starts
+    /// How long to write before the measurement starts
     #[arg(long, value_parser = warm_up, default_value = "1s", value_name = "TIME")]
     pub warm_up: Duration,
 
-    /// Records per second over all partitions, written with acks=all
+    /// Target rate in records per second, across all partitions; records are written with acks=all
     #[arg(long, value_parser = rate, default_value = "2000", value_name = "N")]
     pub rate: f64,
 
-    /// Kill nodes of a running `quorate dev` in turn with SIGKILL. Each is started again, and the
-    /// next is killed when all replicas are in sync
+    /// Kill the nodes of a running `quorate dev` cluster with SIGKILL, one at a time. Each node is
+    /// restarted, and all replicas must be back in sync before the next kill
     #[arg(long)]
     pub kill: bool,
 
@@ -316,12 +318,12 @@ pub struct FailoverBench {
     )]
     pub kills: u32,
 
-    /// Kill the active controller's node too, when its turn comes
+    /// Include the active controller among the nodes to kill
     #[arg(long, requires = "kill")]
     pub controller: bool,
 
-    /// Kill nodes of the `quorate dev` with this data directory [default: the one that --bootstrap
-    /// names]
+    /// Kill nodes of the `quorate dev` cluster that uses this data directory [default: the cluster
+    /// at --bootstrap]
     #[arg(long, requires = "kill", value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
 
@@ -333,7 +335,7 @@ pub struct FailoverBench {
 fn rate(text: &str) -> Result<f64, String> {
     match text.parse() {
         Ok(rate) if (0.001..=1e8).contains(&rate) => Ok(rate),
-        _ => Err("must be records per second, from 0.001 to 100000000".to_owned()),
+        _ => Err("must be a rate between 0.001 and 100000000 per second".to_owned()),
     }
 }
 

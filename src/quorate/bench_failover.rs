@@ -38,7 +38,8 @@ impl KilledNode {
         };
         if let Err(error) = send_action(&directory, format!("start {node}")).await {
             output::notice(format!(
-                "node {node} was killed and could not be restarted: {error}; try `quorate dev start {node}`"
+                "node {node} was killed and could not be restarted: {error}; start it with \
+                 `quorate dev start {node}`"
             ));
         }
     }
@@ -93,8 +94,8 @@ pub(crate) async fn run(
     };
     let seconds = (options.warm_up + options.duration).as_secs_f64();
     if options.rate * seconds > RECORDS {
-        let why =
-            "--rate times --duration is above 20 million records, the most that the check can hold";
+        let why = "--rate multiplied by --duration exceeds 20 million records, the most that can be \
+             verified; lower one of them";
         return Err(Failure::new("the benchmark could not run", why));
     }
     let mut settings = describe_topic(client, topic).await?;
@@ -128,16 +129,19 @@ async fn find_dev_directory(
     client: &Client,
     named: Option<PathBuf>,
 ) -> Result<PathBuf, Failure> {
-    let what = "no node can be killed";
+    let what = "cannot kill nodes";
     let dev = dev_clusters::find(what, global, named, None)?;
     let answer = client.describe_cluster().await;
     let cluster = answer.map_err(|error| client_failure(what, &error))?;
     for broker in &cluster.brokers {
         let id = dev_control::cluster_id(&dev.directory, broker.node_id);
         if id.as_ref() != Some(&cluster.cluster_id) {
-            let why =
-                format!("--bootstrap names a different cluster than the `quorate dev` at {dev}");
-            let hint = "set --bootstrap to the addresses of its `ready` line, or use --data-dir";
+            let why = format!(
+                "--bootstrap points to a different cluster than the `quorate dev` cluster at \
+                 {dev}"
+            );
+            let hint = "set --bootstrap to the addresses in that cluster's `ready:` line, or select \
+                 another cluster with --data-dir";
             return Err(Failure::new(what, why).hint(hint));
         }
     }

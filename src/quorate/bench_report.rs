@@ -76,7 +76,7 @@ fn check_complete(report: &Report) -> Outcome {
     let failover = report.failover.as_ref();
     let violations = failover.map_or(0, |seen| seen.violations);
     if violations > 0 {
-        let what = "the log does not match what was acknowledged";
+        let what = "the log does not match the acknowledged records";
         return Err(Failure::new(what, format!("{violations} violations")));
     }
     if report.failed > 0 {
@@ -94,7 +94,7 @@ fn check_complete(report: &Report) -> Outcome {
         0 => Ok(()),
         missing => {
             let why = format!(
-                "the time ran out with {} to go",
+                "the time ran out with {} remaining",
                 counted(missing, "kill", "kills")
             );
             Err(Failure::new(stopped, why).hint("use a longer --duration"))
@@ -145,12 +145,12 @@ fn print_text(bench: &str, settings: &Value, report: &Report) -> Outcome {
     print_latencies(bench, report, row)?;
     if let Some(behind) = report.behind_ms {
         let waited = report.waited_for_room_ms;
-        let mut said = format!("up to {behind:.1} ms behind its rate");
+        let mut said = format!("up to {behind:.1} ms behind schedule");
         if waited > 0.0 {
-            said += &format!(", {waited:.0} ms waiting for room in the buffer");
+            said += &format!(", {waited:.0} ms spent waiting for buffer space");
         }
         if behind > TOO_FAR_BEHIND_MS {
-            said += ": the load did not reach its --rate";
+            said += "; the requested --rate was not reached";
         }
         row("generator", said)?;
     }
@@ -179,9 +179,9 @@ fn print_text(bench: &str, settings: &Value, report: &Report) -> Outcome {
 fn print_latencies(bench: &str, report: &Report, row: impl Fn(&str, String) -> Outcome) -> Outcome {
     let ms = |value: Option<f64>| value.map_or("-".to_owned(), |time| format!("{time:.2}"));
     let since = match (bench, report.behind_ms) {
-        ("consume", _) => "of a fetch",
-        (_, Some(_)) => "from the time at which each record was due",
-        (_, None) => "from the send",
+        ("consume", _) => "per fetch",
+        (_, Some(_)) => "measured from each record's scheduled send time",
+        (_, None) => "measured from the send time",
     };
     let spread = |times: &Percentiles| {
         let [p50, p99, p999, max] =
@@ -192,7 +192,7 @@ fn print_latencies(bench: &str, report: &Report, row: impl Fn(&str, String) -> O
     if let Some(readable) = &report.readable {
         row(
             "readable",
-            format!("{}, from the answer to the commit", spread(readable)),
+            format!("{}, measured from the commit response", spread(readable)),
         )?;
     }
     Ok(())
@@ -203,8 +203,8 @@ fn print_failover(seen: &FailoverReport, row: impl Fn(&str, String) -> Outcome) 
         let cause = match (gap.killed, gap.controller) {
             (Some(node), Some(true)) => format!("kill of node {node}, the active controller"),
             (Some(node), _) => format!("kill of node {node}"),
-            (None, _) if gap.open => "still open when the load ended".to_owned(),
-            (None, _) => "change of leaders".to_owned(),
+            (None, _) if gap.open => "still ongoing when the run ended".to_owned(),
+            (None, _) => "leader change".to_owned(),
         };
         let led = output::list(&gap.partitions);
         row(
@@ -216,11 +216,13 @@ fn print_failover(seen: &FailoverReport, row: impl Fn(&str, String) -> Outcome) 
         )?;
     }
     if seen.gaps.is_empty() {
-        row("gaps", "none, since no leader changed".to_owned())?;
+        row("gaps", "none, because no leader changed".to_owned())?;
     }
     let checked = grouped(seen.checked);
     let found = match seen.violations {
-        0 => format!("all {checked} acknowledged records are in the log, once and in order"),
+        0 => {
+            format!("all {checked} acknowledged records are in the log, exactly once and in order")
+        }
         violations => format!(
             "{} VIOLATIONS in {checked} acknowledged records",
             grouped(violations)

@@ -38,7 +38,10 @@ impl BenchTopic {
             .map_err(|error| {
                 let failure = client_failure(format!("topic {name} was not created"), &error);
                 match error.code().filter(|code| code.is_access_refused()) {
-                    Some(_) => failure.hint("each run has a new topic: allow --all --prefix --topic bench-, or name one with --topic"),
+                    Some(_) => failure.hint(
+                        "each run creates a new topic; grant access with `quorate acl allow USER \
+                         --all --prefix --topic bench-`, or use an existing topic with --topic",
+                    ),
                     None => failure,
                 }
             })?;

@@ -6,7 +6,7 @@ use quorate_proto::v1;
 use quorate_types::NodeId;
 use serde_json::json;
 
-use crate::broker_status::mark_name;
+use crate::broker_status::{mark_name, mark_text};
 use crate::client::{client, client_failure};
 use crate::confirm::confirm_change;
 use crate::failure::{Failure, Outcome};
@@ -18,25 +18,27 @@ use crate::{cluster, moves};
 /// `quorate broker`.
 #[derive(Debug, Subcommand)]
 pub enum BrokerCommand {
-    /// List the brokers: state, addresses, and how many partitions each leads and replicates
+    /// List the nodes with their state, addresses, and numbers of leaders and replicas
     #[command(after_help = "Example:\n  quorate broker list --output json")]
     List,
-    /// Move a broker's leaderships and replicas to the others; it stays in the cluster
+    /// Move all leaders and replicas off a node; the node remains in the cluster
     #[command(after_help = "Example:\n  quorate broker drain 4 --wait")]
     Drain(DrainArgs),
-    /// Let a broker that drains or leaves have replicas again
+    /// Cancel a drain or a pending removal, so that the node can host replicas again
     #[command(after_help = "Example:\n  quorate broker undrain 4")]
     Undrain {
-        /// The broker's node id
+        /// ID of the node
         node: NodeId,
     },
-    /// Drain a broker, also a dead one, and then take it out of the cluster; its process stops
-    #[command(after_help = "Example:\n  quorate broker remove 4 --wait\n\n\
-        Its data directory can never join again. A node that votes in the metadata quorum is only drained.")]
+    /// Drain a node, even one that is down, then remove it from the cluster and stop its process
+    #[command(after_help = "Example:\n  \
+        quorate broker remove 4 --wait\n\n\
+        A removed node can never rejoin with the same data directory. A controller (a voting \
+        node of the metadata quorum) is drained but not removed.")]
     Remove {
         #[command(flatten)]
         args: DrainArgs,
-        /// Do not ask
+        /// Skip the confirmation prompt, which appears only in a terminal
         #[arg(short = 'y', long)]
         yes: bool,
     },
@@ -45,7 +47,7 @@ pub enum BrokerCommand {
 /// A broker to empty.
 #[derive(Debug, Args)]
 pub struct DrainArgs {
-    /// The broker's node id
+    /// ID of the node
     node: NodeId,
     #[command(flatten)]
     options: MoveOptions,
@@ -66,7 +68,7 @@ pub(crate) async fn run(global: &Global, command: BrokerCommand) -> Outcome {
             (v1::BrokerMark::Stays, DrainArgs { node, options })
         }
         BrokerCommand::Remove { args, yes } => {
-            let question = format!("Remove node {} from the cluster for good?", args.node);
+            let question = format!("Permanently remove node {} from the cluster?", args.node);
             confirm_change(&question, yes || args.options.dry_run)?;
             (v1::BrokerMark::Leaves, args)
         }
@@ -100,28 +102,29 @@ pub(crate) async fn run(global: &Global, command: BrokerCommand) -> Outcome {
         let verb = if mark == v1::BrokerMark::Leaves {
             "removed"
         } else {
-            "emptied"
+            "drained"
         };
         let why = drain.obstacles.first().cloned().unwrap_or_default();
         let failure = Failure::new(format!("node {node} was not {verb}"), why);
         return Err(failure.hint(format!(
-            "it keeps its mark until `quorate broker undrain {node}`"
+            "the request remains in effect; cancel it with `quorate broker undrain {node}`"
         )));
     }
     Ok(())
 }
 
 fn print(drain: &v1::Drain, options: MoveOptions) -> Outcome {
-    let (node, verb) = (drain.node_id, mark_name(drain.mark()));
+    let node = drain.node_id;
+    let verb = mark_text(drain.mark());
     let movable = drain.replicas - drain.stuck.min(drain.replicas);
     let all = counted(drain.replicas.into(), "replica", "replicas");
     output::line(match drain.mark() {
-        v1::BrokerMark::Stays => format!("node {node} takes replicas again"),
+        v1::BrokerMark::Stays => format!("node {node} accepts replicas again"),
         _ if options.dry_run => {
-            format!("{movable} of {all} would leave node {node}; nothing was changed")
+            format!("{movable} of {all} would move off node {node}; nothing was changed")
         }
-        _ if drain.replicas == 0 => format!("node {node} {verb} and is empty"),
-        _ => format!("node {node} {verb}: {movable} of its {all} can move"),
+        _ if drain.replicas == 0 => format!("node {node} is {verb} and has no replicas left"),
+        _ => format!("node {node} is {verb}; {movable} of its {all} can be moved"),
     })?;
     drain.obstacles.iter().try_for_each(output::line)
 }
@@ -139,7 +142,7 @@ async fn wait(client: &Client, drain: &mut v1::Drain) -> Result<bool, Failure> {
         let moved = at_first.saturating_sub(drain.replicas);
         let line = || {
             format!(
-                "{moved} of {at_first} replicas have left; {}",
+                "{moved} of {at_first} replicas have moved; {}",
                 moves::progress(listed)
             )
         };
@@ -156,8 +159,8 @@ async fn wait(client: &Client, drain: &mut v1::Drain) -> Result<bool, Failure> {
         .any(|it| it.node_id == node)
     {
         return Err(Failure::new(
-            format!("node {node} was not emptied"),
-            "somebody has undrained it",
+            format!("node {node} was not drained"),
+            "the drain was canceled with `quorate broker undrain`",
         ));
     }
     drain.replicas = 0;

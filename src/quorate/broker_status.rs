@@ -26,10 +26,19 @@ pub(crate) fn mark_name(mark: v1::BrokerMark) -> &'static str {
     }
 }
 
+/// The mark as it reads after "the node is". JSON output uses [`mark_name`].
+pub(crate) fn mark_text(mark: v1::BrokerMark) -> &'static str {
+    match mark {
+        v1::BrokerMark::Stays => "staying",
+        v1::BrokerMark::Drains => "draining",
+        v1::BrokerMark::Leaves => "being removed",
+    }
+}
+
 pub(crate) fn state_and_mark(broker: &v1::BrokerDescription) -> String {
     match (state_name(broker.state()), broker.mark()) {
         (state, v1::BrokerMark::Stays) => state.to_owned(),
-        (state, mark) => format!("{state}, {}", mark_name(mark)),
+        (state, mark) => format!("{state}, {}", mark_text(mark)),
     }
 }
 

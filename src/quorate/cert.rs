@@ -44,9 +44,10 @@ pub(crate) async fn run(global: &Global, command: CertCommand) -> Outcome {
                 .map_err(|error| Failure::new(what, error))?
                 .remove(0);
             if own.is_authority && !force {
-                return Err(
-                    Failure::usage(what, "it is a CA").hint("take it out of ca.crt of every node; if a client logs in with this very certificate, revoke it with --force as well")
-                );
+                return Err(Failure::usage(what, "it is a CA certificate").hint(
+                    "remove it from ca.crt on every node; if a client authenticates with \
+                     this same certificate, also revoke it with --force",
+                ));
             }
             let done = format!("certificate {} is revoked", own.name);
             let (fingerprint, name) = (own.fingerprint.to_string(), own.name);
@@ -111,14 +112,15 @@ fn holders(args: &CertCreateArgs) -> Result<Vec<Holder>, String> {
         };
         if let Some(host) = holder.hosts.iter().find(|host| !is_host(host)) {
             return Err(format!(
-                "{host:?} is neither a host name nor an address; leave out any port"
+                "{host:?} is neither a host name nor an IP address; do not include a port"
             ));
         }
         let name = &holder.name;
         Principal::new(name).map_err(|error| error.message)?;
         if name.contains('/') || name.starts_with('.') || !folders.insert(name) {
             return Err(format!(
-                "{name:?} cannot name a folder: it is used twice, has a /, or begins with a dot"
+                "{name:?} cannot be used as a directory name: it must be unique, must not \
+                 contain a slash, and must not begin with a dot"
             ));
         }
     }
@@ -213,11 +215,13 @@ impl Signer {
 
 /// Makes what is missing or ends soon.
 pub(crate) fn create(args: &CertCreateArgs) -> Result<Vec<FolderState>, Failure> {
-    let what = format!("cannot make certificates in {}", args.directory.display());
+    let what = format!("cannot create certificates in {}", args.directory.display());
     let all = holders(args).map_err(|why| Failure::usage(&what, why))?;
     if all.is_empty() {
-        return Err(Failure::usage(what, "nobody is named")
-            .hint("add --node NAME, --admin NAME or --client NAME"));
+        return Err(
+            Failure::usage(what, "no node, administrator or client was specified")
+                .hint("add --node NAME, --admin NAME or --client NAME"),
+        );
     }
     let made = Signer::open(args)
         .and_then(|signer| all.iter().map(|holder| signer.fill(args, holder)).collect());
@@ -230,8 +234,8 @@ fn print_folders(global: &Global, folders: &[FolderState]) -> Outcome {
         return output::json(&folders.iter().map(row).collect::<Vec<_>>());
     }
     let columns: [Column<FolderState>; 4] = [
-        Column::words("FOLDER", |it| it.folder.display().to_string()),
-        Column::words("FOR", |it| role_name(it.role).to_owned()),
+        Column::words("DIRECTORY", |it| it.folder.display().to_string()),
+        Column::words("ROLE", |it| role_name(it.role).to_owned()),
         Column::words("CERTIFICATE", |it| {
             if it.is_new { "new" } else { "kept" }.to_owned()
         }),

@@ -22,7 +22,7 @@ use crate::server_args::ServerArgs;
 use crate::topic_args::{TopicCommand, topic_settings};
 use crate::transaction::TransactionCommand;
 
-/// A replicated log in one binary, with topics, partitions and consumer groups as in Kafka
+/// A replicated log in a single binary, with Kafka-style topics, partitions and consumer groups
 #[derive(Debug, Parser)]
 #[command(
     name = "quorate",
@@ -30,12 +30,12 @@ use crate::transaction::TransactionCommand;
     propagate_version = true,
     max_term_width = 100
 )]
-#[command(after_help = "Try it on this machine:\n  \
-    quorate dev                                start a cluster, and leave it running\n  \
-    echo hello | quorate produce demo          in another terminal: write a record\n  \
-    quorate consume demo --from beginning      and read it\n\n\
-    `quorate COMMAND --help` explains a command and shows examples.\n\
-    Exit code: 0 if everything was done, 2 for wrong usage, 1 for any other failure.")]
+#[command(after_help = "Quick start:\n  \
+    quorate dev                              # start a local cluster and leave it running\n  \
+    echo hello | quorate produce demo        # in another terminal, write a record\n  \
+    quorate consume demo --from beginning    # read it back\n\n\
+    Run `quorate COMMAND --help` for a command's options and examples.\n\
+    The exit code is 0 on success, 2 for invalid usage, and 1 for any other failure.")]
 pub struct Cli {
     #[command(subcommand)]
     pub command: Command,
@@ -47,9 +47,9 @@ pub struct Cli {
 /// The commands, in the order in which a new user needs them.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Start a cluster on this machine for development, or control a running one
+    /// Start a local development cluster, or control one that is running
     Dev(DevArgs),
-    /// Write records to a topic, one per line of standard input or of a file
+    /// Write records to a topic, one for each line of standard input or a file
     Produce(ProduceArgs),
     /// Read records from topics and print them
     Consume(ConsumeArgs),
@@ -62,7 +62,7 @@ pub enum Command {
             quorate topic describe orders"
     )]
     Topic(TopicCommand),
-    /// List and describe consumer groups, reset their offsets, delete them
+    /// List, describe and delete consumer groups, and reset their offsets
     #[command(
         subcommand,
         after_help = "Examples:\n  \
@@ -78,7 +78,7 @@ pub enum Command {
             quorate transaction abort billing-1"
     )]
     Transaction(TransactionCommand),
-    /// Show leaders and in-sync replicas of partitions, explain their state, and move them
+    /// Describe partitions, explain their state, and move their replicas
     #[command(
         subcommand,
         after_help = "Examples:\n  \
@@ -86,7 +86,7 @@ pub enum Command {
             quorate partition reassign orders --to 2,3,4 --wait"
     )]
     Partition(PartitionCommand),
-    /// List the brokers, and empty or remove one
+    /// List, drain and remove nodes (a broker is a node)
     #[command(
         subcommand,
         after_help = "Examples:\n  \
@@ -94,44 +94,43 @@ pub enum Command {
             quorate broker remove 4 --wait"
     )]
     Broker(BrokerCommand),
-    /// Show the cluster's health, quorum, balance and events; change its settings and log levels
+    /// Show the cluster's health, quorum, balance and events, and change its settings
     #[command(
         subcommand,
         after_help = "Examples:\n  \
-            quorate cluster status && echo every partition takes writes\n  \
+            quorate cluster status && echo all partitions accept writes\n  \
             quorate cluster events --follow"
     )]
     Cluster(ClusterCommand),
-    /// Watch nodes, topics, groups and events on one screen
+    /// Show a live, read-only view of nodes, topics, groups and events
     #[command(after_help = "Keys:\n  \
-        1 2 3 4   nodes, topics, groups, events\n  \
-        up, down  choose a row; Enter opens it, Esc closes it\n  \
+        1 2 3 4   switch to nodes, topics, groups or events\n  \
+        up, down  select a row; Enter shows its details, and Esc closes them\n  \
         s         sort by the next column\n  \
-        /         show only rows that contain a text\n  \
-        q         leave\n\n\
-        It changes nothing.")]
+        /         filter the rows by text\n  \
+        q         quit")]
     Top,
-    /// Show who calls how and what is refused; switch security on or off
+    /// Show how clients authenticate and what is refused, or turn security on or off
     Security(SecurityArgs),
-    /// Make, show and revoke certificates for TLS
+    /// Create, show and revoke TLS certificates
     #[command(
         subcommand,
         after_help = "Example:\n  quorate cert create certs --node a --node b --node c --admin root"
     )]
     Cert(CertCommand),
-    /// Create, list and delete users with passwords
+    /// Manage users who authenticate with a password
     #[command(
         subcommand,
         after_help = "Example:\n  quorate user create alice --folder alice"
     )]
     User(UserCommand),
-    /// Allow or deny users to do something
+    /// Manage the ACLs that allow or deny operations
     #[command(
         subcommand,
         after_help = "Example:\n  quorate acl allow alice --read --write --topic orders --group billing"
     )]
     Acl(Box<AclCommand>),
-    /// Limit the throughput of users and client ids
+    /// Limit the throughput of users and client IDs
     #[command(
         subcommand,
         after_help = "Example:\n  quorate quota set --user alice --producer-byte-rate 10MiB"
@@ -139,16 +138,17 @@ pub enum Command {
     Quota(QuotaCommand),
     /// Run one node of a cluster
     #[command(after_help = format!(
-        "Example: the first of three nodes\n  \
-        quorate server --node-id 1 --data-dir /var/lib/quorate \\\n    \
-        --controllers 1@a:7071,2@b:7071,3@c:7071 \\\n    \
-        --advertise a:7070 --internal-advertise a:7071\n\n\
-        Every setting can be given in three places, the first of which wins:\n  \
-        a flag                    --data-dir /var/lib/quorate\n  \
-        an environment variable   QUORATE_DATA_DIR=/var/lib/quorate\n  \
-        the file of --config      data-dir = \"/var/lib/quorate\"\n\n\
-        The file can also set defaults for new topics. Put their names in quotes, as in \
-        \"segment.bytes\" = 1048576: {}.",
+        "Example (the first of three nodes):\n  \
+         quorate server --node-id 1 --data-dir /var/lib/quorate \\\n    \
+         --controllers 1@a:7071,2@b:7071,3@c:7071 \\\n    \
+         --advertise a:7070 --internal-advertise a:7071\n\n\
+         Each setting can be specified in three ways, listed from highest to lowest \
+         precedence:\n  \
+         command-line flag         --data-dir /var/lib/quorate\n  \
+         environment variable      QUORATE_DATA_DIR=/var/lib/quorate\n  \
+         --config file             data-dir = \"/var/lib/quorate\"\n\n\
+         The configuration file can also set defaults for new topics. Topic setting names must \
+         be quoted, as in \"segment.bytes\" = 1048576. The topic settings are: {}.",
         topic_settings()
     ))]
     Server(ServerArgs),
@@ -160,28 +160,34 @@ pub enum Command {
             quorate log dump /var/lib/quorate --partition orders-0 --records --max 10"
     )]
     Log(LogCommand),
-    /// Measure a cluster's throughput and latency, and how long a failover takes
+    /// Measure a cluster's throughput, latency and failover time
     #[command(
         subcommand,
         after_help = "Examples:\n  \
             quorate bench produce --duration 30s\n  \
-            quorate bench failover --kill          with a running `quorate dev`"
+            quorate bench failover --kill    # requires a running `quorate dev` cluster\n\n\
+            For meaningful results, use a release build for both the cluster and the \
+            benchmark:\n  \
+            cargo run --release -- dev\n  \
+            cargo run --release -- bench produce"
     )]
     Bench(Box<BenchCommand>),
-    /// Check whether one node is ready; exit with 1 if it is not
+    /// Check whether a node is ready, and exit with code 1 if it is not
     Healthcheck(HealthcheckArgs),
-    /// Write man pages of all commands to a directory
+    /// Write man pages for all commands to a directory
     #[command(after_help = "Example:\n  quorate man ~/.local/share/man/man1")]
     Man {
-        /// Directory for the pages
+        /// Directory to write the man pages to
         directory: PathBuf,
     },
-    /// Print a shell script that completes commands, flags, topics and groups
-    #[command(after_help = "Example: completion in this session of bash or zsh\n  \
+    /// Print a shell completion script for commands, flags, topics and groups
+    #[command(
+        after_help = "To enable completion in the current bash or zsh session:\n  \
         source <(quorate completions bash)\n  \
         source <(quorate completions zsh)\n\n\
         In fish:\n  \
-        quorate completions fish | source")]
+        quorate completions fish | source"
+    )]
     Completions {
         /// Shell to print the script for
         shell: Shell,
@@ -234,9 +240,11 @@ pub fn command() -> clap::Command {
     let bootstrap = find(&shown, "bootstrap");
     shown.mut_subcommand("dev", |dev| {
         let directory = find(&dev, "data_dir");
-        let data_dir = directory.map(|arg| arg.help("Act on the cluster with this data directory"));
+        let data_dir =
+            directory.map(|arg| arg.help("Select the cluster that uses this data directory"));
         let port = find(&dev, "base_port");
-        let base_port = port.map(|arg| arg.help("Act on the cluster with this --base-port"));
+        let base_port =
+            port.map(|arg| arg.help("Select the cluster that was started with this --base-port"));
         let select = [bootstrap, data_dir, base_port];
         dev.mut_subcommands(|action| action.args(select.iter().flatten()))
     })

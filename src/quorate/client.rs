@@ -18,7 +18,7 @@ pub(crate) fn client_with_notices(
 ) -> Result<Client, Failure> {
     let client = global
         .client_of(global.nodes(), ClientOptions::default())
-        .map_err(|error| Failure::new("cannot reach a cluster", error))?;
+        .map_err(|error| Failure::new("cannot connect to the cluster", error))?;
     tokio::spawn(waiting::report(client.clone(), print_notice));
     Ok(client)
 }
@@ -38,10 +38,12 @@ pub(crate) fn client_failure(what: impl Into<String>, error: &ClientError) -> Fa
             failure.hint("stop the group's members first; `quorate group describe` lists them")
         }
         ClientError::NotQuorate { .. } => failure.hint(
-            "set --bootstrap (or QUORATE_BOOTSTRAP) to the client port of a node, 7070 by default",
+            "set --bootstrap (or QUORATE_BOOTSTRAP) to a node's gRPC port, 7070 by default; the \
+             Kafka port, 9092 by default, serves only Kafka clients",
         ),
         ClientError::Connection(why) | ClientError::Unreachable(why) if why.contains("TLS: ") => {
-            failure.hint("check --tls-dir (QUORATE_TLS_DIR) with `quorate cert show`; set it to '' for a cluster without TLS")
+            failure.hint("inspect the certificates in --tls-dir (or QUORATE_TLS_DIR) with `quorate cert \
+                 show`; for a cluster without TLS, set it to ''")
         }
         ClientError::Connection(_) | ClientError::Unreachable(_) => {
             failure.hint(dev_clusters::address_hint(&error.to_string()))

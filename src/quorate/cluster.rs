@@ -64,8 +64,9 @@ async fn log_level(
         let key = Key::find("log-level").expect("it is a setting");
         key.check(levels).map_err(|why| {
             Failure::usage(UNCHANGED, format!("{levels:?}: {why}")).hint(
-                "use a level for all modules (info), levels per module (info,quorate_broker=debug), or \
-                 default for the levels that the node started with",
+                "use one level for all modules (info), levels per module \
+                 (info,quorate_broker=debug), or `default` to restore the levels that the node \
+                 started with",
             )
         })?;
     }
@@ -80,7 +81,7 @@ async fn log_level(
     })?;
     if changes && node.is_none() {
         output::notice(format!(
-            "only node {} was changed; use --node for another",
+            "only node {} was changed; use --node to change another node",
             answer.node_id
         ));
     }
@@ -120,9 +121,11 @@ pub(crate) fn print_brokers(global: &Global, cluster: &v1::DescribeClusterRespon
     let columns: [Column<v1::BrokerDescription>; 7] = [
         Column::number("NODE", |b| b.node_id.to_string()),
         Column::words("STATE", state_and_mark),
-        Column::words("CLIENTS", |b| address(b.endpoint.as_ref())),
-        Column::words("NODES", |b| address(b.internal_endpoint.as_ref())),
-        Column::number("LEADS", |b| b.leaders.to_string()),
+        Column::words("CLIENT ADDRESS", |b| address(b.endpoint.as_ref())),
+        Column::words("INTERNAL ADDRESS", |b| {
+            address(b.internal_endpoint.as_ref())
+        }),
+        Column::number("LEADERS", |b| b.leaders.to_string()),
         Column::number("REPLICAS", |b| b.replicas.to_string()),
         Column::number("OUT OF SYNC", |b| b.out_of_sync.to_string()),
     ];
@@ -165,7 +168,8 @@ fn print_quorum(global: &Global, cluster: &v1::DescribeClusterResponse) -> Outco
         }));
     }
     output::line(format!(
-        "term {}, leader {}, as seen by node {}; log: last entry {}, snapshot up to {}, purged up to {}",
+        "term {}, leader {}, as seen by node {}\n\
+         metadata log: last entry {}, snapshot up to {}, purged up to {}",
         quorum.term,
         output::or_dash(quorum.leader),
         cluster.node_id,

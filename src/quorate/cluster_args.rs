@@ -8,64 +8,72 @@ use crate::parse::setting_pair;
 /// `quorate cluster`.
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
-    /// Show whether the cluster is healthy; exit with 1 if a partition or the quorum is offline, or two clusters are mixed up
-    #[command(after_help = "Example:\n  quorate cluster status")]
+    /// Show the cluster's health
+    #[command(after_help = "Example:\n  \
+        quorate cluster status\n\n\
+        The exit code is 1 if a partition is offline or rejects writes, if the metadata quorum \
+        has no leader, or if the nodes belong to two different clusters.")]
     Status,
-    /// List the brokers: state, addresses, and how many partitions each leads and replicates
+    /// List the nodes with their state, addresses, and numbers of leaders and replicas
     #[command(after_help = "Example:\n  quorate cluster brokers --output json")]
     Brokers,
-    /// Show the metadata quorum: leader, voters, observers, and how far each has replicated
+    /// Show the metadata quorum's leader, voters and observers, and their replication progress
     #[command(after_help = "Example:\n  quorate cluster quorum")]
     Quorum,
-    /// Show each broker's share of the load, the moves that even it out, and why nothing else moves
+    /// Show each node's share of the load, the replica moves in progress, and what prevents further
+    /// moves
     #[command(after_help = "Example:\n  quorate cluster balance")]
     Balance,
-    /// Show the settings of the cluster, or change them; they apply within a second
+    /// Show or change cluster-wide settings; changes take effect within a second
     #[command(after_help = "Examples:\n  \
         quorate cluster set\n  \
         quorate cluster set replace-after=30m move-bytes=200MiB\n  \
         quorate cluster set --unset move-bytes")]
     Set {
-        /// New values of balance, move-bytes or replace-after
+        /// Settings to change: balance, move-bytes or replace-after
         #[arg(value_parser = setting_pair, value_name = "KEY=VALUE")]
         settings: Vec<(String, String)>,
-        /// Reset a setting to its default; repeatable
+        /// Reset a setting to its default; can be repeated
         #[arg(long, value_name = "KEY")]
         unset: Vec<String>,
     },
-    /// Show what happened, as the answering node remembers it: one line for all events of one cause
-    #[command(after_help = "Example: watch a failover\n  quorate cluster events --follow")]
+    /// Show recent cluster events, with one line for all events that share a cause
+    #[command(after_help = "Example (watch a failover):\n  \
+        quorate cluster events --follow\n\n\
+        The events come from the history of the node that responds.")]
     Events {
-        /// Print single events: every election and ISR change of every partition
+        /// Print events individually, including every leader election and ISR change of every
+        /// partition
         #[arg(long)]
         all: bool,
-        /// Keep running and print new events
+        /// Keep running and print new events as they occur
         #[arg(short = 'f', long)]
         follow: bool,
     },
-    /// Raise the cluster's feature level after an upgrade; it can never be lowered
+    /// Raise the cluster's feature level after an upgrade; it cannot be lowered again
     #[command(
-        after_help = "Example: show the current level, and the highest that every broker supports\n  \
-        quorate cluster status\n\n\
-        Every broker must run a version that supports the new level. Older versions can no longer \
-        join the cluster afterwards."
+        after_help = "To see the current level and the highest level that all nodes support:\n  \
+            quorate cluster status\n\n\
+            Every node must run a version that supports the new level. After the change, nodes \
+            that run an older version can no longer join the cluster."
     )]
     SetFeature {
-        /// The new level
+        /// The new feature level
         level: u32,
     },
-    /// Show a node's log levels, or change them until its next start
+    /// Show a node's log levels, or change them until the node restarts
     #[command(after_help = "Examples:\n  \
         quorate cluster log-level --node 2\n  \
         quorate cluster log-level --node 2 info,quorate_replication=debug\n  \
         quorate cluster log-level --node 2 default\n\n\
-        openraft stays at error and sled at warn unless you name them.")]
+        The openraft module stays at error and the sled module at warn, unless you set them \
+        explicitly.")]
     LogLevel {
-        /// Node to show or change [default: the first that answers]
+        /// Node whose log levels to show or change [default: the first node that responds]
         #[arg(long, value_name = "N")]
         node: Option<NodeId>,
-        /// New levels: error, warn, info, debug or trace, also per module; `default` restores the
-        /// levels that the node started with
+        /// New log level (error, warn, info, debug or trace), optionally per module; `default`
+        /// restores the levels that the node started with
         level: Option<String>,
     },
 }

@@ -113,12 +113,15 @@ async fn follow_events(global: &Global, mut shown: PrintedEvents) -> Outcome {
             (Ok(reached), _) => reached,
             (Err(error), None) => return Err(client_failure("cannot watch events", &error)),
             (Err(_), Some((old, reason))) => {
-                let why = format!("{old} went away ({reason}), and no other node answers");
-                return Err(Failure::new("cannot follow events any longer", why));
+                let why =
+                    format!("lost the connection to {old} ({reason}), and no other node responds");
+                return Err(Failure::new("cannot continue following events", why));
             }
         };
         if let Some((old, why)) = &gone {
-            output::notice(format!("{old} went away ({why}); continuing at {node}"));
+            output::notice(format!(
+                "lost the connection to {old} ({why}); continuing with {node}"
+            ));
         }
         let (mut seen, mut first) = (0, true);
         let mut again = interval(LEARN);
@@ -132,12 +135,12 @@ async fn follow_events(global: &Global, mut shown: PrintedEvents) -> Outcome {
             };
             let event = match next {
                 Ok(Some(event)) => event,
-                Ok(None) => break "it closed the stream".to_owned(),
+                Ok(None) => break "the node closed the stream".to_owned(),
                 Err(status) => break status.message().to_owned(),
             };
             if first && shown.index > 0 && event.index > shown.index {
                 output::notice(format!(
-                    "events may be missing here: {node} remembers nothing older"
+                    "some events may be missing here, because {node} has no older events"
                 ));
             }
             first = false;
@@ -161,7 +164,7 @@ async fn connect(
     let mut again = interval(PAUSE);
     loop {
         again.tick().await;
-        let mut last = ClientError::Connection("no node is known".into());
+        let mut last = ClientError::Connection("no node address is known".into());
         for node in nodes {
             let options = ClientOptions {
                 // This client has no other node to try.
@@ -171,7 +174,7 @@ async fn connect(
             let client = global.client_of(vec![node.clone()], options)?;
             let asked = timeout(ONE_NODE, client.watch_events(true)).await;
             match asked
-                .unwrap_or_else(|_| Err(ClientError::Connection(format!("{node}: no answer"))))
+                .unwrap_or_else(|_| Err(ClientError::Connection(format!("{node}: no response"))))
             {
                 Err(error) if !error.is_retriable() => return Err(error),
                 Ok(events) => return Ok((node.clone(), client, events)),

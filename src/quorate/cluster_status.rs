@@ -138,7 +138,7 @@ fn print_text(cluster: &v1::DescribeClusterResponse, counts: &StatusCounts) -> O
     let outage = quorum.and_then(|known| known.outage.as_deref());
     let node = cluster.node_id;
     if cluster.cluster_id.is_empty() {
-        let waits = format!("not formed yet: node {node} waits for the other controllers");
+        let waits = format!("not formed yet: node {node} is waiting for the other controllers");
         row("cluster", &waits)?;
         if let Some(why) = outage {
             row("quorum", why)?;
@@ -149,7 +149,8 @@ fn print_text(cluster: &v1::DescribeClusterResponse, counts: &StatusCounts) -> O
     let controller = cluster.controller.map_or_else(
         || {
             format!(
-                "none: the metadata quorum has no leader; the rest is the last state that node {node} knew"
+                "none: the metadata quorum has no leader; the lines below show the last state \
+                 known to node {node}"
             )
         },
         |controller| controller.to_string(),
@@ -157,7 +158,7 @@ fn print_text(cluster: &v1::DescribeClusterResponse, counts: &StatusCounts) -> O
     row("controller", &controller)?;
     row("features", &format!("level {}", feature_level(cluster)))?;
     let (active, all) = (counts.active_brokers, cluster.brokers.len());
-    row("brokers", &format!("{active} of {all} active"))?;
+    row("nodes", &format!("{active} of {all} active"))?;
     for (name, lines) in [
         ("moves", &cluster.moves),
         ("failover", &cluster.failure_detection),
@@ -210,7 +211,8 @@ fn feature_level(cluster: &v1::DescribeClusterResponse) -> String {
     match of_all.filter(|highest| *highest > level) {
         Some(more) => {
             format!(
-                "{level}; every broker supports {more}, `quorate cluster set-feature {more}` raises it"
+                "{level}; all nodes support level {more}, which you can enable with `quorate \
+                 cluster set-feature {more}`"
             )
         }
         None => level.to_string(),

@@ -51,7 +51,7 @@ fn record_format(output: OutputFormat, args: &ConsumeArgs) -> Result<Format, Fai
         (None, OutputFormat::Text) => "{value}",
     };
     let format = Format::parse(template, &args.null_marker)
-        .map_err(|why| Failure::usage("cannot use --format", why))?;
+        .map_err(|why| Failure::usage("the value of --format is invalid", why))?;
     if let Some(warning) = format.warning(template) {
         output::notice(warning);
     }
@@ -143,7 +143,8 @@ pub(crate) async fn run(global: &Global, args: ConsumeArgs) -> Outcome {
     let format = record_format(global.output, &args)?;
     if args.exit_at_end && args.from == Start::End && args.group.is_none() {
         output::notice(
-            "nothing will be printed: reading starts at the end by default; add --from beginning",
+            "nothing will be printed, because reading starts at the end by default; add --from \
+             beginning",
         );
     }
     let client = client(global)?.with_isolation(args.isolation.into());
@@ -170,7 +171,8 @@ async fn explain_silence(args: &ConsumeArgs, has_printed: &Cell<bool>) -> Infall
         sleep(SILENCE).await;
         if !has_printed.get() {
             output::notice(
-                "waiting for new records; --from beginning prints those that are there, --last 10 the newest",
+                "waiting for new records; use --from beginning to print existing records, or \
+                 --last 10 for the newest ones",
             );
         }
     }

@@ -15,28 +15,30 @@ use crate::parse::{Start, start};
     quorate consume demo --format '{partition}/{offset} {key}: {value}'\n  \
     quorate consume demo --last 10 --where 'status = paid and total > 400'\n  \
     quorate consume demo --group readers\n\n\
-    Which records to print (--where):\n  \
-    status = paid        a field of the JSON value; a path: lines[0].sku\n  \
+    Filters (--where):\n  \
+    status = paid        compare a field of the JSON value; paths such as lines[0].sku work too\n  \
     key, value, header.NAME, partition, offset, time\n                       \
-    these parts of the record\n  \
-    = != < > <= >= ~     ~ matches a regular expression; combine with and, or, not, ( )\n  \
-    any other text       is searched for in key, value and headers\n\n\
-    Where to start (--from):\n  \
-    beginning     the first record that still exists (or: earliest)\n  \
-    end           only records that are written from now on (or: latest)\n  \
-    42            this offset, in every partition\n  \
-    a time        2026-01-31T12:00:00Z, 2026-01-31 (00:00 UTC) or @1795614975844\n                \
-    (milliseconds since 1970): the first record at or after it\n\n\
-    What to print (--format):\n  \
+    use these names to compare other parts of the record\n  \
+    = != < > <= >= ~     comparison operators; ~ matches a regular expression\n  \
+    and, or, not, ( )    combine comparisons\n  \
+    any other text       search for the text in the key, value and headers\n\n\
+    Start positions (--from):\n  \
+    beginning     the oldest retained record (alias: earliest)\n  \
+    end           only records written from now on (alias: latest)\n  \
+    42            this offset in every partition\n  \
+    a time        the first record at or after 2026-01-31T12:00:00Z, 2026-01-31 (00:00 UTC)\n                \
+    or @1795614975844 (milliseconds since 1970)\n\n\
+    Output formats (--format):\n  \
     json          one JSON object per line\n  \
-    raw           the bytes of the values and nothing else\n  \
-    a template    text with {topic} {partition} {offset} {key} {value} {headers}\n                \
-    {timestamp} (RFC 3339) {timestamp_ms} and \\t \\n \\\\ {{ }};\n                \
-    a new line follows each record\n\n\
-    Consumer groups (--group):\n  \
-    The members of a group share the partitions. Each continues at the group's committed offsets and \
-    commits what it has printed. --from counts only for partitions without a committed offset, and \
-    --exit-at-end stops at the end that a partition had when this member got it.")]
+    raw           the raw bytes of each value, without separators\n  \
+    a template    text with the fields {topic} {partition} {offset} {key} {value} {headers}\n                \
+    {timestamp} (RFC 3339) {timestamp_ms} and the escapes \\t \\n \\\\ {{ }};\n                \
+    a newline is added after each record\n\n\
+    Consumer groups (--group):\n\
+    The members of a group divide the partitions among themselves. Each member resumes from the \
+    group's committed offsets and commits the records that it has printed. --from applies only \
+    to partitions without a committed offset. --exit-at-end stops at the end offset that each \
+    partition had when it was assigned to this member.")]
 pub struct ConsumeArgs {
     /// Topics to read
     #[arg(required = true, add = topics())]
@@ -46,16 +48,17 @@ pub struct ConsumeArgs {
     #[arg(long, value_parser = start, default_value = "end", value_name = "START")]
     pub from: Start,
 
-    /// Exit at the end of the topics, as it was when the command started
+    /// Exit after reading the records that existed when the command started
     #[arg(long)]
     pub exit_at_end: bool,
 
-    /// Print only records that match, as in 'status = paid and total > 400' or any text
+    /// Print only records that match a filter, such as 'status = paid and total > 400', or that
+    /// contain the given text
     #[arg(long = "where", value_parser = Filter::parse, default_value = "", hide_default_value = true,
         conflicts_with = "group", value_name = "FILTER")]
     pub filter: Filter,
 
-    /// Print the newest N records of all partitions, oldest first, and exit
+    /// Print the newest N records across all partitions, oldest first, and exit
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100_000),
         conflicts_with_all = ["from", "exit_at_end", "max", "group"])]
     pub last: Option<u32>,
@@ -64,7 +67,7 @@ pub struct ConsumeArgs {
     #[arg(short = 'n', long, value_name = "N")]
     pub max: Option<u64>,
 
-    /// Read only this partition; repeatable
+    /// Read only this partition; can be repeated
     #[arg(short = 'p', long, value_name = "N")]
     pub partition: Vec<u32>,
 
@@ -72,11 +75,11 @@ pub struct ConsumeArgs {
     #[arg(short = 'g', long, value_name = "NAME", add = groups())]
     pub group: Option<String>,
 
-    /// What to print: json, raw or a template [default: {value}, or json with --output json]
+    /// Output format: json, raw or a template [default: {value}, or json with --output json]
     #[arg(short = 'f', long, value_name = "FORMAT")]
     pub format: Option<String>,
 
-    /// Print TEXT for a null key or value in a template [default: nothing]
+    /// Text that a template prints for a null key or value [default: empty]
     #[arg(
         long,
         value_name = "TEXT",
@@ -85,11 +88,12 @@ pub struct ConsumeArgs {
     )]
     pub null_marker: String,
 
-    /// Report records that cannot be decoded on stderr and skip them, instead of stopping
+    /// Skip records that cannot be decoded and report them on stderr, instead of exiting
     #[arg(long)]
     pub skip_corrupt: bool,
 
-    /// Which records of transactions to read: committed, or also uncommitted ones
+    /// Isolation level: `committed` hides the records of open and aborted transactions, and
+    /// `uncommitted` includes them
     #[arg(long, value_enum, default_value_t = IsolationArg::Committed, value_name = "LEVEL", hide_possible_values = true)]
     pub isolation: IsolationArg,
 }
@@ -97,10 +101,10 @@ pub struct ConsumeArgs {
 /// Kafka's `isolation.level`, whose names are accepted too.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum IsolationArg {
-    /// Only records of committed transactions
+    /// Hide the records of open and aborted transactions
     #[value(alias = "read_committed")]
     Committed,
-    /// Also records of open and aborted transactions
+    /// Include the records of open and aborted transactions
     #[value(alias = "read_uncommitted")]
     Uncommitted,
 }

@@ -115,8 +115,9 @@ pub(crate) async fn run(
 ) -> Outcome {
     if !args.partition.is_empty() {
         let what = format!("cannot read as a member of group {group}");
-        let why = "the group decides which partitions its members read";
-        return Err(Failure::usage(what, why).hint("leave out --partition or --group"));
+        let why = "--partition cannot be combined with --group, because the group assigns partitions \
+             to its members";
+        return Err(Failure::usage(what, why).hint("remove either --partition or --group"));
     }
     // A member would wait for a topic that does not exist.
     for topic in &args.topics {
@@ -148,7 +149,7 @@ pub(crate) async fn run(
     let notice = async {
         sleep(NOTICE).await;
         output::notice(format!(
-            "committing offsets and leaving group {group}; Ctrl-C again exits at once"
+            "committing offsets and leaving group {group}; press Ctrl-C again to exit immediately"
         ));
         std::future::pending().await
     };
@@ -157,7 +158,7 @@ pub(crate) async fn run(
     let closed = tokio::select! {
         closed = member.close() => closed,
         () = stop.wait_again() => {
-            return Err(Failure::new(what, "interrupted before the group's coordinator answered"));
+            return Err(Failure::new(what, "interrupted before the group's coordinator responded"));
         }
         () = notice => Ok(()),
     };
@@ -200,7 +201,8 @@ async fn read(
             _ = check.tick(), if waits => {
                 if has_no_partitions(client, &args.group, &member.member_id()).await {
                     output::notice(
-                        "this member has no partitions: the other members read them all",
+                        "this member has no partitions, because all of them are assigned to \
+                         other members",
                     );
                     return Ok(());
                 }
@@ -218,13 +220,13 @@ async fn read(
                 progress.assigned = !member.assignment().is_empty();
                 let partitions = output::counted(lost.len() as u64, "partition", "partitions");
                 let next = if progress.assigned {
-                    "reading the others"
+                    "continuing with the remaining partitions"
                 } else {
-                    "waiting for partitions"
+                    "waiting for a new assignment"
                 };
                 output::notice(format!(
-                    "lost {partitions}, because the group's coordinator did not answer, or this \
-                     member did not read, for too long: {next}"
+                    "lost {partitions}, because the group's coordinator was unreachable or this \
+                     member stopped reading for too long; {next}"
                 ));
             }
             Ok(GroupEvent::Moved {

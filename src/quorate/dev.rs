@@ -67,7 +67,7 @@ async fn send_action(global: &Global, args: &DevArgs, action: DevAction) -> Outc
             OutputFormat::Text => {
                 let done = participle(verb);
                 output::line(match node {
-                    Some(id) => format!("node {id} was {done}; the cluster is at {cluster}"),
+                    Some(id) => format!("node {id} was {done} in the cluster at {cluster}"),
                     None => format!("the cluster at {cluster} was {done}"),
                 })
             }
@@ -85,8 +85,9 @@ async fn send_action(global: &Global, args: &DevArgs, action: DevAction) -> Outc
             what,
             format!("{why}; the cluster is at {cluster}"),
         )),
-        Err(error) => Err(Failure::new(what, error)
-            .hint("start one with `quorate dev`, or select one with --bootstrap or --data-dir")),
+        Err(error) => Err(Failure::new(what, error).hint(
+            "start a cluster with `quorate dev`, or select one with --bootstrap or --data-dir",
+        )),
     }
 }
 
@@ -106,8 +107,8 @@ fn node_count(args: &DevArgs, directory: &Path) -> Result<u32, Failure> {
     let count = args.nodes.or(kept).unwrap_or(NODES);
     if let Some(other) = kept.filter(|known| *known != count) {
         let held = output::counted(other.into(), "node", "nodes");
-        let why = format!("{} has the data of {held}", directory.display());
-        let hint = "leave out --nodes, or use another --data-dir";
+        let why = format!("{} contains the data of {held}", directory.display());
+        let hint = "omit --nodes, or use a different --data-dir";
         return Err(Failure::new(NOT_STARTED, why).hint(hint));
     }
     Ok(count)
@@ -123,8 +124,10 @@ async fn run_cluster(global: &Global, args: DevArgs) -> Outcome {
     let plans = NodePlan::at_base_port(count, args.base_port.unwrap_or(BASE_PORT));
     let nodes = without_taken_kafka_ports(plans.map_err(failed)?);
     let _lock = dev_control::lock(&directory).map_err(|error| {
-        failed(error)
-            .hint("stop it with `quorate dev stop --data-dir …`, or use another --data-dir")
+        failed(error).hint(
+            "stop the other cluster with `quorate dev stop --data-dir …`, or use a different \
+             --data-dir",
+        )
     })?;
     let mut starting = StartupCheck::new(&nodes)?;
     let control = dev_control::listen(&directory).map_err(failed)?;
@@ -225,7 +228,8 @@ fn without_taken_kafka_ports(mut nodes: Vec<NodePlan>) -> Vec<NodePlan> {
     let taken = nodes.iter().find_map(NodePlan::kafka_address_in_use);
     if let Some(port) = taken.map(|at| at.port) {
         output::notice(format!(
-            "Kafka clients are not served: port {port} is in use; free it, or choose other ports with --base-port"
+            "the Kafka ports are disabled, because port {port} is in use; free it, or choose \
+             other ports with --base-port"
         ));
         nodes.iter_mut().for_each(|plan| plan.kafka = None);
     }
@@ -245,7 +249,7 @@ fn print_directory(global: &Global, directory: &Path, temporary: bool, logs: boo
     let shown_here = if logs {
         ""
     } else {
-        "; only warnings and errors are shown here (all: --logs)"
+        " (only warnings and errors are shown here; use --logs to see everything)"
     };
     output::line(format!(
         "data:  {0} ({fate})\nlogs:  {0}/node-N.log{shown_here}",
@@ -273,13 +277,14 @@ fn print_ready(
     output::line(format!("ready: {list}"))?;
     if let Some(first) = addresses.first() {
         output::line(format!(
-            "open:  {}/failover to kill nodes and watch",
+            "open:  {}/failover to kill a node and watch the failover",
             web_address(first, secure.is_some())
         ))?;
     }
     if let Some(password) = secure.map(|it| &it.password) {
         output::line(format!(
-            "login: {ADMIN}, password {password} (the browser warns once of the certificate)"
+            "login: {ADMIN}, password {password} (your browser will warn about the certificate \
+             once)"
         ))?;
     }
     // A script that waits for the line above may have closed the pipe.
@@ -297,6 +302,12 @@ fn what_next(addresses: &str, kafka: &str, nodes: usize, secure: Option<&DevSecu
     // Called by a path, the binary may not be in PATH: show the path.
     let called = std::env::args().next().filter(|name| name.contains('/'));
     let quorate = called.as_deref().unwrap_or("quorate");
+    // `cargo run` calls it by a relative path, such as `target/debug/quorate`.
+    let place = if called.is_some() && Path::new(quorate).is_relative() {
+        ", in this directory"
+    } else {
+        ""
+    };
     let killed = nodes.min(2);
     let folder = secure.map(|it| it.admin.display());
     let tls = folder
@@ -304,20 +315,20 @@ fn what_next(addresses: &str, kafka: &str, nodes: usize, secure: Option<&DevSecu
         .map(|path| format!(" QUORATE_TLS_DIR={path}"))
         .unwrap_or_default();
     let settings = folder
-        .map(|path| format!(", and {path}/client.properties or librdkafka.conf"))
+        .map(|path| format!(", with the settings in {path}/client.properties or librdkafka.conf"))
         .unwrap_or_default();
     let clients = match kafka {
         "" => String::new(),
         servers => format!("Kafka clients: bootstrap.servers={servers}{settings}\n"),
     };
     format!(
-        "\nIn another terminal:\n  \
+        "\n\
+         In another terminal{place}:\n  \
          export QUORATE_BOOTSTRAP={addresses}{tls}\n  \
          echo hello | {quorate} produce demo\n  \
          {quorate} consume demo --from beginning\n  \
          {quorate} dev kill {killed}\n\
-         {clients}\
-         Ctrl-C stops the cluster."
+         {clients}Press Ctrl-C to stop the cluster."
     )
 }
 
@@ -384,7 +395,7 @@ async fn carry_out(
             logs.expect_answers(node);
             cluster.resume(node)
         }
-        _ => Err(io::Error::other(format!("there is no action {line:?}"))),
+        _ => Err(io::Error::other(format!("unknown action {line:?}"))),
     };
     if let (Ok(()), Some(node)) = (&result, named) {
         output::notice(format!("node {node} was {}", participle(verb)));

@@ -7,22 +7,23 @@ use clap::{Args, Subcommand};
 /// `quorate dev`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
-    quorate dev                      start three nodes, data in a temporary directory\n  \
-    quorate dev --data-dir ./data    keep the data\n  \
-    quorate dev --secure             with TLS, logins and ACLs\n  \
-    quorate dev kill 2               in another terminal: kill node 2\n  \
-    quorate dev start 2              and start it again")]
+    quorate dev                      # start three nodes in a temporary directory\n  \
+    quorate dev --data-dir ./data    # keep the data between runs\n  \
+    quorate dev --secure             # enable TLS, authentication and ACLs\n  \
+    quorate dev kill 2               # in another terminal, kill node 2\n  \
+    quorate dev start 2              # start it again")]
 pub struct DevArgs {
-    /// Number of nodes, 1 to 9 [default: 3, or as many as --data-dir already has]
+    /// Number of nodes, from 1 to 9 [default: 3, or the number of nodes already in --data-dir]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=9))]
     pub nodes: Option<u32>,
 
-    /// Keep data and logs in this directory [default: a temporary one, removed at the end]
+    /// Keep data and logs in this directory [default: a temporary directory that is removed on
+    /// exit]
     #[arg(long, global = true, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
 
-    /// Client port of the first node; each further node adds 10, and the port above each is for
-    /// traffic between nodes [default: 7070]
+    /// Client port of the first node. Each additional node adds 10, and each node uses the next
+    /// higher port for traffic between nodes [default: 7070]
     #[arg(
         long,
         global = true,
@@ -31,10 +32,11 @@ pub struct DevArgs {
     )]
     pub base_port: Option<u16>,
 
-    /// Use TLS, logins and ACLs; prints a password for the console and a folder for the commands
+    /// Enable TLS, authentication and ACLs, and print a console password and a credentials
+    /// directory for the command line
     #[arg(long)]
     pub secure: bool,
-    /// Show everything that the nodes log, not only warnings and errors
+    /// Show all log output of the nodes, not only warnings and errors
     #[arg(long)]
     pub logs: bool,
 
@@ -46,28 +48,28 @@ pub struct DevArgs {
 /// the only one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Subcommand)]
 pub enum DevAction {
-    /// Kill a node with SIGKILL, as in a crash
+    /// Kill a node with SIGKILL to simulate a crash
     #[command(after_help = "Example:\n  quorate dev kill 2")]
     Kill {
-        /// Number of the node
+        /// ID of the node
         node: u32,
     },
     /// Start a node that is down
     #[command(after_help = "Example:\n  quorate dev start 2")]
     Start {
-        /// Number of the node
+        /// ID of the node
         node: u32,
     },
-    /// Pause a node with SIGSTOP: it keeps its connections but answers nothing
+    /// Pause a node with SIGSTOP; it keeps its connections open but stops responding
     #[command(after_help = "Example:\n  quorate dev pause 2")]
     Pause {
-        /// Number of the node
+        /// ID of the node
         node: u32,
     },
     /// Resume a paused node
     #[command(after_help = "Example:\n  quorate dev resume 2")]
     Resume {
-        /// Number of the node
+        /// ID of the node
         node: u32,
     },
     /// Stop the whole cluster cleanly

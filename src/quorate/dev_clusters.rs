@@ -140,14 +140,13 @@ pub(crate) fn address_hint(tried: &str) -> String {
     });
     match other {
         Some(cluster) => format!(
-            "a cluster runs on this machine at other addresses; export QUORATE_BOOTSTRAP={}",
+            "a local cluster is running at other addresses; to use it, run: export \
+             QUORATE_BOOTSTRAP={}",
             list(&cluster.addresses)
         ),
-        None => {
-            "start the nodes, or set --bootstrap (or QUORATE_BOOTSTRAP) to the addresses of a cluster that runs; \
-             `quorate dev` starts one on this machine"
-                .to_owned()
-        }
+        None => "start the nodes, or set --bootstrap (or QUORATE_BOOTSTRAP) to the addresses of a \
+             running cluster; to start a local cluster, run `quorate dev`"
+            .to_owned(),
     }
 }
 
@@ -162,14 +161,14 @@ fn choose(
         return Ok(cluster.clone());
     }
     if running.is_empty() {
-        let why = "no running `quorate dev` was found".to_owned();
+        let why = "no running `quorate dev` cluster was found".to_owned();
         return Err((
             why,
-            "start one with `quorate dev`, or select it with --data-dir",
+            "start a cluster with `quorate dev`, or select one with --data-dir",
         ));
     }
     let why = match (named.is_empty(), found.is_empty()) {
-        (true, _) => "several clusters run on this machine".to_owned(),
+        (true, _) => "several clusters are running on this machine".to_owned(),
         (_, none) => format!(
             "{} belongs to {} of the running clusters",
             list(named),

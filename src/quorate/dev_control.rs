@@ -33,7 +33,10 @@ pub(crate) fn lock(directory: &Path) -> io::Result<Flock<File>> {
     Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, error)| match error {
         Errno::EWOULDBLOCK => io::Error::new(
             io::ErrorKind::ResourceBusy,
-            format!("{} is used by another `quorate dev`", directory.display()),
+            format!(
+                "{} is in use by another `quorate dev` process",
+                directory.display()
+            ),
         ),
         other => other.into(),
     })
@@ -86,7 +89,10 @@ pub(crate) async fn send(directory: &Path, action: &str) -> io::Result<String> {
     let sent = quorate_console::send_to_dev(&socket(directory), action).await;
     sent.map_err(|error| match error.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => {
-            let why = format!("no `quorate dev` runs in {}", directory.display());
+            let why = format!(
+                "no `quorate dev` cluster is running in {}",
+                directory.display()
+            );
             io::Error::new(io::ErrorKind::NotFound, why)
         }
         _ => error,

@@ -39,7 +39,7 @@ pub(crate) struct StartupCheck {
 
 fn in_use(at: &Endpoint) -> Failure {
     let why = format!(
-        "port {} is in use, perhaps by another `quorate dev`",
+        "port {} is in use, possibly by another `quorate dev` cluster",
         at.port
     );
     Failure::new(NOT_STARTED, why)
@@ -78,10 +78,12 @@ impl StartupCheck {
                 return Err(in_use(at));
             }
             let why = match cluster.last_exit(plan.node) {
-                Ok(Some(status)) => format!("node {} has ended: {status}", plan.node),
-                _ => format!("node {} has ended", plan.node),
+                Ok(Some(status)) => format!("node {} exited unexpectedly ({status})", plan.node),
+                _ => format!("node {} exited unexpectedly", plan.node),
             };
-            return Err(Failure::new(NOT_STARTED, why).hint("read its last log lines above"));
+            return Err(
+                Failure::new(NOT_STARTED, why).hint("check the node's last log lines above")
+            );
         }
         Ok(())
     }
@@ -95,7 +97,7 @@ pub(crate) async fn make_ready(
     nodes: u32,
     credentials: Credentials,
 ) -> Result<Client, Failure> {
-    let what = "the cluster does not accept records";
+    let what = "the cluster is not accepting records";
     let client = Client::with_credentials(
         addresses.clone(),
         ClientOptions::default(),

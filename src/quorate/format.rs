@@ -63,7 +63,7 @@ impl Format {
                     Some('\\') => '\\',
                     other => {
                         return Err(format!(
-                            "\\{} is not an escape: use \\t, \\n or \\\\",
+                            "\\{} is not a valid escape sequence; use \\t, \\n or \\\\",
                             other.unwrap_or(' ')
                         ));
                     }
@@ -72,7 +72,7 @@ impl Format {
                     chars.next();
                     plain.push(next);
                 }
-                '}' => return Err("a } closes nothing; write }} for a literal }".to_owned()),
+                '}' => return Err("unmatched }; write }} for a literal }".to_owned()),
                 '{' => {
                     let mut name = String::new();
                     loop {
@@ -131,13 +131,14 @@ impl Format {
         // A new line follows each record anyway.
         let fields = ours.strip_suffix("\\n").unwrap_or(&ours);
         let hint = if known.is_empty() {
-            "write fields in braces, as in {offset} {value}".to_owned()
+            "write fields in braces, such as {offset} {value}".to_owned()
         } else {
-            format!("{}: --format '{fields}'", known.join(", "))
+            format!("{}; use --format '{fields}'", known.join(", "))
         };
         let escaped = template.escape_debug();
         Some(format!(
-            "--format \"{escaped}\" prints the same text for each record, since it has no field; {hint}"
+            "--format \"{escaped}\" prints the same text for every record, because it contains \
+             no fields; {hint}"
         ))
     }
 
@@ -215,7 +216,7 @@ fn field(name: &str) -> Result<Field, String> {
         "headers" => Field::Headers,
         _ => {
             return Err(format!(
-                "{{{name}}} is not a field; `quorate consume --help` lists them"
+                "{{{name}}} is not a field; see `quorate consume --help` for the list of fields"
             ));
         }
     })
@@ -288,7 +289,7 @@ mod tests {
         assert_eq!(shown_with("{value}", "NULL", Some(b"")), "\n");
         assert!(Format::parse("{nothing}", "").is_err());
         assert!(Format::parse("\\x", "").is_err());
-        for (wrong, says) in [("{value", "not closed"), ("{value}}", "closes nothing")] {
+        for (wrong, says) in [("{value", "not closed"), ("{value}}", "unmatched }")] {
             let why = Format::parse(wrong, "").unwrap_err();
             assert!(why.contains(says), "{wrong}: {why}");
         }
@@ -301,10 +302,10 @@ mod tests {
             assert_eq!(warning(fine), None);
         }
         let of_kcat = warning("%o %v\\n").unwrap();
-        let ours = "%o is {offset}, %v is {value}: --format '{offset} {value}'";
+        let ours = "%o is {offset}, %v is {value}; use --format '{offset} {value}'";
         assert!(of_kcat.ends_with(ours), "{of_kcat}");
         let plain = warning("value 100%").unwrap();
-        assert!(plain.ends_with("as in {offset} {value}"), "{plain}");
+        assert!(plain.ends_with("such as {offset} {value}"), "{plain}");
     }
 
     #[test]

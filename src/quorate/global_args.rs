@@ -13,8 +13,8 @@ pub const COMMON_HEADING: &str = "Common options";
 /// Flags of every command.
 #[derive(Debug, Clone, Args)]
 pub struct Global {
-    /// Nodes to connect to first, separated by commas; they name the others [default:
-    /// 127.0.0.1:7070]
+    /// Comma-separated addresses of nodes to contact first; the other nodes are discovered
+    /// automatically [default: 127.0.0.1:7070]
     #[arg(
         short = 'b',
         long,
@@ -27,15 +27,16 @@ pub struct Global {
     )]
     pub bootstrap: Vec<Endpoint>,
 
-    /// The cluster with this name in ~/.config/quorate/clusters.toml, where a line like
-    /// prod = "a:7070,b:7070" names its nodes
+    /// Connect to a named cluster from ~/.config/quorate/clusters.toml, which has lines such as
+    /// prod = "a:7070,b:7070"
     #[arg(long, global = true, help_heading = COMMON_HEADING, value_name = "NAME", conflicts_with = "bootstrap")]
     pub cluster: Option<String>,
 
-    /// Use TLS with this folder: ca.crt, and a certificate or a login [env: QUORATE_TLS_DIR]
+    /// Connect with TLS, using this credentials directory, which holds ca.crt and either a client
+    /// certificate or a user name and password [env: QUORATE_TLS_DIR]
     #[arg(long, id = "tls-dir", global = true, help_heading = COMMON_HEADING, env = "QUORATE_TLS_DIR", hide_env = true, value_name = "DIR")]
     pub tls_dir: Option<String>,
-    /// Print the result of a list, describe or status command again and again [default: every 2s]
+    /// Repeat a list, describe or status command at this interval [default: 2s]
     #[arg(
         long,
         global = true,
@@ -48,7 +49,7 @@ pub struct Global {
     )]
     pub watch: Option<Duration>,
 
-    /// Print results as text, or as JSON with the protocol's field names
+    /// Output format; JSON uses the field names of the gRPC API
     #[arg(
         short = 'o',
         long,
@@ -98,8 +99,8 @@ impl Global {
 /// How results are printed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum OutputFormat {
-    /// Tables and sentences
+    /// Human-readable text and tables
     Text,
-    /// JSON with the protocol's field names
+    /// JSON with the field names of the gRPC API
     Json,
 }

@@ -36,7 +36,10 @@ pub(crate) async fn run(global: &Global, command: GroupCommand) -> Outcome {
         GroupCommand::ResetOffsets(args) => group_reset::run(global, args).await,
         GroupCommand::Delete { groups, yes } => {
             let names = groups.join(", ");
-            confirm(&format!("Delete the committed offsets of {names}?"), yes)?;
+            confirm(
+                &format!("Delete these groups and their committed offsets: {names}?"),
+                yes,
+            )?;
             delete(global, &client(global)?, groups).await
         }
     }

@@ -15,22 +15,23 @@ pub enum GroupCommand {
     /// List all consumer groups
     #[command(after_help = "Example:\n  quorate group list --output json")]
     List,
-    /// Show a group's members and their partitions, committed offsets and lag
+    /// Show a group's members, partition assignments, committed offsets and lag
     #[command(after_help = "Example:\n  quorate group describe billing")]
     Describe {
         /// Name of the group
         #[arg(add = groups())]
         group: String,
     },
-    /// Change a group's committed offsets at once, or preview that with --dry-run; the group must have no members
+    /// Change the committed offsets of a group that has no members; use --dry-run to preview the
+    /// change
     ResetOffsets(ResetArgs),
-    /// Delete groups and their committed offsets; they must have no members
+    /// Delete groups that have no members, including their committed offsets
     #[command(after_help = "Example:\n  quorate group delete billing")]
     Delete {
         /// Names of the groups
         #[arg(required = true, add = groups())]
         groups: Vec<String>,
-        /// Delete without asking. Nobody is asked outside of a terminal
+        /// Skip the confirmation prompt, which appears only in a terminal
         #[arg(short = 'y', long)]
         yes: bool,
     },
@@ -43,30 +44,30 @@ pub enum GroupCommand {
     quorate group reset-offsets billing --topic orders --to-timestamp 2026-01-31T12:00:00Z\n  \
     quorate group reset-offsets billing --topic orders --partition 2 --shift-by -100\n  \
     quorate group reset-offsets billing --all-topics --by-duration 2h\n\n\
-    An offset before the start of a partition's log becomes its start, one after the end its end. A \
-    group that does not exist is created.")]
+    An offset outside a partition's log is adjusted to the start or the end of the log. If the \
+    group does not exist, it is created.")]
 pub struct ResetArgs {
     /// Name of the group
     #[arg(add = groups())]
     pub group: String,
 
-    /// Reset the offsets of this topic; repeatable
+    /// Reset the offsets of this topic; can be repeated
     #[arg(long, required_unless_present = "all_topics", add = topics())]
     pub topic: Vec<String>,
 
-    /// Reset the offsets of every topic for which the group has committed any
+    /// Reset the offsets of every topic for which the group has committed offsets
     #[arg(long, conflicts_with_all = ["topic", "partition"])]
     pub all_topics: bool,
 
-    /// Reset only this partition of the topic; repeatable
+    /// Reset only this partition of the topic; can be repeated
     #[arg(short = 'p', long, value_name = "N")]
     pub partition: Vec<u32>,
 
-    /// Show what would change, but change nothing
+    /// Show what would change without changing anything
     #[arg(long)]
     pub dry_run: bool,
 
-    /// What Kafka's tool needs to change anything; no effect here
+    /// Accepted for compatibility with Kafka's tool; has no effect
     #[arg(long, hide = true, conflicts_with = "dry_run")]
     pub execute: bool,
 
@@ -76,35 +77,37 @@ pub struct ResetArgs {
 
 /// The new offsets.
 #[derive(Debug, Args)]
-#[command(next_help_heading = "New offset (exactly one)")]
+#[command(next_help_heading = "New offset (choose one)")]
 #[group(required = true, multiple = false)]
 pub struct ResetTo {
-    /// This offset
+    /// Reset to this offset
     #[arg(long, value_parser = offset, allow_negative_numbers = true, value_name = "N")]
     pub to_offset: Option<Offset>,
 
-    /// The first record that still exists
+    /// Reset to the oldest retained record
     #[arg(long)]
     pub to_earliest: bool,
 
-    /// The end, after the last record
+    /// Reset to the end of the log, after the last record
     #[arg(long)]
     pub to_latest: bool,
 
-    /// The first record at or after this time, or the end if there is none: 2026-01-31T12:00:00Z,
-    /// 2026-01-31 (00:00 UTC) or milliseconds since 1970
+    /// Reset to the first record at or after this time, or to the end if there is none. Accepts
+    /// 2026-01-31T12:00:00Z, 2026-01-31 (00:00 UTC) or milliseconds since 1970
     #[arg(long, value_parser = time, value_name = "TIME")]
     pub to_timestamp: Option<Timestamp>,
 
-    /// The first record of the last 30m, 2h or 7d, or the end if there is none
+    /// Reset to the first record within this period before now, such as 30m, 2h or 7d, or to the
+    /// end if there is none
     #[arg(long, value_parser = parse_duration, value_name = "TIME")]
     pub by_duration: Option<Duration>,
 
-    /// The committed offset, moved into the log if it lies outside; the end if nothing is committed
+    /// Keep the committed offset, adjusting it if it is outside the log; reset to the end if no
+    /// offset is committed
     #[arg(long)]
     pub to_current: bool,
 
-    /// N records after the committed offset, or before it if N is negative
+    /// Move the committed offset forward by N records, or backward if N is negative
     #[arg(long, allow_negative_numbers = true, value_name = "N")]
     pub shift_by: Option<i64>,
 }

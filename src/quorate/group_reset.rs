@@ -58,7 +58,7 @@ pub(crate) async fn run(global: &Global, args: ResetArgs) -> Outcome {
     refuse_duplicates(&not_reset(&args), "partition", &args.partition)?;
     refuse_duplicates(&not_reset(&args), "topic", &args.topic)?;
     if !args.partition.is_empty() && args.topic.len() != 1 {
-        let why = "--partition works only for one --topic";
+        let why = "--partition requires exactly one --topic";
         return Err(Failure::usage(not_reset(&args), why));
     }
     let client = client(global)?;
@@ -74,7 +74,7 @@ pub(crate) async fn run(global: &Global, args: ResetArgs) -> Outcome {
         if topics.is_empty() {
             return Err(Failure::new(
                 not_reset(&args),
-                "the group has committed nothing",
+                "the group has no committed offsets",
             ));
         }
         for topic in topics {
@@ -149,9 +149,11 @@ async fn committed_offsets(client: &Client, args: &ResetArgs) -> Result<Committe
         let members = output::counted(count, "member", "members");
         let failure = Failure::new(
             not_reset(args),
-            format!("NON_EMPTY_GROUP: it has {members}"),
+            format!("NON_EMPTY_GROUP: the group still has {members}"),
         );
-        return Err(failure.hint("stop its members first, or wait until their sessions time out"));
+        return Err(
+            failure.hint("stop the group's members first, or wait until their sessions time out")
+        );
     }
     // These include every commit that was acknowledged, which `describe_group` does not promise.
     let answer = client.committed_offsets(&args.group).await;
@@ -197,10 +199,10 @@ async fn new_offset(
     } else if let Some(by) = shift_by {
         let Some(start) = before else {
             let why = format!(
-                "nothing is committed for {name}, so --shift-by has no offset to start from"
+                "{name} has no committed offset, so --shift-by has no offset to start from"
             );
             return Err(Failure::new(not_reset(args), why)
-                .hint("select the other partitions with --partition"));
+                .hint("use --partition to select only partitions that have a committed offset"));
         };
         i128::from(start.get()) + i128::from(by)
     } else if let Some(current) = before.filter(|_| to_current) {
@@ -217,7 +219,7 @@ async fn new_offset(
     if i128::from(after.get()) != wanted {
         let LogRange { start, end } = log;
         output::notice(format!(
-            "{name}: offset {wanted} is outside of the log ({start} to {end}); using {after}"
+            "{name}: offset {wanted} is outside the log ({start} to {end}); using {after} instead"
         ));
     }
     Ok((before, after))

@@ -53,9 +53,10 @@ pub(crate) async fn run(global: &Global, args: HealthcheckArgs) -> Outcome {
     let what = format!("{node} is not {state}");
     let within = args.timeout.unwrap_or(Duration::from_secs(3));
     let answer = match timeout(within, ask(node, path)).await {
-        Err(_) => return Err(Failure::new(what, format!("no answer within {within:?}"))),
+        Err(_) => return Err(Failure::new(what, format!("no response within {within:?}"))),
         Ok(Err(error)) => {
-            return Err(Failure::new(what, error).hint("start the node, or correct --bootstrap"));
+            return Err(Failure::new(what, error)
+                .hint("start the node, or check the address in --bootstrap"));
         }
         Ok(Ok(answer)) => answer,
     };
@@ -65,12 +66,15 @@ pub(crate) async fn run(global: &Global, args: HealthcheckArgs) -> Outcome {
             OutputFormat::Json => output::json(&json!({ "node": node.to_string(), state: true })),
         },
         Some(Answer { status, reason }) => {
-            let why = reason.unwrap_or_else(|| format!("it answers with HTTP status {status}"));
+            let why =
+                reason.unwrap_or_else(|| format!("the node responded with HTTP status {status}"));
             Err(Failure::new(what, why))
         }
         None => Err(
-            Failure::new(what, "the server at this address is not a Quorate node")
-                .hint("set --bootstrap to the client port of the node, 7070 by default"),
+            Failure::new(what, "this address is not the gRPC port of a Quorate node").hint(
+                "set --bootstrap to the node's gRPC port, 7070 by default; the Kafka port, \
+                 9092 by default, serves only Kafka clients",
+            ),
         ),
     }
 }
@@ -119,13 +123,17 @@ mod tests {
         assert!(message.contains("why: it is fenced"), "{message}");
         let message = run_against("PRI * HTTP/2.0", false).await.0.unwrap_err();
         assert!(
-            message.to_string().contains("not a Quorate node"),
+            message
+                .to_string()
+                .contains("not the gRPC port of a Quorate node"),
             "{message}"
         );
         let other = "HTTP/1.1 200 OK\r\n\r\n<html>";
         let message = run_against(other, false).await.0.unwrap_err();
         assert!(
-            message.to_string().contains("not a Quorate node"),
+            message
+                .to_string()
+                .contains("not the gRPC port of a Quorate node"),
             "{message}"
         );
     }
@@ -149,6 +157,6 @@ mod tests {
             timeout,
         };
         let message = run(&global, args).await.unwrap_err().to_string();
-        assert!(message.contains("no answer within 50ms"), "{message}");
+        assert!(message.contains("no response within 50ms"), "{message}");
     }
 }

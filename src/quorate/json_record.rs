@@ -38,7 +38,7 @@ fn take_bytes(
     let encoded = format!("{name}_base64");
     match (object.remove(name), object.remove(&encoded)) {
         (None, None) => Ok(None),
-        (Some(_), Some(_)) => Err(format!("give {name} or {encoded}, not both")),
+        (Some(_), Some(_)) => Err(format!("specify either {name} or {encoded}, not both")),
         (Some(Value::Null), None) | (None, Some(Value::Null)) => Ok(Some(None)),
         (Some(Value::String(text)), None) => Ok(Some(Some(text.into_bytes()))),
         (Some(_), None) => Err(format!("{name} must be a string or null")),
@@ -104,7 +104,7 @@ fn header(given: Value) -> Result<RecordHeader, String> {
         return Err("a header must be an object with key and value".to_owned());
     };
     let Some(Value::String(key)) = header.remove("key") else {
-        return Err("a header needs a key, which is a string".to_owned());
+        return Err("a header must have a key that is a string".to_owned());
     };
     let value = take_bytes(&mut header, "value").map_err(|why| format!("header {key}: {why}"))?;
     if let Some(unknown) = header.keys().next() {
@@ -171,7 +171,7 @@ mod tests {
             (r#"{"value": "v", "headers": {"a": 1}}"#, "must be a list"),
             (
                 r#"{"value": "v", "headers": [{"value": "x"}]}"#,
-                "needs a key",
+                "must have a key",
             ),
         ] {
             let why = from_json(wrong.as_bytes()).unwrap_err();

@@ -159,7 +159,7 @@ fn execute(cli: Cli, log: &LogWriter) -> Outcome {
         None => ("error", false),
     };
     let logging = Logging::start(log, levels, json)
-        .map_err(|why| Failure::usage("cannot use this log-level", why))?;
+        .map_err(|why| Failure::usage("the log-level setting is invalid", why))?;
     let runtime = Runtime::new().map_err(could_not_start)?;
     // In a box, because the runtime has several places that wait for it: each would be compiled with the whole command.
     let running: LocalBoxFuture<'_, Outcome> = match (cli.command, settings) {

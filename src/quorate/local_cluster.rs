@@ -147,7 +147,7 @@ impl LocalCluster {
             if Instant::now() >= deadline {
                 return Err(io::Error::new(
                     io::ErrorKind::TimedOut,
-                    format!("node {node} still runs {within:?} after it was asked to stop"),
+                    format!("node {node} is still running {within:?} after it was asked to stop"),
                 ));
             }
             again.tick().await;

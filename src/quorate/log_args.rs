@@ -9,9 +9,9 @@ use crate::parse::no_directory_flag;
 /// `quorate log`.
 #[derive(Debug, Subcommand)]
 pub enum LogCommand {
-    /// Print what a data directory, a partition's directory or a segment contains
+    /// Print the contents of a data directory, a partition directory or a segment
     Dump(DumpArgs),
-    /// Check all files, and report damage by file, position and offset
+    /// Check all files and report any corruption by file, position and offset
     Verify(VerifyArgs),
 }
 
@@ -21,33 +21,35 @@ pub enum LogCommand {
     quorate log dump /var/lib/quorate --partition orders-0 --records --max 10\n  \
     quorate log dump /var/lib/quorate --metadata\n  \
     quorate log dump data/logs/orders-0.…/00000000000000000000.log --output json\n\n\
-    Stop the node first. No file of it is changed: the metadata is read from a copy in TMPDIR.\n\
-    With --output json, each line is an object whose `kind` says what it describes.")]
+    Stop the node first. This command does not modify the node's files; it reads the metadata \
+    from a temporary copy in TMPDIR.\n\
+    With --output json, each line is a JSON object whose `kind` field identifies its type.")]
 pub struct DumpArgs {
-    /// A node's data directory, a directory below its `logs`, or a segment (.log)
+    /// A node's data directory, a partition directory under `logs`, or a segment file (.log)
     pub path: PathBuf,
 
     /// Never set: the parser refuses every value.
     #[arg(long, hide = true, value_parser = no_directory_flag)]
     pub data_dir: Option<String>,
 
-    /// Print only this partition, as in orders-0
+    /// Print only this partition, such as orders-0
     #[arg(short = 'p', long, value_parser = partition, value_name = "TOPIC-N")]
     pub partition: Option<(String, u32)>,
 
-    /// Print the records in each batch too: keys and values as text, or base64 if they are not text
+    /// Also print the records in each batch; keys and values that are not valid UTF-8 are printed
+    /// as base64
     #[arg(long)]
     pub records: bool,
 
-    /// Print each entry of the metadata log too
+    /// Also print every entry of the metadata log
     #[arg(long)]
     pub metadata: bool,
 
-    /// Skip batches that end before this offset; with --records, earlier records too
+    /// Skip batches that end before this offset; with --records, also skip earlier records
     #[arg(long, value_name = "OFFSET")]
     pub from_offset: Option<u64>,
 
-    /// Print at most N batches of each partition, or N records with --records
+    /// Print at most N batches per partition, or N records with --records
     #[arg(short = 'n', long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub max: Option<u64>,
 }
@@ -55,12 +57,13 @@ pub struct DumpArgs {
 /// `quorate log verify`.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  \
-    quorate log verify /var/lib/quorate && echo all is well\n\n\
-    Stop the node first. No file of it is changed: the metadata is read from a copy in TMPDIR.\n\
-    Exits with 1 if anything is damaged, which includes an unfinished write at the end of a file \
-    (torn tail). Notes do not count as damage.")]
+    quorate log verify /var/lib/quorate && echo no corruption found\n\n\
+    Stop the node first. This command does not modify the node's files; it reads the metadata \
+    from a temporary copy in TMPDIR.\n\
+    The exit code is 1 if any file is damaged, including by an incomplete write at its end (a \
+    torn tail). Notes are informational and do not affect the exit code.")]
 pub struct VerifyArgs {
-    /// A node's data directory, a directory below its `logs`, or a segment (.log)
+    /// A node's data directory, a partition directory under `logs`, or a segment file (.log)
     pub path: PathBuf,
 
     /// Never set: the parser refuses every value.
@@ -75,7 +78,7 @@ fn partition(text: &str) -> Result<(String, u32), String> {
         .and_then(|(topic, number)| Some((topic.to_owned(), number.parse().ok()?)));
     parts
         .filter(|(topic, _)| !topic.is_empty())
-        .ok_or_else(|| "must be a topic and a partition, as in orders-0".to_owned())
+        .ok_or_else(|| "must be a topic name and a partition number, such as orders-0".to_owned())
 }
 
 #[cfg(test)]

@@ -38,7 +38,7 @@ pub(crate) fn run(offline: &Offline, args: &DumpArgs, format: OutputFormat) -> O
         .filter(wanted)
         .collect();
     if let (true, Some((topic, number))) = (partitions.is_empty(), &args.partition) {
-        let why = format!("there is no directory of partition {topic}-{number}");
+        let why = format!("the node has no directory for partition {topic}-{number}");
         return Err(failed(&why).hint("list the node's partitions with `ls DATA-DIR/logs`"));
     }
     let mut printer = Printer::new(format);
@@ -219,7 +219,7 @@ impl PartitionDump<'_> {
                         "what": error.to_string(),
                     });
                     self.put("damage", object, || {
-                        format!("    damage from {position} to {until}: {error}")
+                        format!("    damaged from position {position} to {until}: {error}")
                     })?;
                 }
             }

@@ -146,7 +146,7 @@ fn print_image(image: &MetadataImage, printer: &mut Printer) -> Outcome {
         });
         printer.put("broker", object, || {
             format!(
-                "  broker {}: {state}, epoch {}, clients {}, nodes {}",
+                "  node {}: {state}, epoch {}, client address {}, internal address {}",
                 broker.node, broker.epoch, broker.client, broker.internal
             )
         })?;

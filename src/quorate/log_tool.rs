@@ -21,7 +21,8 @@ pub(crate) fn run(global: &Global, command: LogCommand) -> Outcome {
 fn open(path: &Path) -> Result<Offline, Failure> {
     Offline::open(path).map_err(|error| {
         Failure::new(format!("cannot read {}", path.display()), error).hint(
-            "give the data directory of a stopped node, a directory below its `logs`, or a segment",
+            "specify the data directory of a stopped node, a partition directory under `logs`, \
+             or a segment file",
         )
     })
 }

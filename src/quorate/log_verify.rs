@@ -152,7 +152,7 @@ fn verdict(findings: &[Finding]) -> String {
     if corrupt + torn == 0 {
         return format!("clean{notes}");
     }
-    format!("{corrupt} corrupt, {torn} torn at the end{notes}")
+    format!("{corrupt} corrupt, {torn} with a torn tail{notes}")
 }
 
 fn as_json(finding: &Finding) -> Value {

@@ -53,7 +53,7 @@ pub(crate) async fn run(global: &Global, client: &Client, topic: Option<String>)
     }
     if listed.count as usize > listed.moves.len() {
         output::notice(format!(
-            "these are the first of {} moves",
+            "only the first moves are shown; there are {} in total",
             grouped(listed.count.into())
         ));
     }
@@ -62,7 +62,7 @@ pub(crate) async fn run(global: &Global, client: &Client, topic: Option<String>)
 
 pub(crate) fn print(listed: &v1::ListMovesResponse) -> Outcome {
     if listed.moves.is_empty() {
-        return output::line("no partition moves");
+        return output::line("no replica moves are in progress");
     }
     let columns: [Column<v1::PartitionMove>; 6] = [
         Column::name("PARTITION", |it| format!("{}-{}", it.topic, it.partition)),
@@ -81,7 +81,7 @@ pub(crate) fn print(listed: &v1::ListMovesResponse) -> Outcome {
             words::duration(Duration::from_millis(millis.try_into().unwrap_or(0)))
         }),
         Column::words("REASON", |it| it.reason.clone()),
-        Column::words("WAITS BECAUSE", |it| output::or_dash(it.waits.as_ref())),
+        Column::words("BLOCKED BECAUSE", |it| output::or_dash(it.waits.as_ref())),
     ];
     output::line(output::table(&columns, &listed.moves))
 }
@@ -91,10 +91,14 @@ pub(crate) fn progress(listed: &v1::ListMovesResponse) -> String {
     if listed.count == 0 {
         return "the next moves are being planned".to_owned();
     }
-    let count = counted(listed.count.into(), "partition moves", "partitions move");
+    let count = counted(
+        listed.count.into(),
+        "partition is moving",
+        "partitions are moving",
+    );
     let (copied, all) = (ByteSize(listed.copied_bytes), ByteSize(listed.bytes));
     let first = listed.moves.first().and_then(|it| it.waits.as_ref());
-    let waits = first.map(|why| format!("; nothing is copied, because {why}"));
+    let waits = first.map(|why| format!("; copying is paused because {why}"));
     format!(
         "{count}: {copied} of {all} copied{}",
         waits.unwrap_or_default()
@@ -114,7 +118,10 @@ pub(crate) async fn wait(
             Ok(listed) => listed,
             Err(_) if answered_at.elapsed() < PATIENCE => continue,
             Err(failure) => {
-                return Err(failure.hint("the moves go on; see `quorate partition moves`"));
+                return Err(failure.hint(
+                    "the moves continue in the background; follow them with `quorate partition \
+                     moves`",
+                ));
             }
         };
         answered_at = Instant::now();

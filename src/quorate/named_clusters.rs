@@ -33,7 +33,7 @@ fn find(text: &str, name: &str) -> Result<(Vec<Endpoint>, Option<String>), Strin
     let Some(entry) = clusters.get(name) else {
         let known: Vec<&str> = clusters.keys().map(String::as_str).collect();
         return Err(format!(
-            "it names no cluster {name}, only {}",
+            "there is no cluster named {name}; the file defines {}",
             known.join(", ")
         ));
     };
@@ -86,7 +86,7 @@ mod tests {
         assert!(find(file, "test").unwrap_err().starts_with("test: "));
         assert_eq!(
             find(file, "x").unwrap_err(),
-            "it names no cluster x, only prod, test"
+            "there is no cluster named x; the file defines prod, test"
         );
     }
 }

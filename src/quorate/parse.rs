@@ -51,18 +51,18 @@ pub fn start(text: &str) -> Result<Start, String> {
 
 /// Refuses `--topic`, and says how to name the topic.
 pub fn no_topic_flag(_: &str) -> Result<String, String> {
-    Err("give the topic's name without a flag".to_owned())
+    Err("pass the topic name as an argument, without a flag".to_owned())
 }
 
 /// Refuses `--partitions` of `topic alter`, as Kafka's tool has it.
 pub fn no_partitions_flag(_: &str) -> Result<u32, String> {
-    Err("use `quorate topic add-partitions NAME N`".to_owned())
+    Err("to add partitions, use `quorate topic add-partitions NAME N`".to_owned())
 }
 
 pub fn offset(text: &str) -> Result<Offset, String> {
     match text.parse::<i64>() {
         Ok(offset) if offset >= 0 => Ok(Offset::new(offset.unsigned_abs())),
-        _ => Err("must be an offset, 0 or more".to_owned()),
+        _ => Err("must be an offset of 0 or more".to_owned()),
     }
 }
 
@@ -81,7 +81,7 @@ pub fn time(text: &str) -> Result<Timestamp, String> {
 
 /// Refuses `--data-dir`, and says how to name the directory.
 pub fn no_directory_flag(_: &str) -> Result<String, String> {
-    Err("give the directory without a flag".to_owned())
+    Err("pass the directory as an argument, without a flag".to_owned())
 }
 
 /// Parses a topic setting, `key=value`.
@@ -102,7 +102,7 @@ pub fn header_pair(text: &str) -> Result<(String, String), String> {
 fn pair(text: &str, example: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
-        _ => Err(format!("must be key=value, as in {example}")),
+        _ => Err(format!("must have the form key=value, such as {example}")),
     }
 }
 

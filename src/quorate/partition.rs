@@ -31,7 +31,10 @@ async fn describe(global: &Global, topic: String, partition: Option<u32>, why: b
         None => format!("cannot describe the partitions of topic {topic}"),
     };
     if partition.is_some_and(|number| i32::try_from(number).is_err()) {
-        return Err(Failure::usage(what, "partition numbers end at 2147483647"));
+        return Err(Failure::usage(
+            what,
+            "the highest possible partition number is 2147483647",
+        ));
     }
     let client = client(global)?;
     let answer = client
@@ -92,7 +95,7 @@ pub(crate) fn partition_table(states: &[v1::PartitionState]) -> String {
 fn replica_table(state: &v1::PartitionState) -> String {
     let columns: [Column<v1::ReplicaState>; 4] = [
         Column::number("NODE", |r| r.node_id.to_string()),
-        Column::words("BROKER", |r| state_name(r.state()).to_owned()),
+        Column::words("STATE", |r| state_name(r.state()).to_owned()),
         Column::words("IN SYNC", |r| {
             if r.in_sync { "yes" } else { "no" }.to_owned()
         }),

@@ -9,7 +9,7 @@ use crate::completion::topics;
 /// `quorate partition`.
 #[derive(Debug, Subcommand)]
 pub enum PartitionCommand {
-    /// Show leader, replicas and offsets of a topic's partitions; with --why, how they got there
+    /// Show the leader, replicas and offsets of a topic's partitions; add --why for an explanation
     #[command(after_help = "Examples:\n  \
         quorate partition describe orders\n  \
         quorate partition describe orders --partition 3 --why")]
@@ -20,13 +20,14 @@ pub enum PartitionCommand {
         /// Show only this partition, with details of its replicas
         #[arg(short = 'p', long, value_name = "N")]
         partition: Option<u32>,
-        /// Explain the state: the events that led to it, oldest first, and what would change it
+        /// Explain the current state: list the events that led to it, oldest first, and what would
+        /// change it
         #[arg(long)]
         why: bool,
     },
-    /// Move partitions to other brokers, or cancel their moves; clients go on meanwhile
+    /// Move replicas to other nodes, or cancel a move; the partitions remain available to clients
     Reassign(ReassignArgs),
-    /// List the moves that are under way, with their progress and reason
+    /// List the replica moves in progress, with their status and reason
     #[command(after_help = "Example:\n  quorate partition moves --watch")]
     Moves {
         /// Show only the moves of this topic
@@ -42,24 +43,27 @@ pub enum PartitionCommand {
     quorate partition reassign orders --to 2,3,4 --wait\n  \
     quorate partition reassign orders --partition 3 --cancel\n  \
     quorate partition reassign --plan plan.json\n\n\
-    With balance=on the cluster may move a partition again after an hour; see `quorate cluster set`.")]
+    With balance=on, automatic rebalancing may move a reassigned partition again after one hour. \
+    See `quorate cluster set`.")]
 pub struct ReassignArgs {
     /// Name of the topic
     #[arg(add = topics(), required_unless_present = "plan", conflicts_with = "plan")]
     pub topic: Option<String>,
-    /// Move only this partition [default: all of the topic]
+    /// Move only this partition [default: all partitions of the topic]
     #[arg(short = 'p', long, value_name = "N", value_parser = clap::value_parser!(i32).range(0..), conflicts_with = "plan")]
     pub partition: Option<i32>,
-    /// Brokers of the replicas, the preferred leader first; for a whole topic they take turns as leaders
+    /// Nodes to place the replicas on, with the preferred leader first. For a whole topic, the
+    /// preferred leader rotates among these nodes
     #[arg(long, value_name = "N,N,…", value_delimiter = ',', conflicts_with_all = ["plan", "cancel"])]
     pub to: Vec<u32>,
-    /// File with the targets, in the JSON of kafka-reassign-partitions
+    /// Read the assignments from a JSON file in the format of kafka-reassign-partitions
     #[arg(long, value_name = "FILE")]
     pub plan: Option<PathBuf>,
-    /// Go back to the replicas from before the move
+    /// Cancel the move and restore the previous replicas
     #[arg(long)]
     pub cancel: bool,
-    /// Move even if a disk lacks room; the copy then waits when the disk is almost full
+    /// Start the move even if a target disk has too little free space; copying pauses when the disk
+    /// is almost full
     #[arg(long)]
     pub force: bool,
     #[command(flatten)]
@@ -69,10 +73,10 @@ pub struct ReassignArgs {
 /// The flags of every command that begins moves.
 #[derive(Debug, Clone, Copy, Args)]
 pub struct MoveOptions {
-    /// Show the progress until the data has moved
+    /// Wait until the data has moved, and show the progress
     #[arg(long, conflicts_with = "dry_run")]
     pub wait: bool,
-    /// Show what would happen, and change nothing
+    /// Show what would change without changing anything
     #[arg(long)]
     pub dry_run: bool,
 }

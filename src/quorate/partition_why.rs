@@ -36,7 +36,7 @@ fn obstacle(replica: &v1::ReplicaState) -> String {
         },
     );
     match replica.state() {
-        _ if does_not_answer(replica) => format!("node {node} does not answer"),
+        _ if does_not_answer(replica) => format!("node {node} is not responding"),
         v1::BrokerState::Fenced if is_starting(replica) => {
             format!("node {node} is starting{time}{cause}")
         }
@@ -55,12 +55,13 @@ fn obstacle(replica: &v1::ReplicaState) -> String {
 fn loss(state: &v1::PartitionState, epoch: i32) -> String {
     let mut losses = state.losses.iter();
     let Some(loss) = losses.find(|loss| loss.leader_epoch == epoch) else {
-        return "records may be lost; the leader has not reported the offset yet".to_owned();
+        return "records may have been lost; the leader has not reported the affected offsets yet"
+            .to_owned();
     };
     let from = loss.from;
     match loss.to {
-        Some(to) => format!("some or all records from offset {from} to {to} are lost"),
-        None => format!("records from offset {from} on may be lost"),
+        Some(to) => format!("some or all records from offset {from} to {to} were lost"),
+        None => format!("records from offset {from} onward may have been lost"),
     }
 }
 
@@ -102,7 +103,7 @@ pub(crate) fn explain(state: &v1::PartitionState) -> String {
         Column::words("CAUSE", |event| event.cause.clone()),
     ];
     if state.history.is_empty() {
-        lines.push("  no events are remembered".to_owned());
+        lines.push("  no events are recorded for this partition".to_owned());
     } else {
         let events = output::table(&columns, &state.history);
         lines.extend(events.lines().map(|line| format!("  {line}")));

@@ -52,7 +52,8 @@ impl Shutdown {
             let rest = (FINISH - NOTICE).as_secs();
             bar.suspend(|| {
                 output::notice(format!(
-                    "waiting up to {rest} s for acknowledgements; Ctrl-C again exits at once"
+                    "waiting up to {rest} s for acknowledgments; press Ctrl-C again to exit \
+                     immediately"
                 ));
             });
             sleep(FINISH - NOTICE).await;
@@ -169,9 +170,11 @@ pub(crate) async fn run(global: &Global, args: ProduceArgs) -> Outcome {
     if args.input_format == InputFormat::Json
         && (args.key_separator.is_some() || args.null_marker.is_some())
     {
-        let why =
-            "--key-separator and --null-marker are for text; a JSON record names key and value";
-        return Err(Failure::usage(what, why).hint("leave out these flags or --input-format json"));
+        let why = "--key-separator and --null-marker apply only to text input, because a JSON record \
+             has separate key and value fields";
+        return Err(
+            Failure::usage(what, why).hint("remove either these flags or --input-format json")
+        );
     }
     // On a terminal where somebody types records, the progress line would erase them.
     let bar = output::records_so_far(!record_input::is_typed(&args));
@@ -183,13 +186,13 @@ pub(crate) async fn run(global: &Global, args: ProduceArgs) -> Outcome {
     let known = tokio::select! {
         known = client.topic(&args.topic) => known,
         () = stop.wait() => {
-            let why = "interrupted before the cluster answered; nothing was written";
+            let why = "interrupted before the cluster responded; nothing was written";
             return Err(Failure::new(what, why));
         }
     };
     known.map_err(|error| write_failure(&args, &what, &error))?;
     if record_input::is_typed(&args) {
-        output::notice("type one record per line; Ctrl-D ends the input");
+        output::notice("type one record per line, and press Ctrl-D to finish");
     }
     if let Some(named) = args.transaction.clone() {
         bar.finish_and_clear();
@@ -246,7 +249,7 @@ fn check_complete(
             1 => format!("{name} was not acknowledged"),
             count => {
                 let failed = grouped(count);
-                format!("{failed} records were not acknowledged, the first of them {name}")
+                format!("{failed} records were not acknowledged, starting with {name}")
             }
         };
         return Err(write_failure(args, what, error));
@@ -254,14 +257,14 @@ fn check_complete(
     if tally.undecided > 0 {
         let records = output::counted(tally.undecided, "record was", "records were");
         let reason = client.wait_reason();
-        let why = reason.unwrap_or_else(|| "interrupted before the cluster answered".to_owned());
+        let why = reason.unwrap_or_else(|| "interrupted before the cluster responded".to_owned());
         if !tally.may_be_written {
             return Err(Failure::new(format!("{records} not written"), why));
         }
         let failure = Failure::new(format!("{records} not acknowledged"), why);
-        return Err(
-            failure.hint("check the topic before you write them again: they may have been written")
-        );
+        return Err(failure.hint(
+            "check the topic before you retry, because these records may have been written",
+        ));
     }
     // Somebody who types sees which lines were read.
     if !input_ended && !record_input::is_typed(args) {

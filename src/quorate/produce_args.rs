@@ -17,10 +17,11 @@ use crate::parse::{delivery_timeout, header_pair};
     echo hello | quorate produce demo\n  \
     quorate produce orders --file orders.csv --key-separator , --compression lz4\n  \
     quorate produce pictures --whole-file cat.png\n\n\
-    JSON input, one record per line. Only the value is required:\n  \
+    With --input-format json, each line is one record. Only the value is required:\n  \
     {\"key\": \"k\", \"value\": \"v\", \"headers\": [{\"key\": \"h\", \"value\": \"x\"}]}\n\n\
-    Other fields are partition, timestamp_ms, and key_base64 and value_base64 for bytes that are not text. \
-    topic and offset are ignored, so that the output of `consume` can be copied:\n  \
+    A record can also have the fields partition and timestamp_ms. For binary data, use \
+    key_base64 and value_base64. The fields topic and offset are ignored, so you can pipe in the \
+    output of `consume`:\n  \
     quorate consume orders --from beginning --exit-at-end --format json |\n    \
     quorate produce copy --input-format json")]
 pub struct ProduceArgs {
@@ -28,24 +29,26 @@ pub struct ProduceArgs {
     #[arg(add = topics())]
     pub topic: String,
 
-    /// Read the lines of this file instead of standard input
+    /// Read lines from this file instead of standard input
     #[arg(short = 'f', long, value_name = "FILE")]
     pub file: Option<PathBuf>,
 
-    /// Write the whole file as one record, whatever it contains
+    /// Write the entire contents of this file as a single record
     #[arg(long, value_name = "FILE", conflicts_with_all = ["file", "input_format", "key_separator", "null_marker"])]
     pub whole_file: Option<PathBuf>,
 
-    /// Split each line at the first TEXT into key and value; a line without it is an error
+    /// Split each line into key and value at the first occurrence of TEXT; a line without TEXT is
+    /// an error
     #[arg(long, value_parser = NonEmptyStringValueParser::new(), value_name = "TEXT")]
     pub key_separator: Option<String>,
 
-    /// Write to this partition [default: by the key's hash; records without a key fill a batch of
-    /// 256 kB in one partition, then go to the next one; each run begins at another partition]
+    /// Write to this partition [default: chosen by the hash of the key. Records without a key fill
+    /// a 256 kB batch in one partition before moving to the next, and each run starts at a
+    /// different partition]
     #[arg(short = 'p', long, value_name = "N")]
     pub partition: Option<u32>,
 
-    /// Add a header to every record; repeatable
+    /// Add a header to every record; can be repeated
     #[arg(short = 'H', long = "header", value_parser = header_pair, value_name = "KEY=VALUE")]
     pub headers: Vec<(String, String)>,
 
@@ -60,8 +63,8 @@ pub struct ProduceArgs {
     )]
     pub compression: CompressionArg,
 
-    /// Count a record as written when all in-sync replicas have it (all), when the leader has it
-    /// (1), or as soon as it is sent (0)
+    /// When a record counts as written: once all in-sync replicas have it (all), once the leader
+    /// has it (1), or as soon as it is sent (0)
     #[arg(
         long,
         value_enum,
@@ -72,11 +75,11 @@ pub struct ProduceArgs {
     )]
     pub acks: AcksArg,
 
-    /// Give up on a record that is not acknowledged within this time, 1s to 24h
+    /// Fail a record that is not acknowledged within this time, from 1s to 24h
     #[arg(long, value_parser = delivery_timeout, default_value = "120s", value_name = "TIME")]
     pub timeout: Duration,
 
-    /// What a line contains: text, or json as described below
+    /// Format of each input line: text, or json as described below
     #[arg(
         long,
         value_enum,
@@ -90,8 +93,9 @@ pub struct ProduceArgs {
     #[arg(long, value_name = "TEXT")]
     pub null_marker: Option<String>,
 
-    /// Write the whole input or nothing. The transaction opens when its first batch is full, and must end
-    /// within --timeout. ID is the transactional id [default: quorate-produce- and a random number]
+    /// Write the entire input in one transaction: either all records are written or none. The
+    /// transaction begins when its first batch is full and must finish within --timeout. ID is the
+    /// transactional ID [default: quorate-produce- followed by a random number]
     #[arg(
         long,
         value_name = "ID",
@@ -104,9 +108,9 @@ pub struct ProduceArgs {
 /// What a line of `quorate produce` contains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum InputFormat {
-    /// The value; with --key-separator, the key before it
+    /// Each line is a value, preceded by a key if --key-separator is set
     Text,
-    /// A JSON object as `quorate consume --format json` prints it
+    /// Each line is a JSON object, as printed by `quorate consume --format json`
     Json,
 }
 

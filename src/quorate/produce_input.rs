@@ -22,7 +22,7 @@ pub(crate) fn common_headers(args: &ProduceArgs) -> Vec<RecordHeader> {
 /// The error of a record that no topic accepts, as a leader would answer it.
 pub(crate) fn too_large() -> ClientError {
     let limit = ByteSize(record_input::LARGEST as u64);
-    let why = format!("the record is larger than {limit}, and no topic accepts that");
+    let why = format!("the record is larger than {limit}, the maximum for any topic");
     ClientError::Refused(ErrorInfo::new(ErrorCode::MessageTooLarge, why))
 }
 
@@ -46,16 +46,18 @@ pub(crate) fn write_failure(
             let given = info.metadata.get("batch_bytes");
             match given.and_then(|text| text.parse::<usize>().ok()) {
                 Some(bytes) if bytes <= record_input::LARGEST => failure.hint(format!(
-                    "raise the topic's limit: quorate topic alter {topic} --config max.message.bytes={bytes}"
+                    "raise the topic's limit with `quorate topic alter {topic} --config \
+                     max.message.bytes={bytes}`"
                 )),
                 _ => failure,
             }
         }
-        ClientError::Refused(info) if info.code == ErrorCode::UnknownTopicOrPartition => {
-            failure.hint(format!("create it: quorate topic create {topic}"))
-        }
+        ClientError::Refused(info) if info.code == ErrorCode::UnknownTopicOrPartition => failure
+            .hint(format!(
+                "create the topic with `quorate topic create {topic}`"
+            )),
         ClientError::Invalid(_) if args.input_format == InputFormat::Json => failure.hint(
-            "remove `partition` from the JSON records, so that their keys decide the partition",
+            "remove `partition` from the JSON records, so that their keys determine the partition",
         ),
         _ => failure,
     }

@@ -16,7 +16,10 @@ use crate::parse::TIME_FORMATS;
 pub(crate) fn refuse_duplicates<T: Ord + Display>(what: &str, noun: &str, given: &[T]) -> Outcome {
     let mut seen = BTreeSet::new();
     match given.iter().find(|one| !seen.insert(*one)) {
-        Some(one) => Err(Failure::usage(what, format!("{noun} {one} is named twice"))),
+        Some(one) => Err(Failure::usage(
+            what,
+            format!("{noun} {one} is specified twice"),
+        )),
         None => Ok(()),
     }
 }
@@ -34,16 +37,19 @@ pub(crate) async fn find_offset(
 
 /// The hint for an offset outside of the log. A year, typed for a time, is an offset too.
 pub(crate) fn start_hint() -> String {
-    format!("start at an offset in the log or with --from beginning; {TIME_FORMATS}")
+    format!(
+        "choose an offset within the log, or use --from beginning; to start at a time instead, \
+         {TIME_FORMATS}"
+    )
 }
 
 /// Says that the log does not have an offset, and where reading continues.
 pub(crate) fn report_move(partition: &TopicPartition, from: Offset, next: Offset) {
     let why = match next.since(from) {
-        0 => format!("the log does not have offset {from}"),
+        0 => format!("the log does not contain offset {from}"),
         count => {
             let gone = output::counted(count, "record was", "records were");
-            format!("{gone} deleted before they were read")
+            format!("{gone} deleted before being read")
         }
     };
     output::notice(format!(
@@ -91,8 +97,8 @@ pub(crate) fn skip_corrupt_records(
     };
     if !skip {
         return Err(Failure::new("reading stopped", &error).hint(format!(
-            "continue after them with `quorate consume {topic} --partition {partition} --from {next}`, \
-             or skip all such records with --skip-corrupt"
+            "continue after these records with `quorate consume {topic} --partition {partition} \
+             --from {next}`, or skip all undecodable records with --skip-corrupt"
         )));
     }
     output::notice(format!("skipped: {error}"));

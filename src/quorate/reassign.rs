@@ -50,7 +50,7 @@ fn read_plan(path: &Path, cancel: bool) -> Result<Vec<v1::PartitionTarget>, Fail
     {
         return Err(Failure::usage(
             what,
-            format!("it names {}-{} twice", twice.topic, twice.partition),
+            format!("the plan lists {}-{} twice", twice.topic, twice.partition),
         ));
     }
     let targets = plan.partitions.into_iter().map(|it| v1::PartitionTarget {
@@ -105,7 +105,7 @@ pub(crate) async fn run(global: &Global, args: ReassignArgs) -> Outcome {
         // A signal counts between two pieces, so that the outcome of each target is known.
         if stop.wait().now_or_never().is_some() {
             failure = Some(Failure::new(
-                not_set(&all, results.len(), "are not set"),
+                not_set(&all, results.len(), "were not submitted"),
                 "interrupted",
             ));
             break;
@@ -114,7 +114,7 @@ pub(crate) async fn run(global: &Global, args: ReassignArgs) -> Outcome {
             Ok(answer) => results.extend(answer.results),
             Err(error) => {
                 failure = Some(client_failure(
-                    not_set(&all, results.len(), "may not be set"),
+                    not_set(&all, results.len(), "may not have been submitted"),
                     &error,
                 ));
                 break;
@@ -134,10 +134,12 @@ pub(crate) async fn run(global: &Global, args: ReassignArgs) -> Outcome {
     let reported = tokio::select! {
         biased;
         reported = report(global, &client, &results, options) => reported,
-        () = stop.wait() => Err(Failure::new("stopped waiting", "interrupted").hint("the moves go on")),
+        () = stop.wait() => Err(Failure::new("stopped waiting", "interrupted").hint("the moves continue in the background")),
     };
     failure.map_or(reported, |it| {
-        Err(it.hint("run the command again: targets that are set already stay as they are"))
+        Err(it.hint(
+            "run the command again; reassignments that were already submitted are not affected",
+        ))
     })
 }
 
@@ -145,7 +147,7 @@ pub(crate) async fn run(global: &Global, args: ReassignArgs) -> Outcome {
 fn not_set(all: &[v1::PartitionTarget], done: usize, verdict: &str) -> String {
     let (next, left) = (&all[done], grouped((all.len() - done) as u64));
     format!(
-        "{left} of {} targets {verdict}, those from {}-{} on",
+        "{left} of {} reassignments {verdict}, starting with {}-{}",
         grouped(all.len() as u64),
         next.topic,
         next.partition
@@ -220,18 +222,22 @@ async fn report(
             goes_on.then(|| moves::progress(listed))
         })
         .await?;
-        output::notice("the moves have ended");
+        output::notice("the moves have finished");
     }
     if refused.is_empty() {
         return Ok(());
     }
-    let count = counted(refused.len() as u64, "target was", "targets were");
+    let count = counted(
+        refused.len() as u64,
+        "reassignment was",
+        "reassignments were",
+    );
     let failure = Failure::new(format!("{count} refused"), &refused[0].message);
     let lacks_room = refused
         .iter()
         .any(|it| it.message.contains("free for copies"));
     Err(if lacks_room {
-        failure.hint("--force moves all the same")
+        failure.hint("use --force to start the move anyway")
     } else {
         failure
     })

@@ -60,7 +60,7 @@ fn from_text(args: &ProduceArgs, mut line: Vec<u8>) -> Result<InputRecord, Strin
     let mut key = None;
     if let Some(separator) = &args.key_separator {
         let found = memchr::memmem::find(&line, separator.as_bytes());
-        let at = found.ok_or_else(|| format!("there is no {separator:?} between key and value"))?;
+        let at = found.ok_or_else(|| format!("the key separator {separator:?} is missing"))?;
         let value = line.split_off(at + separator.len());
         line.truncate(at);
         key = Some(std::mem::replace(&mut line, value));
@@ -199,7 +199,7 @@ mod tests {
         assert_eq!(decoded(&keyed, "a=NULL"), Ok((some("a"), None)));
         assert_eq!(decoded(&keyed, "NULL=NULL!"), Ok((None, some("NULL!"))));
         let why = decoded(&keyed, "abc").unwrap_err();
-        assert!(matches!(why, InputError::Malformed(text) if text.contains("there is no")));
+        assert!(matches!(why, InputError::Malformed(text) if text.contains("is missing")));
         let json = ["--input-format", "json"];
         let line = r#"{"key": "a", "value": null}"#;
         assert_eq!(decoded(&json, line), Ok((some("a"), None)));

@@ -21,7 +21,8 @@ type Described = v1::DescribeSecurityResponse;
 
 pub(crate) async fn describe(client: &Client, nodes: bool) -> Result<Described, Failure> {
     let described = client.describe_security(nodes).await;
-    described.map_err(|error| client_failure("cannot describe the cluster's security", &error))
+    described
+        .map_err(|error| client_failure("cannot describe the cluster's security settings", &error))
 }
 
 pub(crate) async fn propose(
@@ -36,7 +37,7 @@ pub(crate) async fn propose(
             let what = match &error {
                 ClientError::Refused(info) if !info.code.is_retriable() => "nothing was changed",
                 ClientError::Unreachable(_) => "nothing was changed",
-                _ => "the change may not have been made",
+                _ => "the change may not have been applied",
             };
             client_failure(what, &error)
         })
@@ -137,10 +138,10 @@ async fn set_mode(
         // The port for nodes has been open, so somebody may have planted one.
         let names = super_users(&described);
         output::notice(match names[..] {
-            [] => "no user with a password is a super user".to_owned(),
+            [] => "there are no super users with a password".to_owned(),
             _ => format!("super users with a password: {}", names.join(", ")),
         });
-        confirm_change("Switch security on?", yes)?;
+        confirm_change("Turn security on?", yes)?;
     }
     let change = Change::SetPolicy(quorate_wire::policy_to_proto(policy));
     alter(global, [change], force, &format!("security is {policy}")).await
@@ -248,7 +249,7 @@ fn node_lines(described: &Described) -> Vec<String> {
         described
             .silent_nodes
             .iter()
-            .map(|node| format!("node {node}: no answer")),
+            .map(|node| format!("node {node}: no response")),
     );
     lines
 }
@@ -266,9 +267,9 @@ fn show(global: &Global, described: &Described) -> Outcome {
     let (users, acls) = (described.users.len() as u64, described.acls.len() as u64);
     let mut lines = vec![
         format!("security     {policy}"),
-        format!("you are      {}{mark}", described.caller),
+        format!("principal    {}{mark}", described.caller),
         format!(
-            "rights       {}, {}",
+            "permissions  {}, {}",
             counted(users, "user", "users"),
             counted(acls, "ACL", "ACLs")
         ),
@@ -284,7 +285,7 @@ fn show(global: &Global, described: &Described) -> Outcome {
             .as_ref()
             .map(|url| format!(", with keys from {url}"));
         format!(
-            "tokens       of {} {audiences}, named by {}{}",
+            "tokens       from {} {audiences}, with the principal in claim {}{}",
             it.url,
             it.claim,
             keys.unwrap_or_default()
@@ -299,11 +300,11 @@ fn show(global: &Global, described: &Described) -> Outcome {
     lines.push(String::new());
     lines.extend(node_lines(described));
     lines.push(section(
-        "Callers of the last hour",
-        ["CALLER", "ADDRESS", "LOGIN", "TLS"],
+        "Clients in the last hour",
+        ["PRINCIPAL", "ADDRESS", "AUTHENTICATION", "TLS"],
         &callers(described),
     ));
-    let headings = ["CALLER", "ADDRESS", "LAST", "WHY"];
+    let headings = ["PRINCIPAL", "ADDRESS", "LAST SEEN", "REASON"];
     lines.push(section(
         "Refused in the last hour",
         headings,
@@ -316,7 +317,9 @@ fn show(global: &Global, described: &Described) -> Outcome {
             &refusals(described, true),
         ));
         lines.push(
-            "\n`quorate security --help` shows how to secure the cluster while it runs.".to_owned(),
+            "\n\
+             Run `quorate security --help` to see how to secure the cluster while it is running."
+                .to_owned(),
         );
     }
     output::line(lines.join("\n"))

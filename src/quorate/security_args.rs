@@ -8,24 +8,30 @@ use quorate_config::parse_bytes;
 /// `quorate cert`.
 #[derive(Debug, Subcommand)]
 pub enum CertCommand {
-    /// Make a CA and a folder for each node, administrator and client; renew what ends within 60 days
+    /// Create a CA and certificates for nodes, administrators and clients, and renew certificates
+    /// that expire within 60 days
     #[command(after_help = "Example:\n  \
         quorate cert create certs --node a,10.0.0.1 --node b,10.0.0.2 --node c,10.0.0.3 --admin root\n\n\
-        Copy certs/a to the folder `tls` in the data directory of node a, and so on. Keep certs/ca off the nodes.\n\n\
-        To replace the CA, run it with --new-ca, with --renew, and with --drop-old-ca. Hand out all folders after each step.")]
+        This creates one credentials directory per name. Copy certs/a to the `tls` subdirectory \
+        of node a's data directory, and do the same for the other nodes. A node that is added to \
+        a secured cluster needs its certificate before it starts. Do not copy certs/ca to the \
+        nodes: it contains the CA's private key.\n\n\
+        To replace the CA, run this command three times: first with --new-ca, then with --renew, \
+        and finally with --drop-old-ca. Distribute all credentials directories after each step.")]
     Create(CertCreateArgs),
-    /// Print what the certificates in a file or a folder say
+    /// Show the details of the certificates in a file or a credentials directory
     #[command(after_help = "Example:\n  quorate cert show certs/a")]
     Show {
-        /// A PEM file, or a folder
+        /// A PEM file or a credentials directory
         path: PathBuf,
     },
-    /// Make every node refuse a certificate, for good
+    /// Permanently revoke a certificate on all nodes
     #[command(after_help = "Example:\n  quorate cert revoke certs/billing/tls.crt")]
     Revoke {
-        /// The certificate, or its folder
+        /// The certificate file or its credentials directory
         path: PathBuf,
-        /// Revoke it even if it is marked as a CA, or if a node uses it, which then leaves the cluster
+        /// Revoke the certificate even if it is a CA certificate or a node uses it; that node then
+        /// leaves the cluster
         #[arg(long)]
         force: bool,
     },
@@ -34,24 +40,27 @@ pub enum CertCommand {
 /// `quorate cert create`.
 #[derive(Debug, Default, Args)]
 pub struct CertCreateArgs {
-    /// Directory for the CA and the folders
+    /// Directory in which to create the CA and the credentials directories
     pub directory: PathBuf,
-    /// A node, by all names and addresses that clients use for it; the first one names its folder
+    /// Create a node certificate for these host names and addresses. List all that clients use to
+    /// reach the node; the first becomes the name of the credentials directory
     #[arg(long, value_name = "NAME,...")]
     pub node: Vec<String>,
-    /// A super user
+    /// Create a certificate for a super user
     #[arg(long, value_name = "NAME")]
     pub admin: Vec<String>,
-    /// A program, with the rights that ACLs give its name
+    /// Create a certificate for an application, which has the permissions that ACLs grant to this
+    /// name
     #[arg(long, value_name = "NAME")]
     pub client: Vec<String>,
-    /// Make the named certificates anew, even if they are still good
+    /// Reissue the listed certificates even if they are still valid
     #[arg(long, conflicts_with = "new_ca")]
     pub renew: bool,
-    /// Add a new CA to ca.crt of the named folders; it signs from the next run on
+    /// Add a new CA to ca.crt in the listed credentials directories; later runs sign with the new
+    /// CA
     #[arg(long, conflicts_with = "drop_old_ca")]
     pub new_ca: bool,
-    /// Keep only the newest CA in ca.crt of the named folders
+    /// Remove all but the newest CA from ca.crt in the listed credentials directories
     #[arg(long)]
     pub drop_old_ca: bool,
 }
@@ -59,24 +68,24 @@ pub struct CertCreateArgs {
 /// `quorate user`.
 #[derive(Debug, Subcommand)]
 pub enum UserCommand {
-    /// Create a user, with a random password unless one is given
+    /// Create a user; the password is generated unless you provide one
     #[command(
         after_help = "Example:\n  quorate user create alice --folder alice\n  quorate --tls-dir alice topic list"
     )]
     Create {
         #[command(flatten)]
         user: PasswordArgs,
-        /// The user may do everything
+        /// Create a super user, who has all permissions
         #[arg(long = "super")]
         is_super: bool,
     },
-    /// Give a user another password; the user's logins end
+    /// Change a user's password and end the user's existing sessions
     #[command(after_help = "Example:\n  quorate user password alice --folder alice")]
     Password(PasswordArgs),
     /// List the users
     #[command(after_help = "Example:\n  quorate user list")]
     List,
-    /// Delete a user; the user's logins end, and ACLs with the name stay
+    /// Delete a user and end the user's sessions; ACLs for the user name are kept
     #[command(after_help = "Example:\n  quorate user delete alice")]
     Delete {
         /// Name of the user
@@ -89,10 +98,12 @@ pub enum UserCommand {
 pub struct PasswordArgs {
     /// Name of the user
     pub name: String,
-    /// Write the login to this folder, for --tls-dir, Java and librdkafka, instead of printing it
+    /// Write the credentials to this directory instead of printing the password. The directory
+    /// works with --tls-dir and includes settings for Java and librdkafka; if you move it, update
+    /// the absolute paths in librdkafka.conf
     #[arg(long, value_name = "DIR")]
     pub folder: Option<PathBuf>,
-    /// Read the password from this file; - asks for it, or reads standard input
+    /// Read the password from this file; use - to prompt for it or to read it from standard input
     #[arg(long, value_name = "FILE")]
     pub password_file: Option<PathBuf>,
 }
@@ -100,22 +111,22 @@ pub struct PasswordArgs {
 /// `quorate acl`.
 #[derive(Debug, Subcommand)]
 pub enum AclCommand {
-    /// Allow a user something
+    /// Allow a principal to perform operations on resources
     #[command(after_help = "Examples:\n  \
         quorate acl allow alice --read --write --topic orders --group billing\n  \
         quorate acl allow alice --all --prefix --topic alice.\n  \
-        quorate acl allow ANONYMOUS --describe --cluster --host 10.0.0.9      a scraper of /metrics")]
+        quorate acl allow ANONYMOUS --describe --cluster --host 10.0.0.9    # to scrape /metrics")]
     Allow(AclArgs),
-    /// Deny a user something, whatever other ACLs allow
+    /// Deny operations to a principal; a deny ACL overrides all allow ACLs
     #[command(after_help = "Example:\n  quorate acl deny '*' --delete --topic orders")]
     Deny(AclArgs),
-    /// Remove the ACLs that `allow` or `deny` has made with the same flags
+    /// Remove the ACLs that `allow` or `deny` created with the same flags
     #[command(after_help = "Example:\n  quorate acl remove alice --write --topic orders")]
     Remove(AclArgs),
     /// List the ACLs
     #[command(after_help = "Example:\n  quorate acl list alice")]
     List {
-        /// Only those that apply to this user
+        /// List only the ACLs that apply to this user
         user: Option<String>,
     },
 }
@@ -125,54 +136,56 @@ pub enum AclCommand {
 #[command(group(ArgGroup::new("operations").required(true).multiple(true)))]
 #[command(group(ArgGroup::new("resources").required(true).multiple(true)))]
 pub struct AclArgs {
-    /// A user, the subject or common name of a certificate, the name in a token, ANONYMOUS for callers without a login, or '*' for everybody
+    /// The principal: a user name, a certificate's subject or common name, the name in a token,
+    /// ANONYMOUS for unauthenticated clients, or '*' for everyone
     pub user: String,
-    /// Consume from a topic; be a member of a group and commit its offsets
+    /// Consume from a topic; join a group and commit its offsets
     #[arg(long, group = "operations")]
     pub read: bool,
     /// Produce to a topic
     #[arg(long, group = "operations")]
     pub write: bool,
-    /// Create a topic; on the cluster, any topic
+    /// Create a topic; with --cluster, create any topic
     #[arg(long, group = "operations")]
     pub create: bool,
     /// Delete a topic or its records; delete a group or its offsets
     #[arg(long, group = "operations")]
     pub delete: bool,
-    /// Add partitions to a topic; on the cluster, manage users, ACLs and leaders
+    /// Add partitions to a topic; with --cluster, manage users, ACLs and leaders
     #[arg(long, group = "operations")]
     pub alter: bool,
-    /// See a topic or a group; on the cluster, its state, metrics and console
+    /// View a topic or a group; with --cluster, view the cluster's state, metrics and console
     #[arg(long, group = "operations")]
     pub describe: bool,
-    /// Read settings; on the cluster, quotas and log levels
+    /// View settings; with --cluster, view cluster settings, quotas and log levels
     #[arg(long, group = "operations")]
     pub describe_configs: bool,
-    /// Change those
+    /// Change settings; with --cluster, change cluster settings, quotas and log levels
     #[arg(long, group = "operations")]
     pub alter_configs: bool,
-    /// Get a producer id without the right to write to any topic
+    /// Obtain a producer ID without having permission to write to any topic
     #[arg(long, group = "operations", hide = true)]
     pub idempotent_write: bool,
-    /// Every operation
+    /// All operations
     #[arg(long, group = "operations")]
     pub all: bool,
-    /// A topic, or '*' for every topic
+    /// Apply to this topic, or to all topics with '*'
     #[arg(long, group = "resources", value_name = "NAME")]
     pub topic: Vec<String>,
-    /// A consumer group, or '*' for every group
+    /// Apply to this consumer group, or to all groups with '*'
     #[arg(long, group = "resources", value_name = "NAME")]
     pub group: Vec<String>,
-    /// A transactional id, or '*' for every one
+    /// Apply to this transactional ID, or to all transactional IDs with '*'
     #[arg(long, group = "resources", value_name = "NAME")]
     pub transactional_id: Vec<String>,
-    /// The cluster as a whole; --cluster=NAME chooses a cluster of clusters.toml, as elsewhere
+    /// Apply to the cluster itself. With a value, --cluster=NAME selects a cluster from
+    /// clusters.toml instead, as in other commands
     #[arg(long, id = "cluster", group = "resources", num_args = 0..=1, require_equals = true, default_missing_value = "", value_name = "NAME")]
     pub cluster: Option<String>,
-    /// The names are beginnings of names
+    /// Treat the resource names as prefixes
     #[arg(long)]
     pub prefix: bool,
-    /// Only from this address or network, such as 10.0.0.0/8
+    /// Apply only to clients at this address or in this network, such as 10.0.0.0/8
     #[arg(long, default_value = "*", value_name = "ADDRESS")]
     pub host: String,
 }
@@ -180,25 +193,25 @@ pub struct AclArgs {
 /// `quorate quota`.
 #[derive(Debug, Subcommand)]
 pub enum QuotaCommand {
-    /// Limit what a user or a client id may take of each node
+    /// Set quotas for a user or a client ID; each node enforces them separately
     #[command(after_help = "Examples:\n  \
         quorate quota set --user alice --producer-byte-rate 10MiB\n  \
-        quorate quota set --user '' --consumer-byte-rate 50MiB      each user without a quota of its own")]
+        quorate quota set --user '' --consumer-byte-rate 50MiB    # the default for each user")]
     #[command(group(ArgGroup::new("limits").required(true).multiple(true)))]
     Set {
         #[command(flatten)]
         entity: QuotaEntityArgs,
-        /// Bytes a second that may be produced
+        /// Maximum bytes produced per second
         #[arg(long, group = "limits", value_name = "SIZE", value_parser = parse_bytes)]
         producer_byte_rate: Option<u64>,
-        /// Bytes a second that may be fetched
+        /// Maximum bytes fetched per second
         #[arg(long, group = "limits", value_name = "SIZE", value_parser = parse_bytes)]
         consumer_byte_rate: Option<u64>,
-        /// Share of one thread's time that requests may take
+        /// Maximum request processing time, as a percentage of one thread
         #[arg(long, group = "limits", value_name = "PERCENT")]
         request_percentage: Option<f64>,
     },
-    /// Remove the quotas of a user or a client id
+    /// Remove the quotas of a user or a client ID
     #[command(after_help = "Example:\n  quorate quota remove --user alice")]
     Remove(QuotaEntityArgs),
     /// List the quotas
@@ -210,10 +223,11 @@ pub enum QuotaCommand {
 #[derive(Debug, Args)]
 #[group(required = true)]
 pub struct QuotaEntityArgs {
-    /// A user; '' for each user without a quota of its own
+    /// User name; use '' for the default, which applies to each user without a specific quota
     #[arg(long, value_name = "NAME")]
     pub user: Option<String>,
-    /// The name that a program gives itself; '' for each one without a quota of its own
+    /// Client ID that an application sends; use '' for the default, which applies to each client ID
+    /// without a specific quota
     #[arg(long, value_name = "NAME")]
     pub client_id: Option<String>,
 }
@@ -221,12 +235,13 @@ pub struct QuotaEntityArgs {
 /// `quorate security`.
 #[derive(Debug, Args)]
 #[command(after_help = "To secure a running cluster:\n  \
-    quorate cert create certs --node a --node b --node c --admin root      then copy each node its folder\n  \
+    quorate cert create certs --node a --node b --node c --admin root\n  \
+    # Copy each node's credentials directory to that node, then continue.\n  \
     export QUORATE_TLS_DIR=certs/root\n  \
     quorate user create alice --folder alice\n  \
     quorate acl allow alice --read --write --topic orders --group billing\n  \
-    quorate security trial                                                 then move the clients over\n  \
-    quorate security                                                       what would be refused?\n  \
+    quorate security trial    # then give the clients their credentials\n  \
+    quorate security          # check which requests would still be refused\n  \
     quorate security on")]
 pub struct SecurityArgs {
     #[command(subcommand)]
@@ -236,43 +251,46 @@ pub struct SecurityArgs {
 /// Changes of security for the whole cluster. They need a super user.
 #[derive(Debug, Subcommand)]
 pub enum SecurityAction {
-    /// Demand TLS, and allow only what an ACL allows
+    /// Require TLS, and allow only the operations that an ACL permits
     #[command(after_help = "Example:\n  quorate security on")]
     On {
         #[command(flatten)]
         options: PolicyArgs,
-        /// Go on even if that shuts out clients of the last hour, or if a node is down
+        /// Turn security on even if a node is down, or if this would lock out clients that were
+        /// active in the last hour
         #[arg(long)]
         force: bool,
-        /// Do not ask whether the super users are the right ones
+        /// Skip the prompt to confirm the list of super users
         #[arg(long, short)]
         yes: bool,
     },
-    /// Allow everything, and note what `on` would refuse; each call begins that list anew
+    /// Allow all operations, but record those that `security on` would refuse; running it again
+    /// clears that list
     #[command(after_help = "Example:\n  quorate security trial")]
     Trial(PolicyArgs),
-    /// Allow everybody everything; users and ACLs stay
+    /// Allow all operations for all clients; users and ACLs are kept
     #[command(after_help = "Example:\n  quorate security off --public")]
     Off(PolicyArgs),
-    /// Accept the tokens of an OpenID issuer as logins
+    /// Authenticate clients with tokens from an OpenID Connect issuer
     #[command(
         after_help = "Example:\n  quorate security tokens --issuer https://login.example.com --audience quorate"
     )]
     Tokens {
-        /// The issuer's https address, as the claim `iss` has it
+        /// HTTPS URL of the issuer, as it appears in the `iss` claim
         #[arg(long, value_name = "URL", required_unless_present = "none")]
         issuer: Option<String>,
-        /// A value that the claim `aud` must contain, or `client_id` if there is no `aud`; any one of several will do
-        /// [default: accept only tokens without `aud`]
+        /// Accepted audiences. The `aud` claim, or `client_id` if a token has no `aud`, must
+        /// contain one of them [default: accept only tokens without `aud`]
         #[arg(long, value_name = "NAME", value_delimiter = ',')]
         audience: Vec<String>,
-        /// The https address at which the nodes fetch the issuer's keys [default: from OpenID discovery]
+        /// HTTPS URL from which the nodes fetch the issuer's keys [default: found through OpenID
+        /// discovery]
         #[arg(long, value_name = "URL", conflicts_with = "none")]
         keys_url: Option<String>,
-        /// The claim with the caller's name
+        /// Claim that contains the principal's name
         #[arg(long, value_name = "NAME", default_value = "sub")]
         claim: String,
-        /// Accept no tokens any more
+        /// Stop accepting tokens
         #[arg(long, conflicts_with = "issuer")]
         none: bool,
     },
@@ -281,10 +299,12 @@ pub enum SecurityAction {
 /// The options of a mode.
 #[derive(Debug, Args)]
 pub struct PolicyArgs {
-    /// `optional` if TLS ends in front of the nodes [default: as before]
+    /// Whether clients must use TLS; choose `optional` if a proxy terminates TLS in front of the
+    /// nodes [default: unchanged]
     #[arg(long, value_enum)]
     pub tls: Option<TlsArg>,
-    /// While everybody may do everything, serve callers outside private networks, too [default: as before with trial]
+    /// Accept clients from public addresses while security is off or in trial mode. Without this
+    /// flag, `trial` keeps the previous choice
     #[arg(long)]
     pub public: bool,
 }

@@ -38,7 +38,7 @@ fn machine_name() -> String {
 }
 
 fn invalid_settings(error: &ConfigError) -> Failure {
-    let failure = Failure::usage("the node's settings are not valid", error);
+    let failure = Failure::usage("the node's settings are invalid", error);
     match &error.hint {
         Some(hint) => failure.hint(hint.clone()),
         None => failure,
@@ -141,14 +141,14 @@ fn raise_file_limit(connections: usize) {
         return;
     };
     if soft < hard && setrlimit(Resource::RLIMIT_NOFILE, hard, hard).is_err() {
-        warn!(soft, hard, "cannot raise the limit of open files");
+        warn!(soft, hard, "cannot raise the open file limit");
     }
     if hard < wanted {
         warn!(
             hard,
             wanted,
-            "the limit of open files is too low for `max-connections`: raise it (LimitNOFILE in systemd, ulimits in \
-             Docker, ulimit -n in a shell) or lower the setting"
+            "the open file limit is too low for `max-connections`; raise the limit (LimitNOFILE \
+             in systemd, ulimits in Docker, ulimit -n in a shell) or lower the setting"
         );
     }
 }
@@ -163,8 +163,9 @@ async fn check_advertised(addresses: [(&'static str, Endpoint); 2]) {
                 setting,
                 %endpoint,
                 %error,
-                "the advertised name cannot be looked up on this machine, so others may not reach this node; set \
-                 `{setting}` to a name or address that they can reach"
+                "the advertised name cannot be resolved on this machine, so clients and other \
+                 nodes may be unable to reach this node; set `{setting}` to a name or address \
+                 that they can reach"
             );
         }
     }
@@ -202,7 +203,7 @@ pub(crate) async fn run(
     let version = env!("CARGO_PKG_VERSION");
     let memory_limit = format_bytes(settings.memory_bound() >> 20 << 20);
     let data = settings.data_dir.display();
-    info!(version, node = %settings.node_id, %data, %memory_limit, "starting; clients can take up to `memory_limit`");
+    info!(version, node = %settings.node_id, %data, %memory_limit, "starting; `memory_limit` is the most memory that clients can cause this node to use");
     let metrics = quorate_console::install_metrics();
     log_writer::describe_metrics();
     let tools = NodeTools {
@@ -212,7 +213,7 @@ pub(crate) async fn run(
     let started = tokio::select! {
         started = Node::start(settings, tools) => started,
         () = stop.cancelled() => {
-            info!("stopped by a signal before the start was complete");
+            info!("stopped by a signal during startup");
             return Ok(());
         }
     };

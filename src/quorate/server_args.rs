@@ -82,7 +82,10 @@ impl Args for ServerArgs {
                     .long(WITH_PARENT)
                     .action(ArgAction::SetTrue)
                     .hide(true)
-                    .help("Exit at once when stdin is closed: the parent process has died"),
+                    .help(
+                        "Exit immediately when standard input closes, which means that the \
+                         parent process has exited",
+                    ),
             )
     }
 

@@ -19,7 +19,7 @@ pub(crate) struct Stop {
 
 impl Stop {
     pub(crate) fn new() -> Result<Self, Failure> {
-        let failed = |error: io::Error| Failure::new("cannot watch for Ctrl-C", error);
+        let failed = |error: io::Error| Failure::new("cannot install the Ctrl-C handler", error);
         Ok(Self {
             terminated: signal(SignalKind::terminate()).map_err(failed)?,
             interrupted: signal(SignalKind::interrupt()).map_err(failed)?,

@@ -25,7 +25,7 @@ const HANGS: Duration = Duration::from_secs(10);
 /// If the thread or the signal handlers cannot be created.
 pub(crate) fn stop_signal(log: LogWriter) -> Result<CancellationToken, Failure> {
     let node = Handle::current();
-    let failed = |error: io::Error| Failure::new("cannot watch for SIGTERM", error);
+    let failed = |error: io::Error| Failure::new("cannot install the SIGTERM handler", error);
     let built = Builder::new_current_thread().enable_all().build();
     let own = built.map_err(failed)?;
     let mut signals = {
@@ -39,9 +39,10 @@ pub(crate) fn stop_signal(log: LogWriter) -> Result<CancellationToken, Failure> 
         asked.cancel();
         tokio::select! {
             () = signals.wait_again() => {
-                warn!("second signal: exiting at once; the next start checks the logs");
+                warn!("received a second signal; exiting immediately, and the logs will be checked \
+                     at the next start");
             }
-            () = hangs(&node) => error!("the node hangs and cannot stop cleanly: exiting at once"),
+            () = hangs(&node) => error!("the node is unresponsive and cannot stop cleanly; exiting immediately"),
         }
         log.flush_within(LAST_LINES);
         exit(1);

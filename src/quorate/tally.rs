@@ -58,8 +58,8 @@ impl Tally {
         }
         if acks == AcksArg::Zero {
             return format!(
-                "{records} sent in {seconds:.2} s ({rate} records/s), none acknowledged: --acks 0 does not \
-                 wait for an answer"
+                "{records} sent in {seconds:.2} s ({rate} records/s), none acknowledged, because \
+                 --acks 0 does not wait for a response"
             );
         }
         let promised = match self.weakest {

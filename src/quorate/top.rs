@@ -138,11 +138,10 @@ fn keys() -> mpsc::Receiver<KeyCode> {
 }
 
 pub(crate) async fn run(global: &Global) -> Outcome {
-    let what = "cannot show the cluster";
+    let what = "cannot run `quorate top`";
     if !io::stdout().is_terminal() {
-        return Err(
-            Failure::usage(what, "this is not a terminal").hint("use `quorate cluster status`")
-        );
+        return Err(Failure::usage(what, "standard output is not a terminal")
+            .hint("use `quorate cluster status` in scripts and pipelines"));
     }
     let client = client(global)?;
     let (looks, mut looked) = mpsc::channel(1);

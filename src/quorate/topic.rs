@@ -42,7 +42,7 @@ pub(crate) async fn run(global: &Global, command: TopicCommand) -> Outcome {
             name, partitions, ..
         } => {
             let added = client(global)?.add_partitions(&name, partitions).await;
-            let what = format!("topic {name} got no more partitions");
+            let what = format!("no partitions were added to topic {name}");
             let topic = added.map_err(|error| client_failure(what, &error))?;
             match global.output {
                 OutputFormat::Json => output::json(&as_json(&topic)),
@@ -95,9 +95,9 @@ async fn delete_records(global: &Global, args: DeleteRecordsArgs) -> Outcome {
     let which = match args.before {
         Some(before) => format!("the records before offset {before}"),
         None if args.partition.is_empty() => records_of(&client, name).await,
-        None => "all records of these partitions".to_owned(),
+        None => "all records in the selected partitions".to_owned(),
     };
-    confirm(&format!("Delete {which} of topic {name}?"), args.yes)?;
+    confirm(&format!("Delete {which} from topic {name}?"), args.yes)?;
     let mut numbers = args.partition;
     if numbers.is_empty() {
         let what = format!("cannot describe topic {name}");
@@ -174,11 +174,11 @@ async fn alter(global: &Global, args: AlterArgs) -> Outcome {
     if args.options.wait || args.options.dry_run {
         return Err(Failure::usage(
             what,
-            "--wait and --dry-run need --replication-factor",
+            "--wait and --dry-run require --replication-factor",
         ));
     }
     if args.config.is_empty() && args.unset.is_empty() {
-        let failure = Failure::usage(what, "no change was given");
+        let failure = Failure::usage(what, "no change was specified");
         return Err(failure.hint("add --config KEY=VALUE, --unset KEY or --replication-factor N"));
     }
     let altered = client(global)?
@@ -199,7 +199,8 @@ fn print_settings(topic: &v1::TopicDescription, all: bool) -> Outcome {
     // A caller without the right gets one setting at most.
     if topic.settings.len() <= 1 {
         return output::line(
-            "the settings are not shown: that needs --describe-configs on the topic",
+            "the settings are hidden, because viewing them requires the --describe-configs \
+             permission on the topic",
         );
     }
     let chosen = topic
@@ -208,7 +209,10 @@ fn print_settings(topic: &v1::TopicDescription, all: bool) -> Outcome {
         .filter(|setting| all || setting.is_set);
     let shown: Vec<v1::TopicSetting> = chosen.cloned().collect();
     if shown.is_empty() {
-        return output::line("all settings have their defaults; `topic describe --all` shows them");
+        return output::line(
+            "all settings have their default values; use `quorate topic describe --all` to show \
+             them",
+        );
     }
     let source = |setting: &v1::TopicSetting| {
         if setting.has_no_effect {

@@ -21,30 +21,33 @@ pub enum TopicCommand {
     /// List all topics
     #[command(after_help = "Example:\n  quorate topic list --output json")]
     List,
-    /// Show each partition's leader, replicas and size, and the settings that were changed
-    #[command(after_help = "Example:\n  quorate topic describe demo\n\n\
-        OLDEST is the age of a partition's oldest record, EXPIRES IN the time until the next records are deleted.")]
+    /// Show each partition's leader, replicas and size, and the topic's non-default settings
+    #[command(after_help = "Example:\n  \
+        quorate topic describe demo\n\n\
+        OLDEST is the age of a partition's oldest record. EXPIRES IN is the time until retention \
+        next deletes records.")]
     Describe {
         /// Name of the topic
         #[arg(add = topics())]
         name: String,
-        /// Show all settings, also those with their defaults
+        /// Show all settings, including those with default values
         #[arg(short = 'a', long)]
         all: bool,
         #[command(flatten)]
         no_flag: NoTopicFlag,
     },
-    /// Change a topic's settings
+    /// Change a topic's settings or replication factor
     Alter(AlterArgs),
     /// Add partitions to a topic
-    #[command(after_help = "Example:\n  quorate topic add-partitions orders 12\n\n\
-        Groups that read the topic read the new partitions from their first record. Records with a key may \
-        go to another partition than before.")]
+    #[command(after_help = "Example:\n  \
+        quorate topic add-partitions orders 12\n\n\
+        Consumer groups that subscribe to the topic read the new partitions from the beginning. \
+        Adding partitions changes which partition a key maps to.")]
     AddPartitions {
         /// Name of the topic
         #[arg(add = topics())]
         name: String,
-        /// Total number of partitions afterwards
+        /// New total number of partitions
         #[arg(value_name = "TOTAL", value_parser = clap::value_parser!(u32).range(1..))]
         partitions: u32,
         #[command(flatten)]
@@ -60,7 +63,7 @@ pub enum TopicCommand {
         name: String,
         #[command(flatten)]
         no_flag: NoTopicFlag,
-        /// Delete without asking. Nobody is asked outside of a terminal
+        /// Skip the confirmation prompt, which appears only in a terminal
         #[arg(short = 'y', long)]
         yes: bool,
     },
@@ -70,12 +73,13 @@ pub enum TopicCommand {
 #[derive(Debug, Args)]
 #[command(after_help = format!(
     "Example:\n  \
-    quorate topic create orders --partitions 6 --config min.insync.replicas=2\n\n\
-    Settings: {}.",
+     quorate topic create orders --partitions 6 --config min.insync.replicas=2\n\n\
+     As in Kafka, settings are specified in milliseconds and bytes, without a unit. The settings \
+     are: {}.",
     topic_settings()
 ))]
 pub struct CreateArgs {
-    /// Name of the topic: letters a-z and A-Z, digits, '.', '_' and '-'
+    /// Name of the topic; may contain a-z, A-Z, 0-9, '.', '_' and '-'
     pub name: String,
 
     #[command(flatten)]
@@ -91,11 +95,11 @@ pub struct CreateArgs {
     )]
     pub partitions: u32,
 
-    /// Replicas of each partition [default: 3, or the number of brokers if there are fewer]
+    /// Number of replicas per partition [default: 3, or the number of nodes if there are fewer]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub replication_factor: Option<u32>,
 
-    /// A setting of the topic, by Kafka's name; repeatable
+    /// A topic setting, using Kafka's setting name; can be repeated
     #[arg(long = "config", value_parser = config_pair, value_name = "KEY=VALUE")]
     pub config: Vec<(String, String)>,
 }
@@ -104,9 +108,10 @@ pub struct CreateArgs {
 #[derive(Debug, Args)]
 #[command(after_help = format!(
     "Examples:\n  \
-    quorate topic alter orders --config min.insync.replicas=1 --unset segment.ms\n  \
-    quorate topic alter orders --replication-factor 3 --wait\n\n\
-    The topic stays in use meanwhile. Settings: {}.",
+     quorate topic alter orders --config min.insync.replicas=1 --unset segment.ms\n  \
+     quorate topic alter orders --replication-factor 3 --wait\n\n\
+     The topic remains available during the change. As in Kafka, settings are specified in \
+     milliseconds and bytes, without a unit. The settings are: {}.",
     topic_settings()
 ))]
 pub struct AlterArgs {
@@ -121,18 +126,18 @@ pub struct AlterArgs {
     #[arg(long, hide = true, value_parser = no_partitions_flag)]
     pub partitions: Option<u32>,
 
-    /// Give each partition this many replicas; the cluster chooses the brokers
+    /// Change the number of replicas per partition; the cluster chooses the nodes
     #[arg(long, value_name = "N", conflicts_with_all = ["config", "unset"])]
     pub replication_factor: Option<u32>,
 
     #[command(flatten)]
     pub options: MoveOptions,
 
-    /// Set a setting, by Kafka's name; repeatable
+    /// Change a setting, using Kafka's setting name; can be repeated
     #[arg(long = "config", value_parser = config_pair, value_name = "KEY=VALUE")]
     pub config: Vec<(String, String)>,
 
-    /// Return a setting to its default; repeatable
+    /// Reset a setting to its default; can be repeated
     #[arg(long, value_name = "KEY")]
     pub unset: Vec<String>,
 }
@@ -142,7 +147,8 @@ pub struct AlterArgs {
 #[command(after_help = "Examples:\n  \
     quorate topic delete-records orders --partition 3 --before 1000\n  \
     quorate topic delete-records orders --all\n\n\
-    Consumers then begin at the first offset that is left. No later leader shows the deleted records again.")]
+    Consumers then start at the first remaining offset. Deleted records do not reappear after a \
+    leader change.")]
 #[group(id = "which", required = true, multiple = false, args = ["before", "all"])]
 pub struct DeleteRecordsArgs {
     /// Name of the topic
@@ -152,19 +158,19 @@ pub struct DeleteRecordsArgs {
     #[command(flatten)]
     pub no_flag: NoTopicFlag,
 
-    /// Only in this partition; repeatable [default: all partitions]
+    /// Delete records only in this partition; can be repeated [default: all partitions]
     #[arg(short = 'p', long, value_name = "N", value_parser = clap::value_parser!(u32).range(..=i64::from(i32::MAX)))]
     pub partition: Vec<u32>,
 
-    /// Delete the records before this offset of a partition
+    /// Delete the partition's records before this offset
     #[arg(long, value_name = "OFFSET", requires = "partition", value_parser = clap::value_parser!(u64).range(..=i64::MAX as u64))]
     pub before: Option<u64>,
 
-    /// Delete every record that is committed now
+    /// Delete all records that are currently committed
     #[arg(long)]
     pub all: bool,
 
-    /// Delete without asking. Nobody is asked outside of a terminal
+    /// Skip the confirmation prompt, which appears only in a terminal
     #[arg(short = 'y', long)]
     pub yes: bool,
 }

@@ -23,11 +23,12 @@ const NAMED_PARTITIONS: usize = 3;
 /// `quorate transaction`.
 #[derive(Debug, Subcommand)]
 pub enum TransactionCommand {
-    /// List the open transactions, the oldest first, and the records that they hold back
+    /// List open transactions, oldest first, with the number of records that each one holds back
+    /// from consumers
     List,
-    /// Abort an open transaction, so that committed readers can go on
+    /// Abort an open transaction so that read-committed consumers can continue
     Abort {
-        /// Its transactional id, as `transaction list` shows it
+        /// The transactional ID, as shown by `quorate transaction list`
         id: String,
     },
 }
@@ -70,7 +71,8 @@ pub(crate) async fn run(global: &Global, command: TransactionCommand) -> Outcome
     let list = listed.map_err(|error| client_failure("cannot list transactions", &error))?;
     for node in &list.silent_nodes {
         output::notice(format!(
-            "node {node} did not answer: its partitions may have more open transactions"
+            "node {node} did not respond, so its partitions may have open transactions that are \
+             not listed"
         ));
     }
     let mut all = list.transactions;
@@ -78,8 +80,10 @@ pub(crate) async fn run(global: &Global, command: TransactionCommand) -> Outcome
         let what = format!("transaction {id} was not aborted");
         all.retain(|open| name(open) == *id);
         let Some(open) = all.last() else {
-            return Err(Failure::new(what, "it is not open")
-                .hint("list the open ones with `quorate transaction list`"));
+            return Err(
+                Failure::new(what, "there is no open transaction with this ID")
+                    .hint("list the open transactions with `quorate transaction list`"),
+            );
         };
         client
             .abort_transaction(open)
@@ -97,7 +101,7 @@ pub(crate) async fn run(global: &Global, command: TransactionCommand) -> Outcome
         return output::json(&all.iter().map(as_json).collect::<Vec<_>>());
     }
     if all.is_empty() {
-        return output::line("no transaction is open");
+        return output::line("there are no open transactions");
     }
     let columns: [Column<OpenTransaction>; 6] = [
         Column::name("TRANSACTIONAL ID", name),
@@ -153,8 +157,10 @@ pub(crate) async fn produce(
         if !error.is_retriable() {
             return client_failure(&what, &error);
         }
-        client_failure("the outcome of the transaction is unknown", &error)
-            .hint("check the topic before you write again: it has all of the records or none")
+        client_failure("the outcome of the transaction is unknown", &error).hint(
+            "check the topic before you retry; it contains either all of the records or none \
+             of them",
+        )
     })?;
     match global.output {
         OutputFormat::Json => {

@@ -81,9 +81,9 @@ fn read_password(file: &Path) -> io::Result<String> {
         fs::read_to_string(file)?
     };
     match text.trim() {
-        line if line.is_empty() || line.contains(char::is_control) => {
-            Err(io::Error::other("it must be one line that is not empty"))
-        }
+        line if line.is_empty() || line.contains(char::is_control) => Err(io::Error::other(
+            "the password must be a single, non-empty line",
+        )),
         line => Ok(line.to_owned()),
     }
 }
@@ -115,8 +115,8 @@ async fn set_password(
     let name = &args.name;
     if name.contains(':') {
         return Err(
-            Failure::usage("nothing was changed", "a user's name cannot have a colon")
-                .hint("leave out any User: before it"),
+            Failure::usage("nothing was changed", "a user name cannot contain a colon")
+                .hint("omit the User: prefix if you included it"),
         );
     }
     let given = args.password_file.as_deref().map(read_password).transpose();
@@ -139,7 +139,8 @@ async fn set_password(
         let written = write_login(folder, global.tls_dir(), name, &password);
         written.map_err(|error| {
             unwritable(folder, error).hint(format!(
-                "`quorate user password {name}` sets another password"
+                "the password was set but not saved; set a new one with `quorate user password \
+                 {name}`"
             ))
         })?;
     }
@@ -150,7 +151,8 @@ async fn set_password(
     output::line(match (shown, &args.folder) {
         (Some(drawn), _) => format!("user {name} {done}\npassword: {drawn}"),
         (None, Some(folder)) => format!(
-            "user {name} {done}; log in with --tls-dir {0}, {0}/client.properties or {0}/librdkafka.conf",
+            "user {name} {done}; authenticate with --tls-dir {0}, {0}/client.properties or \
+             {0}/librdkafka.conf",
             folder.display()
         ),
         (None, None) => format!("user {name} {done}"),
@@ -173,11 +175,11 @@ async fn list(global: &Global) -> Outcome {
     }
     let columns: [Column<v1::User>; 3] = [
         Column::name("USER", |user| user.name.clone()),
-        Column::words("RIGHTS", |user| {
+        Column::words("PERMISSIONS", |user| {
             if user.is_super {
                 "super user"
             } else {
-                "by ACLs"
+                "set by ACLs"
             }
             .to_owned()
         }),

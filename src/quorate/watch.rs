@@ -53,7 +53,7 @@ fn is_reading(command: &Command) -> bool {
 pub(crate) async fn run(command: &Command, pause: Duration) -> Outcome {
     let what = "cannot watch this command";
     if !is_reading(command) {
-        let why = "--watch is for list, describe and status";
+        let why = "--watch works only with read-only commands, such as list, describe and status";
         return Err(Failure::usage(what, why));
     }
     let failed = |error: io::Error| Failure::new(what, error);

@@ -496,7 +496,7 @@ def long_plan():
         until("the first piece", moves)
         running.send_signal(signal.SIGINT)
         out, error = running.communicate(timeout=60)
-        left = int(re.search(r"([\d,]+) of 20,000 targets are not set", error)[1].replace(",", ""))
+        left = int(re.search(r"([\d,]+) of 20,000 reassignments were not submitted", error)[1].replace(",", ""))
         assert len(out.splitlines()) == 20_000 - left
         began = time.monotonic()
         assert len(subprocess.run(command, capture_output=True, check=True).stdout.splitlines()) == 20_000

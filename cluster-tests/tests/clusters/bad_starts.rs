@@ -242,7 +242,7 @@ fn settings_that_are_missing_unknown_wrong_or_contradict_each_other_are_named() 
     let mut told = String::new();
     for line in BufReader::new(child.0.stderr.take().unwrap()).lines() {
         told = line.unwrap();
-        if told.contains("cannot be looked up") {
+        if told.contains("cannot be resolved") {
             break;
         }
     }

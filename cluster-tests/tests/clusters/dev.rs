@@ -130,7 +130,7 @@ async fn clusters_beside_each_other_are_told_apart() {
     let why = format!("port {} is in use", first.port);
     refused(dev(notes, &same_ports), &[&why]).await;
     let same_directory = ["--data-dir", first.directory(), "--base-port", &free];
-    refused(dev(notes, &same_directory), &["is used by another"]).await;
+    refused(dev(notes, &same_directory), &["is in use by another"]).await;
 
     // Without a name the action is ambiguous, and the error lists both clusters.
     let both = [first.directory(), second.directory()];
@@ -146,7 +146,7 @@ async fn clusters_beside_each_other_are_told_apart() {
         }
         let finished = output(dev(notes, &["--base-port", &first.port, action, "1"])).await;
         let done = String::from_utf8(finished.stdout).unwrap();
-        let expected = format!("node 1 was {told}; the cluster is at {address} ");
+        let expected = format!("node 1 was {told} in the cluster at {address} ");
         assert!(done.starts_with(&expected), "{done}");
     }
     let named = ["stop", "--data-dir", first.directory()];
@@ -155,7 +155,7 @@ async fn clusters_beside_each_other_are_told_apart() {
     let folder = first.has_stopped().await;
     let data = folder.path().to_str().unwrap();
     let more_nodes = ["--data-dir", data, "--nodes", "3", "--base-port", &free];
-    refused(dev(notes, &more_nodes), &["has the data of 1 node"]).await;
+    refused(dev(notes, &more_nodes), &["contains the data of 1 node"]).await;
     // Now it is the only one.
     let stopped = output(dev(notes, &["stop"])).await;
     assert!(stopped.status.success(), "{stopped:?}");

@@ -163,7 +163,11 @@ async fn members_read_commit_and_leave_and_groups_are_reset_and_deleted() {
     let reset = ["group", "reset-offsets", GROUP, "--topic", TOPIC];
     let to_earliest = [&reset[..], &["--to-earliest"]].concat();
     shell
-        .fails(&to_earliest, 1, "NON_EMPTY_GROUP: it has 1 member")
+        .fails(
+            &to_earliest,
+            1,
+            "NON_EMPTY_GROUP: the group still has 1 member",
+        )
         .await;
     shell
         .fails(&["group", "delete", GROUP], 1, "NON_EMPTY_GROUP")
@@ -298,15 +302,19 @@ async fn wrong_commands_about_groups_say_why_and_change_nothing() {
         ),
         (&[TOPIC, "--to-offset", "-1"], 2, "invalid value '-1'"),
         (&[TOPIC, "--to-timestamp", "soon"], 2, "--to-timestamp"),
-        (&[TOPIC, "--shift-by", "1"], 1, "nothing is committed"),
+        (&[TOPIC, "--shift-by", "1"], 1, "has no committed offset"),
         (&["unknown", "--to-latest"], 1, "UNKNOWN_TOPIC_OR_PARTITION"),
         (&[TOPIC, "--all-topics", "--to-latest"], 2, "cannot be used"),
         (&[TOPIC, "--by-duration", "soon"], 2, "--by-duration"),
-        (&[TOPIC, "--topic", TOPIC, "--to-latest"], 2, "named twice"),
+        (
+            &[TOPIC, "--topic", TOPIC, "--to-latest"],
+            2,
+            "specified twice",
+        ),
         (
             &[TOPIC, "--topic", "b", "--partition", "0", "--to-latest"],
             2,
-            "for one --topic",
+            "exactly one --topic",
         ),
         (
             &[TOPIC, "--to-latest", "--partition", "3"],
@@ -331,7 +339,7 @@ async fn wrong_commands_about_groups_say_why_and_change_nothing() {
                 "--to-latest",
             ],
             1,
-            "committed nothing",
+            "the group has no committed offsets",
         ),
         (
             &["group", "reset-offsets", GROUP, "--to-latest"],
@@ -341,7 +349,7 @@ async fn wrong_commands_about_groups_say_why_and_change_nothing() {
         (
             &["consume", TOPIC, "--group", GROUP, "--partition", "0"],
             2,
-            "leave out --partition",
+            "remove either --partition or --group",
         ),
         (&["consume", TOPIC, "--group", ""], 2, "group"),
         (

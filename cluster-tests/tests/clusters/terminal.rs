@@ -165,7 +165,7 @@ async fn flags_that_do_not_fit_the_input_are_refused(shell: &Shell) {
         let refused = shell.run(&produce, b"").await;
         let told = String::from_utf8(refused.stderr).unwrap();
         assert_eq!(refused.status.code(), Some(2), "{told}");
-        assert!(told.contains("are for text"), "{told}");
+        assert!(told.contains("apply only to text input"), "{told}");
     }
 }
 

@@ -28,7 +28,12 @@ fn findings(screen: &Screen) -> Vec<Line<'_>> {
     let findings = &screen.snapshot.cluster.findings;
     let mut lines = Vec::new();
     if let Some(error) = &screen.error {
-        lines.push(Line::from(format!("No node answers, and this is old: {error}")).fg(Color::Red));
+        lines.push(
+            Line::from(format!(
+                "No node is responding, so this data is out of date: {error}"
+            ))
+            .fg(Color::Red),
+        );
     }
     for finding in findings.iter().take(MAX_FINDINGS) {
         let colour = if finding.critical {
@@ -48,7 +53,7 @@ fn findings(screen: &Screen) -> Vec<Line<'_>> {
         )));
     }
     if screen.snapshot.cluster.brokers.is_empty() && lines.is_empty() {
-        lines.push(Line::from("Waiting for an answer …"));
+        lines.push(Line::from("Waiting for a response …"));
     } else if lines.is_empty() {
         lines.push(Line::from("All partitions are available."));
     }
@@ -141,6 +146,6 @@ pub(super) fn draw(frame: &mut Frame<'_>, screen: &Screen) {
         }
         None => list(frame, screen, content),
     }
-    let keys = "Enter open  Esc close  s sort  / filter  q leave";
+    let keys = "Enter open  Esc close  s sort  / filter  q quit";
     frame.render_widget(Line::from(keys).dim(), bottom);
 }

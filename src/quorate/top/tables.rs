@@ -115,7 +115,7 @@ fn compare(a: &str, b: &str) -> Ordering {
 /// The rows of a view that contain a text, sorted by a column. Events stay in their order.
 pub(super) fn table(snapshot: &Snapshot, view: View, sorted_by: usize, filter: &str) -> Table {
     let headings: &[&str] = match view {
-        View::Nodes => &["NODE", "STATE", "LEADS", "IN SYNC", "REPLICAS", "DISK"],
+        View::Nodes => &["NODE", "STATE", "LEADERS", "IN SYNC", "REPLICAS", "DISK"],
         View::Topics => &["TOPIC", "PARTITIONS", "REPLICAS", "RECORDS/S", "LAG"],
         View::Groups => &["GROUP", "STATE", "MEMBERS", "LAG", "BEHIND"],
         View::Events => &["TIME", "EVENT", "DETAILS"],
@@ -150,7 +150,12 @@ pub(super) async fn details(
                 let [clients, nodes] =
                     [&found.endpoint, &found.internal_endpoint].map(|at| address(at.as_ref()));
                 let rack = found.rack.as_deref().unwrap_or("none");
-                format!("node {name}\n\nclients  {clients}\nnodes    {nodes}\nrack     {rack}")
+                format!(
+                    "node {name}\n\n\
+                     client address    {clients}\n\
+                     internal address  {nodes}\n\
+                     rack              {rack}"
+                )
             })
         }
         View::Topics => match client.describe_partitions(name, None, false).await {
