@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::builder::Resettable;
+use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, ArgAction, CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 
@@ -255,10 +256,30 @@ fn find(command: &clap::Command, id: &str) -> Option<Arg> {
     arguments.find(|arg| arg.get_id() == id).cloned()
 }
 
+/// Adds a tip to the error for a command that other tools have, but that has a different name here. clap itself
+/// suggests only commands with a similar spelling.
+fn with_command_tip(mut error: clap::Error) -> clap::Error {
+    let name = match error.get(ContextKind::InvalidSubcommand) {
+        Some(ContextValue::String(name)) => name.as_str(),
+        _ => "",
+    };
+    let tip: &'static str = match name {
+        "status" | "health" => "to see the cluster's health, run `quorate cluster status`",
+        "node" | "nodes" => "to list the nodes, run `quorate broker list` (a broker is a node)",
+        _ => return error,
+    };
+
+    error.insert(
+        ContextKind::Suggested,
+        ContextValue::StyledStrs(vec![tip.into()]),
+    );
+    error
+}
+
 /// Parses the command line. Ends the process after wrong usage, `--help` and `--version`.
 pub fn parse() -> Cli {
     let parsed = |command: clap::Command| {
-        let matches = command.try_get_matches()?;
+        let matches = command.try_get_matches().map_err(with_command_tip)?;
         Cli::from_arg_matches(&matches)
     };
     parsed(command()).unwrap_or_else(|error| {
@@ -289,7 +310,7 @@ mod tests {
         let matches = command().try_get_matches_from(words);
         matches
             .and_then(|found| Cli::from_arg_matches(&found))
-            .map_err(|error| error.to_string())
+            .map_err(|error| with_command_tip(error).to_string())
     }
 
     #[test]
@@ -343,6 +364,17 @@ mod tests {
             assert!(!taken(wrong), "{wrong}");
         }
         assert!(typed("group delete").is_err());
+    }
+
+    #[test]
+    fn commands_with_a_different_name_here_get_a_tip() {
+        for (line, tip) in [
+            ("status", "`quorate cluster status`"),
+            ("node list", "`quorate broker list`"),
+        ] {
+            let message = typed(line).unwrap_err();
+            assert!(message.contains(tip), "{message}");
+        }
     }
 
     #[test]

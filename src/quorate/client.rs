@@ -45,7 +45,13 @@ pub(crate) fn client_failure(what: impl Into<String>, error: &ClientError) -> Fa
             failure.hint("inspect the certificates in --tls-dir (or QUORATE_TLS_DIR) with `quorate cert \
                  show`; for a cluster without TLS, set it to ''")
         }
-        ClientError::Connection(_) | ClientError::Unreachable(_) => {
+        // A node may be running and still not respond, for example while it waits for a quorum.
+        ClientError::Connection(_) => failure.hint(
+            "check that the nodes in --bootstrap (or QUORATE_BOOTSTRAP) and a majority of the \
+             controllers are running; `quorate cluster status` shows whether the cluster has \
+             formed and which nodes are down",
+        ),
+        ClientError::Unreachable(_) => {
             failure.hint(dev_clusters::address_hint(&error.to_string()))
         }
         _ => failure,
