@@ -18,18 +18,45 @@ const AMOUNTS: [&str; 4] = [
     "read_bytes_per_second",
 ];
 
-/// One amount of a broker, with its distance from the mean.
-fn cell(share: &v1::BrokerShare, at: usize) -> String {
-    let amount = share.amounts.get(at).map_or(0, |it| *it as u64);
-    let text = if at == 0 {
+/// A row of the table: a node's ID, and a cell for each of [`AMOUNTS`].
+struct LoadRow {
+    node_id: u32,
+    cells: [String; 4],
+}
+
+/// Formats one of a node's [`AMOUNTS`], with its percentage of the total of all `nodes` unless that total is zero.
+fn cell(node: &v1::BrokerShare, nodes: &[v1::BrokerShare], index: usize) -> String {
+    let amount_of = |share: &v1::BrokerShare| share.amounts.get(index).map_or(0, |it| *it as u64);
+    let amount = amount_of(node);
+    let total: u64 = nodes.iter().map(amount_of).sum();
+
+    let text = if index == 0 {
         output::grouped(amount)
     } else {
         ByteSize(amount).to_string()
     };
-    match share.deviations.get(at) {
-        Some(deviation) => format!("{text} ({:+} %)", (deviation * 100.0).round() as i64),
-        None => text,
+    if total == 0 {
+        return text;
     }
+    format!("{text} ({:.0}%)", 100.0 * amount as f64 / total as f64)
+}
+
+fn load_table(nodes: &[v1::BrokerShare]) -> String {
+    let rows: Vec<LoadRow> = nodes
+        .iter()
+        .map(|node| LoadRow {
+            node_id: node.node_id,
+            cells: std::array::from_fn(|index| cell(node, nodes, index)),
+        })
+        .collect();
+    let columns: [Column<LoadRow>; 5] = [
+        Column::number("NODE", |row| row.node_id.to_string()),
+        Column::number("REPLICAS", |row| row.cells[0].clone()),
+        Column::number("SIZE", |row| row.cells[1].clone()),
+        Column::number("WRITTEN/S", |row| row.cells[2].clone()),
+        Column::number("READ/S", |row| row.cells[3].clone()),
+    ];
+    output::table(&columns, &rows)
 }
 
 pub(crate) async fn run(global: &Global, client: &Client) -> Outcome {
@@ -55,18 +82,11 @@ pub(crate) async fn run(global: &Global, client: &Client) -> Outcome {
             "moves": listed.moves.iter().map(moves::as_json).collect::<Vec<_>>(),
         }));
     }
-    let columns: [Column<v1::BrokerShare>; 5] = [
-        Column::number("NODE", |it| it.node_id.to_string()),
-        Column::number("REPLICAS", |it| cell(it, 0)),
-        Column::number("SIZE", |it| cell(it, 1)),
-        Column::number("WRITTEN/S", |it| cell(it, 2)),
-        Column::number("READ/S", |it| cell(it, 3)),
-    ];
-    output::line(output::table(&columns, &balance.brokers))?;
+    output::line(load_table(&balance.brokers))?;
     output::line(
-        "\nOnce all moves have ended, by reports of the last 30 s. Percentages are distances from the mean.",
+        "\nPercentages are shares of the cluster's total. Nodes report their load every 30 s, and\n\
+         moves in progress are counted as if they had finished.\n",
     )?;
-    output::line("In a small cluster they are parts of 10 replicas, 1 GB and 1 MB/s.\n")?;
     for reason in balance.pause.iter().chain(&balance.reasons) {
         output::line(reason)?;
     }
@@ -107,4 +127,23 @@ pub(crate) async fn set(
         Column::words("MEANING", |it| it.help.clone()),
     ];
     output::line(output::table(&columns, &settings))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn percentages_are_shares_of_the_total() {
+        let node = |replicas: f64, bytes: f64| v1::BrokerShare {
+            amounts: vec![replicas, bytes, 0.0, 0.0],
+            ..v1::BrokerShare::default()
+        };
+        let nodes = [node(6.0, 40e6), node(3.0, 0.0)];
+
+        assert_eq!(cell(&nodes[0], &nodes, 0), "6 (67%)");
+        assert_eq!(cell(&nodes[1], &nodes, 0), "3 (33%)");
+        assert_eq!(cell(&nodes[1], &nodes, 1), "0 B (0%)");
+        assert_eq!(cell(&nodes[0], &nodes, 2), "0 B");
+    }
 }
