@@ -42,7 +42,16 @@ const RECORD_OVERHEAD: usize = 32;
 /// one, --max-in-flight is not reached.
 const BUFFER: (usize, usize) = (32 << 20, 512 << 20);
 
+/// Printed to stderr, so that JSON on stdout stays valid.
+const DEBUG_BUILD_WARNING: &str = "warning: this is a debug build, so the results do not reflect Quorate's performance\n  \
+     try: start the cluster with `cargo run --release -- dev`, then run \
+     `cargo run --release -- bench …`";
+
 pub(crate) async fn run(global: &Global, command: BenchCommand) -> Outcome {
+    if cfg!(debug_assertions) {
+        output::notice(DEBUG_BUILD_WARNING);
+    }
+
     let monitor = Arc::<Monitor>::default();
     let (name, topic) = match &command {
         BenchCommand::Produce(args) => ("produce", &args.topic),

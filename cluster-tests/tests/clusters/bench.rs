@@ -172,6 +172,22 @@ async fn an_interrupted_load_tells_what_it_measured() {
     assert!(number(&value, "records") >= 100.0);
 }
 
+#[tokio::test]
+async fn only_a_debug_build_warns_that_its_results_are_not_representative() {
+    // The missing credentials directory makes the command fail before it connects to a cluster.
+    let output = Command::new(BINARY)
+        .args(["bench", "produce", "--tls-dir", "/nonexistent/credentials"])
+        .output()
+        .await
+        .unwrap();
+
+    let stderr = String::from_utf8(output.stderr).unwrap();
+    let has_warning = stderr.starts_with("warning: this is a debug build")
+        && stderr.contains("cargo run --release -- bench");
+    assert_eq!(has_warning, cfg!(debug_assertions), "{stderr}");
+    assert!(output.stdout.is_empty());
+}
+
 /// The processes of the test, for the load.
 struct Processes<'a>(&'a mut quorate::LocalCluster);
 
