@@ -42,7 +42,16 @@ const RECORD_OVERHEAD: usize = 32;
 /// one, --max-in-flight is not reached.
 const BUFFER: (usize, usize) = (32 << 20, 512 << 20);
 
+/// Printed to stderr, so that JSON on stdout stays valid.
+const DEBUG_BUILD_WARNING: &str = "warning: this is a debug build, so the results do not reflect Quorate's performance\n  \
+     try: start the cluster with `cargo run --release -- dev`, then run \
+     `cargo run --release -- bench …`";
+
 pub(crate) async fn run(global: &Global, command: BenchCommand) -> Outcome {
+    if cfg!(debug_assertions) {
+        output::notice(DEBUG_BUILD_WARNING);
+    }
+
     let monitor = Arc::<Monitor>::default();
     let (name, topic) = match &command {
         BenchCommand::Produce(args) => ("produce", &args.topic),
@@ -85,7 +94,7 @@ pub(crate) async fn run(global: &Global, command: BenchCommand) -> Outcome {
 async fn on_signals(mut stop: Stop, monitor: &Monitor, bar: &ProgressBar) -> Failure {
     stop.wait().await;
     monitor.stop.cancel();
-    bar.suspend(|| output::notice("ending early; Ctrl-C again exits without a result"));
+    bar.suspend(|| output::notice("stopping early; press Ctrl-C again to exit without a result"));
     stop.wait_again().await;
     let done = counted(monitor.done(), "record", "records");
     let why = format!("interrupted twice after {done}");
@@ -96,7 +105,7 @@ async fn on_signals(mut stop: Stop, monitor: &Monitor, bar: &ProgressBar) -> Fai
 fn clients(global: &Global, count: u16) -> Result<Vec<Client>, Failure> {
     let one = || global.client_of(global.nodes(), ClientOptions::default());
     let clients: Result<Vec<Client>, _> = (0..count).map(|_| one()).collect();
-    clients.map_err(|error| Failure::new("cannot reach a cluster", error))
+    clients.map_err(|error| Failure::new("cannot connect to the cluster", error))
 }
 
 /// The value of a flag as a user types it.
