@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use quorate_types::{ClusterId, NodeId, Timestamp};
+use quorate_types::{ClusterId, NodeId};
 use tonic::Status;
 use tonic::metadata::MetadataValue;
 
@@ -152,9 +152,8 @@ impl QuorumHandle {
     /// appeared. It then accepts no topics and no records, which would be lost when the original directory returns.
     pub fn accidental_cluster(&self) -> Option<Conflict> {
         let conflict = self.second_cluster()?;
-        let conflict_age = Timestamp::now().since(conflict.since);
-        let is_new = self.core.config.cluster_id.is_none()
-            && self.core.started.elapsed() < conflict_age + DETECTION_TIME;
+        let started_empty = self.core.config.cluster_id.is_none();
+        let is_new = started_empty && conflict.noticed < self.core.started + DETECTION_TIME;
         (is_new || self.image().topics().is_empty()).then_some(conflict)
     }
 }
