@@ -10,6 +10,8 @@ mod kafka_names;
 mod key;
 mod keys;
 mod layers;
+#[cfg(test)]
+mod manual_tests;
 mod node;
 mod other_settings;
 mod throttles;
