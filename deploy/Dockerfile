@@ -1,11 +1,12 @@
-# Builds the image: `docker build -f deploy/Dockerfile -t quorate .` at the root of the repository.
+# The Quorate container image. Build it from the root directory of the repository:
+#   docker build -f deploy/Dockerfile -t quorate .
 #
-# By default the image runs a node, which takes its settings from QUORATE_… variables (see docker-compose.yml)
-# and keeps its data in /var/lib/quorate. It runs any other command, too:
-# `docker run --rm --init quorate topic list --bootstrap HOST:7070`.
+# By default, the image runs a node that reads its settings from QUORATE_* environment variables and stores its
+# data in /var/lib/quorate. See docker-compose.yml for an example. The image can also run any other command:
+#   docker run --rm --init quorate topic list --bootstrap HOST:7070
 
-# The binary comes from the build stage below, or from an image that has it as /quorate. The tests use such an
-# image, with a binary that is already built; BuildKit then skips the build stage.
+# BINARY is the stage or image that provides the executable as /quorate. The tests set it to an image with a
+# prebuilt executable, in which case BuildKit skips the build stage.
 ARG BINARY=build
 ARG BASE=debian:bookworm-slim
 
@@ -26,8 +27,8 @@ LABEL org.opencontainers.image.title="quorate" \
       org.opencontainers.image.version="${VERSION}" \
       org.opencontainers.image.revision="${REVISION}"
 
-# A fixed number: orchestrators can see that the user is not root, and the data keeps its owner when the image
-# is rebuilt. The volumes of deploy/secure.yml take their owner from the directories in /certs.
+# The user ID is fixed so that orchestrators can verify that it is not root, and so that existing volumes remain
+# accessible when the image is rebuilt. The volumes in deploy/secure.yml inherit their owner from /certs/*.
 RUN groupadd --system --gid 10001 quorate \
     && useradd --system --uid 10001 --gid 10001 --no-create-home \
         --home-dir /var/lib/quorate --shell /usr/sbin/nologin quorate \
@@ -38,17 +39,17 @@ COPY --from=binary /quorate /usr/local/bin/quorate
 USER 10001:10001
 ENV QUORATE_DATA_DIR=/var/lib/quorate
 VOLUME /var/lib/quorate
-# 7070: clients, /healthz, /readyz and /metrics. 7071: the other nodes. 9092: Kafka clients.
+# Port 7070 serves clients, the web console, health checks and metrics. Port 7071 serves the other nodes, and
+# port 9092 serves Kafka clients.
 EXPOSE 7070 7071 9092
 
-# Checks only that the process responds, because an orchestrator may restart an unhealthy container. Without a
-# quorum no node takes part in the cluster (which `quorate healthcheck` without --live checks), and restarting
-# them all would do harm.
+# This checks liveness rather than readiness, because an orchestrator may restart unhealthy containers. While the
+# metadata quorum is unavailable, no node is ready, and restarting all of them would prolong the outage.
 HEALTHCHECK --interval=5s --timeout=5s --start-period=60s --retries=3 \
     CMD ["quorate", "healthcheck", "--live"]
 
-# The exec form lets SIGTERM reach the node, which then hands over its partitions and flushes its logs. This takes
-# up to shutdown-timeout (10 s): allow a longer grace period.
+# The exec form of ENTRYPOINT delivers SIGTERM directly to the node, which transfers its leaderships and flushes
+# its logs. The transfer can take up to shutdown-timeout (10 s), so allow a grace period of 20 s.
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["quorate"]
 CMD ["server"]

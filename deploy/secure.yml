@@ -1,22 +1,28 @@
-# The cluster of docker-compose.yml with TLS, logins and ACLs. deploy/README.md explains more.
+# Adds TLS, authentication and ACLs to the cluster in docker-compose.yml. See deploy/security.md for details.
 #
-#   export COMPOSE_FILE=docker-compose.yml:deploy/secure.yml      (or -f twice in each command)
+# Start the cluster from the root directory of the repository:
+#   export COMPOSE_FILE=docker-compose.yml:deploy/secure.yml
 #   docker-compose up --build -d
-#   docker-compose run --rm cli user create admin --super         prints a password for https://127.0.0.1:7070/
-#   docker-compose run --rm -T --entrypoint tar cli -C /certs -c admin | tar -x
-#   export QUORATE_TLS_DIR=$PWD/admin                             for commands on the host
 #
-# `docker-compose up certs` renews certificates that expire within 60 days.
+# Create a user for the web console at https://127.0.0.1:7070/. The command prints the password:
+#   docker-compose run --rm cli user create admin --super
+#
+# To run commands on the host, copy the administrator's credentials directory out of its volume:
+#   docker-compose run --rm -T --entrypoint tar cli -C /certs -c admin | tar -x
+#   export QUORATE_TLS_DIR=$PWD/admin
+#
+# Renew the certificates that expire within 60 days:
+#   docker-compose up certs
 
 x-secure-node: &secure-node
   environment:
-    # A node waits until the service `certs` has filled it.
+    # At startup, a node waits until the `certs` service has written its certificate to this directory.
     QUORATE_TLS_DIR: /certs/quorate
   volumes: ["node-certs:/certs/quorate:ro"]
   depends_on: ["certs"]
 
 services:
-  # Runs once. Only this service sees the key of the CA.
+  # Creates the certificates and exits. No other service has access to the private key of the CA.
   certs:
     image: ${QUORATE_IMAGE:-quorate:local}
     build:
