@@ -132,7 +132,9 @@ impl Admin for Edge {
         let v1::AddPartitionsRequest { name, partitions } = request.into_inner();
         let topics = caller.topics();
         let added = topics.add_partitions(&name, partitions, Vec::new(), false);
-        let topic = describe::topic(&caller, &caller.metadata(), &added.await.map_err(refused)?);
+        let added = added.await.map_err(refused)?;
+        // An image from before the change would lack the new partitions.
+        let topic = describe::topic(&caller, &caller.metadata(), &added);
         Ok(Response::new(v1::AddPartitionsResponse {
             topic: Some(topic),
         }))
