@@ -136,7 +136,7 @@ impl Audit {
             .is_none_or(|(at, _)| entry.last.millis() - at.millis() > HOUR_MS);
         if login.method != LoginMethod::None && is_new && state.lines.take(entry).is_some() {
             let (principal, client_id) = (login.principal.as_str(), &*login.client_id);
-            info!(target: "quorate::audit", ?principal, host = %login.host, method = %login.method, ?client_id, "logged in");
+            info!(target: "quorate::audit", principal, host = %login.host, method = %login.method, client_id, "logged in");
         }
     }
 
@@ -149,7 +149,7 @@ impl Audit {
         entry.trial = None;
         if let Some(count) = state.lines.take(entry) {
             let (principal, client_id) = (login.principal.as_str(), &*login.client_id);
-            warn!(target: "quorate::audit", ?principal, host = %login.host, ?client_id, ?why, count, "refused");
+            warn!(target: "quorate::audit", principal, host = %login.host, client_id, why, count, "refused");
         }
     }
 
@@ -171,7 +171,7 @@ impl Audit {
         });
         if let Some(count) = state.lines.take(entry) {
             let (principal, client_id) = (login.principal.as_str(), &*login.client_id);
-            info!(target: "quorate::audit", ?principal, host = %login.host, ?client_id, ?why, count, "would be refused");
+            info!(target: "quorate::audit", principal, host = %login.host, client_id, why, count, "would be refused");
         }
     }
 

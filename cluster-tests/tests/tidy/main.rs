@@ -296,7 +296,12 @@ fn circles(rooms: &BTreeMap<String, Files>) -> Violations {
 /// The text of the repository's files whose names end like this, by path.
 fn files(endings: &[&str]) -> BTreeMap<String, String> {
     let root = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
-    let top = ["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "SECURITY.md"];
+    let top = [
+        "README.md",
+        "ARCHITECTURE.md",
+        "CONTRIBUTING.md",
+        "SECURITY.md",
+    ];
     let folders = ["src", "cluster-tests", "proto", "deploy"];
     let mut paths: Vec<String> = top.into_iter().chain(folders).map(str::to_owned).collect();
     let mut files = BTreeMap::new();
