@@ -17,7 +17,7 @@ use crate::{derived, kafka_names};
 const PREFIX: &str = "QUORATE_";
 /// Variables with the prefix that are not a node's settings: other commands or the compose file use
 /// them.
-const OTHER_VARIABLES: [&str; 9] = [
+const OTHER_VARIABLES: [&str; 12] = [
     "QUORATE_BOOTSTRAP",
     "QUORATE_OUTPUT",
     "QUORATE_CONFIG",
@@ -27,6 +27,9 @@ const OTHER_VARIABLES: [&str; 9] = [
     "QUORATE_PORT_1",
     "QUORATE_PORT_2",
     "QUORATE_PORT_3",
+    "QUORATE_KAFKA_PORT_1",
+    "QUORATE_KAFKA_PORT_2",
+    "QUORATE_KAFKA_PORT_3",
 ];
 
 /// A setting that keeps the node from starting.
