@@ -142,7 +142,7 @@ fn check_entries<D: Dir>(
         has_seen |= entry.name == SEEN;
         has_logs |= entry.is_dir && entry.name == LOGS;
         let known = FILES.contains(&entry.name.as_str())
-            || (entry.is_dir && (entry.name == LOGS || entry.name == "metadata"));
+            || (entry.is_dir && [LOGS, "metadata", "tls"].contains(&entry.name.as_str()));
         if !known {
             let what = if entry.name.ends_with(".tmp") {
                 "was being written when the node stopped: it is not used"
