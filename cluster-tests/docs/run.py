@@ -161,7 +161,7 @@ def environment(scratch, binary, containers):
         "PIP_FIND_LINKS": TOOLS / "wheels",
         "PIP_DISABLE_PIP_VERSION_CHECK": "1",
         "GOPATH": scratch / "home/go",
-        "GOCACHE": TOOLS / "go-build",
+        "GOCACHE": os.environ.get("GOCACHE", Path.home() / ".cache/go-build"),
         "GOMODCACHE": TOOLS / "go-modules",
         "GOPROXY": f"file://{TOOLS}/go-modules/cache/download",
         "GOSUMDB": "off",

@@ -1,0 +1,174 @@
+# Functions that the scripts in .ci share. Source this file from the root of the repository.
+#
+# Each prepare_* function installs what one script needs, and does nothing if that is already installed. `.ci/run` can
+# therefore call them in the background while cargo compiles. If the script then calls the same function, it waits for
+# the first call to finish.
+
+target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
+PATH=$PATH:/usr/local/go/bin
+
+fail() {
+    echo "$0: $1" >&2
+    exit 1
+}
+
+# require_root PURPOSE
+require_root() {
+    [ "$(id -u)" = 0 ] || fail "root is required to $1"
+}
+
+require_go() {
+    command -v go >/dev/null || fail "go is missing: install Go 1.26 or newer (https://go.dev/dl)"
+}
+
+# cluster_tests ARGUMENTS...: selects the same packages as a plain `cargo test`, so nothing is compiled a second time.
+cluster_tests() {
+    cargo test --test clusters "$@"
+}
+
+# Exports BINARY_UNDER_TEST, unless it is already set. RELEASE=1 selects a release build.
+build_binary_under_test() {
+    if [ "${BINARY_UNDER_TEST:-}" ]; then
+        echo "==> testing $BINARY_UNDER_TEST"
+    elif [ "${RELEASE:-}" ]; then
+        cargo build --release --package quorate
+        export BINARY_UNDER_TEST=$target/release/quorate
+    else
+        cluster_tests --no-run
+        export BINARY_UNDER_TEST=$target/debug/quorate-under-test
+    fi
+}
+
+# with_lock NAME COMMAND...: runs the command while no other process holds the lock with this name.
+with_lock() {
+    mkdir -p "$target/locks"
+    (
+        flock 9
+        "${@:2}"
+    ) 9>"$target/locks/$1"
+}
+
+# install_packages [APT_OPTION...] PACKAGE...
+install_packages() {
+    require_root "install what is missing: apt-get install $*"
+    echo "==> apt-get install $*"
+    with_lock apt run_apt "$@"
+}
+
+run_apt() {
+    local log
+    log=$({ apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -qq --yes "$@"; } 2>&1) ||
+        fail "apt-get install $* failed: $(tail -n 5 <<<"$log")"
+}
+
+# install_commands COMMAND:PACKAGE...: installs the Debian package of each command that is missing.
+install_commands() {
+    local pair missing=()
+    for pair in "$@"; do
+        command -v "${pair%%:*}" >/dev/null || missing+=("${pair#*:}")
+    done
+    [ ${#missing[@]} = 0 ] || install_packages --no-install-recommends "${missing[@]}"
+}
+
+# create_virtual_environment DIRECTORY REQUIREMENTS
+create_virtual_environment() {
+    if ! cmp -s "$2" "$1/installed.txt"; then
+        rm -rf "$1"
+        python3 -m venv "$1" || fail "cannot create a virtual environment (Debian: apt-get install python3-venv)"
+        "$1/bin/python" -m pip install --quiet --disable-pip-version-check --requirement "$2"
+        cp "$2" "$1/installed.txt"
+    fi
+}
+
+# For .ci/python: gRPC for Python in target/python.
+prepare_python_clients() {
+    with_lock python create_virtual_environment "$target/python" cluster-tests/clients/python/requirements.txt
+}
+
+# For .ci/kafka: kcat, Kafka clients for Python in target/kafka-python, and Apache Kafka in target/kafka-java.
+prepare_kafka_clients() {
+    install_commands kcat:kcat java:default-jre-headless mvn:maven
+    with_lock kafka-python create_virtual_environment "$target/kafka-python" cluster-tests/clients/kafka/requirements.txt
+    with_lock kafka-java download_kafka_jars
+}
+
+download_kafka_jars() {
+    local pom=cluster-tests/clients/kafka/pom.xml jars=$target/kafka-java
+    if ! cmp -s "$pom" "$jars/installed.xml"; then
+        rm -rf "$jars"
+        mvn --quiet --batch-mode --file "$pom" dependency:copy-dependencies "-DoutputDirectory=$jars"
+        cp "$pom" "$jars/installed.xml"
+    fi
+    # The last Java client that keeps its producer epoch across transactions.
+    if [ ! -d "$jars/old" ]; then
+        mvn --quiet --batch-mode --file "$pom" dependency:copy \
+            -Dartifact=org.apache.kafka:kafka-clients:3.9.1 "-DoutputDirectory=$jars/old"
+    fi
+}
+
+# For .ci/kafka: the franz-go client as target/franz-go-member.
+prepare_franz_go() {
+    require_go
+    with_lock franz-go go -C cluster-tests/clients/kafka/franz-go build -o "$target/franz-go-member" .
+}
+
+# For .ci/kafka rebalances: KafkaJS in target/kafkajs.
+prepare_kafkajs() {
+    command -v npm >/dev/null || fail "npm is missing: install Node.js 18 or newer (Debian: apt-get install npm)"
+    mkdir -p "$target/kafkajs"
+    cp cluster-tests/clients/kafka/kafkajs/package.json "$target/kafkajs"
+    with_lock kafkajs npm install --silent --no-audit --no-fund --prefix "$target/kafkajs"
+}
+
+# For .ci/console.
+prepare_console() {
+    install_commands chromium:chromium
+}
+
+# For .ci/docs: the Kafka clients, other commands that the pages use, and the packages that the pages install.
+prepare_docs() {
+    prepare_kafka_clients
+    install_commands ip:iproute2 curl:curl jq:jq openssl:openssl protoc:protobuf-compiler
+    require_go
+    with_lock docs download_docs_packages
+}
+
+# Pages run without a network, so their `pip` and `go` commands install from these directories in target/docs.
+download_docs_packages() {
+    local tools=$target/docs requirements=cluster-tests/clients/python/requirements.txt
+    local kafka_requirements=cluster-tests/clients/kafka/requirements.txt inputs
+    inputs=$(declare -f download_docs_packages && cat "$requirements" "$kafka_requirements")
+    if [ "$inputs" = "$(cat "$tools/installed.txt" 2>/dev/null)" ]; then
+        return
+    fi
+    rm -rf "$tools/wheels" "$tools/grpcurl" "$tools/bin" "$tools/go-program"
+    mkdir -p "$tools/bin" "$tools/go-program"
+
+    "$target/kafka-python/bin/python" -m pip download --quiet --disable-pip-version-check --dest "$tools/wheels" \
+        --constraint "$kafka_requirements" --requirement "$requirements" confluent-kafka
+
+    # Compiling grpcurl takes minutes, so a prebuilt one is preferred.
+    if command -v grpcurl >/dev/null; then
+        ln -s "$(command -v grpcurl)" "$tools/bin/grpcurl"
+    elif command -v micromamba >/dev/null &&
+        micromamba create --quiet --yes --prefix "$tools/grpcurl" --channel conda-forge grpcurl; then
+        ln -s "$tools/grpcurl/bin/grpcurl" "$tools/bin/grpcurl"
+    else
+        GOBIN=$tools/bin go install github.com/fullstorydev/grpcurl/cmd/grpcurl@v1.9.3
+    fi
+
+    # Building a program that imports gRPC also fills the build cache. A page's `@latest` resolves to these versions.
+    (
+        export GOMODCACHE=$tools/go-modules GOBIN=$tools/go-program
+        export GOFLAGS="$(go env GOFLAGS) -modcacherw"
+        cd "$tools/go-program"
+        go install google.golang.org/protobuf/cmd/protoc-gen-go@v1.36.12
+        go install google.golang.org/grpc/cmd/protoc-gen-go-grpc@v1.6.2
+        go mod init program 2>/dev/null
+        go mod edit -require google.golang.org/grpc@v1.86.0 -require google.golang.org/protobuf@v1.36.12
+        printf 'package program\nimport _ "google.golang.org/grpc"\n' >program.go
+        go mod tidy
+        go build
+    ) 2> >(grep -v '^go: downloading' >&2)
+    echo "$inputs" >"$tools/installed.txt"
+}
