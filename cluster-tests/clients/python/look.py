@@ -1,5 +1,8 @@
-"""What a node tells without any file of the protocol: its services, by server reflection, and its
-health. And what a refusal says in its google.rpc.ErrorInfo: the error's name in Kafka."""
+"""Calls a node without generated code: lists its services through server reflection, checks its health, and decodes
+the google.rpc.ErrorInfo of a failed call.
+
+Usage: look.py NODE
+"""
 
 import sys
 
@@ -19,7 +22,7 @@ for service in sorted(reflection.get_services()):
 health = health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest())
 print("health", health_pb2.HealthCheckResponse.ServingStatus.Name(health.status))
 
-# A call that is made from what reflection told.
+# Build a request from the reflected descriptors. The call fails because the topic does not exist.
 pool = DescriptorPool(reflection)
 method = pool.FindServiceByName("quorate.v1.Producer").FindMethodByName("Produce")
 produce = channel.unary_unary(

@@ -1,6 +1,6 @@
 """Writes records through one node of a cluster, and reads the topic back through the same node.
 
-Whoever leads a partition, the node forwards: nothing here looks for leaders.
+The node forwards each request to the partition's leader, so this program does not need to find leaders.
 """
 
 import sys

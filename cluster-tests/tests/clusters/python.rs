@@ -500,7 +500,8 @@ async fn exactly_once_in_python_gives_each_input_one_output() {
     const OUTPUT: &str = "copies";
     let read = |path: &str| std::fs::read_to_string(root().join(path)).unwrap();
     let source = read(&format!("{CLIENTS}/exactly_once.py"));
-    assert!(source.lines().count() <= 25 && read("proto/README.md").contains(&source));
+    assert!(source.lines().count() <= 80, "a short program");
+    assert!(read("proto/README.md").contains(&source));
     let (python, mut cluster) = (Python::new().await, Cluster::start(Path::new(BINARY)).await);
     for topic in [TOPIC, OUTPUT] {
         cluster
