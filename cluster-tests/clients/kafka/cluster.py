@@ -4,6 +4,7 @@ import json
 import os
 import subprocess
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 BINARY = os.environ["BINARY_UNDER_TEST"]
 JARS = os.environ["KAFKA_JARS"]
@@ -43,12 +44,14 @@ def run(command, stdin=None):
 class Cluster:
     """Nodes with these environment variables. They end with the `with` block."""
 
-    def __init__(self, nodes=3, **variables):
+    def __init__(self, nodes=3, stderr=None, **variables):
         self.nodes, self.variables = nodes, variables
+        self.stderr = stderr
 
     def __enter__(self):
         command = [BINARY, "dev", "--nodes", str(self.nodes), "--base-port", str(BASE_PORT), "--output", "json"]
-        self.process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=os.environ | self.variables)
+        environment = os.environ | self.variables
+        self.process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=self.stderr, text=True, env=environment)
         first, ready = (json.loads(self.process.stdout.readline()) for _ in range(2))
         self.data = first["data"]
         self.kafka = ",".join(ready["kafka"])
@@ -61,6 +64,10 @@ class Cluster:
     def control(self, action, node):
         """Kills, starts, pauses or resumes a node."""
         quorate("dev", action, str(node))
+
+    def pids(self):
+        """The process ids of the running nodes."""
+        return [int(pid) for pid in run(["pgrep", "--parent", str(self.process.pid)]).split()]
 
     def leader(self, topic, partition=0):
         described = json.loads(quorate("topic", "describe", topic, "--output", "json"))
@@ -87,15 +94,21 @@ def write_properties(path, settings):
 
 
 class Kafka:
-    """Nodes of Apache Kafka. They are killed at the end."""
+    """Apache Kafka in KRaft mode, with nodes that are both broker and controller.
 
-    def __init__(self, directory, nodes=1):
-        # The controller's port is the next one.
+    The constructor formats the data directories. The `with` block starts the nodes and kills them at its end."""
+
+    def __init__(self, directory, nodes=1, settings=None, jvm_options=("-Xmx1g",)):
+        self.directory = directory
+        self.jvm_options = jvm_options
+        self.processes = {}
+        self.files = {}
+
+        # Each node's controller listens on the port above its broker's.
         ports = {node: KAFKA_BASE_PORT + 2 * node for node in range(1, nodes + 1)}
         self.at = ",".join(f"127.0.0.1:{port}" for port in ports.values())
-        self.files = []
         for node, port in ports.items():
-            settings = {
+            required = {
                 "process.roles": "broker,controller",
                 "node.id": node,
                 "controller.quorum.voters": ",".join(f"{voter}@127.0.0.1:{at + 1}" for voter, at in ports.items()),
@@ -105,19 +118,41 @@ class Kafka:
                 "offsets.topic.replication.factor": nodes,
                 "share.coordinator.state.topic.replication.factor": nodes,
             }
-            self.files.append(write_properties(f"{directory}/kafka-{node}.properties", settings))
+            self.files[node] = write_properties(f"{directory}/kafka-{node}.properties", required | (settings or {}))
+
+        with ThreadPoolExecutor() as executor:
+            list(executor.map(self.format, self.files))
 
     def __enter__(self):
-        for file in self.files:
-            java("kafka.tools.StorageTool", "format", "--config", file, "--cluster-id", "MkU3OEVBNTcwNTJENDM2Qg")
-        commands = (java_command("-Xmx1g", "kafka.Kafka", file) for file in self.files)
-        self.processes = [subprocess.Popen(command, stdout=subprocess.DEVNULL) for command in commands]
+        for node in self.files:
+            self.start(node)
         return self
 
     def __exit__(self, *_):
-        for process in self.processes:
-            process.kill()
-            process.wait()
+        for node in list(self.processes):
+            self.kill(node)
+
+    def format(self, node):
+        java("kafka.tools.StorageTool", "format", "--config", self.files[node], "--cluster-id", "MkU3OEVBNTcwNTJENDM2Qg")
+
+    def start(self, node):
+        command = ["java", *self.jvm_options, "-cp", f"{JARS}/*", "kafka.Kafka", self.files[node]]
+        self.processes[node] = subprocess.Popen(command, stdout=subprocess.DEVNULL)
+
+    def kill(self, node):
+        process = self.processes.pop(node)
+        process.kill()
+        process.wait()
+
+    def pids(self):
+        """The process ids of the running nodes."""
+        return [process.pid for process in self.processes.values()]
+
+    def controller(self):
+        """The active controller, according to the Raft state that a running node has stored."""
+        node = next(iter(self.processes))
+        with open(f"{self.directory}/kafka-{node}/__cluster_metadata-0/quorum-state") as file:
+            return json.load(file)["leaderId"]
 
     def tool(self, main, *arguments, stdin=None):
         return java(main, "--bootstrap-server", self.at, *arguments, stdin=stdin)
