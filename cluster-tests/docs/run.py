@@ -156,6 +156,8 @@ def environment(scratch, binary, containers):
         "PATH": ":".join(map(str, path)),
         "NO_PROXY": "*",
         "no_proxy": "*",
+        "PYTHON": str(PYTHON),
+        "KAFKA_JARS": str(KAFKA_JARS),
         "PYTHONUNBUFFERED": "1",
         "PIP_NO_INDEX": "1",
         "PIP_FIND_LINKS": TOOLS / "wheels",
