@@ -28,7 +28,10 @@ DRAINS = int(os.environ.get("DRAINS", "5"))
 HERE = Path(__file__).parent
 NODES = [1, 2, 3, 4]
 PARTITIONS = 6
-INPUTS_PER_SECOND = 10
+INPUTS_PER_SECOND = 5
+# Inputs without an output at which a loop gets no more. A cooperative librdkafka member processes all the records that
+# it has prefetched before it continues a rebalance.
+MAX_BACKLOG = 12
 # Seconds without a new generation or output after which a client has failed.
 PATIENCE = 90
 
@@ -50,7 +53,8 @@ class Loop:
     def __init__(self, name):
         self.name, self.input, self.output = name, f"{name}-in", f"{name}-out"
         self.workers, self.outputs, self.generation = [], collections.Counter(), 0
-        self.last_output = self.last_rebalance = time.monotonic()
+        self.inputs = 0
+        self.last_input = self.last_output = self.last_rebalance = time.monotonic()
         for topic in [self.input, self.output]:
             quorate("topic", "create", topic, "--partitions", PARTITIONS, "--replication-factor", 3)
 
@@ -69,11 +73,21 @@ class Loop:
         if generation > self.generation:
             self.generation, self.last_rebalance = generation, time.monotonic()
 
-    def check(self, inputs):
+    def feed(self, producer):
+        is_due = time.monotonic() > self.last_input + 1 / INPUTS_PER_SECOND
+        if is_due and self.inputs - len(self.outputs) < MAX_BACKLOG:
+            producer.produce(self.input, str(self.inputs), partition=self.inputs % PARTITIONS)
+            self.inputs, self.last_input = self.inputs + 1, time.monotonic()
+
+    def check(self):
         assert all(worker.poll() is None for worker in self.workers), f"a worker of {self.name} has failed"
         now = time.monotonic()
-        assert now < self.last_rebalance + PATIENCE, f"{self.name} stays at generation {self.generation}"
-        assert len(self.outputs) == inputs or now < self.last_output + PATIENCE, f"{self.name} stays at {len(self.outputs)} outputs"
+        assert now < self.last_rebalance + PATIENCE, f"no rebalance in {self.describe()}"
+        assert len(self.outputs) == self.inputs or now < self.last_output + PATIENCE, f"no output in {self.describe()}"
+
+    def describe(self):
+        group, transactions = quorate("group", "describe", self.name), quorate("transaction", "list")
+        return f"{self.name}, at generation {self.generation} with {len(self.outputs)} outputs:\n{group}\n{transactions}"
 
 
 def move_and_drain(loops):
@@ -116,15 +130,14 @@ def run(at, loops, operations):
     reader = confluent_kafka.Consumer(settings | {"group.id": "not-used", "isolation.level": "read_committed"})
     reader.assign([confluent_kafka.TopicPartition(loop.output, partition, 0) for loop in loops for partition in range(PARTITIONS)])
 
-    began, inputs, checked = time.monotonic(), 0, 0
+    began, checked = time.monotonic(), 0
     while True:
         is_feeding = not operations.done() or any(loop.generation < REBALANCES for loop in loops)
         if operations.done():
             operations.result()
-        while is_feeding and inputs < (time.monotonic() - began) * INPUTS_PER_SECOND:
+        if is_feeding:
             for loop in loops:
-                producer.produce(loop.input, str(inputs), partition=inputs % PARTITIONS)
-            inputs += 1
+                loop.feed(producer)
         producer.poll(0)
 
         read_outputs(reader, loops)
@@ -132,8 +145,8 @@ def run(at, loops, operations):
             checked = time.monotonic()
             for loop in loops:
                 loop.update_generation()
-                loop.check(inputs)
-        if not is_feeding and all(len(loop.outputs) == inputs for loop in loops):
+                loop.check()
+        if not is_feeding and all(len(loop.outputs) == loop.inputs for loop in loops):
             break
 
     # A duplicate may follow the last first output.
@@ -141,8 +154,8 @@ def run(at, loops, operations):
     while time.monotonic() < deadline:
         read_outputs(reader, loops)
     for loop in loops:
-        loop.check(inputs)
-        print(f"{loop.name}: {inputs} inputs with one output each over {loop.generation} rebalances", flush=True)
+        loop.check()
+        print(f"{loop.name}: {loop.inputs} inputs with one output each over {loop.generation} rebalances", flush=True)
     print(f"{MOVES} moves and {DRAINS} drains meanwhile, in {time.monotonic() - began:.0f} s", flush=True)
 
 

@@ -25,28 +25,34 @@ func rebalance(at, name, protocol, worker string) {
 			kgo.RecordPartitioner(kgo.ManualPartitioner()),
 		)
 		check(err)
-		for joined := time.Now(); worker != "visitor" || time.Since(joined) < time.Second; {
-			copyRecords(session, name+"-out")
+		// A session aborts its first transaction after each revocation. If the visitor left before the second one, a
+		// busy machine would never see a commit.
+		aborted := false
+		for joined := time.Now(); worker != "visitor" || aborted || time.Since(joined) < time.Second; {
+			aborted = copyRecords(session, name+"-out")
 		}
 		session.Close()
 		time.Sleep(time.Second)
 	}
 }
 
-// copyRecords copies the records of one poll. After a rebalance the session aborts and reads them again by itself.
-func copyRecords(session *kgo.GroupTransactSession, output string) {
+// copyRecords copies the records of one poll, and reports whether the transaction was aborted. The session then reads
+// the records again by itself.
+func copyRecords(session *kgo.GroupTransactSession, output string) (aborted bool) {
 	polling, cancel := context.WithTimeout(context.Background(), 100*time.Millisecond)
 	defer cancel()
-	records := session.PollRecords(polling, 10).Records()
+	records := session.PollRecords(polling, 100).Records()
 	if len(records) == 0 {
-		return
+		return false
 	}
 
-	check(session.Begin())
+	var copies []*kgo.Record
 	for _, record := range records {
-		copied := &kgo.Record{Topic: output, Partition: record.Partition, Value: record.Value}
-		check(session.ProduceSync(context.Background(), copied).FirstErr())
+		copies = append(copies, &kgo.Record{Topic: output, Partition: record.Partition, Value: record.Value})
 	}
-	_, err := session.End(context.Background(), kgo.TryCommit)
+	check(session.Begin())
+	check(session.ProduceSync(context.Background(), copies...).FirstErr())
+	committed, err := session.End(context.Background(), kgo.TryCommit)
 	check(err)
+	return !committed
 }
