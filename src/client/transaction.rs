@@ -228,7 +228,7 @@ impl TransactionalProducer {
     }
 }
 
-impl Transaction<'_> {
+impl<'a> Transaction<'a> {
     /// Adds a record. It waits in a batch until that is full or the transaction commits.
     ///
     /// # Errors
@@ -339,7 +339,7 @@ impl Transaction<'_> {
     /// # Errors
     /// After [`ClientError::Connection`] or a retriable refusal the outcome is unknown. After any other error the
     /// transaction is aborted.
-    #[boxed]
+    #[boxed('a)]
     pub async fn commit(mut self) -> Result<(), ClientError> {
         self.flush().await?;
         let offsets = self
@@ -359,7 +359,7 @@ impl Transaction<'_> {
     ///
     /// # Errors
     /// [`ClientError`] if there is no answer. The transaction never commits, but it holds up readers until its timeout.
-    #[boxed]
+    #[boxed('a)]
     pub async fn abort(mut self) -> Result<(), ClientError> {
         self.end(false, None).await
     }

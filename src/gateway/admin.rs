@@ -132,7 +132,7 @@ impl Gateway {
     }
 }
 
-impl Topics<'_> {
+impl<'a> Topics<'a> {
     /// Carries out a change of a resource, or only checks it.
     async fn change(
         self,
@@ -181,7 +181,7 @@ impl Topics<'_> {
     /// # Errors
     /// `TOPIC_ALREADY_EXISTS`, `INVALID_TOPIC_EXCEPTION`, `INVALID_PARTITIONS`, `INVALID_REPLICATION_FACTOR`,
     /// `INVALID_CONFIG`; `REQUEST_TIMED_OUT`, after which the topic may exist.
-    #[boxed]
+    #[boxed('a)]
     pub async fn create(
         self,
         new: NewTopic,
@@ -248,7 +248,7 @@ impl Topics<'_> {
     ///
     /// # Errors
     /// `INVALID_CONFIG`, `INVALID_REQUEST` if there is nothing to alter, and those of [`Self::find`].
-    #[boxed]
+    #[boxed('a)]
     pub async fn alter(
         self,
         name: &str,
@@ -300,7 +300,7 @@ impl Topics<'_> {
     /// # Errors
     /// `INVALID_PARTITIONS` unless the topic has fewer; `UNSUPPORTED_VERSION` below feature level 2; those of
     /// [`Self::find`].
-    #[boxed]
+    #[boxed('a)]
     pub async fn add_partitions(
         self,
         name: &str,
@@ -343,7 +343,7 @@ impl Topics<'_> {
     ///
     /// # Errors
     /// `REQUEST_TIMED_OUT`, after which the topic may be gone; those of [`Self::find`].
-    #[boxed]
+    #[boxed('a)]
     pub async fn delete(self, key: TopicKey<'_>) -> Result<Topic, RequestError> {
         let (gateway, topics) = (self.gateway, self.to(Operation::Delete));
         let lookup = topics.find(key).await;

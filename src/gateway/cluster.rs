@@ -65,14 +65,14 @@ impl Election {
     }
 }
 
-impl Topics<'_> {
+impl<'a> Topics<'a> {
     /// Elects leaders of partitions, and returns the outcomes in their order. An unclean election needs the topic's
     /// `unclean.leader.election.enable`. It then takes the longest log, even that of a copy (OPS-8).
     ///
     /// # Errors
     /// For each partition `ELECTION_NOT_NEEDED`, `PREFERRED_LEADER_NOT_AVAILABLE`, `ELIGIBLE_LEADERS_NOT_AVAILABLE`
     /// or `UNKNOWN_TOPIC_OR_PARTITION`; for all of them `REQUEST_TIMED_OUT`.
-    #[boxed]
+    #[boxed('a)]
     pub async fn elect_leaders(
         self,
         election: Election,

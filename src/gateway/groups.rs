@@ -46,7 +46,7 @@ impl<'a> Groups<'a> {
 
     /// The classic groups that this node coordinates and that wait for their members to join. Includes groups that the
     /// caller may not see.
-    #[boxed]
+    #[boxed('a)]
     pub async fn rebalancing(self) -> BTreeSet<GroupId> {
         self.gateway.broker().groups().rebalancing().await
     }
@@ -109,7 +109,7 @@ impl<'a> Groups<'a> {
     ///
     /// # Errors
     /// `NOT_COORDINATOR` if another node coordinates the group; those of [`Self::group_error`].
-    #[boxed]
+    #[boxed('a)]
     pub async fn classic(self, event: ClassicRequest) -> Result<ClassicAnswer, RequestError> {
         let group = event.group().clone();
         self.authorize(Operation::Read, group.as_str()).await?;
@@ -128,7 +128,7 @@ impl<'a> Groups<'a> {
     ///
     /// # Errors
     /// What the coordinator refuses.
-    #[boxed]
+    #[boxed('a)]
     pub async fn heartbeat(self, beat: Heartbeat, shard: Shard) -> Result<Answer, RequestError> {
         let group = beat.group.clone();
         self.authorize(Operation::Read, group.as_str()).await?;
@@ -148,7 +148,7 @@ impl<'a> Groups<'a> {
     ///
     /// # Errors
     /// `NON_EMPTY_GROUP`, `GROUP_ID_NOT_FOUND`; `NOT_COORDINATOR` if another node coordinates the group.
-    #[boxed]
+    #[boxed('a)]
     pub async fn delete(self, group: &GroupId) -> Result<(), RequestError> {
         self.authorize(Operation::Delete, group.as_str()).await?;
         let (route, shard) = self.coordinator(group)?;

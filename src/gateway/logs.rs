@@ -162,7 +162,7 @@ impl<'a> Logs<'a> {
     ///
     /// # Errors
     /// The leader's, with the present leader if another node leads; `LEADER_NOT_AVAILABLE` if it does not answer.
-    #[boxed]
+    #[boxed('a)]
     pub async fn fetch(
         self,
         partition: &PartitionMetadata,
@@ -278,7 +278,7 @@ impl<'a> Logs<'a> {
     ///
     /// # Errors
     /// As for [`Self::fetch`].
-    #[boxed]
+    #[boxed('a)]
     pub async fn end_of_epoch(
         self,
         partition: &PartitionMetadata,
@@ -304,7 +304,7 @@ impl<'a> Logs<'a> {
 
     /// The batch with an offset, from the partition's leader, or the next one if compaction has removed it. `None` if there
     /// is neither, if the caller may not read it, or if the leader does not answer within a second.
-    #[boxed]
+    #[boxed('a)]
     pub async fn batch_at(self, partition: &PartitionMetadata, offset: Offset) -> Option<Batch> {
         self.caller
             .topics()
@@ -333,7 +333,7 @@ impl<'a> Logs<'a> {
     ///
     /// # Errors
     /// As for [`Self::fetch`]; `REQUEST_TIMED_OUT` if the leader does not answer within a second.
-    #[boxed]
+    #[boxed('a)]
     pub async fn offset_at(
         self,
         partition: &PartitionMetadata,
@@ -354,7 +354,7 @@ impl<'a> Logs<'a> {
     ///
     /// # Errors
     /// As for [`Self::fetch`].
-    #[boxed]
+    #[boxed('a)]
     pub async fn list_offset(
         self,
         partition: &PartitionMetadata,
@@ -390,7 +390,7 @@ impl<'a> Logs<'a> {
     /// # Errors
     /// `OFFSET_OUT_OF_RANGE` for an offset above the high watermark; `REQUEST_TIMED_OUT` if an in-sync replica has not
     /// deleted them in time; `UNSUPPORTED_VERSION` below feature level 4; those of [`Self::list_offset`].
-    #[boxed]
+    #[boxed('a)]
     pub async fn delete_records(
         self,
         partition: &PartitionMetadata,
@@ -420,7 +420,7 @@ impl<'a> Logs<'a> {
     ///
     /// # Errors
     /// As for [`Self::fetch`].
-    #[boxed]
+    #[boxed('a)]
     pub async fn describe_log(
         self,
         partition: &PartitionMetadata,
@@ -464,7 +464,7 @@ impl<'a> Logs<'a> {
 
     /// The logs of a topic's partitions, in the order of `partitions`; `None` if the leader does not answer within a
     /// second.
-    #[boxed]
+    #[boxed('a)]
     pub async fn describe_logs(
         self,
         topic: &Topic,
@@ -479,7 +479,7 @@ impl<'a> Logs<'a> {
 
     /// The high watermarks of a topic's partitions, in the order of `partitions`; `None` if the leader does not
     /// answer within a second.
-    #[boxed]
+    #[boxed('a)]
     pub async fn high_watermarks(
         self,
         topic: &Topic,
@@ -493,7 +493,7 @@ impl<'a> Logs<'a> {
     }
 
     /// The same with the log starts.
-    #[boxed]
+    #[boxed('a)]
     pub async fn log_ranges(
         self,
         topic: &Topic,
@@ -514,7 +514,7 @@ impl<'a> Logs<'a> {
 
     /// The offsets up to which lag is counted ([`OffsetPosition::RecordsEnd`]), in the order of `partitions`; `None` if the
     /// leader does not answer within a second.
-    #[boxed]
+    #[boxed('a)]
     pub async fn lag_ends(self, topic: &Topic, partitions: &[PartitionId]) -> Vec<Option<Offset>> {
         let caller = self.caller.forwarding();
         let logs = caller.logs();

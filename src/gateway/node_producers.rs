@@ -23,9 +23,9 @@ pub struct NodeProducer {
     _permit: OwnedSemaphorePermit,
 }
 
-impl Transactions<'_> {
+impl<'a> Transactions<'a> {
     /// Whether a writer of the caller has committed this number, or a higher one. Numbers begin at 1.
-    #[boxed]
+    #[boxed('a)]
     pub async fn has_written(self, writer: &str, number: u64) -> bool {
         let may_write = self
             .caller
@@ -46,7 +46,7 @@ impl Transactions<'_> {
     ///
     /// # Errors
     /// Those of [`Self::authorize`] for the writer; `INVALID_TRANSACTION_TIMEOUT`.
-    #[boxed]
+    #[boxed('a)]
     pub async fn node_producer(
         self,
         writer: Option<&str>,

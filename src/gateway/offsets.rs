@@ -26,7 +26,7 @@ struct CheckedCommit {
     refused: RefusedOffsets,
 }
 
-impl Groups<'_> {
+impl<'a> Groups<'a> {
     /// Checks a commit. Refuses partitions that do not exist, or that the member does
     /// not own, in this node's image.
     ///
@@ -109,7 +109,7 @@ impl Groups<'_> {
     /// # Errors
     /// `INVALID_REQUEST`, `INVALID_TOPIC_EXCEPTION` or `OFFSET_METADATA_TOO_LARGE` refuse all offsets; those of
     /// [`Self::authorize`].
-    #[boxed]
+    #[boxed('a)]
     pub async fn check_for_transaction(
         self,
         group: GroupId,
@@ -147,7 +147,7 @@ impl Groups<'_> {
     /// # Errors
     /// `INVALID_REQUEST`, `INVALID_TOPIC_EXCEPTION` or `OFFSET_METADATA_TOO_LARGE` refuse the whole commit; so do
     /// `NOT_COORDINATOR` and what the coordinator refuses.
-    #[boxed]
+    #[boxed('a)]
     pub async fn commit(
         self,
         group: &GroupId,

@@ -50,7 +50,7 @@ pub struct TransactionList {
     pub silent: Vec<NodeId>,
 }
 
-impl Transactions<'_> {
+impl<'a> Transactions<'a> {
     /// Whether the caller sees a transactional id in lists.
     pub fn shows(self, name: Option<&TransactionalId>) -> bool {
         let own = name.map(|id| Resource::transactional_id(id.as_str()));
@@ -63,7 +63,7 @@ impl Transactions<'_> {
     ///
     /// # Errors
     /// Those of [`Caller::authorize_list`](crate::Caller::authorize_list).
-    #[boxed]
+    #[boxed('a)]
     pub async fn list(self, is_local: bool) -> Result<TransactionList, RequestError> {
         self.caller.authorize_list().await?;
         let (gateway, image) = (self.gateway, self.gateway.image());
@@ -114,12 +114,12 @@ impl Transactions<'_> {
     }
 }
 
-impl Logs<'_> {
+impl<'a> Logs<'a> {
     /// The idempotent and transactional producers of a partition that this node leads (KIP-664).
     ///
     /// # Errors
     /// `TOPIC_AUTHORIZATION_FAILED`; `NOT_LEADER_OR_FOLLOWER`.
-    #[boxed]
+    #[boxed('a)]
     pub async fn producers(
         self,
         partition: &PartitionMetadata,

@@ -74,7 +74,7 @@ fn too_few_in_sync(partition: &str, error: &ProduceError, lagging: Vec<NodeId>) 
     format!("{partition}: {error}{exception}")
 }
 
-impl Logs<'_> {
+impl<'a> Logs<'a> {
     /// Reserves memory for batches of `size` bytes, and waits for it up to `timeout`.
     ///
     /// # Errors
@@ -113,7 +113,7 @@ impl Logs<'_> {
     }
 
     /// [`Self::produce`] for the batches of one request. Those that have failed before keep their errors.
-    #[boxed]
+    #[boxed('a)]
     pub async fn produce_all(
         self,
         mut batches: Vec<Result<(PartitionMetadata, ProduceCall), RequestError>>,
@@ -193,9 +193,9 @@ impl Logs<'_> {
     ///
     /// # Errors
     /// `INVALID_REQUEST` if the keys belong to different partitions.
-    pub fn choose_partition<'a>(
+    pub fn choose_partition<'key>(
         self,
-        keys: impl Iterator<Item = &'a [u8]>,
+        keys: impl Iterator<Item = &'key [u8]>,
         partitions: u32,
     ) -> Result<PartitionId, RequestError> {
         let mut chosen = None;

@@ -85,7 +85,7 @@ fn check_targets_are_up(image: &MetadataImage, change: &ReplicaChange) -> Result
     Ok(())
 }
 
-impl Replicas<'_> {
+impl<'a> Replicas<'a> {
     /// Checks the right and the feature level. Returns an image that is as new as this call.
     async fn begin(self, operation: Operation) -> Result<Arc<MetadataImage>, RequestError> {
         self.caller.authorize(operation, Resource::CLUSTER).await?;
@@ -105,7 +105,7 @@ impl Replicas<'_> {
     ///
     /// # Errors
     /// `CLUSTER_AUTHORIZATION_FAILED`.
-    #[boxed]
+    #[boxed('a)]
     pub async fn own_load(self) -> Result<BrokerLoad, RequestError> {
         self.caller
             .authorize(Operation::Describe, Resource::CLUSTER)
@@ -118,7 +118,7 @@ impl Replicas<'_> {
     /// # Errors
     /// For each partition those of [`MetadataImage::check_change`], and `INVALID_REPLICA_ASSIGNMENT` if a disk lacks room. For
     /// all of them `CLUSTER_AUTHORIZATION_FAILED`, `UNSUPPORTED_VERSION`, and `REQUEST_TIMED_OUT`, after which some may move.
-    #[boxed]
+    #[boxed('a)]
     pub async fn reassign(
         self,
         targets: &[Target],
@@ -198,7 +198,7 @@ impl Replicas<'_> {
     ///
     /// # Errors
     /// `INVALID_REPLICATION_FACTOR`, `UNKNOWN_TOPIC_OR_PARTITION`, and those of [`Self::reassign`] for all partitions.
-    #[boxed]
+    #[boxed('a)]
     pub async fn set_factor(
         self,
         topic: &str,
@@ -243,7 +243,7 @@ impl Replicas<'_> {
     ///
     /// # Errors
     /// `BROKER_ID_NOT_REGISTERED`, and those of [`Self::reassign`] for all partitions.
-    #[boxed]
+    #[boxed('a)]
     pub async fn mark(
         self,
         node: NodeId,
@@ -262,7 +262,7 @@ impl Replicas<'_> {
     ///
     /// # Errors
     /// `INVALID_CONFIG`, and those of [`Self::reassign`] for all partitions.
-    #[boxed]
+    #[boxed('a)]
     pub async fn alter_settings(
         self,
         set: BTreeMap<String, String>,

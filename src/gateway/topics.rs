@@ -13,7 +13,7 @@ use crate::caller::Topics;
 use crate::calls::{PartitionMetadata, TopicKey};
 use crate::gateway::Gateway;
 
-impl Topics<'_> {
+impl<'a> Topics<'a> {
     /// The same topics for a caller that is about to do something else than describe them.
     #[must_use]
     pub fn to(self, operation: Operation) -> Self {
@@ -112,7 +112,7 @@ impl Topics<'_> {
 
     /// Waits while this node hears of new leaders that it does not know yet. See
     /// [`Broker::wait_for_new_leaders`](quorate_broker::Broker::wait_for_new_leaders).
-    #[boxed]
+    #[boxed('a)]
     pub async fn wait_for_new_leaders(self) {
         self.gateway.broker().wait_for_new_leaders().await;
     }

@@ -73,7 +73,7 @@ pub struct KeptClient<'a> {
     pub connection: &'a mut ClientConnection,
 }
 
-impl Transactions<'_> {
+impl<'a> Transactions<'a> {
     /// Proposes a change and waits for its result.
     ///
     /// # Errors
@@ -195,7 +195,7 @@ impl Transactions<'_> {
     /// # Errors
     /// Those of [`Self::authorize`]; `INVALID_TRANSACTION_TIMEOUT`; `PRODUCER_FENCED` if `from` is not the present instance;
     /// `REQUEST_TIMED_OUT`.
-    #[boxed]
+    #[boxed('a)]
     pub async fn init(
         self,
         name: &str,
@@ -215,7 +215,7 @@ impl Transactions<'_> {
     ///
     /// # Errors
     /// Those of [`Self::authorize`]; `INVALID_PRODUCER_ID_MAPPING`; `COORDINATOR_NOT_AVAILABLE` if no quorum confirms that.
-    #[boxed]
+    #[boxed('a)]
     pub async fn producer(
         self,
         name: Option<&str>,
@@ -256,7 +256,7 @@ impl Transactions<'_> {
     ///
     /// # Errors
     /// Those of [`Self::producer`]; `PRODUCER_FENCED`; `NOT_COORDINATOR` if this node is fenced; `REQUEST_TIMED_OUT`.
-    #[boxed]
+    #[boxed('a)]
     pub async fn begin(self, client: KeptClient<'_>) -> Result<(), RequestError> {
         let KeptClient {
             name,
@@ -284,7 +284,7 @@ impl Transactions<'_> {
     ///
     /// # Errors
     /// Those of [`Self::producer`]; `PRODUCER_FENCED`; `INVALID_TXN_STATE` if no transaction has begun.
-    #[boxed]
+    #[boxed('a)]
     pub async fn resolve_records(
         self,
         client: KeptClient<'_>,
@@ -301,7 +301,7 @@ impl Transactions<'_> {
     ///
     /// # Errors
     /// Those of [`Self::resolve_records`]; `CONCURRENT_TRANSACTIONS` if the client must repeat the request (TX-13).
-    #[boxed]
+    #[boxed('a)]
     pub async fn resolve_offsets(
         self,
         client: KeptClient<'_>,
@@ -318,7 +318,7 @@ impl Transactions<'_> {
     ///
     /// # Errors
     /// Those of [`Self::producer`]; `PRODUCER_FENCED`; `CONCURRENT_TRANSACTIONS` if the client must repeat the request (TX-13).
-    #[boxed]
+    #[boxed('a)]
     pub async fn resolve_end(
         self,
         client: KeptClient<'_>,
@@ -357,7 +357,7 @@ impl Transactions<'_> {
     ///
     /// # Errors
     /// Those of [`Self::producer`]; `PRODUCER_FENCED`; the group's refusal of the member; `REQUEST_TIMED_OUT`.
-    #[boxed]
+    #[boxed('a)]
     pub async fn stage(
         self,
         name: &str,
@@ -374,7 +374,7 @@ impl Transactions<'_> {
     ///
     /// # Errors
     /// Those of [`Self::producer`]; `PRODUCER_FENCED` if the cluster has aborted it; `INVALID_TXN_STATE`; `REQUEST_TIMED_OUT`.
-    #[boxed]
+    #[boxed('a)]
     pub async fn end(
         self,
         name: Option<&str>,
@@ -385,7 +385,7 @@ impl Transactions<'_> {
     }
 
     /// Whether the newest image shows a transaction as committed.
-    #[boxed]
+    #[boxed('a)]
     pub async fn was_committed(self, key: TransactionKey) -> bool {
         self.caller
             .newest_metadata()
@@ -399,7 +399,7 @@ impl Transactions<'_> {
     ///
     /// # Errors
     /// `CLUSTER_AUTHORIZATION_FAILED`; `INVALID_PRODUCER_EPOCH` if it has not begun; `INVALID_TXN_STATE` if it was committed.
-    #[boxed]
+    #[boxed('a)]
     pub async fn abort(self, key: TransactionKey) -> Result<(), RequestError> {
         let image = self.caller.newest_metadata().await;
         let producer = image.transactions().producer(key.id);

@@ -1,6 +1,6 @@
 //! The [`macro@boxed`] attribute, which keeps the code of an async function in the crate that defines it.
 
-use proc_macro2::{Span, TokenStream};
+use proc_macro2::TokenStream;
 use quote::{ToTokens, format_ident, quote};
 use syn::visit_mut::{self, VisitMut};
 use syn::{Error, FnArg, ItemFn, Lifetime, ReturnType, Signature, parse_macro_input, parse_quote};
@@ -13,6 +13,9 @@ use syn::{Error, FnArg, ItemFn, Lifetime, ReturnType, Signature, parse_macro_inp
 ///
 /// As in any `async fn`, nothing runs before the first poll, and the future owns all arguments until it completes
 /// or is dropped. A function with type parameters is rejected, because its callers compile it in any case.
+///
+/// All elided lifetimes become the lifetime of the future. A method that takes a borrowing type by value must name that
+/// type's lifetime instead: `#[boxed('a)]` within `impl<'a>`.
 ///
 /// ```
 /// use std::sync::Arc;
@@ -29,28 +32,39 @@ use syn::{Error, FnArg, ItemFn, Lifetime, ReturnType, Signature, parse_macro_inp
 /// assert_eq!(Arc::strong_count(&guard), 1);
 /// ```
 #[proc_macro_attribute]
-pub fn boxed(_: proc_macro::TokenStream, item: proc_macro::TokenStream) -> proc_macro::TokenStream {
+pub fn boxed(
+    attribute: proc_macro::TokenStream,
+    item: proc_macro::TokenStream,
+) -> proc_macro::TokenStream {
+    let lifetime = parse_macro_input!(attribute as Option<Lifetime>);
     let function = parse_macro_input!(item as ItemFn);
-    expand(function)
+    expand(function, lifetime)
         .unwrap_or_else(Error::into_compile_error)
         .into()
 }
 
-fn expand(mut function: ItemFn) -> syn::Result<TokenStream> {
+fn expand(mut function: ItemFn, lifetime: Option<Lifetime>) -> syn::Result<TokenStream> {
     let signature = &mut function.sig;
     if signature.asyncness.take().is_none() || signature.generics.type_params().next().is_some() {
         let message = "#[boxed] needs an async function without type parameters";
         return Err(Error::new_spanned(&signature.ident, message));
     }
 
-    bound_lifetimes(signature);
+    // One lifetime needs no bounds. With bounds, rustc could not reuse its proofs that types are `Send` from one
+    // function to the next, and checking a crate would take ten times as long.
+    let lifetime = lifetime.unwrap_or_else(|| {
+        signature.generics.params.push(parse_quote!('future));
+        parse_quote!('future)
+    });
+    NameElidedLifetimes(&lifetime).visit_signature_mut(signature);
+
     let bindings = rebind_arguments(signature);
     let output = match &signature.output {
         ReturnType::Default => quote!(()),
         ReturnType::Type(_, output) => output.to_token_stream(),
     };
     signature.output = parse_quote! {
-        -> ::std::pin::Pin<Box<dyn ::std::future::Future<Output = #output> + Send + 'future>>
+        -> ::std::pin::Pin<Box<dyn ::std::future::Future<Output = #output> + Send + #lifetime>>
     };
 
     let body = &function.block;
@@ -65,28 +79,6 @@ fn expand(mut function: ItemFn) -> syn::Result<TokenStream> {
         })
     });
     Ok(function.into_token_stream())
-}
-
-/// Declares the lifetime `'future`, and requires `Self` and everything that the arguments borrow to outlive it.
-fn bound_lifetimes(signature: &mut Signature) {
-    let mut elided = ElidedLifetimes::default();
-    for argument in &mut signature.inputs {
-        elided.visit_fn_arg_mut(argument);
-    }
-
-    let has_receiver = signature.receiver().is_some();
-    let generics = &mut signature.generics;
-    for lifetime in elided.names {
-        generics.params.push(parse_quote!(#lifetime));
-    }
-    for parameter in generics.lifetimes_mut() {
-        parameter.bounds.push(parse_quote!('future));
-    }
-    generics.params.push(parse_quote!('future));
-    if has_receiver {
-        let predicates = &mut generics.make_where_clause().predicates;
-        predicates.push(parse_quote!(Self: 'future));
-    }
 }
 
 /// Returns the statements that move each argument into the future as a whole. An async block by itself captures only
@@ -111,35 +103,24 @@ fn rebind_arguments(signature: &mut Signature) -> Vec<TokenStream> {
         .collect()
 }
 
-/// Gives a name to each elided lifetime that it visits.
-#[derive(Default)]
-struct ElidedLifetimes {
-    names: Vec<Lifetime>,
-}
+/// Replaces each elided lifetime with this one.
+struct NameElidedLifetimes<'a>(&'a Lifetime);
 
-impl ElidedLifetimes {
-    fn next_name(&mut self) -> Lifetime {
-        let name = Lifetime::new(&format!("'borrow{}", self.names.len()), Span::call_site());
-        self.names.push(name.clone());
-        name
-    }
-}
-
-impl VisitMut for ElidedLifetimes {
+impl VisitMut for NameElidedLifetimes<'_> {
     fn visit_receiver_mut(&mut self, receiver: &mut syn::Receiver) {
-        if let Some((_, lifetime @ None)) = &mut receiver.reference {
-            *lifetime = Some(self.next_name());
+        if let Some((_, lifetime)) = &mut receiver.reference {
+            lifetime.get_or_insert_with(|| self.0.clone());
         }
     }
 
     fn visit_type_reference_mut(&mut self, reference: &mut syn::TypeReference) {
-        reference.lifetime.get_or_insert_with(|| self.next_name());
+        reference.lifetime.get_or_insert_with(|| self.0.clone());
         visit_mut::visit_type_reference_mut(self, reference);
     }
 
     fn visit_lifetime_mut(&mut self, lifetime: &mut Lifetime) {
         if lifetime.ident == "_" {
-            *lifetime = self.next_name();
+            *lifetime = self.0.clone();
         }
     }
 }
