@@ -8,6 +8,7 @@ use async_trait::async_trait;
 use quorate_liveness::{
     Action, Heartbeat, Liveness, LivenessTiming, Probe, ProbeResult, PulseTiming,
 };
+use quorate_metadata::Command;
 use quorate_net::aligned_interval;
 use quorate_quorum::{DeadLeader, Leadership, ProposeError, QuorumHandle};
 use quorate_types::{Endpoint, NodeId, Term};
@@ -275,6 +276,13 @@ impl Active {
                     let result = prober.probe(&probe.endpoint).await;
                     let _gone = results.send(TaskResult::Probed(probe, result));
                 });
+            }
+            // M33: a cluster that was founded by accident stays new, and so keeps refusing writes.
+            Action::Propose {
+                node,
+                command: Command::CountUptime,
+            } if self.quorum.accidental_cluster().is_some() => {
+                let _gone = results.send(TaskResult::Proposed(node));
             }
             Action::Propose { node, command } => {
                 let quorum = self.quorum.clone();

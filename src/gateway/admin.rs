@@ -17,6 +17,7 @@ use uuid::Uuid;
 
 use crate::caller::Topics;
 use crate::calls::TopicKey;
+use crate::confirm::refuse_accidental_cluster;
 use crate::gateway::Gateway;
 
 /// How long the metadata quorum may take to decide a change.
@@ -204,7 +205,7 @@ impl<'a> Topics<'a> {
             .confirm_refusal(|| self.caller.check(Operation::Create, resource()))
             .await?;
         gateway.wait_while_forming().await;
-        gateway.refuse_accidental_cluster()?;
+        refuse_accidental_cluster(gateway)?;
         gateway.check_assignment_level(&new.assignment)?;
         let id = Uuid::new_v4();
         let topic_id = TopicId::from(id);

@@ -49,21 +49,21 @@ impl Caller {
     }
 }
 
-impl Gateway {
-    /// Refuses a write to a second cluster that was founded by accident (M33).
-    ///
-    /// # Errors
-    /// `LEADER_NOT_AVAILABLE`, so that clients retry until the original cluster is back.
-    pub(crate) fn refuse_accidental_cluster(&self) -> Result<(), RequestError> {
-        match self.quorum().accidental_cluster() {
-            Some(conflict) => Err(RequestError::new(
-                ErrorCode::LeaderNotAvailable,
-                conflict.headline(),
-            )),
-            None => Ok(()),
-        }
+/// Refuses a write to a second cluster that was founded by accident (M33).
+///
+/// # Errors
+/// `LEADER_NOT_AVAILABLE`, so that clients retry until the original cluster is back.
+pub(crate) fn refuse_accidental_cluster(gateway: &Gateway) -> Result<(), RequestError> {
+    match gateway.quorum().accidental_cluster() {
+        Some(conflict) => Err(RequestError::new(
+            ErrorCode::LeaderNotAvailable,
+            conflict.headline(),
+        )),
+        None => Ok(()),
     }
+}
 
+impl Gateway {
     /// An image with all changes that the quorum decided before this call; `None` if no quorum confirms one in time.
     /// Rarely needed. It is boxed so that it does not enlarge the futures of all requests.
     pub(crate) fn fresh_image(&self) -> BoxFuture<'_, Option<Arc<MetadataImage>>> {

@@ -14,6 +14,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use crate::caller::Logs;
 use crate::calls::PartitionMetadata;
+use crate::confirm::refuse_accidental_cluster;
 use crate::gateway::Gateway;
 
 /// A batch that the leader on this node has.
@@ -157,7 +158,7 @@ impl<'a> Logs<'a> {
         call: &ProduceCall,
     ) -> Result<(), RequestError> {
         self.authorize(Operation::Write, partition).await?;
-        self.gateway.refuse_accidental_cluster()?;
+        refuse_accidental_cluster(self.gateway)?;
         // The leader refuses other ids.
         let transaction = call.batch.header().transaction();
         let Some(key) = transaction.filter(|it| it.id.transactional_number().is_some()) else {

@@ -65,8 +65,6 @@ pub struct Conflict {
     pub node: NodeId,
     /// When this node first noticed it.
     pub since: Timestamp,
-    /// The same moment on the monotonic clock.
-    pub(crate) noticed: Instant,
     /// What was observed, in complete sentences.
     pub why: String,
 }
@@ -138,7 +136,6 @@ impl Conflicts {
             kind,
             node,
             since: Timestamp::now(),
-            noticed: Instant::now(),
             why,
         };
         tracing::warn!(conflict = kind.name(), "{}", conflict.describe());

@@ -3,8 +3,7 @@
 //! A controller that has lost its disk cannot know its former cluster. If no other controller is left, it founds a
 //! second one at the same address, where the remaining nodes continue to call it.
 
-use std::time::Duration;
-
+use quorate_metadata::ClusterUptime;
 use quorate_types::{ClusterId, NodeId};
 use tonic::Status;
 use tonic::metadata::MetadataValue;
@@ -15,8 +14,6 @@ use crate::peers::Peers;
 
 /// The metadata key with which a refusal names the cluster of the node that refuses.
 const REFUSING_CLUSTER: &str = "quorate-refusing-cluster";
-/// Running nodes of the first cluster call a second one well within this time after its start.
-const DETECTION_TIME: Duration = Duration::from_secs(30);
 
 /// What a caller expects at this node's address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -148,12 +145,12 @@ impl QuorumHandle {
         conflicts.find(|conflict| conflict.kind == ConflictKind::SecondCluster)
     }
 
-    /// Like [`Self::second_cluster`], but only if this cluster has no topics or was founded just before the conflict
-    /// appeared. It then accepts no topics and no records, which would be lost when the original directory returns.
+    /// Like [`Self::second_cluster`], but only if this cluster has no topics or is in the first step of its uptime. It
+    /// then accepts no topics and no records, which would be lost when the original directory returns.
     pub fn accidental_cluster(&self) -> Option<Conflict> {
         let conflict = self.second_cluster()?;
-        let started_empty = self.core.config.cluster_id.is_none();
-        let is_new = started_empty && conflict.noticed < self.core.started + DETECTION_TIME;
-        (is_new || self.image().topics().is_empty()).then_some(conflict)
+        let image = self.image();
+        let is_new = image.cluster_uptime() == ClusterUptime::default();
+        (is_new || image.topics().is_empty()).then_some(conflict)
     }
 }
