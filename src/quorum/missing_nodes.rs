@@ -101,10 +101,18 @@ impl QuorumHandle {
     pub fn missing_nodes(&self) -> Option<MissingNodes> {
         let outage = self.outage()?;
         let voters = self.describe().voters.len();
-        let missing = MissingNodes::new(outage.silent, voters, self.image().brokers().len());
+        let mut down = outage.silent;
+        let mut wrong_directory = outage.wrong_directory;
+        // If the other voters can elect a leader, it readmits these nodes, and the remedy is to start the others.
+        if voters.saturating_sub(wrong_directory.len()) > voters / 2 {
+            down.retain(|node| !wrong_directory.contains(node));
+            wrong_directory.clear();
+        }
+
+        let missing = MissingNodes::new(down, voters, self.image().brokers().len());
         missing.map(|missing| MissingNodes {
             foreign: outage.foreign,
-            wrong_directory: outage.wrong_directory,
+            wrong_directory,
             ..missing.hanging(outage.hangs)
         })
     }
