@@ -170,9 +170,6 @@ impl Node {
         if tools.metrics.is_some() {
             describe_metrics();
         }
-        for warning in &requested.warnings {
-            tracing::warn!("{warning}");
-        }
         // The listeners come first: if a port is taken, the start fails without touching the directory.
         let listener = listen("--listen", &requested.listen).await?;
         let nodes = listen("--internal-listen", &requested.internal_listen).await?;
@@ -186,9 +183,9 @@ impl Node {
         let handle = quorum.handle.clone();
         keeper.apply(&handle.image());
         let timing = LivenessTiming::new(settings.broker_session_timeout);
-        let (prober, stop) = (Arc::new(TcpProber::new(tls)), cancel.child_token());
+        let prober = Arc::new(TcpProber::new(tls));
         let (controller, controller_task) =
-            quorate_controller::start(handle.clone(), prober, timing, stop);
+            quorate_controller::start(handle.clone(), prober, timing, cancel.child_token());
         let me = Identity {
             node: settings.node_id,
             incarnation: directory.incarnation(),

@@ -1,7 +1,6 @@
 //! The sizes and ages of logs, for people.
 
 use quorate_balance::{BrokerLoad, DiskUse};
-use quorate_macros::boxed;
 use quorate_types::{Timestamp, TopicPartition};
 
 use super::Broker;
@@ -13,7 +12,6 @@ impl Broker {
     ///
     /// # Errors
     /// [`FetchError::NotLeader`], or [`FetchError::OffsetNotAvailable`] while a new leader does not know what is committed.
-    #[boxed]
     pub async fn describe_log(
         &self,
         partition: &TopicPartition,

@@ -85,7 +85,6 @@ impl Broker {
     ///
     /// # Errors
     /// [`FetchError`]. The wait for new records ends after `max_wait`.
-    #[boxed]
     pub async fn fetch(
         &self,
         partition: TopicPartition,
