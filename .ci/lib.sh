@@ -57,7 +57,7 @@ install_packages() {
 
 run_apt() {
     local log
-    log=$({ apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -qq --yes "$@"; } 2>&1) ||
+    log=$({ dpkg --configure --pending && apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -qq --yes "$@"; } 2>&1) ||
         fail "apt-get install $* failed: $(tail -n 5 <<<"$log")"
 }
 
@@ -87,7 +87,7 @@ prepare_python_clients() {
 
 # For .ci/kafka: kcat, Kafka clients for Python in target/kafka-python, and Apache Kafka in target/kafka-java.
 prepare_kafka_clients() {
-    install_commands kcat:kcat java:default-jre-headless mvn:maven
+    install_commands kcat:kcat pgrep:procps java:default-jre-headless mvn:maven
     with_lock kafka-python create_virtual_environment "$target/kafka-python" cluster-tests/clients/kafka/requirements.txt
     with_lock kafka-java download_kafka_jars
 }

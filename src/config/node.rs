@@ -122,7 +122,7 @@ impl NodeSettings {
     /// of the three ports.
     ///
     /// The figure for a connection covers its buffers and the state of its idle streams; it was
-    /// measured and rounded up (`cluster-tests/tests/clusters/overload.rs`). The figure for a stream covers
+    /// measured and rounded up (`cluster-tests/tests/timing/overload.rs`). The figure for a stream covers
     /// its state and four responses of 64 KiB that a slow reader has not taken
     /// (`src/rpc/consume.rs`). `produce_bytes` counts twice: once for records that wait for their
     /// acknowledgement, and once for requests that wait until there is room.

@@ -5,7 +5,7 @@ import org.apache.kafka.common.serialization.StringSerializer;
 
 /**
  * Writes 50 records a second to each of 6 partitions with Java's producer, and prints the partition of each record
- * that is acknowledged. For clusters/vanished.rs.
+ * that is acknowledged. For tests/timing/vanished.rs.
  *
  * <p>Acks.java BOOTSTRAP TOPIC [SETTING=VALUE ...]
  */

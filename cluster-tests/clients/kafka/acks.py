@@ -1,5 +1,5 @@
 """Writes 50 records a second to each of the first PARTITIONS partitions with librdkafka, and prints the partition of each
-record that is acknowledged. For clusters/vanished.rs.
+record that is acknowledged. For tests/timing/vanished.rs.
 
 acks.py BOOTSTRAP TOPIC PARTITIONS [SETTING=VALUE ...]"""
 

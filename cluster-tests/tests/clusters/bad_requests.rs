@@ -116,6 +116,16 @@ async fn a_request_that_is_wrong_is_refused_by_name_and_changes_nothing() {
         three_active(&node).await;
     }
     cluster.all_in_sync(TOPIC).await;
+    // Otherwise the restarted node could take its partitions back in the middle of the test.
+    eventually("every partition to have its preferred leader", || async {
+        let topic = cluster.client.describe_topic(TOPIC).await;
+        let partitions = topic.map_err(|error| error.to_string())?.partitions;
+        let is_settled = partitions
+            .iter()
+            .all(|partition| partition.leader == partition.replicas.first().copied());
+        is_settled.then_some(()).ok_or(format!("{partitions:?}"))
+    })
+    .await;
     let nodes = cluster.processes.addresses();
     let mut client = ProducerClient::connect(format!("http://{}", nodes[0]))
         .await

@@ -1,7 +1,7 @@
 //! Recorded gRPC calls. A node that neither leads the partition nor coordinates the group answers them byte for byte as
 //! recorded, since it passes them on.
 //!
-//! After a change that clients are meant to see: `cargo test --workspace --test clusters -- --ignored record_the_calls`.
+//! After a change that clients are meant to see: `cargo test --test clusters -- --ignored record_the_calls`.
 //! `RECORD_WITH` names another binary, for instance that of the version before.
 
 use std::collections::BTreeMap;

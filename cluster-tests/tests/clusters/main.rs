@@ -1,5 +1,5 @@
-//! Tests of clusters of real processes. They run in parallel, except for those in [`timing`]. Tests that need more than
-//! the Rust toolchain are ignored here and run by a script in `.ci`.
+//! Tests of clusters of real processes, which run in parallel. Tests that need more than the Rust toolchain are ignored
+//! here and run by a script in `.ci`.
 #![allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 
 mod bad_bytes;
@@ -9,7 +9,6 @@ mod bench;
 mod clocks;
 mod console;
 mod containers;
-mod crowded_group;
 mod damage;
 mod dev;
 mod exactly_once;
@@ -25,11 +24,8 @@ mod no_quorum;
 mod power_loss;
 mod python;
 mod rights;
-mod steady;
 mod terminal;
-mod timing;
 mod unclean;
-mod unread_subscriptions;
 mod unreadable_records;
 mod wiped;
 

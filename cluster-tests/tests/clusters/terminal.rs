@@ -132,7 +132,9 @@ async fn a_record_that_is_too_large_names_the_setting(shell: &Shell) {
     let refused = shell.run(&produce, b"").await;
     assert_eq!(refused.status.code(), Some(1));
     let told = String::from_utf8(refused.stderr).unwrap();
-    let advice = told.split("quorate topic alter second ").nth(1);
+    let advice = told
+        .split('`')
+        .find_map(|part| part.strip_prefix("quorate topic alter second "));
     let remedy = advice.unwrap_or_else(|| panic!("{told}"));
     let words = ["topic", "alter", "second"].into_iter();
     let alter: Vec<&str> = words.chain(remedy.split_whitespace()).collect();

@@ -2,9 +2,10 @@
 //! of users (default 30). A tenth as many are created while the node that they log in at is behind.
 
 use std::fs;
+use std::path::Path;
 use std::time::Duration;
 
-use cluster_tests::{Cluster, eventually};
+use cluster_tests::{Cluster, eventually, variable};
 use quorate_auth::{Mode, Operation, Policy, ResourceType};
 use quorate_client::{Client, ClientOptions, Credentials};
 use quorate_proto::v1;
@@ -14,7 +15,7 @@ use rand::seq::SliceRandom;
 use tokio::process::Command;
 
 use super::{PASSWORD, grant, new_user};
-use crate::steady::{binary, variable};
+use crate::BINARY;
 
 /// Other nodes learn of a commit this much later than the active controller's node answers.
 const HELD_BACK: Duration = Duration::from_millis(100);
@@ -23,7 +24,8 @@ const PATIENCE: Duration = Duration::from_secs(30);
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_user_logs_in_at_any_node_at_once() {
     let flags = ["--broker-session-timeout", "12s"];
-    let (cluster, network) = Cluster::start_apart(&binary(), &flags, 3, Duration::ZERO).await;
+    let (cluster, network) =
+        Cluster::start_apart(Path::new(BINARY), &flags, 3, Duration::ZERO).await;
     let addresses = cluster.processes.addresses();
     let hosts: Vec<&str> = addresses.iter().map(|it| it.host.as_str()).collect();
     let log = cluster.processes.log_path(NodeId::new(1)).unwrap();

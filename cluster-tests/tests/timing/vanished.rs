@@ -14,8 +14,8 @@ use quorate_workload::Writer;
 use tokio::time::Instant;
 
 use self::kafka_writers::KafkaWriters;
+use crate::commit_gaps::{self, Committers};
 use crate::steady::{self, FLAGS, Figures, PARTITIONS, TOPIC, binary, longest, variable};
-use crate::timing::commit_gaps::{self, Committers};
 
 /// The promised gaps if a machine vanishes, and if one link does.
 const PROMISED: Option<Duration> = Some(Duration::from_secs(1));

@@ -2,7 +2,7 @@
 //! disk. The nodes' memory stays within the bound of their settings, `/readyz` answers at once, no broker
 //! is fenced, and no acknowledged record is lost.
 //!
-//! `CONNECTIONS=10000 SLOW=1000 SECONDS=30 cargo test --release -p cluster-tests --test clusters overload:: --
+//! `CONNECTIONS=10000 SLOW=1000 SECONDS=30 cargo test --release --test timing overload:: --
 //! --nocapture` runs it at full size (the limit of open files must allow it).
 
 use std::collections::BTreeMap;

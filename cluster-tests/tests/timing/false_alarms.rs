@@ -9,11 +9,11 @@ use cluster_tests::{Cluster, MachineLock, StoppedThread};
 use quorate_types::NodeId;
 use tokio::time::{Instant, sleep};
 
+use crate::commit_gaps::{self, Committers};
+use crate::full_load::{self, A_TOPIC, Load};
 use crate::steady::{
     self, FLAGS, PARTITIONS, Watched, allowed, binary, longest, patience, variable,
 };
-use crate::timing::commit_gaps::{self, Committers};
-use crate::timing::full_load::{self, A_TOPIC, Load};
 
 fn duration() -> Duration {
     Duration::from_secs(variable("SECONDS", 2))

@@ -5,7 +5,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
-use std::str::FromStr;
 use std::time::Duration;
 
 use cluster_tests::{Cluster, GapStats, acknowledged_after, eventually};
@@ -15,6 +14,8 @@ use quorate_workload::{SentRecord, Violation, Writer, WriterOptions, check, read
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
+
+pub use cluster_tests::variable;
 
 use crate::BINARY;
 
@@ -26,13 +27,6 @@ pub const FLAGS: [&str; 2] = ["--snapshot-every-entries", "10000"];
 const UNTIL_WITNESS: Duration = Duration::from_secs(4);
 /// Followers have fetched a record after this time, even on a busy machine.
 const REPLICATED: Duration = Duration::from_millis(200);
-
-pub fn variable<T: FromStr>(name: &str, default: T) -> T {
-    std::env::var(name).map_or(default, |given| {
-        let parsed = given.parse();
-        parsed.unwrap_or_else(|_| panic!("{name} is not a number: {given}"))
-    })
-}
 
 pub fn binary() -> PathBuf {
     std::env::var_os("BINARY_UNDER_TEST").map_or(BINARY.into(), PathBuf::from)

@@ -3,7 +3,7 @@
 //! a member that does read gets all records meanwhile, and the unread calls end with a reason and leave
 //! their groups.
 //!
-//! `CALLS=1000 cargo test --release --workspace --test clusters unread_subscriptions:: -- --nocapture` runs it at
+//! `CALLS=1000 cargo test --release --test timing unread_subscriptions:: -- --nocapture` runs it at
 //! full size.
 
 use std::collections::BTreeMap;
@@ -11,7 +11,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cluster_tests::{Cluster, Subscription, memory_bound, ready, resident};
+use cluster_tests::{Cluster, MachineLock, Subscription, memory_bound, ready, resident};
 use quorate_proto::v1;
 use quorate_proto::v1::producer_client::ProducerClient;
 use quorate_proto::v1::subscribe_request::Join;
@@ -107,6 +107,7 @@ async fn why_ended(mut call: Subscription) -> Status {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn subscriptions_that_nobody_reads_take_what_they_may_and_end() {
+    let _machine = MachineLock::exclusive();
     let calls: usize = std::env::var("CALLS").map_or(150, |calls| calls.parse().unwrap());
     let settings = settings(calls);
     let given: Vec<&str> = settings.iter().map(String::as_str).collect();

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use cluster_tests::hostile::Expected;
 use cluster_tests::{Cluster, eventually, resident};
+use cluster_tests::{MachineLock, hostile::Expected};
 use futures::StreamExt;
 use futures::stream;
 use quorate_proto::v1;
@@ -72,6 +72,7 @@ async fn taken(channel: Channel, number: usize) -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_takes_as_many_as_may_be_and_keeps_none_that_is_silent() {
+    let _machine = MachineLock::exclusive();
     let cluster = Cluster::start(Path::new(BINARY)).await;
     let created = cluster
         .client

@@ -16,8 +16,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::transport::Channel;
 
+use crate::full_load::{self, A_TOPIC, Load};
 use crate::steady::{self, Figures, TOPIC, longest, variable};
-use crate::timing::full_load::{self, A_TOPIC, Load};
 
 /// A fencing that was under way when the node went on has been committed after this time.
 const AFTERMATH: Duration = Duration::from_millis(500);
