@@ -35,7 +35,7 @@ async fn a_new_user_logs_in_at_any_node_at_once() {
     shell
         .current_dir(root)
         .args(["-c", script])
-        .arg(binary())
+        .arg(BINARY)
         .arg(hosts.join(","));
     assert!(shell.output().await.unwrap().status.success());
     let client = |folder: &str| {
