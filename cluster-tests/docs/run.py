@@ -47,6 +47,7 @@ import argparse
 import os
 import shlex
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
@@ -285,6 +286,8 @@ def main():
         if variable not in os.environ:
             parser.error(f"{variable} is not set")
     binary = Path(os.environ["BINARY_UNDER_TEST"]).resolve(strict=True)
+    # A background job inherits an ignored SIGINT, and would pass that on to the programs that pages stop with Ctrl-C.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
 
     if arguments.pages:
         pages = [page.resolve(strict=True) for page in arguments.pages]
