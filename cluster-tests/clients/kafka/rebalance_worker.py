@@ -45,6 +45,7 @@ def librdkafka():
         "enable.auto.commit": False,
         "auto.offset.reset": "earliest",
         "heartbeat.interval.ms": 100,
+        "session.timeout.ms": 10_000,
         "fetch.wait.max.ms": 100,
         "partition.assignment.strategy": {"eager": "range", "cooperative": "cooperative-sticky"}[PROTOCOL],
     }
@@ -53,7 +54,8 @@ def librdkafka():
         # With a callback, partitions are revoked only within poll(), and so between two transactions.
         consumer.subscribe([INPUT], on_revoke=lambda *_: None)
         leaves_at = time.monotonic() + SECONDS_PER_VISIT
-        while time.monotonic() < leaves_at:
+        # A consumer that is closed in the middle of a rebalance does not leave, and its group waits for the session timeout.
+        while time.monotonic() < leaves_at or not consumer.assignment():
             record = consumer.poll(0.1)
             if record is not None and not record.error():
                 copy(consumer, record)
