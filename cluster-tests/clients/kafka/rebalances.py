@@ -54,7 +54,7 @@ class Loop:
         self.name, self.input, self.output = name, f"{name}-in", f"{name}-out"
         self.workers, self.outputs, self.generation = [], collections.Counter(), 0
         self.inputs = 0
-        self.last_input = self.last_output = self.last_rebalance = time.monotonic()
+        self.next_input = self.last_output = self.last_rebalance = time.monotonic()
         for topic in [self.input, self.output]:
             quorate("topic", "create", topic, "--partitions", PARTITIONS, "--replication-factor", 3)
 
@@ -74,10 +74,11 @@ class Loop:
             self.generation, self.last_rebalance = generation, time.monotonic()
 
     def feed(self, producer):
-        is_due = time.monotonic() > self.last_input + 1 / INPUTS_PER_SECOND
-        if is_due and self.inputs - len(self.outputs) < MAX_BACKLOG:
-            producer.produce(self.input, str(self.inputs), partition=self.inputs % PARTITIONS)
-            self.inputs, self.last_input = self.inputs + 1, time.monotonic()
+        while time.monotonic() > self.next_input:
+            self.next_input += 1 / INPUTS_PER_SECOND
+            if self.inputs - len(self.outputs) < MAX_BACKLOG:
+                producer.produce(self.input, str(self.inputs), partition=self.inputs % PARTITIONS)
+                self.inputs += 1
 
     def check(self):
         assert all(worker.poll() is None for worker in self.workers), f"a worker of {self.name} has failed"
