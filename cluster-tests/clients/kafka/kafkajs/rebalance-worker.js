@@ -17,9 +17,9 @@ function fail(error) {
   process.exit(1);
 }
 
-// When a partition's leader changes, kafkajs rejoins the group without waiting for the records in progress, and the
-// offsets of its transactions name no generation that a broker could check. So the application has to notice such a
-// join and stop using the consumer.
+// When a partition's leader changes, kafkajs rejoins the group without waiting for the records in progress. When a join
+// fails, it continues with its previous partitions. The offsets of its transactions name no generation that a broker
+// could check, so the application has to notice both cases and stop using the consumer.
 class Member {
   expectsJoin = true;
   isStale = false;
@@ -44,6 +44,7 @@ class Member {
 }
 
 async function copy(member, { topic, partition, message }) {
+  member.isStale ||= member.expectsJoin;
   if (member.isStale) return;
   const transaction = await producer.transaction();
   await transaction.send({ topic: `${name}-out`, messages: [{ partition, value: message.value }] });
