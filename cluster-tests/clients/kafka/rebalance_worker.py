@@ -27,6 +27,8 @@ def librdkafka():
         place = (INPUT, record.partition())
         producer.begin_transaction()
         producer.produce(OUTPUT, record.value(), partition=record.partition())
+        # If a record in flight needs a retry during an abort, librdkafka holds it until the transaction has timed out.
+        producer.flush()
         try:
             after = confluent_kafka.TopicPartition(*place, record.offset() + 1)
             producer.send_offsets_to_transaction([after], consumer.consumer_group_metadata())
