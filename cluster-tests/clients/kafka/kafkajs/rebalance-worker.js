@@ -23,6 +23,9 @@ function fail(error) {
 class Member {
   expectsJoin = true;
   isStale = false;
+  // The last offset copied from each partition since the last join. Two fetchers can return the same record while a
+  // partition changes its leader.
+  copied = new Map();
 
   constructor() {
     const assigner = context => {
@@ -38,14 +41,17 @@ class Member {
     const consumer = kafka.consumer({ groupId: name, heartbeatInterval: 100, maxWaitTimeInMs: 100, partitionAssigners: [assigner] });
     consumer.on(consumer.events.CRASH, event => fail(event.payload.error));
     consumer.on(consumer.events.REBALANCING, () => (this.expectsJoin = true));
-    consumer.on(consumer.events.GROUP_JOIN, () => (this.expectsJoin = false));
+    consumer.on(consumer.events.GROUP_JOIN, () => {
+      this.expectsJoin = false;
+      this.copied.clear();
+    });
     this.consumer = consumer;
   }
 }
 
 async function copy(member, { topic, partition, message }) {
   member.isStale ||= member.expectsJoin;
-  if (member.isStale) return;
+  if (member.isStale || Number(message.offset) <= member.copied.get(partition)) return;
   const transaction = await producer.transaction();
   await transaction.send({ topic: `${name}-out`, messages: [{ partition, value: message.value }] });
   const partitions = [{ partition, offset: String(Number(message.offset) + 1) }];
@@ -53,6 +59,7 @@ async function copy(member, { topic, partition, message }) {
   if (member.isStale) return transaction.abort();
   await sleep(20);
   await transaction.commit();
+  member.copied.set(partition, Number(message.offset));
 }
 
 async function main() {
