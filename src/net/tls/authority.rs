@@ -96,9 +96,9 @@ impl Authority {
             certificate
                 .is_ok_and(|(_, it)| it.public_key().subject_public_key.data == key.der_bytes())
         });
-        let found =
+        let own =
             own.ok_or_else(|| FolderError::new(key_file, "the key belongs to a different CA"))?;
-        let issuer = Issuer::from_ca_cert_der(found, key);
+        let issuer = Issuer::from_ca_cert_der(own, key);
         issuer
             .map(Self)
             .map_err(|error| FolderError::new(certificate_file, error))
