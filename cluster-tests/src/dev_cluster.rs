@@ -56,9 +56,18 @@ impl DevCluster {
             .env("TMPDIR", directory.path())
             .env_remove("QUORATE_BOOTSTRAP")
             .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
             .kill_on_drop(true)
             .spawn()
             .expect("the binary can be started");
+        // The test harness captures what `eprintln!` prints, and shows it only if the test fails.
+        let mut warnings = BufReader::new(process.stderr.take().expect("it is piped")).lines();
+        tokio::spawn(async move {
+            while let Ok(Some(line)) = warnings.next_line().await {
+                eprintln!("{line}");
+            }
+        });
+
         let output = process.stdout.take().expect("it is piped");
         let mut lines = BufReader::new(output).lines();
         let ready = async {
