@@ -77,7 +77,7 @@ settings! {
     /// List 1, 3 or 5 nodes, and use the same list on every node
     controllers: Vec<(NodeId, Endpoint)> = key("controllers", Kind::Controllers, None);
     // With port 0, the kernel chooses one.
-    /// Address to listen on for gRPC clients and the web console
+    /// Address to listen on for gRPC clients and the web console. Kafka clients can also connect to it
     listen: String = key("listen", Kind::Listener, Some("0.0.0.0:7070"));
     /// Address to listen on for other nodes
     internal_listen: String = key("internal-listen", Kind::Listener, Some("0.0.0.0:7071"));
@@ -183,7 +183,7 @@ settings! {
     max_requests: usize = hidden("max-requests", Kind::Count(1..=1_000_000), None);
     /// Maximum number of open streaming calls, such as Consume and ProduceStream, per port; further
     /// calls are refused
-    max_streams: usize = hidden("max-streams", Kind::Count(1..=1_000_000), None);
+    max_streams: usize = key("max-streams", Kind::Count(1..=1_000_000), None);
     /// Maximum number of concurrent calls per connection; the client queues further calls
     max_streams_per_connection: u32 = hidden("max-streams-per-connection", Kind::Count(1..=100_000), Some("1024"));
     /// Interval between a group member's heartbeats, and the longest time that the coordinator
@@ -225,8 +225,8 @@ mod tests {
     }
 
     #[test]
-    fn the_help_shows_27_settings() {
-        assert_eq!(KEYS.iter().filter(|key| !key.hidden).count(), 27);
+    fn the_help_shows_28_settings() {
+        assert_eq!(KEYS.iter().filter(|key| !key.hidden).count(), 28);
     }
 
     #[test]

@@ -303,8 +303,8 @@ pub struct PolicyArgs {
     /// nodes [default: unchanged]
     #[arg(long, value_enum)]
     pub tls: Option<TlsArg>,
-    /// Accept clients from public addresses while security is off or in trial mode. Without this
-    /// flag, `trial` keeps the previous choice
+    /// Accept clients from public addresses. This matters only for `off` and `trial`, because `on`
+    /// always accepts them. Without this flag, `trial` keeps the previous choice
     #[arg(long)]
     pub public: bool,
 }
