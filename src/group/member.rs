@@ -30,6 +30,8 @@ const CLOCK_DRIFT: u32 = 8;
 /// The least number of heartbeats in a session. Each may wait one interval for changes, so the last
 /// answered one was sent up to two intervals ago, and one may be lost.
 pub const HEARTBEATS_PER_SESSION: u32 = 6;
+/// The coordinator may hold a heartbeat only while at least this many intervals of the session remain.
+const INTERVALS_TO_WAIT: u32 = 3;
 
 /// A program that has shown no sign of life for this long may hang, or be busy with its records. Its member reports
 /// those as in use, and releases revoked partitions without it.
@@ -214,11 +216,20 @@ impl<P: Ord + Clone> Member<P> {
         let is_in_use = |owned: &OwnedPartition| {
             is_silent && owned.is_in_hand() && owned.state != PartitionState::Finishing
         };
+        // A member whose session is missing or close to its end needs the answer more than news of a change. A held
+        // heartbeat would also take longer than `answer_timeout` then allows.
+        let can_wait = self
+            .session_end
+            .is_some_and(|end| now + self.interval * INTERVALS_TO_WAIT <= end);
+
         MemberReport {
             owned: self.select(|owned| !hides(owned)),
             in_use: self.select(is_in_use),
-            // Without a session, the member waits for the answer, not for changes.
-            wait: self.session_end.map_or(Duration::ZERO, |_| self.interval),
+            wait: if can_wait {
+                self.interval
+            } else {
+                Duration::ZERO
+            },
         }
     }
 

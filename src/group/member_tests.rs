@@ -270,3 +270,21 @@ fn a_member_remembers_that_it_has_dropped_records_but_not_mere_markers() {
         }
     }
 }
+
+#[test]
+fn a_held_heartbeat_is_answered_before_the_member_gives_up_on_it() {
+    let member = reading(true, &[0]);
+    let session_end = member.session_end().unwrap();
+    let round_trip = Duration::from_millis(100);
+
+    for tenth in 0..10 {
+        let now = session_end * tenth / 10;
+        let answered_after = member.report(now).wait + round_trip;
+
+        assert!(now + answered_after < session_end, "at {now:?}");
+        assert!(
+            Some(answered_after) < member.answer_timeout(now, SESSION),
+            "at {now:?}"
+        );
+    }
+}
