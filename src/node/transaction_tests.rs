@@ -99,6 +99,12 @@ async fn open_and_aborted(client: &Client) {
     let mut fenced = producer.begin().await.unwrap();
     let mut second = client.transactional_producer("p", TransactionOptions::default());
     second.begin().await.unwrap();
+    // A lookup brings the leader's image up to date. A leader that lags takes the record, and only the commit is refused.
+    let latest = v1::list_offsets_request::Position::Latest(v1::list_offsets_request::Latest {});
+    client
+        .list_offset("t", PartitionId::new(1), latest)
+        .await
+        .unwrap();
     fenced.send("t", record(1, "fenced")).await.unwrap();
     assert_eq!(
         fenced.commit().await.unwrap_err().code(),
