@@ -163,6 +163,27 @@ fn expired_records_are_deleted_unless_the_time_is_unknown_or_a_clock_is_ahead() 
     assert_eq!(cluster.offset(request), 1);
 }
 
+#[test]
+fn a_slow_clock_that_is_corrected_expires_no_records() {
+    const HOUR_MS: i64 = 3_600_000;
+    let now = Timestamp::from_millis(10 * HOUR_MS);
+    let mut cluster = Cluster::new();
+    cluster.cluster_time = Some(now);
+    cluster.set_topic("retention.ms", &HOUR_MS.to_string());
+    let mut builder = BatchBuilder::new(Compression::None);
+    builder.push(now, None, Some(b"v"), &[]);
+    cluster.produce_batch(1, builder.build(), Acks::All);
+    let leader = cluster.node_mut(1).replica.as_mut().unwrap();
+    leader.log.close_segment().unwrap();
+    cluster.pass(Duration::from_secs(10));
+
+    // The leader's clock was ten hours behind, and is now only a second behind.
+    cluster.wall = Timestamp::from_millis(now.millis() - 1_000);
+    cluster.pass(Duration::from_secs(3_601));
+
+    assert_eq!(cluster.replica(1).log().log_start().get(), 0);
+}
+
 /// Earlier versions believed IBM/sarama, which left out the highest timestamp: such batches are still in logs.
 #[test]
 fn records_without_a_highest_timestamp_expire_by_their_own() {

@@ -47,7 +47,8 @@ impl<D: Dir> Replica<D> {
             return;
         }
         let time = retention_time(cx, &self.timing);
-        let segments = self.log.reader().segments(time.unwrap_or(cx.wall));
+        // A segment whose timestamps are in the future gets this time as its age for good, so it must not be a slow clock's.
+        let segments = self.log.reader().segments(cx.time());
         let by_age = time.filter(|_| is_due);
         let committed = self.log.last_stable().min(self.log.flushed_end());
         let ends = (self.log.log_end(), committed);
