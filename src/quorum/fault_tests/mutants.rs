@@ -19,6 +19,15 @@ use super::script::{Script, eventually};
 /// How long a proposal waits where there should be no quorum.
 const NO_QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The checks run in tasks that end with the script, and may see an entry only after its proposer has.
+async fn wait_for_violation(script: &Script) {
+    eventually("the checks to find two entries at one index", || {
+        let violations = script.record.violations();
+        violations.iter().any(|what| what.contains("had applied"))
+    })
+    .await;
+}
+
 /// The leader and one voter acknowledge producer ids while the third voter is cut off. Then the
 /// leader ends, the other voter is wiped, and the third is back. Returns the last acknowledged id,
 /// and the id that the two remaining voters allocate next, if they have a quorum.
@@ -57,7 +66,9 @@ async fn wipe_after_acknowledgement(record: Arc<Record>, keeps_id: bool) -> (u64
         NO_QUORUM_TIMEOUT
     };
     let next = allocate(&script.handle(third), timeout).await.ok();
-    if !keeps_id {
+    if keeps_id {
+        wait_for_violation(&script).await;
+    } else {
         script.start(leader).await;
         let later = allocate(&script.handle(third), TEST_TIMEOUT)
             .await
@@ -139,7 +150,9 @@ async fn restore_after_acknowledgement(
         NO_QUORUM_TIMEOUT
     };
     let next = allocate(&script.handle(third), timeout).await.ok();
-    if !declared_newest {
+    if declared_newest {
+        wait_for_violation(&script).await;
+    } else {
         script.start(leader).await;
         let later = allocate(&script.handle(third), TEST_TIMEOUT)
             .await
