@@ -21,6 +21,13 @@ const CAUGHT_UP_ENTRIES: u64 = 100;
 
 /// Does these duties whenever this node leads, until the member is stopped.
 pub(crate) async fn run_leader_duties(core: Arc<Core>) {
+    // A change of voters waits forever if the quorum is lost. The next leader finishes one that was interrupted.
+    core.cancel
+        .run_until_cancelled(do_leader_duties(&core))
+        .await;
+}
+
+async fn do_leader_duties(core: &Arc<Core>) {
     let mut leadership = core.leadership.subscribe();
     let mut removals = Removals::default();
     loop {
@@ -37,12 +44,11 @@ pub(crate) async fn run_leader_duties(core: Arc<Core>) {
                 }
                 interval = BOOTSTRAP_RETRY_INTERVAL;
             } else {
-                repair_voters(&core).await;
-                removals.drop_observers(&core).await;
+                repair_voters(core).await;
+                removals.drop_observers(core).await;
             }
         }
         tokio::select! {
-            () = core.cancel.cancelled() => return,
             _ = leadership.changed() => {}
             () = tokio::time::sleep(interval), if now.is_self => {}
         }
@@ -64,8 +70,7 @@ fn bootstrap(has_certificate: bool) -> Vec<Command> {
 }
 
 async fn repair_voters(core: &Core) {
-    // Does not wait for another change: if that one waits for a lost quorum, this node could not
-    // stop.
+    // Does not wait for another change, which may be waiting for a lost quorum.
     let Ok(_one_change) = core.membership_change.try_lock() else {
         return;
     };
