@@ -49,8 +49,15 @@ async fn every_node_tells_the_same_history() {
         })
         .await;
     }
-    let all = [written(&plan[0].1).await, written(&plan[2].1).await];
-    assert_eq!(all[0], all[1]);
+    // The sample with the last records may be taken between two requests.
+    eventually("both nodes report the same number", || async {
+        let first = written(&plan[0].1).await?;
+        let third = written(&plan[2].1).await?;
+        (first == third)
+            .then_some(())
+            .ok_or(format!("{first} and {third} records"))
+    })
+    .await;
     stop(running).await;
 }
 
