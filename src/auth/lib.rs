@@ -22,6 +22,7 @@ mod security;
 #[cfg(test)]
 mod security_tests;
 mod subject;
+mod tenant;
 mod token;
 mod token_keys;
 #[cfg(test)]
@@ -43,4 +44,5 @@ pub use scram_exchange::{ScramChallenge, ScramRequest};
 pub use secret::Secret;
 pub use security::{Denial, Mode, Policy, Security, User};
 pub use subject::Subject;
+pub use tenant::Tenant;
 pub use token::{TokenError, TokenIssuer, TokenKeys};

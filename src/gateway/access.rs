@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use quorate_auth::{Denial, Login, LoginMethod, Mode, Operation, Resource, Security};
+use quorate_auth::{Denial, Login, LoginMethod, Mode, Operation, Resource, Security, Tenant};
 use quorate_macros::boxed;
 use quorate_net::Peer;
 use quorate_types::{ErrorCode, RequestError};
@@ -85,6 +85,15 @@ impl Caller {
         let (security, mode) = self.gateway.security();
         self.decide(&security, mode, None).is_ok()
             && (mode != Mode::On || security.is_super(self.login()))
+    }
+
+    /// The account that the caller's use of shared limits is charged to (SEC-31).
+    pub fn tenant(&self) -> Tenant {
+        let (security, mode) = self.gateway.security();
+        if mode != Mode::On || security.is_super(self.login()) {
+            return Tenant::Privileged;
+        }
+        Tenant::Principal(self.login().principal.clone())
     }
 
     /// Decides by this node's image, which may be old. In the mode `trial`, it notes what `on` would refuse.

@@ -1,0 +1,365 @@
+//! A semaphore that knows who holds its permits (SEC-31).
+//!
+//! Use a [`SharedLimit`] for anything on a node that clients compete for: requests, streams, or bytes of memory. Each tenant
+//! gets at most its [share](Tenant::share) and waits in a queue of its own, so no tenant waits behind another.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fmt;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use quorate_auth::Tenant;
+use tokio::sync::oneshot;
+
+/// A number of units that tenants share. Clones refer to the same units.
+#[derive(Clone)]
+pub struct SharedLimit {
+    state: Arc<Mutex<State>>,
+}
+
+struct State {
+    capacity: usize,
+    total: usize,
+    /// Has no entry for a tenant that holds nothing.
+    held: HashMap<Tenant, usize>,
+    /// The waiters of each tenant, by their tickets. Has no entry for a tenant without waiters.
+    queues: HashMap<Tenant, BTreeMap<u64, Waiter>>,
+    next_ticket: u64,
+}
+
+struct Waiter {
+    units: usize,
+    granted: oneshot::Sender<()>,
+}
+
+impl State {
+    fn held_by(&self, tenant: &Tenant) -> usize {
+        self.held.get(tenant).copied().unwrap_or(0)
+    }
+
+    fn headroom(&self, tenant: &Tenant) -> usize {
+        let held = self.held_by(tenant);
+        tenant.headroom(self.capacity as u64, self.total as u64, held as u64) as usize
+    }
+
+    /// What a tenant can take without passing its own waiters.
+    fn available(&self, tenant: &Tenant) -> usize {
+        if self.queues.contains_key(tenant) {
+            return 0;
+        }
+        self.headroom(tenant)
+    }
+
+    fn clamp(&self, tenant: &Tenant, units: usize) -> usize {
+        units.min(tenant.share(self.capacity as u64, 0) as usize)
+    }
+
+    fn take(&mut self, tenant: &Tenant, units: usize) {
+        if units > 0 {
+            self.total += units;
+            *self.held.entry(tenant.clone()).or_default() += units;
+        }
+    }
+
+    fn release(&mut self, tenant: &Tenant, units: usize) {
+        if let Some(held) = self.held.get_mut(tenant) {
+            *held -= units;
+            self.total -= units;
+            if *held == 0 {
+                self.held.remove(tenant);
+            }
+        }
+        self.grant_waiters();
+    }
+
+    fn remove_waiter(&mut self, tenant: &Tenant, ticket: u64) -> Option<Waiter> {
+        let queue = self.queues.get_mut(tenant)?;
+        let waiter = queue.remove(&ticket);
+        if queue.is_empty() {
+            self.queues.remove(tenant);
+        }
+        waiter
+    }
+
+    /// The first waiter of the tenant that holds the least, among those whose first waiter fits.
+    fn next_waiter(&self) -> Option<(Tenant, u64)> {
+        let candidates = self.queues.iter().filter_map(|(tenant, queue)| {
+            let (ticket, waiter) = queue.first_key_value()?;
+            let fits = waiter.units <= self.headroom(tenant);
+            fits.then(|| (self.held_by(tenant), *ticket, tenant))
+        });
+
+        let (_, ticket, tenant) = candidates.min()?;
+        Some((tenant.clone(), ticket))
+    }
+
+    fn grant_waiters(&mut self) {
+        while let Some((tenant, ticket)) = self.next_waiter()
+            && let Some(waiter) = self.remove_waiter(&tenant, ticket)
+        {
+            self.take(&tenant, waiter.units);
+            // If the wait was cancelled, its `QueuedPermit` releases the units.
+            let _cancelled = waiter.granted.send(());
+        }
+    }
+}
+
+impl SharedLimit {
+    /// A limit of `capacity` units.
+    pub fn new(capacity: usize) -> Self {
+        let state = State {
+            capacity,
+            total: 0,
+            held: HashMap::new(),
+            queues: HashMap::new(),
+            next_ticket: 0,
+        };
+        Self {
+            state: Arc::new(Mutex::new(state)),
+        }
+    }
+
+    /// The number of units.
+    pub fn capacity(&self) -> usize {
+        self.state.lock().capacity
+    }
+
+    /// The units that all tenants hold together.
+    pub fn used(&self) -> usize {
+        self.state.lock().total
+    }
+
+    /// The units that `tenant` can take now without waiting.
+    pub fn available(&self, tenant: &Tenant) -> usize {
+        self.state.lock().available(tenant)
+    }
+
+    /// Takes `units` without waiting. Returns `None` if they exceed the tenant's share, or if the tenant has waiters.
+    ///
+    /// A request for more than the tenant could ever hold takes all that it could hold, so that it can succeed.
+    pub fn try_acquire(&self, tenant: &Tenant, units: usize) -> Option<SharedPermit> {
+        let mut state = self.state.lock();
+        let clamped = state.clamp(tenant, units);
+        if clamped > state.available(tenant) || (clamped == 0 && units > 0) {
+            return None;
+        }
+
+        state.take(tenant, clamped);
+        Some(self.permit(tenant, clamped))
+    }
+
+    /// Takes `units` as [`Self::try_acquire`] does, but waits for them. The waiters of one tenant are served in order.
+    /// Dropping the future gives up its place. The caller must bound the wait.
+    pub async fn acquire(&self, tenant: &Tenant, units: usize) -> SharedPermit {
+        let (queued, granted) = {
+            let mut state = self.state.lock();
+            let units = state.clamp(tenant, units);
+            if units <= state.available(tenant) {
+                state.take(tenant, units);
+                return self.permit(tenant, units);
+            }
+
+            let ticket = state.next_ticket;
+            state.next_ticket += 1;
+            let (granted, receiver) = oneshot::channel();
+            let queue = state.queues.entry(tenant.clone()).or_default();
+            queue.insert(ticket, Waiter { units, granted });
+
+            let permit = self.permit(tenant, units);
+            (QueuedPermit { permit, ticket }, receiver)
+        };
+
+        // The sender stays in the queue until it has been used or `queued` is dropped.
+        let _never_closed = granted.await;
+        queued.into_permit()
+    }
+
+    fn permit(&self, tenant: &Tenant, units: usize) -> SharedPermit {
+        SharedPermit {
+            limit: self.clone(),
+            tenant: tenant.clone(),
+            units,
+        }
+    }
+}
+
+impl fmt::Debug for SharedLimit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "SharedLimit({} of {})", self.used(), self.capacity())
+    }
+}
+
+/// A permit whose units may not have been granted yet.
+struct QueuedPermit {
+    permit: SharedPermit,
+    ticket: u64,
+}
+
+impl QueuedPermit {
+    fn into_permit(mut self) -> SharedPermit {
+        self.permit.split(self.permit.units)
+    }
+}
+
+impl Drop for QueuedPermit {
+    fn drop(&mut self) {
+        let mut state = self.permit.limit.state.lock();
+        let waiter = state.remove_waiter(&self.permit.tenant, self.ticket);
+        if waiter.is_some() {
+            self.permit.units = 0;
+            state.grant_waiters();
+        }
+    }
+}
+
+/// Units of a [`SharedLimit`]. Dropping the permit releases them.
+#[derive(Debug)]
+#[must_use]
+pub struct SharedPermit {
+    limit: SharedLimit,
+    tenant: Tenant,
+    units: usize,
+}
+
+impl SharedPermit {
+    /// The number of units that this permit holds.
+    pub fn units(&self) -> usize {
+        self.units
+    }
+
+    /// The tenant that is charged for them.
+    pub fn tenant(&self) -> &Tenant {
+        &self.tenant
+    }
+
+    /// Whether the units are those of `limit`.
+    pub fn belongs_to(&self, limit: &SharedLimit) -> bool {
+        Arc::ptr_eq(&self.limit.state, &limit.state)
+    }
+
+    /// Moves up to `units` units into a new permit.
+    pub fn split(&mut self, units: usize) -> Self {
+        let units = units.min(self.units);
+        self.units -= units;
+        self.limit.permit(&self.tenant, units)
+    }
+
+    /// Releases all but `units` units.
+    pub fn shrink_to(&mut self, units: usize) {
+        drop(self.split(self.units.saturating_sub(units)));
+    }
+
+    /// Takes exactly `units` more without waiting. Returns whether the tenant's share allowed that.
+    pub fn try_grow(&mut self, units: usize) -> bool {
+        let mut state = self.limit.state.lock();
+        if units > state.available(&self.tenant) {
+            return false;
+        }
+
+        state.take(&self.tenant, units);
+        self.units += units;
+        true
+    }
+
+    /// Takes over the units of another permit.
+    ///
+    /// # Panics
+    /// If the permits belong to different limits or tenants.
+    pub fn merge(&mut self, mut other: Self) {
+        assert!(other.belongs_to(&self.limit) && other.tenant == self.tenant);
+        self.units += std::mem::take(&mut other.units);
+    }
+}
+
+impl Drop for SharedPermit {
+    fn drop(&mut self) {
+        if self.units > 0 {
+            self.limit.state.lock().release(&self.tenant, self.units);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::{FutureExt, poll};
+    use quorate_auth::Principal;
+
+    use super::*;
+
+    fn tenant(name: &str) -> Tenant {
+        Tenant::Principal(Principal::new(name).unwrap())
+    }
+
+    #[tokio::test]
+    async fn a_tenant_does_not_wait_behind_another() {
+        let limit = SharedLimit::new(160);
+        let eve = tenant("eve");
+        let held = limit.acquire(&eve, 1_000).await;
+        assert_eq!(held.units(), 113);
+
+        let mut waiting = limit.acquire(&eve, 1).boxed();
+        assert!(poll!(&mut waiting).is_pending());
+        assert!(limit.try_acquire(&tenant("bob"), 28).is_some());
+        assert!(limit.try_acquire(&Tenant::Privileged, 47).is_some());
+
+        drop(held);
+        assert_eq!(waiting.await.units(), 1);
+        assert_eq!(limit.used(), 0);
+    }
+
+    #[tokio::test]
+    async fn released_units_go_to_the_tenant_that_holds_the_least() {
+        let limit = SharedLimit::new(10);
+        let eve = tenant("eve");
+        let bob = tenant("bob");
+        let _eves = limit.acquire(&eve, 2).await;
+        let mut rest = limit.acquire(&Tenant::Privileged, 8).await;
+        let mut first = limit.acquire(&eve, 1).boxed();
+        let mut second = limit.acquire(&bob, 1).boxed();
+        assert!(poll!(&mut first).is_pending());
+        assert!(poll!(&mut second).is_pending());
+
+        rest.shrink_to(7);
+
+        assert!(poll!(&mut first).is_pending());
+        assert!(poll!(&mut second).is_ready());
+    }
+
+    #[tokio::test]
+    async fn a_cancelled_wait_holds_nothing_and_blocks_nobody() {
+        let limit = SharedLimit::new(10);
+        let admin = Tenant::Privileged;
+        let held = limit.acquire(&admin, 8).await;
+        let mut large = limit.acquire(&admin, 5).boxed();
+        let mut small = limit.acquire(&admin, 1).boxed();
+        assert!(poll!(&mut large).is_pending());
+        assert!(
+            poll!(&mut small).is_pending(),
+            "waiters are served in order"
+        );
+
+        drop(large);
+        assert_eq!(limit.used(), 9);
+
+        // This one was granted its unit, but never took it.
+        drop(small);
+        drop(held);
+        assert_eq!(limit.used(), 0);
+        assert!(limit.state.lock().held.is_empty());
+    }
+
+    #[test]
+    fn permits_split_grow_and_merge() {
+        let limit = SharedLimit::new(10);
+        let mut permit = limit.try_acquire(&Tenant::Privileged, 4).unwrap();
+        let part = permit.split(3);
+
+        assert!(permit.try_grow(6));
+        assert!(!permit.try_grow(1));
+        permit.merge(part);
+        assert_eq!(permit.units(), 10);
+
+        drop(permit);
+        assert_eq!(limit.used(), 0);
+    }
+}
