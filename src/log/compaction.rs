@@ -2,8 +2,8 @@
 //! from the oldest on, while the log goes on ([`crate::rewrite`]).
 //!
 //! An opening derives leader epochs and producers from the batches, and after a power loss also the end of each segment.
-//! So the first batch of each epoch stays, the last batches of each producer, and the last batch of each segment, even if
-//! they have no records any more.
+//! So the first and the last batch of each epoch stay, the last batches of each producer, and the last batch of each segment,
+//! even if they have no records any more.
 //!
 //! Below the clean end no batch belongs to a transaction: aborted records are gone, and committed ones are ordinary records.
 //! So markers can go like tombstones (TX-10).
@@ -407,7 +407,7 @@ impl<D: Dir> CompactionTicket<D> {
 
     /// Writes the records of the first segment that stay, and those of its neighbours as long as all fit into one. The last
     /// segment given is only the end of the one before it. Batches without records stay if their base offset is needed, or if
-    /// they end a segment. Returns how many segments were read.
+    /// they end a segment or an epoch. Returns how many segments were read.
     fn rewrite(
         &self,
         segments: &[Arc<Segment<D>>],
@@ -426,6 +426,8 @@ impl<D: Dir> CompactionTicket<D> {
             let is_kept = |batch: &Batch| {
                 batch.header().record_count > 0
                     || batch.end_offset() == end
+                    // The log start can pass the first batch of an epoch. Then its last batch is the only trace of it.
+                    || self.epoch_starts.contains(&batch.end_offset())
                     || is_needed(batch.base_offset())
             };
             let mut copy = |batch: Batch, is_aborted| {

@@ -512,3 +512,33 @@ fn replaced_and_deleted_segments_are_closed_at_once() {
     assert_ne!(segment_bases(&root)[0], 0);
     assert_eq!(open_deleted_files(&root), 0);
 }
+
+#[test]
+fn an_epoch_whose_first_batch_is_deleted_survives_compaction_and_a_restart() {
+    let root = TempDir::new().unwrap();
+    let (mut log, _) = open(&root, AFTER_KILL);
+    for epochs in [&[1][..], &[1, 1, 2]] {
+        for epoch in epochs {
+            let batch = batch(&log, &[(0, Some(1))], 0, 0);
+            let batch = batch.stamped(log.log_end(), LeaderEpoch::new(*epoch));
+            log.append(&batch, Timestamp::default()).unwrap();
+        }
+        log.close_segment().unwrap();
+        save(&mut log);
+    }
+    flush(&mut log);
+    log.set_high_watermark(log.log_end());
+    assert_eq!(segment_bases(&root), [0, 1, 4]);
+
+    let ticket = log.compaction_ticket(log.log_end(), Offset::ZERO, false);
+    ticket.unwrap().run(OffsetMap::new(100), || true).unwrap();
+    delete_before(&mut log, 1);
+    drop(log);
+
+    let (log, _) = open(&root, AFTER_POWER_LOSS);
+    let first_epoch = LeaderEpoch::new(1);
+    assert_eq!(
+        log.epochs().end_offset_for(first_epoch, log.log_end()),
+        Some((first_epoch, Offset::new(3)))
+    );
+}
