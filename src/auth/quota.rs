@@ -16,10 +16,8 @@ use crate::principal::{MAX_BYTES, invalid};
 
 /// What a client that was quiet may take at once, in the time that its rate needs for it.
 const BURST: Duration = Duration::from_secs(1);
-/// The longest delay of one request.
-const MAX_DELAY: Duration = Duration::from_secs(10);
 /// Debt beyond this is forgiven.
-const MAX_DEBT: Duration = Duration::from_secs(60);
+const MAX_DEBT: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// What a quota limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -308,28 +306,52 @@ impl Quotas {
 
 /// A token bucket that may become negative, kept as the time at which it is full again.
 #[derive(Debug, Clone, Copy)]
-pub struct Bucket(Instant);
+pub struct Bucket {
+    full_at: Instant,
+    rate: Rate,
+}
 
 impl Bucket {
     /// A full bucket.
-    pub fn new(now: Instant) -> Self {
-        Self(now)
+    pub fn new(rate: Rate, now: Instant) -> Self {
+        Self { full_at: now, rate }
+    }
+
+    /// Changes the rate. What is owed is paid off at the new rate, so raising a quota takes effect at once.
+    pub fn set_rate(&mut self, rate: Rate, now: Instant) {
+        if rate != self.rate {
+            let missing = self.full_at.saturating_duration_since(now);
+            let owed = missing.as_secs_f64() * self.rate.get();
+
+            *self = Self::new(rate, now);
+            self.charge(owed, now);
+        }
     }
 
     /// Takes an amount in the unit of the rate: bytes, percent of a second, partitions or connections.
-    pub fn charge(&mut self, amount: f64, rate: Rate, now: Instant) {
-        let time = Duration::try_from_secs_f64(amount / rate.get()).unwrap_or(MAX_DEBT);
-        self.0 = (self.0.max(now) + time.min(MAX_DEBT)).min(now + MAX_DEBT);
+    pub fn charge(&mut self, amount: f64, now: Instant) {
+        self.full_at = (self.full_at.max(now) + self.time_for(amount)).min(now + MAX_DEBT);
     }
 
-    /// How long the next request must wait: at most 10 s.
-    pub fn delay(self, now: Instant) -> Duration {
-        self.0.saturating_duration_since(now + BURST).min(MAX_DELAY)
+    /// Gives back an amount that was charged.
+    pub fn refund(&mut self, amount: f64, now: Instant) {
+        let missing = self.full_at.saturating_duration_since(now);
+        self.full_at = now + missing.saturating_sub(self.time_for(amount));
+    }
+
+    fn time_for(self, amount: f64) -> Duration {
+        let time = Duration::try_from_secs_f64(amount / self.rate.get());
+        time.unwrap_or(MAX_DEBT).min(MAX_DEBT)
+    }
+
+    /// How long the bucket stays negative: less than a day.
+    pub fn debt(self, now: Instant) -> Duration {
+        self.full_at.saturating_duration_since(now + BURST)
     }
 
     /// Whether it is as good as a new one.
     pub fn is_full(self, now: Instant) -> bool {
-        self.0 <= now
+        self.full_at <= now
     }
 }
 
@@ -393,15 +415,29 @@ mod tests {
     }
 
     #[test]
+    fn a_large_debt_is_owed_until_it_is_paid_refunded_or_the_quota_is_raised() {
+        let now = Instant::now();
+        let mut bucket = Bucket::new(Rate(1_000.0), now);
+        bucket.charge(601_000.0, now);
+        assert_eq!(bucket.debt(now), Duration::from_secs(600));
+
+        bucket.refund(1_000.0, now);
+        assert_eq!(bucket.debt(now), Duration::from_secs(599));
+
+        bucket.set_rate(Rate(100_000.0), now);
+        assert_eq!(bucket.debt(now), Duration::from_secs(5));
+    }
+
+    #[test]
     fn the_delay_is_the_debt_by_the_rate() {
-        let (now, rate) = (Instant::now(), Rate::new(1_000.0).unwrap());
-        let mut bucket = Bucket::new(now);
-        bucket.charge(1_000.0, rate, now);
-        assert_eq!(bucket.delay(now), Duration::ZERO);
-        bucket.charge(2_500.0, rate, now);
-        assert_eq!(bucket.delay(now), Duration::from_millis(2_500));
-        bucket.charge(f64::MAX, rate, now);
-        assert_eq!(bucket.delay(now), MAX_DELAY);
+        let now = Instant::now();
+        let mut bucket = Bucket::new(Rate(1_000.0), now);
+        bucket.charge(1_000.0, now);
+        assert_eq!(bucket.debt(now), Duration::ZERO);
+        bucket.charge(2_500.0, now);
+        assert_eq!(bucket.debt(now), Duration::from_millis(2_500));
+        bucket.charge(f64::MAX, now);
+        assert_eq!(bucket.debt(now), MAX_DEBT - BURST);
         assert!(bucket.is_full(now + MAX_DEBT));
         assert!(
             [0.0, -1.0, f64::NAN]

@@ -23,6 +23,7 @@ use parking_lot::Mutex;
 use quorate_group::GroupTiming;
 use quorate_log::{DataDirectory, Space, TailBudget};
 use quorate_macros::boxed;
+use quorate_net::WorkQueue;
 use quorate_quorum::QuorumHandle;
 use quorate_replication::{StreamId, Timing, ToLeader};
 use quorate_types::{
@@ -37,7 +38,7 @@ use tokio_util::sync::CancellationToken;
 use crate::calls::{FetchError, ListedOffset, OffsetPosition};
 use crate::clock::{Clock, ControllerContact};
 use crate::disk_pressure::DiskPressure;
-use crate::fetch::blocking;
+use crate::fetch::storage_result;
 use crate::fetch_budget::FetchBudget;
 use crate::groups::Groups;
 use crate::hosted::{HostedPartition, HostedReplica, HostedReplicas};
@@ -110,8 +111,8 @@ struct BrokerInner {
     groups: Groups,
     transaction_changes: Arc<TransactionChanges>,
     tails: Arc<TailBudget>,
-    timestamp_lookups: Semaphore,
-    recompressions: Semaphore,
+    timestamp_lookups: WorkQueue,
+    recompressions: WorkQueue,
     disk_pressure: Arc<DiskPressure>,
     next_stream: AtomicU64,
     epoch: watch::Receiver<Option<BrokerEpoch>>,
@@ -155,6 +156,14 @@ impl Broker {
         &self.inner.fetch_budget
     }
 
+    /// Runs a search of a log, which may read and decompress many batches. Only a few searches run at a time.
+    async fn search_log<T: Send + 'static, E: std::fmt::Display + Send + 'static>(
+        &self,
+        search: impl FnOnce() -> Result<T, E> + Send + 'static,
+    ) -> Result<T, FetchError> {
+        storage_result(self.inner.timestamp_lookups.run(search).await)
+    }
+
     /// Looks an offset up.
     ///
     /// # Errors
@@ -179,8 +188,7 @@ impl Broker {
                     _ => reader.offset_of_max_timestamp(up_to),
                 };
                 // The lookup may have to decompress a batch.
-                let _running = self.inner.timestamp_lookups.acquire().await;
-                blocking(look_up).await?
+                self.search_log(look_up).await?
             }
         };
         state.listed(position, isolation, found)

@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_log::{LogSlice, ReadError};
+use quorate_net::spawn_metered;
 use quorate_types::{Offset, TopicPartition};
+use tokio::task::JoinError;
 use tokio::time::{Instant, sleep};
 
 use crate::calls::FetchError;
@@ -81,7 +83,14 @@ async fn wait_for_repair(hosted: &HostedReplica, until: Option<Instant>) -> bool
 pub(crate) async fn blocking<T: Send + 'static, E: std::fmt::Display + Send + 'static>(
     read: impl FnOnce() -> Result<T, E> + Send + 'static,
 ) -> Result<T, FetchError> {
-    match tokio::task::spawn_blocking(read).await {
+    storage_result(spawn_metered(read).await)
+}
+
+/// The result of a disk read that ran on another thread.
+pub(crate) fn storage_result<T, E: std::fmt::Display>(
+    joined: Result<Result<T, E>, JoinError>,
+) -> Result<T, FetchError> {
+    match joined {
         Ok(Ok(result)) => Ok(result),
         Ok(Err(error)) => Err(FetchError::Storage(error.to_string())),
         Err(panicked) => Err(FetchError::Storage(panicked.to_string())),

@@ -123,7 +123,7 @@ impl FetchBudget {
     /// Reserves up to `wanted` bytes more for a response that has reserved memory already, and leaves the reserves of
     /// others alone. Never waits: two responses that each keep memory while they wait for more would block each other.
     /// Returns how many bytes were granted.
-    pub(crate) fn grow(&self, held: &mut Option<OwnedSemaphorePermit>, wanted: usize) -> usize {
+    pub fn grow(&self, held: &mut Option<OwnedSemaphorePermit>, wanted: usize) -> usize {
         let Some(permit) = held else { return 0 };
         let (budget, free) = &self.general;
         let room = if Arc::ptr_eq(permit.semaphore(), free) {

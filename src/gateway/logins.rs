@@ -91,11 +91,13 @@ impl Logins {
     }
 
     /// Counts a new connection, and waits if its address exceeds its `connection_creation_rate` (SEC-30).
+    ///
+    /// # Errors
+    /// `THROTTLING_QUOTA_EXCEEDED` if it would have to wait for more than 10 s.
     #[boxed]
-    pub async fn throttle_connection(&self) {
+    pub async fn throttle_connection(&self) -> Result<(), RequestError> {
         let caller = self.gateway.caller(self.by_connection(), false);
-        caller.charge(QuotaKind::ConnectionCreationRate, 1.0);
-        caller.throttle(QuotaKind::ConnectionCreationRate).await;
+        caller.spend(QuotaKind::ConnectionCreationRate, 1.0).await
     }
 
     /// Whether passwords and tokens may be sent as they are (SEC-15).

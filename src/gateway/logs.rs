@@ -172,7 +172,7 @@ impl<'a> Logs<'a> {
     ) -> Result<(Fetched, Option<OwnedSemaphorePermit>), RequestError> {
         let Route::Remote(leader) = self.leader(partition)? else {
             self.authorize(Operation::Read, partition).await?;
-            self.caller.throttle(QuotaKind::ConsumerByteRate).await;
+            self.caller.throttle(QuotaKind::ConsumerByteRate).await?;
             let call = self
                 .gateway
                 .broker()
@@ -181,6 +181,9 @@ impl<'a> Logs<'a> {
                 Ok((fetched, memory)) => (Ok(only_records(fetched, position.isolation)), memory),
                 Err(error) => (Err(error), None),
             };
+            if let Ok(fetched) = &result {
+                self.pay_for_read(fetched.bytes.len()).await?;
+            }
             return Ok((self.check_fetched(partition, result).await?, memory));
         };
         // The answer's size is unknown until it is here, and no memory is reserved for it before. So it has to be
@@ -235,6 +238,19 @@ impl<'a> Logs<'a> {
         fetched.await
     }
 
+    /// Waits until the caller's quota allows it to receive `bytes` of records (SEC-30). [`Self::fetch`] does this itself.
+    ///
+    /// # Errors
+    /// `THROTTLING_QUOTA_EXCEEDED` if that would take more than 10 s. The records must then be dropped.
+    pub async fn pay_for_read(self, bytes: usize) -> Result<(), RequestError> {
+        if bytes == 0 {
+            return Ok(());
+        }
+        self.caller
+            .spend(QuotaKind::ConsumerByteRate, bytes as f64)
+            .await
+    }
+
     /// What to tell the client of a fetch. Confirms the leadership before a final answer (R18): a replaced
     /// leader lacks newer records.
     ///
@@ -246,10 +262,6 @@ impl<'a> Logs<'a> {
         fetched: Result<Fetched, FetchError>,
     ) -> Result<Fetched, RequestError> {
         self.authorize(Operation::Read, partition).await?;
-        if let Some(read) = fetched.as_ref().ok().filter(|read| !read.bytes.is_empty()) {
-            self.caller
-                .charge(QuotaKind::ConsumerByteRate, read.bytes.len() as f64);
-        }
         if fetched.as_ref().is_ok_and(|read| read.diverging.is_some()) {
             self.gateway.confirm_leading(partition).await?;
         }

@@ -58,9 +58,10 @@ impl<'a> Transactions<'a> {
             Some(name) => Some(self.authorize(Operation::Write, name).await?),
             None => None,
         };
-        self.caller.throttle(QuotaKind::ProducerByteRate).await;
+        self.caller.throttle(QuotaKind::ProducerByteRate).await?;
         self.caller
-            .charge(QuotaKind::ProducerByteRate, bytes as f64);
+            .spend(QuotaKind::ProducerByteRate, bytes as f64)
+            .await?;
         let lock = match &named {
             Some(name) => Some(all.lock_of(name).lock_owned().await),
             None => None,

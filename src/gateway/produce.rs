@@ -103,6 +103,7 @@ impl<'a> Logs<'a> {
         accounted_by: AccountedBy,
     ) -> Result<StartedProduce, RequestError> {
         self.admit(&partition, &call).await?;
+        self.pay_for_write(call.batch.size()).await?;
         let (began, size) = (Instant::now(), call.batch.size());
         let reserved = reserved_bytes(&call, accounted_by);
         let memory = self
@@ -126,6 +127,14 @@ impl<'a> Logs<'a> {
                 *batch = Err(refusal);
             }
         }
+
+        let sizes = batches.iter().flatten().map(|(_, call)| call.batch.size());
+        let bytes = sizes.sum();
+        if let Err(refusal) = self.pay_for_write(bytes).await {
+            let refuse = |batch: Result<_, _>| batch.and(Err(refusal.clone()));
+            return batches.into_iter().map(refuse).collect();
+        }
+
         let (began, by) = (Instant::now(), AccountedBy::Connection);
         let calls = || batches.iter().flatten().map(|(_, call)| call);
         let timeout = calls().map(|call| call.timeout).max().unwrap_or_default();
@@ -133,7 +142,6 @@ impl<'a> Logs<'a> {
         let size = calls().map(|call| reserved_bytes(call, by)).sum();
         let mut memory = self.reserve_produce_memory(size, timeout, by).await;
         let waited = began.elapsed();
-        let bytes = calls().map(|call| call.batch.size()).sum();
         self.gateway.broker().wait_for_disk(bytes).await;
         let mut started = Vec::with_capacity(batches.len());
         for batch in batches {
@@ -149,6 +157,13 @@ impl<'a> Logs<'a> {
             });
         }
         started
+    }
+
+    /// Waits until the caller's quota allows it to write `bytes` (SEC-30).
+    async fn pay_for_write(self, bytes: usize) -> Result<(), RequestError> {
+        self.caller
+            .spend(QuotaKind::ProducerByteRate, bytes as f64)
+            .await
     }
 
     /// Checks the caller's rights. For a transactional batch, it also waits until the image has the transaction (TX-4).
@@ -179,8 +194,6 @@ impl<'a> Logs<'a> {
         memory: OwnedSemaphorePermit,
         waited: Duration,
     ) -> StartedProduce {
-        self.caller
-            .charge(QuotaKind::ProducerByteRate, call.batch.size() as f64);
         call.timeout = call.timeout.saturating_sub(waited);
         StartedProduce {
             gateway: self.gateway.clone(),

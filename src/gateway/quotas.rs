@@ -1,86 +1,194 @@
-//! Charges callers for what they take, and tells edges how long the next request must wait (SEC-30).
+//! Enforces quotas (SEC-30).
+//!
+//! Every request first waits in [`Caller::throttle`] for the debt that its sender has, before it is read and takes memory.
+//! That alone would let any number of concurrent requests through. So bytes are also paid for in [`Caller::spend`] before
+//! they are written or sent, which puts concurrent requests in line. Time is known only afterward, and becomes debt.
 
-use std::pin::pin;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate_auth::{Bucket, LoginMethod, QuotaKind, QuotaName, Rate};
+use quorate_auth::{Bucket, LoginMethod, QuotaEntity, QuotaKind, QuotaName, Rate, Tenant};
+use quorate_net::Meter;
+use quorate_types::{ErrorCode, RequestError};
+use tokio::time::sleep;
 
 use crate::caller::Caller;
 
 /// Buckets of one node. Beyond that, new client ids of a user share one, and so do new addresses.
 const MAX_BUCKETS: usize = 20_000;
+/// The longest debt that a request waits for without looking again, and the longest wait of one that holds memory.
+const MAX_QUEUED: Duration = Duration::from_secs(10);
+/// How long a request waits for a larger debt to fall to [`MAX_QUEUED`].
+const PATIENCE: Duration = Duration::from_secs(50);
+/// How often it checks meanwhile whether the quota has been raised or removed.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+fn count_throttled(kind: QuotaKind) {
+    metrics::counter!("quorate_throttled_requests_total", "quota" => kind.name()).increment(1);
+}
+
+/// Gives an amount back if the request that paid it is cancelled while it waits.
+struct Refund<'a> {
+    caller: &'a Caller,
+    kind: QuotaKind,
+    amount: f64,
+}
+
+impl Drop for Refund<'_> {
+    fn drop(&mut self) {
+        self.caller
+            .with_bucket(self.kind, |bucket, now| bucket.refund(self.amount, now));
+    }
+}
 
 impl Caller {
-    /// Looks at the caller's bucket, if a quota applies.
-    fn with_bucket<T>(
-        &self,
-        kind: QuotaKind,
-        look: impl FnOnce(&mut Bucket, Rate, Instant) -> T,
-    ) -> Option<T> {
+    /// The quota of this kind that applies to the caller, and the callers that share it.
+    fn quota(&self, kind: QuotaKind) -> Option<(QuotaEntity, Rate)> {
         // What a node writes for a client is charged to that client (TX-14).
         if self.login().method == LoginMethod::Node {
             return None;
         }
-        let (sharing, rate) = self.metadata().security().quotas.find(self.login(), kind)?;
-        let (mut key, now) = ((sharing, kind), Instant::now());
+        self.metadata().security().quotas.find(self.login(), kind)
+    }
+
+    /// Reads or changes the caller's bucket. Returns `None` if no quota applies.
+    fn with_bucket<T>(
+        &self,
+        kind: QuotaKind,
+        action: impl FnOnce(&mut Bucket, Instant) -> T,
+    ) -> Option<T> {
+        let (entity, rate) = self.quota(kind)?;
+        let mut key = (entity, kind);
+
         let (buckets, swept) = &mut *self.gateway.access().buckets.lock();
+        let now = Instant::now();
         if swept.is_none_or(|at| now > at + Duration::from_secs(10)) {
             buckets.retain(|_, bucket| !bucket.is_full(now));
             *swept = Some(now);
         }
+
+        // A user that fills the table must not get to share a bucket with other users.
         if buckets.len() >= MAX_BUCKETS && !buckets.contains_key(&key) {
-            key.0.client_id = QuotaName::Default;
-            key.0.ip = QuotaName::Absent;
+            let user = QuotaName::Named(self.login().principal.as_str().into());
+            key.0 = QuotaEntity::client(user, QuotaName::Absent);
         }
-        Some(look(
-            buckets.entry(key).or_insert(Bucket::new(now)),
-            rate,
-            now,
-        ))
+
+        let bucket = buckets.entry(key).or_insert(Bucket::new(rate, now));
+        bucket.set_rate(rate, now);
+        Some(action(bucket, now))
     }
 
-    /// Counts an amount in the unit of the quota.
+    /// Adds an amount, in the unit of the quota, to the caller's debt.
     pub(crate) fn charge(&self, kind: QuotaKind, amount: f64) {
-        self.with_bucket(kind, |bucket, rate, now| bucket.charge(amount, rate, now));
+        self.with_bucket(kind, |bucket, now| bucket.charge(amount, now));
     }
 
-    /// How long the caller's next request of this kind must wait: at most 10 s. The time that requests take counts for
-    /// every kind.
+    /// How long the caller's next request of this kind must wait. The time that requests take counts for every kind.
     pub fn delay(&self, kind: QuotaKind) -> Duration {
-        let delay = |of_kind| self.with_bucket(of_kind, |bucket, _, now| bucket.delay(now));
-        delay(kind)
-            .max(delay(QuotaKind::RequestPercentage))
+        let debt = |kind| self.with_bucket(kind, |bucket, now| bucket.debt(now));
+        debt(kind)
+            .max(debt(QuotaKind::RequestPercentage))
             .unwrap_or_default()
     }
 
-    /// Waits for [`Self::delay`]. An edge calls it before it reads a request, so that the wait takes no memory.
-    pub async fn throttle(&self, kind: QuotaKind) {
-        let delay = self.delay(kind);
-        if !delay.is_zero() {
-            metrics::counter!("quorate_throttled_requests_total", "quota" => kind.name())
-                .increment(1);
-            tokio::time::sleep(delay).await;
+    /// Waits for [`Self::delay`]. A frontend calls it before it reads a request, so that the wait takes no memory.
+    ///
+    /// # Errors
+    /// `THROTTLING_QUOTA_EXCEEDED`, after 50 s, if the debt lasts longer than a minute.
+    pub async fn throttle(&self, kind: QuotaKind) -> Result<(), RequestError> {
+        let mut delay = self.delay(kind);
+        if delay.is_zero() {
+            return Ok(());
         }
+
+        count_throttled(kind);
+        let deadline = Instant::now() + PATIENCE;
+        while delay > MAX_QUEUED {
+            if Instant::now() >= deadline {
+                return Err(self.quota_exceeded(delay));
+            }
+            sleep(RECHECK_INTERVAL).await;
+            delay = self.delay(kind);
+        }
+
+        // Debt that other requests add from here on does not count, or a busy connection could starve a quiet one.
+        sleep(delay).await;
+        Ok(())
     }
 
-    /// Runs a request, and charges the time for which it keeps a thread busy.
-    pub async fn metered<F: Future>(&self, request: F) -> F::Output {
+    /// [`Self::throttle`] for heartbeats, commits and other requests that a delay would make fail. They wait only if the
+    /// caller owes so much time that all its other requests are refused, and never for a super user.
+    ///
+    /// # Errors
+    /// As for [`Self::throttle`].
+    pub async fn throttle_urgent(&self) -> Result<(), RequestError> {
         let kind = QuotaKind::RequestPercentage;
-        let is_limited = self
-            .metadata()
-            .security()
-            .quotas
-            .find(self.login(), kind)
-            .is_some();
-        let mut running = pin!(request);
-        std::future::poll_fn(|cx| {
-            let began = is_limited.then(Instant::now);
-            let polled = running.as_mut().poll(cx);
-            if let Some(at) = began {
-                self.charge(kind, at.elapsed().as_secs_f64() * 100.0);
+        if self.delay(kind) <= PATIENCE + MAX_QUEUED || self.tenant() == Tenant::Privileged {
+            return Ok(());
+        }
+        self.throttle(kind).await
+    }
+
+    /// Pays for an amount in the unit of the quota, and waits up to 10 s for the debt of earlier requests.
+    ///
+    /// # Errors
+    /// `THROTTLING_QUOTA_EXCEEDED` if that debt is larger. Nothing is charged then, nor if the wait is cancelled.
+    pub(crate) async fn spend(&self, kind: QuotaKind, amount: f64) -> Result<(), RequestError> {
+        let debt = self.with_bucket(kind, |bucket, now| {
+            let debt = bucket.debt(now);
+            if debt <= MAX_QUEUED {
+                bucket.charge(amount, now);
             }
-            polled
-        })
-        .await
+            debt
+        });
+        let debt = debt.unwrap_or_default();
+        if debt.is_zero() {
+            return Ok(());
+        }
+
+        count_throttled(kind);
+        if debt > MAX_QUEUED {
+            return Err(self.quota_exceeded(debt));
+        }
+
+        let mut refund = Refund {
+            caller: self,
+            kind,
+            amount,
+        };
+        sleep(debt).await;
+        refund.amount = 0.0;
+        Ok(())
+    }
+
+    fn quota_exceeded(&self, debt: Duration) -> RequestError {
+        let message = format!(
+            "{} has exceeded its quota on node {}; try again in {} s, or raise the quota with `quorate quota set`",
+            self.login(),
+            self.gateway.me(),
+            debt.as_secs()
+        );
+        RequestError::new(ErrorCode::ThrottlingQuotaExceeded, message)
+    }
+
+    fn meter(&self) -> Meter {
+        let kind = QuotaKind::RequestPercentage;
+        let mut meter = Meter {
+            tenant: self.tenant(),
+            charge: None,
+        };
+
+        if self.quota(kind).is_some() {
+            let caller = self.clone();
+            meter.charge = Some(Arc::new(move |time: Duration| {
+                caller.charge(kind, time.as_secs_f64() * 100.0);
+            }));
+        }
+        meter
+    }
+
+    /// Runs a request, and charges the caller for its time, also on threads for blocking work.
+    pub fn metered<F: Future>(&self, request: F) -> impl Future<Output = F::Output> + use<F> {
+        self.meter().run(request)
     }
 }

@@ -49,6 +49,8 @@ enum CloseReason {
     Read(#[from] ReadError),
     #[error("{}", .0.message)]
     Refused(RequestError),
+    #[error("{}", .0.message)]
+    Throttled(RequestError),
     #[error("API {key} version {version} is not supported")]
     Unsupported { key: i16, version: i16 },
     #[error("{api:?} version {version} of client {client:?}: {error}")]
@@ -114,7 +116,9 @@ async fn read_requests<R: AsyncRead + Unpin>(
     session: &mut Session,
     queue: mpsc::Sender<Begun>,
 ) -> CloseReason {
-    session.logins.throttle_connection().await;
+    if let Err(error) = session.logins.throttle_connection().await {
+        return CloseReason::Throttled(error);
+    }
 
     let pending_bytes = Arc::new(Semaphore::new(MAX_PENDING_BYTES));
     loop {
@@ -161,9 +165,7 @@ async fn begin_request<R: AsyncRead + Unpin>(
         return Ok(begun(ready(answer).boxed(), Instant::now()));
     }
     session.set_client_id(&client);
-    admit(session, api.key)
-        .await
-        .map_err(CloseReason::Refused)?;
+    admit(session, api.key).await?;
     let caller = session.caller.clone();
     let answered = async {
         let flexible = api.is_flexible(version);
@@ -207,14 +209,14 @@ fn is_for_login(key: ApiKey) -> bool {
     )
 }
 
-/// Checks the caller's login, and waits for its quotas before the rest of a request is read. Members of groups never wait
-/// (SEC-30).
-async fn admit(session: &mut Session, key: ApiKey) -> Result<(), RequestError> {
+/// Checks the caller's login, and waits for its quotas before the rest of a request is read. Requests of group members are
+/// urgent (SEC-30).
+async fn admit(session: &mut Session, key: ApiKey) -> Result<(), CloseReason> {
     use ApiKey as K;
     if is_for_login(key) {
         return Ok(());
     }
-    session.admit().await?;
+    session.admit().await.map_err(CloseReason::Refused)?;
     let quota = match key {
         K::Produce => QuotaKind::ProducerByteRate,
         K::Fetch => QuotaKind::ConsumerByteRate,
@@ -228,11 +230,20 @@ async fn admit(session: &mut Session, key: ApiKey) -> Result<(), RequestError> {
         | K::OffsetCommit
         | K::TxnOffsetCommit
         | K::EndTxn
-        | K::FindCoordinator => return Ok(()),
+        | K::FindCoordinator => {
+            return session
+                .caller
+                .throttle_urgent()
+                .await
+                .map_err(CloseReason::Throttled);
+        }
         _ => QuotaKind::RequestPercentage,
     };
-    session.caller.throttle(quota).await;
-    Ok(())
+    session
+        .caller
+        .throttle(quota)
+        .await
+        .map_err(CloseReason::Throttled)
 }
 
 /// After version 0 of the handshake, a frame is a SASL message and nothing else. A failure closes the connection.

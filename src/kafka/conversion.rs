@@ -4,29 +4,29 @@
 
 use bytes::Bytes;
 use quorate_broker::{FetchBudget, Fetched, Holder};
+use quorate_net::WorkQueue;
 use quorate_record::{Batch, BatchError, to_message_set};
 use quorate_types::{ErrorCode, Offset, RequestError, Timestamp};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::task::spawn_blocking;
+use tokio::sync::OwnedSemaphorePermit;
 
 const AT_ONCE: usize = 4;
 const MAX_BYTES: usize = 64 << 20;
 
-/// Permits to convert.
-pub(crate) struct Conversions(Semaphore);
+/// Runs conversions.
+pub(crate) struct Conversions(WorkQueue);
 
 impl Default for Conversions {
     fn default() -> Self {
-        Self(Semaphore::new(AT_ONCE))
+        Self(WorkQueue::new(AT_ONCE))
     }
 }
 
 impl Conversions {
     /// Makes a batch of the message set that an old client has sent. Messages without a timestamp get `now`.
     pub(crate) async fn batch_of(&self, set: Bytes, now: Timestamp) -> Result<Batch, BatchError> {
-        // The semaphore is never closed.
-        let _permit = self.0.acquire().await;
-        let converted = spawn_blocking(move || Batch::from_message_set(&set, now, MAX_BYTES));
+        let converted = self
+            .0
+            .run(move || Batch::from_message_set(&set, now, MAX_BYTES));
         let stopped = Err(BatchError::Records("the conversion was stopped"));
         converted.await.unwrap_or(stopped)
     }
@@ -34,8 +34,9 @@ impl Conversions {
     /// Whether converting these batches gives any message from offset `from` on. Also true if they cannot be converted,
     /// so that the client gets the error.
     pub(crate) async fn has_messages(&self, batches: Bytes, from: Offset) -> bool {
-        let _permit = self.0.acquire().await;
-        let converted = spawn_blocking(move || to_message_set(batches, from, 0, MAX_BYTES));
+        let converted = self
+            .0
+            .run(move || to_message_set(batches, from, 0, MAX_BYTES));
         !matches!(converted.await, Ok(Ok(set)) if set.is_empty())
     }
 
@@ -47,8 +48,8 @@ impl Conversions {
         format: u8,
         mut results: Vec<(Offset, &mut Result<Fetched, RequestError>)>,
     ) -> Option<OwnedSemaphorePermit> {
-        let _permit = self.0.acquire().await;
         let mut total = 0;
+        let mut memory = None;
         for (from, result) in &mut results {
             let Ok(fetched) = result else { continue };
             let (batches, start) = (std::mem::take(&mut fetched.bytes), *from);
@@ -56,11 +57,27 @@ impl Conversions {
                 continue;
             }
             let limit = MAX_BYTES - total;
-            let converting = spawn_blocking(move || to_message_set(batches, start, format, limit));
+            let converting = self
+                .0
+                .run(move || to_message_set(batches, start, format, limit));
             match converting.await {
                 Ok(Ok(set)) => {
-                    total += set.len();
-                    fetched.bytes = set;
+                    // The first set may wait for memory. A response that already holds some must not.
+                    let is_reserved = if total == 0 {
+                        let reserved = budget.reserve_exact(set.len(), Holder::Response).await;
+                        memory = reserved.ok().flatten();
+                        memory.is_some()
+                    } else {
+                        budget.grow(&mut memory, set.len()) == set.len()
+                    };
+
+                    // Without records, the client asks again.
+                    if is_reserved {
+                        total += set.len();
+                        fetched.bytes = set;
+                    } else {
+                        total = MAX_BYTES;
+                    }
                 }
                 // The next response begins with this partition.
                 Ok(Err(BatchError::TooLarge { .. })) if total > 0 => {}
@@ -71,15 +88,6 @@ impl Conversions {
                 Err(_stopped) => {}
             }
         }
-        let memory = budget.reserve_exact(total, Holder::Response).await;
-        memory.unwrap_or_else(|_scarce| {
-            // Without records, the client asks again.
-            for (_, result) in results {
-                if let Ok(fetched) = result {
-                    fetched.bytes.clear();
-                }
-            }
-            None
-        })
+        memory
     }
 }

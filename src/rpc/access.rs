@@ -43,7 +43,7 @@ fn rule_of(path: &str) -> Option<MethodRule> {
     }
     Some(match path.strip_prefix("/quorate.v1.")? {
         "Producer/Produce" => Named(Some(QuotaKind::ProducerByteRate)),
-        // Streams and fetches wait for their quotas where they read. Members and leaders must not wait at all.
+        // Streams and fetches wait for their quotas where they read. Requests of members and leaders are urgent.
         "Producer/ProduceStream"
         | "Consumer/Fetch"
         | "Consumer/FetchStream"
@@ -55,6 +55,9 @@ fn rule_of(path: &str) -> Option<MethodRule> {
         | "Transactions/EndTransaction"
         | "Cluster/Describe"
         | "Security/Alter" => Named(None),
+        "Admin/CreateTopic" | "Admin/AddPartitions" | "Admin/DeleteTopic" => {
+            Named(Some(QuotaKind::ControllerMutationRate))
+        }
         "Producer/InitProducer"
         | "Consumer/ListOffsets"
         | "Groups/FetchOffsets"
@@ -63,10 +66,7 @@ fn rule_of(path: &str) -> Option<MethodRule> {
         | "Groups/Delete"
         | "Transactions/List"
         | "Transactions/Abort"
-        | "Admin/CreateTopic"
         | "Admin/AlterTopic"
-        | "Admin/AddPartitions"
-        | "Admin/DeleteTopic"
         | "Admin/DeleteRecords"
         | "Admin/ListTopics"
         | "Admin/DescribeTopic"
@@ -176,8 +176,8 @@ async fn admit(gateway: &Gateway, head: &http::request::Parts) -> Result<Caller,
     caller.check_login().await?;
     caller.arrive(peer);
     match rule {
-        MethodRule::Named(None) => {}
-        MethodRule::Named(Some(quota)) => caller.throttle(quota).await,
+        MethodRule::Named(None) => caller.throttle_urgent().await?,
+        MethodRule::Named(Some(quota)) => caller.throttle(quota).await?,
         MethodRule::Cluster(operation) => caller.authorize(operation, Resource::CLUSTER).await?,
     }
     Ok(caller)

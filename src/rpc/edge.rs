@@ -7,6 +7,7 @@ use quorate_controller::LastPlan;
 use quorate_gateway::Gateway;
 use quorate_insight::Insight;
 use quorate_macros::boxed;
+use quorate_net::WorkQueue;
 use quorate_types::NodeId;
 use tokio::sync::Semaphore;
 
@@ -60,7 +61,7 @@ struct EdgeState {
     waiting_heartbeats: Semaphore,
     streamed_fetches: Semaphore,
     subscriptions: Subscriptions,
-    decompressions: Semaphore,
+    decompressions: WorkQueue,
     transaction_writes: ProduceForwarder,
     last_plan: LastPlan,
 }
@@ -75,7 +76,7 @@ impl Edge {
                 peers,
                 waiting_heartbeats: Semaphore::new(config.waiting_members),
                 streamed_fetches: Semaphore::new(MAX_STREAMED_FETCHES),
-                decompressions: Semaphore::new(MAX_DECOMPRESSIONS),
+                decompressions: WorkQueue::new(MAX_DECOMPRESSIONS),
                 subscriptions: Subscriptions::default(),
                 transaction_writes: ProduceForwarder::default(),
                 last_plan: LastPlan::default(),
@@ -127,8 +128,8 @@ impl Edge {
         self.state.subscriptions.end().await;
     }
 
-    /// Permits to decompress a batch.
-    pub(crate) fn decompressions(&self) -> &Semaphore {
+    /// Runs the decompression of batches.
+    pub(crate) fn decompressions(&self) -> &WorkQueue {
         &self.state.decompressions
     }
 

@@ -142,7 +142,7 @@ impl Edge {
         caller: &Caller,
         forwarder: &ProduceForwarder,
     ) -> Result<BoxFuture<'static, ProduceResult>, ErrorInfo> {
-        caller.throttle(QuotaKind::ProducerByteRate).await;
+        caller.throttle(QuotaKind::ProducerByteRate).await?;
         let partition = self.choose_partition(&mut request, caller).await?;
         let (logs, accounted_by) = (caller.logs(), AccountedBy::Connection);
         if let Route::Remote(leader) = logs.leader(&partition)? {

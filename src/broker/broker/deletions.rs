@@ -11,7 +11,6 @@ use tokio::time::timeout;
 use super::Broker;
 use crate::calls::FetchError;
 use crate::changes::Changes;
-use crate::fetch::blocking;
 use crate::hosted::HostedReplica;
 use crate::mailbox::Mail;
 
@@ -68,8 +67,9 @@ impl Broker {
         let mut start = None;
         if offset > state.log_start {
             let reader = hosted.reader.clone();
-            let _running = self.inner.timestamp_lookups.acquire().await;
-            let batch = blocking(move || reader.base_of_batch_at(offset)).await?;
+            let batch = self
+                .search_log(move || reader.base_of_batch_at(offset))
+                .await?;
             start = Some(LogStart { offset, batch });
         }
         let watch = Watch::new(hosted);

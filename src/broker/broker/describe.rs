@@ -5,7 +5,6 @@ use quorate_types::{Timestamp, TopicPartition};
 
 use super::Broker;
 use crate::calls::{FetchError, LogDescription};
-use crate::fetch::blocking;
 
 impl Broker {
     /// Describes the log of a partition that this node leads. Reads the oldest batch from the disk.
@@ -21,12 +20,11 @@ impl Broker {
         let (_, epoch_start) = state.check_leading(None)?;
         let high_watermark = state.latest()?;
         let reader = hosted.reader.clone();
-        // The lookup may have to decompress a batch.
-        let running = self.inner.timestamp_lookups.acquire().await;
         let first = Timestamp::from_millis(i64::MIN);
         // Damage must not hide the rest.
-        let lookup = blocking(move || reader.offset_for_timestamp(first, high_watermark)).await;
-        drop(running);
+        let lookup = self
+            .search_log(move || reader.offset_for_timestamp(first, high_watermark))
+            .await;
         let oldest = lookup.ok().flatten().map(|(_, time)| time);
         let image = self.inner.quorum.image();
         let keeps = image

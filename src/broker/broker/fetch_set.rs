@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout_at};
 use super::Broker;
 use crate::calls::{FetchError, FetchLimits, FetchPosition, Fetched, FetchedSet, Holder};
 use crate::changes::Changes;
-use crate::fetch::{REPAIR_WAIT, blocking, read};
+use crate::fetch::{REPAIR_WAIT, read};
 use crate::fetch_budget::shrink;
 use crate::hosted::HostedReplica;
 
@@ -185,8 +185,7 @@ impl FetchSet {
             Ok(next)
         };
 
-        let _running = self.broker.inner.timestamp_lookups.acquire().await;
-        blocking(search).await
+        self.broker.search_log(search).await
     }
 
     /// Reads from all partitions of the set, and waits for records as the limits say. An error of a

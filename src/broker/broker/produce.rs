@@ -279,8 +279,10 @@ impl Broker {
         &self,
         run: impl FnOnce() -> Result<T, BatchError> + Send + 'static,
     ) -> Result<T, ProduceError> {
-        let _running = self.inner.recompressions.acquire().await;
-        let done = tokio::task::spawn_blocking(run)
+        let done = self
+            .inner
+            .recompressions
+            .run(run)
             .await
             .map_err(|_panicked| ProduceError::LeadershipLost)?;
         done.map_err(|error| invalid(&error))

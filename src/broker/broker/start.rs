@@ -8,6 +8,7 @@ use std::{io, thread};
 use parking_lot::Mutex;
 use quorate_log::{DataDirectory, TailBudget};
 use quorate_metadata::{DamagedReplica, RegisterBroker};
+use quorate_net::WorkQueue;
 use quorate_quorum::QuorumHandle;
 use quorate_types::BrokerEpoch;
 use tokio::runtime::{Builder, Handle};
@@ -177,8 +178,8 @@ impl Broker {
                 fetch_budget: FetchBudget::new(config.fetch_bytes),
                 groups,
                 transaction_changes,
-                timestamp_lookups: Semaphore::new(MAX_TIMESTAMP_LOOKUPS),
-                recompressions: Semaphore::new(MAX_RECOMPRESSIONS),
+                timestamp_lookups: WorkQueue::new(MAX_TIMESTAMP_LOOKUPS),
+                recompressions: WorkQueue::new(MAX_RECOMPRESSIONS),
                 disk_pressure,
                 next_stream: AtomicU64::new(1),
                 epoch: epoch_seen,

@@ -198,6 +198,15 @@ pub(crate) async fn handle(
         .skipped
         .read(&mut session.fetching, limits, format, conversions)
         .await;
+
+    let reads = fetched.partitions.values().flatten();
+    let bytes = reads.map(|read| read.bytes.len()).sum();
+    if caller.logs().pay_for_read(bytes).await.is_err() {
+        // As in Kafka, a throttled response has no records.
+        fetched.partitions.retain(|_, result| result.is_err());
+        fetched.memory = None;
+    }
+
     let mut results = Vec::with_capacity(found.len());
     for lookup in found {
         results.push(match lookup {

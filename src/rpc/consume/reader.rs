@@ -320,7 +320,8 @@ impl PartitionReader {
         // On a task of its own: if a client does not read, the fetched bytes must not stay on the
         // connection to another node, where they would block other requests. They are also decoded at
         // once, because the responses may need less memory.
-        let fetch = tokio::spawn(self.fetch_and_build(position, limits, has_permit));
+        let fetch = Box::pin(self.fetch_and_build(position, limits, has_permit));
+        let fetch = tokio::spawn(self.caller.metered(fetch));
         let joined = AbortOnDropHandle::new(fetch).await;
         let fetched = joined.map_err(|error| {
             if error.is_panic() {

@@ -315,8 +315,7 @@ impl ResponseBuilder {
         if !is_compressed {
             return decode();
         }
-        let _permit = self.edge.decompressions().acquire().await;
-        let decoding = tokio::task::spawn_blocking(decode);
+        let decoding = self.edge.decompressions().run(decode);
         decoding.await.unwrap_or_else(|ended| {
             Err(BatchError::Records(if ended.is_panic() {
                 "decoding failed"
