@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
+use quorate_auth::Tenant;
 use quorate_group::GroupTiming;
 use quorate_log::{DataDirectory, Space, TailBudget};
 use quorate_macros::boxed;
@@ -151,9 +152,9 @@ impl Broker {
         move || contact.cluster_time(clock.now())
     }
 
-    /// The memory for fetch responses.
-    pub fn fetch_memory(&self) -> &FetchBudget {
-        &self.inner.fetch_budget
+    /// The memory for fetch responses, charged to `tenant`.
+    pub fn fetch_memory(&self, tenant: Tenant) -> FetchBudget {
+        self.inner.fetch_budget.for_tenant(tenant)
     }
 
     /// Runs a search of a log, which may read and decompress many batches. Only a few searches run at a time.

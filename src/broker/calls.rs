@@ -5,9 +5,9 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_net::SharedPermit;
 use quorate_record::{AbortedTransaction, Batch};
 use quorate_types::{Acks, LeaderEpoch, Offset, Timestamp, TopicPartition, TransactionKey};
-use tokio::sync::OwnedSemaphorePermit;
 
 pub use quorate_replication::{
     FetchError, FetchPosition, FirstSequence, ListedOffset, OffsetPosition,
@@ -114,7 +114,7 @@ pub struct FetchedSet {
     pub partitions: BTreeMap<TopicPartition, Result<Fetched, FetchError>>,
     /// The memory reserved for the records: keep it as long as their bytes. `None` for small reads of a
     /// stream.
-    pub memory: Option<OwnedSemaphorePermit>,
+    pub memory: Option<SharedPermit>,
 }
 
 /// A partition's log on its leader's disk.

@@ -7,11 +7,13 @@
 //! or record. When only these reserves are left ([`FetchBudget::is_scarce`]), streams do not keep a large
 //! batch in memory for their clients. They still keep a single record above 64 KiB, and a batch for a
 //! client that wants it whole.
+//!
+//! Both parts of the budget are divided among tenants (SEC-31), and "a quarter of the rest" refers to the tenant's share.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use quorate_auth::Tenant;
+use quorate_net::{SharedLimit, SharedPermit};
 use tokio::time::timeout;
 
 use crate::calls::{FetchError, Holder};
@@ -21,46 +23,54 @@ const SMALL: usize = 64 << 10;
 /// How long a response waits for memory.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// The fetch memory of one node.
+/// The fetch memory of one node, as one tenant uses it.
 pub struct FetchBudget {
-    limit: usize,
-    /// The part for all responses: its size in bytes, and the free ones as permits.
-    general: (usize, Arc<Semaphore>),
+    tenant: Tenant,
+    /// The part for all responses, in bytes.
+    general: SharedLimit,
     /// The part for small responses only.
-    small: (usize, Arc<Semaphore>),
+    small: SharedLimit,
 }
 
 /// Releases all but `size` bytes.
-pub(crate) fn shrink(held: &mut Option<OwnedSemaphorePermit>, size: usize) {
+pub(crate) fn shrink(held: &mut Option<SharedPermit>, size: usize) {
     if let Some(permit) = held {
-        drop(permit.split(permit.num_permits().saturating_sub(size)));
+        permit.shrink_to(size);
     }
-}
-
-/// The permits for `size` bytes. A response larger than the whole `budget` takes all of it.
-fn permits(size: usize, budget: usize) -> u32 {
-    u32::try_from(size.min(budget)).unwrap_or(u32::MAX)
 }
 
 impl FetchBudget {
     pub(crate) fn new(limit: usize) -> Self {
         let small = limit / 4;
-        let part = |size: usize| (size, Arc::new(Semaphore::new(size)));
         Self {
-            limit,
-            general: part(limit - small),
-            small: part(small),
+            tenant: Tenant::Privileged,
+            general: SharedLimit::new(limit - small),
+            small: SharedLimit::new(small),
+        }
+    }
+
+    /// The same memory, charged to another tenant.
+    pub(crate) fn for_tenant(&self, tenant: Tenant) -> Self {
+        Self {
+            tenant,
+            general: self.general.clone(),
+            small: self.small.clone(),
         }
     }
 
     pub(crate) fn limit(&self) -> usize {
-        self.limit
+        self.general.capacity() + self.small.capacity()
     }
 
-    /// Reserved bytes.
+    /// The bytes that all tenants have reserved.
     pub(crate) fn used(&self) -> usize {
-        let free = self.general.1.available_permits() + self.small.1.available_permits();
-        self.limit.saturating_sub(free)
+        self.general.used() + self.small.used()
+    }
+
+    /// The bytes that the tenant can take without touching its reserve for responses that cannot become smaller.
+    fn shrinkable_room(&self) -> usize {
+        let reserve = self.general.share(&self.tenant) / 4;
+        self.general.available(&self.tenant).saturating_sub(reserve)
     }
 
     /// Reserves up to `wanted` bytes and returns how many were granted. If only a small response is left,
@@ -73,7 +83,7 @@ impl FetchBudget {
         &self,
         wanted: usize,
         holder: Holder,
-    ) -> Result<(usize, Option<OwnedSemaphorePermit>), FetchError> {
+    ) -> Result<(usize, Option<SharedPermit>), FetchError> {
         if holder == Holder::ReservedStream {
             return Ok((1, None));
         }
@@ -86,7 +96,7 @@ impl FetchBudget {
 
     /// Reserves `wanted` bytes, or fewer, without waiting, and returns how many. It grants at least 64 KiB, the share that
     /// every stream has: for these it reserves nothing.
-    pub fn try_reserve(&self, wanted: usize) -> (usize, Option<OwnedSemaphorePermit>) {
+    pub fn try_reserve(&self, wanted: usize) -> (usize, Option<SharedPermit>) {
         let mut wanted = wanted;
         while wanted > SMALL {
             if let Some(permit) = self.reserve_shrinkable(wanted) {
@@ -97,56 +107,46 @@ impl FetchBudget {
         (wanted, None)
     }
 
-    /// Reserves memory for a response of `size` bytes, without waiting.
-    pub(crate) fn try_reserve_exact(&self, size: usize) -> Option<OwnedSemaphorePermit> {
-        let ((budget, free), (_, small)) = (&self.general, &self.small);
+    /// Reserves memory for a response of `size` bytes, without waiting. One that is larger than the tenant's whole share
+    /// takes all of it.
+    pub fn try_reserve_exact(&self, size: usize) -> Option<SharedPermit> {
         if size <= SMALL {
-            let permit = Arc::clone(small).try_acquire_many_owned(permits(size, SMALL));
-            return permit.ok().or_else(|| self.reserve_shrinkable(size));
+            let permit = self.small.try_acquire(&self.tenant, size);
+            return permit.or_else(|| self.reserve_shrinkable(size));
         }
-        let permit = Arc::clone(free).try_acquire_many_owned(permits(size, *budget));
-        permit.ok()
+        self.general.try_acquire(&self.tenant, size)
     }
 
     /// Reserves `size` bytes if that leaves the reserve for responses that cannot become smaller.
-    fn reserve_shrinkable(&self, size: usize) -> Option<OwnedSemaphorePermit> {
-        let (budget, free) = &self.general;
+    fn reserve_shrinkable(&self, size: usize) -> Option<SharedPermit> {
         // Another task may reserve memory between the check and the acquire. Then this takes a part of
         // the reserve, which does no harm.
-        if free.available_permits() < size.saturating_add(budget / 4) {
+        if self.shrinkable_room() < size {
             return None;
         }
-        let permit = Arc::clone(free).try_acquire_many_owned(permits(size, *budget));
-        permit.ok()
+        self.general.try_acquire(&self.tenant, size)
     }
 
     /// Reserves up to `wanted` bytes more for a response that has reserved memory already, and leaves the reserves of
     /// others alone. Never waits: two responses that each keep memory while they wait for more would block each other.
     /// Returns how many bytes were granted.
-    pub fn grow(&self, held: &mut Option<OwnedSemaphorePermit>, wanted: usize) -> usize {
+    pub(crate) fn grow(&self, held: &mut Option<SharedPermit>, wanted: usize) -> usize {
         let Some(permit) = held else { return 0 };
-        let (budget, free) = &self.general;
-        let room = if Arc::ptr_eq(permit.semaphore(), free) {
-            free.available_permits().saturating_sub(budget / 4)
+        let room = if permit.belongs_to(&self.general) {
+            self.shrinkable_room()
         } else {
-            SMALL.saturating_sub(permit.num_permits())
+            SMALL.saturating_sub(permit.units())
         };
+
         let granted = wanted.min(room);
-        let more = u32::try_from(granted).unwrap_or(u32::MAX);
-        match Arc::clone(permit.semaphore()).try_acquire_many_owned(more) {
-            Ok(extra) => {
-                permit.merge(extra);
-                granted
-            }
-            Err(_another_was_faster) => 0,
-        }
+        if permit.try_grow(granted) { granted } else { 0 }
     }
 
     /// Whether too little is left for another response of `size` bytes that cannot become smaller. Then a stream keeps
     /// only its own share while its client is slow to read.
     pub fn is_scarce(&self, size: usize) -> bool {
-        let (budget, free) = &self.general;
-        free.available_permits() < size.max(budget / 4).min(*budget)
+        let share = self.general.share(&self.tenant);
+        self.general.available(&self.tenant) < size.max(share / 4).min(share).max(1)
     }
 
     /// Reserves memory for a response of `size` bytes, and waits for it if need be. `None` for a small read
@@ -158,22 +158,22 @@ impl FetchBudget {
         &self,
         size: usize,
         holder: Holder,
-    ) -> Result<Option<OwnedSemaphorePermit>, FetchError> {
+    ) -> Result<Option<SharedPermit>, FetchError> {
         if holder == Holder::ReservedStream || size <= SMALL && holder == Holder::Stream {
             return Ok(None);
         }
         if let Some(permit) = self.try_reserve_exact(size) {
             return Ok(Some(permit));
         }
-        let (budget, free) = if size <= SMALL {
+
+        let part = if size <= SMALL {
             &self.small
         } else {
             &self.general
         };
-        let waiting = Arc::clone(free).acquire_many_owned(permits(size, *budget));
-        match timeout(PATIENCE, waiting).await {
-            Ok(Ok(permit)) => Ok(Some(permit)),
-            Ok(Err(_)) | Err(_) => Err(FetchError::Throttled),
+        match timeout(PATIENCE, part.acquire(&self.tenant, size)).await {
+            Ok(permit) => Ok(Some(permit)),
+            Err(_elapsed) => Err(FetchError::Throttled),
         }
     }
 }
@@ -190,7 +190,7 @@ mod tests {
         let mut held = Vec::new();
         let mut granted = 0;
         while let Ok((size, permit)) = budget.reserve(2 * MIB, Holder::Response).await {
-            assert_eq!(permit.as_ref().map(|held| held.num_permits()), Some(size));
+            assert_eq!(permit.as_ref().map(|held| held.units()), Some(size));
             granted += size;
             held.push(permit);
         }
@@ -217,6 +217,25 @@ mod tests {
             "small"
         );
         drop(whole);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_tenant_that_reads_nothing_leaves_memory_for_others() {
+        let budget = FetchBudget::new(16 * MIB);
+        let [eve, bob] = ["eve", "bob"].map(|name| {
+            let principal = quorate_auth::Principal::new(name).unwrap();
+            budget.for_tenant(Tenant::Principal(principal))
+        });
+        let mut unread = Vec::new();
+        for size in [MIB, SMALL + 1, SMALL, 1_000] {
+            while let Ok(permit) = eve.reserve_exact(size, Holder::Response).await {
+                unread.push(permit);
+            }
+        }
+
+        assert!(bob.try_reserve_exact(SMALL).is_some());
+        assert!(bob.try_reserve_exact(2 * MIB).is_some());
+        assert_eq!(bob.try_reserve(MIB).0, MIB);
     }
 
     #[tokio::test]

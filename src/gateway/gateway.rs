@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use quorate_auth::{Bucket, Guesses, Principal, QuotaEntity, QuotaKind, Secret};
 use quorate_broker::Broker;
 use quorate_metadata::{Command, MetadataImage, Outcome};
+use quorate_net::SharedLimit;
 use quorate_net::tls::NodeTls;
 use quorate_quorum::QuorumHandle;
 use quorate_replication::KeptEpochs;
@@ -75,7 +76,7 @@ struct GatewayState {
     forward: Arc<dyn Forward>,
     config: GatewayConfig,
     /// Permits for polls at other nodes: for long ones, and for short ones when no long one is free.
-    polls: (Semaphore, Semaphore),
+    polls: (SharedLimit, SharedLimit),
     /// Counts the requests that name neither a partition nor a key.
     round_robin: AtomicU32,
     /// The rest of the last block that the quorum has allocated to this node.
@@ -128,7 +129,7 @@ impl Gateway {
         forward: Arc<dyn Forward>,
         config: GatewayConfig,
     ) -> Self {
-        let polls = || Semaphore::new(config.forwarded_polls);
+        let polls = || SharedLimit::new(config.forwarded_polls);
         Self {
             state: Arc::new(GatewayState {
                 me,
@@ -188,7 +189,7 @@ impl Gateway {
         &self.state.access
     }
 
-    pub(crate) fn polls(&self) -> &(Semaphore, Semaphore) {
+    pub(crate) fn polls(&self) -> &(SharedLimit, SharedLimit) {
         &self.state.polls
     }
 

@@ -14,12 +14,12 @@ use quorate_broker::{
 use quorate_config::TopicSettings;
 use quorate_macros::boxed;
 use quorate_metadata::Topic;
+use quorate_net::SharedPermit;
 use quorate_record::{AbortedBatches, Batch, BatchHeader};
 use quorate_types::{
     Endpoint, ErrorCode, Isolation, LeaderEpoch, LostRange, Offset, PartitionId, RequestError,
     Timestamp, TopicPartition,
 };
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{sleep, timeout};
 
 use crate::caller::Logs;
@@ -151,9 +151,9 @@ impl<'a> Logs<'a> {
         self.gateway.broker().fetch_set(Holder::Response)
     }
 
-    /// Memory for records on their way to clients.
-    pub fn fetch_memory(self) -> &'a FetchBudget {
-        self.gateway.broker().fetch_memory()
+    /// The caller's share of the memory for records on their way to clients.
+    pub fn fetch_memory(self) -> FetchBudget {
+        self.gateway.broker().fetch_memory(self.caller.tenant())
     }
 
     /// Fetches from a partition's leader, without markers, and without aborted batches for a committed reader (TX-7). Also returns the memory reserved for the records. A fetch from another
@@ -169,14 +169,17 @@ impl<'a> Logs<'a> {
         mut position: FetchPosition,
         limits: FetchLimits,
         holder: Holder,
-    ) -> Result<(Fetched, Option<OwnedSemaphorePermit>), RequestError> {
+    ) -> Result<(Fetched, Option<SharedPermit>), RequestError> {
         let Route::Remote(leader) = self.leader(partition)? else {
             self.authorize(Operation::Read, partition).await?;
             self.caller.throttle(QuotaKind::ConsumerByteRate).await?;
-            let call = self
-                .gateway
-                .broker()
-                .fetch(partition.id, position, limits, holder);
+            let call = self.gateway.broker().fetch(
+                partition.id,
+                position,
+                limits,
+                holder,
+                self.caller.tenant(),
+            );
             let (result, memory) = match call.await {
                 Ok((fetched, memory)) => (Ok(only_records(fetched, position.isolation)), memory),
                 Err(error) => (Err(error), None),
@@ -203,11 +206,8 @@ impl<'a> Logs<'a> {
             fetched.await
         };
         let fetched = answer.map_err(|error| error.of_leader(Retry::Safe))?;
-        let reserved = self
-            .gateway
-            .broker()
-            .fetch_memory()
-            .reserve_exact(fetched.bytes.len(), holder);
+        let budget = self.fetch_memory();
+        let reserved = budget.reserve_exact(fetched.bytes.len(), holder);
         let memory = reserved.await.map_err(|error| fetch_error(&error))?;
         Ok((fetched, memory))
     }
@@ -222,13 +222,13 @@ impl<'a> Logs<'a> {
         mut limits: FetchLimits,
     ) -> Result<Fetched, ForwardError> {
         let (long_polls, short_polls) = self.gateway.polls();
-        let _permit = match long_polls.try_acquire() {
-            Ok(permit) => Ok(permit),
-            Err(_) => {
+        let tenant = self.caller.tenant();
+        let _permit = match long_polls.try_acquire(&tenant, 1) {
+            Some(permit) => permit,
+            None => {
                 sleep(SHORT_POLL_INTERVAL).await;
                 (limits.max_wait, limits.min_bytes) = (Duration::ZERO, 0);
-                // The semaphore is never closed.
-                short_polls.acquire().await
+                short_polls.acquire(&tenant, 1).await
             }
         };
         let fetched =

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quorate_auth::Tenant;
 use quorate_broker::{FetchLimits, FetchPosition, Holder, HostedPartition, Totals};
 use quorate_macros::boxed;
 use quorate_record::Batch;
@@ -150,7 +151,13 @@ impl Insight {
             max_wait: Duration::ZERO,
         };
         let broker = &self.state.broker;
-        let read = broker.fetch(partition, position, limits, Holder::Response);
+        let read = broker.fetch(
+            partition,
+            position,
+            limits,
+            Holder::Response,
+            Tenant::Privileged,
+        );
         let (fetched, _memory) = read.await.ok()?;
         let batches = Batch::split(fetched.bytes).ok()?;
         let written = batches.first()?.header().base_timestamp;

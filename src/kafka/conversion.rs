@@ -4,10 +4,9 @@
 
 use bytes::Bytes;
 use quorate_broker::{FetchBudget, Fetched, Holder};
-use quorate_net::WorkQueue;
+use quorate_net::{SharedPermit, WorkQueue};
 use quorate_record::{Batch, BatchError, to_message_set};
 use quorate_types::{ErrorCode, Offset, RequestError, Timestamp};
-use tokio::sync::OwnedSemaphorePermit;
 
 const AT_ONCE: usize = 4;
 const MAX_BYTES: usize = 64 << 20;
@@ -47,7 +46,7 @@ impl Conversions {
         budget: &FetchBudget,
         format: u8,
         mut results: Vec<(Offset, &mut Result<Fetched, RequestError>)>,
-    ) -> Option<OwnedSemaphorePermit> {
+    ) -> Option<SharedPermit> {
         let mut total = 0;
         let mut memory = None;
         for (from, result) in &mut results {
@@ -63,16 +62,16 @@ impl Conversions {
             match converting.await {
                 Ok(Ok(set)) => {
                     // The first set may wait for memory. A response that already holds some must not.
-                    let is_reserved = if total == 0 {
-                        let reserved = budget.reserve_exact(set.len(), Holder::Response).await;
-                        memory = reserved.ok().flatten();
-                        memory.is_some()
+                    let reserved = if total == 0 {
+                        let waiting = budget.reserve_exact(set.len(), Holder::Response);
+                        waiting.await.ok().flatten()
                     } else {
-                        budget.grow(&mut memory, set.len()) == set.len()
+                        budget.try_reserve_exact(total + set.len())
                     };
 
                     // Without records, the client asks again.
-                    if is_reserved {
+                    if reserved.is_some() {
+                        memory = reserved;
                         total += set.len();
                         fetched.bytes = set;
                     } else {

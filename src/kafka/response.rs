@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use kafka_protocol::protocol::Encodable;
+use quorate_net::SharedPermit;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::writer::Writer;
@@ -29,15 +30,18 @@ pub(crate) enum Answer {
 #[derive(Default)]
 pub(crate) struct Body {
     pieces: Vec<Bytes>,
-    /// Reserved for it, until the client has it.
-    memory: Vec<OwnedSemaphorePermit>,
+    /// The fetch memory for its records, reserved until the client has them.
+    memory: Option<SharedPermit>,
+    /// Its part of the bytes that the connection may have pending.
+    pending: Option<OwnedSemaphorePermit>,
 }
 
 impl Body {
-    pub(crate) fn new(writer: Writer, memory: Option<OwnedSemaphorePermit>) -> Self {
+    pub(crate) fn new(writer: Writer, memory: Option<SharedPermit>) -> Self {
         Self {
             pieces: writer.finish(),
-            memory: memory.into_iter().collect(),
+            memory,
+            pending: None,
         }
     }
 
@@ -58,7 +62,7 @@ impl Body {
     pub(crate) fn encoded(bytes: Bytes) -> Self {
         Self {
             pieces: vec![bytes],
-            memory: Vec::new(),
+            ..Self::default()
         }
     }
 
@@ -67,7 +71,7 @@ impl Body {
         let total: usize = self.pieces.iter().map(Bytes::len).sum();
         let size = u32::try_from(total.min(MAX_PENDING_BYTES)).unwrap_or(u32::MAX);
         let pending = Arc::clone(pending_bytes).acquire_many_owned(size).await;
-        self.memory.extend(pending);
+        self.pending = pending.ok();
     }
 
     /// Encodes a message for this version of its API.
@@ -95,7 +99,8 @@ pub(crate) fn encode(message: &impl Encodable, version: i16) -> Bytes {
 pub(crate) struct Outgoing {
     pieces: VecDeque<Bytes>,
     size: usize,
-    memory: Vec<OwnedSemaphorePermit>,
+    memory: Vec<SharedPermit>,
+    pending: Vec<OwnedSemaphorePermit>,
 }
 
 impl Outgoing {
@@ -113,6 +118,7 @@ impl Outgoing {
         self.pieces
             .extend(body.pieces.into_iter().filter(|piece| !piece.is_empty()));
         self.memory.extend(body.memory);
+        self.pending.extend(body.pending);
     }
 
     /// Adds bytes with nothing but their length before them.

@@ -129,6 +129,13 @@ impl SharedLimit {
         self.state.lock().total
     }
 
+    /// The most that `tenant` may hold, given what the other tenants hold now.
+    pub fn share(&self, tenant: &Tenant) -> usize {
+        let state = self.state.lock();
+        let held_by_others = state.total - state.held_by(tenant);
+        tenant.share(state.capacity as u64, held_by_others as u64) as usize
+    }
+
     /// The units that `tenant` can take now without waiting.
     pub fn available(&self, tenant: &Tenant) -> usize {
         self.state.lock().available(tenant)

@@ -389,7 +389,15 @@ async fn fetch_responses_above_the_requested_size_are_accounted_for() {
         max_wait: Duration::ZERO,
     };
     let broker = &running[0].broker;
-    let fetches = (0..20).map(|_| broker.fetch(partition, position, limits, Holder::Response));
+    let fetches = (0..20).map(|_| {
+        broker.fetch(
+            partition,
+            position,
+            limits,
+            Holder::Response,
+            quorate_auth::Tenant::Privileged,
+        )
+    });
     let mut unread = Vec::new();
     for result in futures::future::join_all(fetches).await {
         match result {

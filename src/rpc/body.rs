@@ -9,6 +9,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http_body::{Frame, SizeHint};
+use quorate_net::SharedPermit;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Sleep, sleep, timeout};
 use tonic::Status;
@@ -211,12 +212,10 @@ impl http_body::Body for RequestBody {
 /// Memory for the bytes of a response, reserved until they have been handed to the connection.
 /// Services put it into the response's extensions.
 #[derive(Clone, Debug)]
-pub(crate) struct ResponseMemory(
-    #[allow(dead_code, reason = "held, not read")] Arc<OwnedSemaphorePermit>,
-);
+pub(crate) struct ResponseMemory(#[allow(dead_code, reason = "held, not read")] Arc<SharedPermit>);
 
 impl ResponseMemory {
-    pub(crate) fn new(permit: OwnedSemaphorePermit) -> Self {
+    pub(crate) fn new(permit: SharedPermit) -> Self {
         Self(Arc::new(permit))
     }
 }

@@ -7,11 +7,11 @@ use quorate_broker::{FetchLimits, FetchPosition, Holder, OffsetPosition};
 use quorate_gateway::{
     Caller, OffsetLookup, PartitionMetadata, Route, TopicKey, Topics, fetch_error,
 };
+use quorate_net::SharedPermit;
 use quorate_proto::v1;
 use quorate_proto::v1::consumer_server::Consumer;
 use quorate_types::{ErrorCode, LeaderEpoch, Offset, PartitionId, Timestamp};
 use quorate_wire::{ErrorInfo, isolation};
-use tokio::sync::OwnedSemaphorePermit;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::access::caller_of;
@@ -55,7 +55,7 @@ impl Edge {
         &self,
         mut request: v1::FetchRequest,
         caller: &Caller,
-    ) -> Result<(v1::FetchResponse, Option<OwnedSemaphorePermit>), ErrorInfo> {
+    ) -> Result<(v1::FetchResponse, Option<SharedPermit>), ErrorInfo> {
         let (topic_id, number) = (request.topic_id.as_deref(), request.partition);
         let found = self.find_partition(
             caller.topics().to(Operation::Read),

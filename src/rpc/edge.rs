@@ -7,9 +7,8 @@ use quorate_controller::LastPlan;
 use quorate_gateway::Gateway;
 use quorate_insight::Insight;
 use quorate_macros::boxed;
-use quorate_net::WorkQueue;
+use quorate_net::{SharedLimit, WorkQueue};
 use quorate_types::NodeId;
-use tokio::sync::Semaphore;
 
 use crate::peers::Peers;
 use crate::produce_forwarding::ProduceForwarder;
@@ -58,8 +57,8 @@ struct EdgeState {
     config: EdgeConfig,
     peers: Arc<Peers>,
     /// Heartbeats that wait for a new assignment.
-    waiting_heartbeats: Semaphore,
-    streamed_fetches: Semaphore,
+    waiting_heartbeats: SharedLimit,
+    streamed_fetches: SharedLimit,
     subscriptions: Subscriptions,
     decompressions: WorkQueue,
     transaction_writes: ProduceForwarder,
@@ -74,8 +73,8 @@ impl Edge {
                 gateway,
                 insight,
                 peers,
-                waiting_heartbeats: Semaphore::new(config.waiting_members),
-                streamed_fetches: Semaphore::new(MAX_STREAMED_FETCHES),
+                waiting_heartbeats: SharedLimit::new(config.waiting_members),
+                streamed_fetches: SharedLimit::new(MAX_STREAMED_FETCHES),
                 decompressions: WorkQueue::new(MAX_DECOMPRESSIONS),
                 subscriptions: Subscriptions::default(),
                 transaction_writes: ProduceForwarder::default(),
@@ -108,12 +107,12 @@ impl Edge {
     }
 
     /// Permits for heartbeats that wait for a new assignment.
-    pub(crate) fn waiting_heartbeats(&self) -> &Semaphore {
+    pub(crate) fn waiting_heartbeats(&self) -> &SharedLimit {
         &self.state.waiting_heartbeats
     }
 
     /// Permits for the fetches of `FetchStream` calls.
-    pub(crate) fn streamed_fetches(&self) -> &Semaphore {
+    pub(crate) fn streamed_fetches(&self) -> &SharedLimit {
         &self.state.streamed_fetches
     }
 

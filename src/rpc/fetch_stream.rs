@@ -4,10 +4,11 @@
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, FuturesUnordered, StreamExt};
 use quorate_gateway::Caller;
+use quorate_net::SharedPermit;
 use quorate_proto::v1;
 use quorate_types::ErrorCode;
 use quorate_wire::ErrorInfo;
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
@@ -21,7 +22,7 @@ const IN_PROGRESS: usize = 8_192;
 pub(crate) type FetchResponses = BoxStream<'static, Result<v1::FetchStreamResponse, Status>>;
 
 /// A response, and the memory that is reserved for its records.
-type Fetched = (v1::FetchStreamResponse, Option<OwnedSemaphorePermit>);
+type Fetched = (v1::FetchStreamResponse, Option<SharedPermit>);
 
 /// Serves one stream. It ends when the client has closed its side and has all responses, when the client
 /// disconnects, or when it has read no response for
@@ -86,13 +87,13 @@ impl Edge {
             request_id,
             request,
         } = request;
-        let fetched = match self.streamed_fetches().try_acquire() {
-            Ok(_permit) => {
+        let fetched = match self.streamed_fetches().try_acquire(&caller.tenant(), 1) {
+            Some(_permit) => {
                 caller
                     .metered(self.fetch_once(request.unwrap_or_default(), caller))
                     .await
             }
-            Err(_full) => {
+            None => {
                 let message = "too many fetches are waiting on this node; try again later";
                 Err(ErrorInfo::new(ErrorCode::ThrottlingQuotaExceeded, message))
             }

@@ -7,19 +7,20 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use quorate_auth::Tenant;
 use quorate_log::{LogSlice, ReadError};
 use quorate_macros::boxed;
+use quorate_net::SharedPermit;
 use quorate_record::{AbortedTransaction, BatchHeader};
 use quorate_replication::{ReadView, Readable};
 use quorate_types::{Isolation, LeaderEpoch, NoFaults, Offset, TopicPartition};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 
 use super::Broker;
 use crate::calls::{FetchError, FetchLimits, FetchPosition, Fetched, FetchedSet, Holder};
 use crate::changes::Changes;
 use crate::fetch::{REPAIR_WAIT, read};
-use crate::fetch_budget::shrink;
+use crate::fetch_budget::{FetchBudget, shrink};
 use crate::hosted::HostedReplica;
 
 /// Bytes that [`FetchSet::find_batch`] reads at a time.
@@ -32,6 +33,7 @@ const MAX_SEARCH_BLOCKS: usize = 64;
 pub struct FetchSet {
     broker: Broker,
     holder: Holder,
+    budget: FetchBudget,
     partitions: BTreeMap<TopicPartition, Reader>,
     changes: Arc<Changes>,
     /// The partition at which the last answer stopped. The next one begins after it, so that the first
@@ -51,7 +53,7 @@ struct Reader {
 struct Answer {
     partitions: BTreeMap<TopicPartition, Result<Read, FetchError>>,
     bytes: usize,
-    memory: Option<OwnedSemaphorePermit>,
+    memory: Option<SharedPermit>,
     /// Waiting for more records would not help: something else has to be told, or no more fits.
     is_complete: bool,
     /// No more records fit, or there is no memory for them.
@@ -75,13 +77,14 @@ impl Broker {
         FetchSet {
             broker: self.clone(),
             holder,
+            budget: self.fetch_memory(Tenant::Privileged),
             partitions: BTreeMap::new(),
             changes: Arc::default(),
             last: None,
         }
     }
 
-    /// Reads records of one partition below the high watermark.
+    /// Reads records of one partition below the high watermark, with memory from the share of `tenant`.
     ///
     /// # Errors
     /// [`FetchError`]. The wait for new records ends after `max_wait`.
@@ -91,8 +94,10 @@ impl Broker {
         position: FetchPosition,
         limits: FetchLimits,
         holder: Holder,
-    ) -> Result<(Fetched, Option<OwnedSemaphorePermit>), FetchError> {
+        tenant: Tenant,
+    ) -> Result<(Fetched, Option<SharedPermit>), FetchError> {
         let mut set = self.fetch_set(holder);
+        set.charge_to(tenant);
         set.replace(BTreeMap::from([(partition, position)]));
         let mut answer = set.read(limits).await;
         let fetched = answer
@@ -104,6 +109,11 @@ impl Broker {
 }
 
 impl FetchSet {
+    /// Sets the tenant whose share of the fetch memory the following reads use. A new set reads for the node itself.
+    pub fn charge_to(&mut self, tenant: Tenant) {
+        self.budget = self.broker.fetch_memory(tenant);
+    }
+
     /// Sets the partitions to read, and where.
     pub fn replace(&mut self, positions: BTreeMap<TopicPartition, FetchPosition>) {
         let changes = &self.changes;
@@ -329,7 +339,7 @@ impl FetchSet {
         answer: &mut Answer,
     ) -> Result<LogSlice, FetchError> {
         let inner = &self.broker.inner;
-        let budget = &inner.fetch_budget;
+        let budget = &self.budget;
         let (metrics, mailbox) = (&inner.fetch_metrics, &inner.mailbox);
         let until = answer.repairs_until.filter(|_| answer.bytes == 0);
         let read = |max_bytes| read(hosted, metrics, mailbox, id, range, max_bytes, until);

@@ -188,6 +188,7 @@ pub(crate) async fn handle(
             Err(_) => limits.max_wait = Duration::ZERO,
         }
     }
+    session.fetching.charge_to(caller.tenant());
     session.fetching.replace(positions);
     let format = match version {
         BATCHES_FROM.. => RecordFormat::Batches,
@@ -233,7 +234,7 @@ pub(crate) async fn handle(
             .collect();
         let format = if version < 2 { 0 } else { 1 };
         memory = conversions
-            .message_sets(caller.logs().fetch_memory(), format, with_offsets)
+            .message_sets(&caller.logs().fetch_memory(), format, with_offsets)
             .await;
     }
     let response = FetchResponse {

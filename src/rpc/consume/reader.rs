@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use quorate_auth::Operation;
 use quorate_broker::{FetchLimits, FetchPosition, Holder, OffsetPosition};
 use quorate_gateway::{Caller, OffsetLookup, TopicKey, fetch_error};
+use quorate_net::SharedPermit;
 use quorate_proto::v1;
 use quorate_types::{
     ErrorCode, Isolation, LeaderEpoch, Offset, PartitionId, Timestamp, TopicId, TopicName,
@@ -59,7 +60,7 @@ struct FetchOutcome {
 /// What a fetch uses until the client has received all responses made of it: a read permit, memory
 /// for the fetched bytes, and memory for the decoded records.
 #[derive(Debug, Default)]
-pub(crate) struct FetchPermits(Mutex<[Option<OwnedSemaphorePermit>; 3]>);
+pub(crate) struct FetchPermits(Mutex<(Option<OwnedSemaphorePermit>, [Option<SharedPermit>; 2])>);
 
 impl FetchPermits {
     /// Releases everything now, because nobody reads the responses any more.
@@ -342,11 +343,8 @@ impl PartitionReader {
         self.last_epoch = responses.last_epoch;
         self.ready.extend(responses.ready);
         let read_permit = self.read_permit.take().or(fetched.read_permit);
-        self.fetch_permits = Arc::new(FetchPermits(Mutex::new([
-            read_permit,
-            responses.fetch_memory,
-            responses.decoded_memory,
-        ])));
+        let memory = [responses.fetch_memory, responses.decoded_memory];
+        self.fetch_permits = Arc::new(FetchPermits(Mutex::new((read_permit, memory))));
         Ok(())
     }
 
@@ -409,7 +407,8 @@ impl PartitionReader {
                 }
                 match builder.build(answer, memory, reserved.take()).await {
                     Ok(BuildResult::NeedsMemory(bytes)) => {
-                        let memory = logs.fetch_memory().reserve_exact(bytes, Holder::Response);
+                        let budget = logs.fetch_memory();
+                        let memory = budget.reserve_exact(bytes, Holder::Response);
                         reserved = memory.await.map_err(|error| fetch_error(&error))?;
                         (position.max_bytes, limits.max_bytes) = (1, 1);
                         limits.max_wait = Duration::ZERO;

@@ -4,11 +4,11 @@
 use bytes::Bytes;
 use quorate_broker::Fetched;
 use quorate_gateway::Caller;
+use quorate_net::SharedPermit;
 use quorate_proto::v1;
 use quorate_record::{Batch, BatchError, Compression};
 use quorate_types::{ErrorCode, LeaderEpoch, Offset, PartitionId};
 use quorate_wire::ErrorInfo;
-use tokio::sync::OwnedSemaphorePermit;
 
 use crate::edge::Edge;
 use crate::records::{DecodedRecords, decode_batch};
@@ -90,9 +90,9 @@ pub(super) struct BuiltResponses {
     /// The epoch of the record before `next`, if it is known.
     pub(super) last_epoch: Option<LeaderEpoch>,
     /// Memory for the fetched bytes, until the client has received the responses.
-    pub(super) fetch_memory: Option<OwnedSemaphorePermit>,
+    pub(super) fetch_memory: Option<SharedPermit>,
     /// Memory for the decoded records, until then.
-    pub(super) decoded_memory: Option<OwnedSemaphorePermit>,
+    pub(super) decoded_memory: Option<SharedPermit>,
 }
 
 fn is_compressed(batch: &Batch) -> bool {
@@ -109,8 +109,8 @@ impl ResponseBuilder {
     pub(super) async fn build(
         &mut self,
         fetched: Fetched,
-        memory: Option<OwnedSemaphorePermit>,
-        reserved: Option<OwnedSemaphorePermit>,
+        memory: Option<SharedPermit>,
+        reserved: Option<SharedPermit>,
     ) -> Result<BuildResult, ErrorInfo> {
         if let Some((_epoch, end)) = fetched.diverging {
             return Err(self.truncated(end));
@@ -187,10 +187,10 @@ impl ResponseBuilder {
         mut built: BuiltResponses,
         template: v1::ConsumeResponse,
         batches: Vec<Batch>,
-        reserved: Option<OwnedSemaphorePermit>,
+        reserved: Option<SharedPermit>,
     ) -> Result<BuildResult, ErrorInfo> {
         let fetch_memory = built.fetch_memory.as_ref();
-        let fetched_bytes = fetch_memory.map_or(0, OwnedSemaphorePermit::num_permits);
+        let fetched_bytes = fetch_memory.map_or(0, SharedPermit::units);
         // If memory is scarce, a large batch is not kept while the client is slow to read. The records
         // that fit into the budget are copied out, and the rest is read again.
         let caller = self.caller.clone();
@@ -367,8 +367,8 @@ impl ResponseBuilder {
 }
 
 /// Releases the memory that exceeds `size` bytes.
-fn shrink(memory: &mut Option<OwnedSemaphorePermit>, size: usize) {
+fn shrink(memory: &mut Option<SharedPermit>, size: usize) {
     if let Some(permit) = memory {
-        drop(permit.split(permit.num_permits().saturating_sub(size)));
+        permit.shrink_to(size);
     }
 }
