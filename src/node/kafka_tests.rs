@@ -48,7 +48,7 @@ use crate::tests::{
 pub(crate) struct KafkaClient {
     pub(crate) stream: TcpStream,
     pub(crate) client_id: String,
-    correlation: i32,
+    pub(crate) correlation: i32,
     used: BTreeSet<(i16, i16)>,
 }
 

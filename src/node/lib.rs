@@ -78,6 +78,8 @@ mod overload_tests;
 #[cfg(test)]
 mod producer_tests;
 #[cfg(test)]
+mod quota_tests;
+#[cfg(test)]
 mod retention_tests;
 #[cfg(test)]
 mod state_tests;
