@@ -9,9 +9,10 @@ use quorate_config::COMMIT_BYTES;
 use quorate_group::{Answer, ClassicAnswer, ClassicRequest, GroupError, GroupTiming, Heartbeat};
 use quorate_macros::boxed;
 use quorate_metadata::{Shard, group_shard};
+use quorate_net::{Meter, SharedLimit};
 use quorate_quorum::QuorumHandle;
 use quorate_types::GroupId;
-use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
 use crate::clock::{Clock, ControllerContact};
@@ -31,7 +32,7 @@ pub struct Groups {
 struct GroupsInner {
     timing: GroupTiming,
     mail: mpsc::Sender<GroupMail>,
-    commit_budget: Arc<Semaphore>,
+    commit_budget: SharedLimit,
     coordinators: watch::Receiver<Coordinators>,
 }
 
@@ -55,7 +56,7 @@ impl Groups {
         let inner = GroupsInner {
             timing,
             mail,
-            commit_budget: Arc::new(Semaphore::new(COMMIT_BYTES)),
+            commit_budget: SharedLimit::new(COMMIT_BYTES),
             coordinators,
         };
         let groups = Self {
@@ -134,32 +135,25 @@ impl Groups {
     #[boxed]
     pub async fn commit(&self, call: CommitCall) -> Result<RefusedOffsets, GroupError> {
         let inner = &self.inner;
-        let size = commit_size(&call.group, call.by.as_ref(), &call.offsets)
-            .bytes
-            .min(COMMIT_BYTES);
-        let total = u32::try_from(size).unwrap_or(u32::MAX);
-        let mut memory = Arc::clone(&inner.commit_budget)
-            .try_acquire_many_owned(total)
-            .map_err(|_full| GroupError::Throttled)?;
+        let size = commit_size(&call.group, call.by.as_ref(), &call.offsets).bytes;
+        let mut memory = inner
+            .commit_budget
+            .try_acquire(&Meter::current().tenant, size)
+            .ok_or(GroupError::Throttled)?;
         let parts = split(call.offsets);
         let mut answers = Vec::with_capacity(parts.len());
         let mut first = 0;
         for offsets in parts {
             let (answer, receiver) = oneshot::channel();
-            let bytes = commit_size(&call.group, call.by.as_ref(), &offsets)
-                .bytes
-                .min(memory.num_permits());
+            let bytes = commit_size(&call.group, call.by.as_ref(), &offsets).bytes;
             answers.push((first, receiver));
             first += offsets.len();
-            let Some(share) = memory.split(bytes) else {
-                return Err(GroupError::Throttled);
-            };
             let part = CommitPart {
                 group: call.group.clone(),
                 by: call.by.clone(),
                 offsets,
                 answer,
-                memory: share,
+                memory: memory.split(bytes),
             };
             let _stopped = inner.mail.send(GroupMail::Commit(part)).await;
         }

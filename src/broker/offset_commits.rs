@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use quorate_group::GroupError;
 use quorate_metadata::{Command, Committer, OffsetCommit, OffsetToCommit, Outcome, RefusedItem};
+use quorate_net::SharedPermit;
 use quorate_quorum::{ProposeError, QuorumHandle};
 use quorate_types::{CoordinatorEpoch, ErrorCode, GroupId, MemberId};
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::sync::oneshot;
 
 use crate::accumulator::Size;
 
@@ -43,7 +44,7 @@ pub(crate) struct CommitPart {
     pub(crate) offsets: Vec<OffsetToCommit>,
     pub(crate) answer: oneshot::Sender<Result<RefusedOffsets, GroupError>>,
     /// Held until the answer: it bounds the bytes of waiting commits.
-    pub(crate) memory: OwnedSemaphorePermit,
+    pub(crate) memory: SharedPermit,
 }
 
 /// A part that this node may propose, at this coordinator epoch.
@@ -66,7 +67,7 @@ pub(crate) struct ProposedPart {
     member: Option<MemberId>,
     items: usize,
     answer: oneshot::Sender<Result<RefusedOffsets, GroupError>>,
-    _memory: OwnedSemaphorePermit,
+    _memory: SharedPermit,
 }
 
 /// Approximate size of an offset in the metadata log, which is JSON: escaped characters are longer there.
@@ -217,8 +218,9 @@ fn error_of_whole(
 mod tests {
     use std::sync::Arc;
 
+    use quorate_auth::Tenant;
+    use quorate_net::SharedLimit;
     use quorate_types::{Offset, PartitionId, TopicId, TopicPartition};
-    use tokio::sync::Semaphore;
 
     use super::*;
 
@@ -256,8 +258,8 @@ mod tests {
 
     fn proposed(member: Option<&str>) -> (ProposedPart, oneshot::Receiver<Answer>) {
         let (answer, receiver) = oneshot::channel();
-        let memory = Arc::new(Semaphore::new(1))
-            .try_acquire_many_owned(1)
+        let memory = SharedLimit::new(1)
+            .try_acquire(&Tenant::Privileged, 1)
             .unwrap();
         let part = ProposedPart {
             group: GroupId::new("g").unwrap(),

@@ -7,10 +7,11 @@ use std::time::Duration;
 use metrics::counter;
 use parking_lot::Mutex;
 use quorate_metadata::{Command, Outcome, TransactionChange, TransactionResult};
+use quorate_net::{Meter, SharedLimit, SharedPermit};
 use quorate_quorum::QuorumHandle;
 use quorate_types::{ErrorCode, TransactionKey};
 use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::oneshot;
 
 use crate::accumulator::{Accumulator, Size};
 use crate::offset_commits::commit_size;
@@ -30,7 +31,7 @@ struct PendingChange {
     change: TransactionChange,
     /// `None` if nobody waits.
     answer: Option<oneshot::Sender<TransactionResult>>,
-    memory: OwnedSemaphorePermit,
+    memory: SharedPermit,
 }
 
 /// Proposes changes of transactions for the plane and for clients.
@@ -38,7 +39,7 @@ pub(crate) struct TransactionChanges {
     quorum: QuorumHandle,
     runtime: Handle,
     waiting: Mutex<Accumulator<PendingChange>>,
-    memory: Arc<Semaphore>,
+    memory: SharedLimit,
 }
 
 fn size_of(change: &TransactionChange) -> Size {
@@ -76,7 +77,7 @@ impl TransactionChanges {
             quorum,
             runtime,
             waiting: Mutex::new(Accumulator::new(MAX_IN_FLIGHT)),
-            memory: Arc::new(Semaphore::new(WAITING_BYTES)),
+            memory: SharedLimit::new(WAITING_BYTES),
         })
     }
 
@@ -106,8 +107,10 @@ impl TransactionChanges {
         if size.bytes > MAX_CHANGE_BYTES {
             return Err(ErrorCode::InvalidCommitOffsetSize);
         }
-        let reserved = Arc::clone(&self.memory).try_acquire_many_owned(size.bytes as u32);
-        let memory = reserved.map_err(|_full| ErrorCode::CoordinatorLoadInProgress)?;
+        let reserved = self
+            .memory
+            .try_acquire(&Meter::current().tenant, size.bytes);
+        let memory = reserved.ok_or(ErrorCode::CoordinatorLoadInProgress)?;
         self.waiting.lock().push(
             PendingChange {
                 change,

@@ -40,7 +40,8 @@ impl Meter {
         .await
     }
 
-    fn current() -> Self {
+    /// The meter of the request that is being polled, or the node's own.
+    pub fn current() -> Self {
         METER.try_with(Self::clone).unwrap_or_default()
     }
 
