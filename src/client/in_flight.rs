@@ -75,7 +75,7 @@ pub(crate) fn split_in_half(
         let mut builder = BatchBuilder::new(header.compression);
         for record in records {
             let (key, value) = (record.key.as_deref(), record.value.as_deref());
-            builder.push(record.timestamp, key, value, &record.headers);
+            builder.push(record.timestamp, key, value, &record.headers.to_vec());
         }
         let tag = header.producer.map(|whole| ProducerTag {
             base_sequence: whole.base_sequence.plus(after),

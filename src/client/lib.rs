@@ -119,7 +119,7 @@ pub use producer_types::{ProducerOptions, ProducerRecord};
 pub use transaction::{Transaction, TransactionOptions, TransactionalProducer};
 
 pub use quorate_proto::v1;
-pub use quorate_record::{Compression, Record, RecordHeader};
+pub use quorate_record::{Compression, Headers, Record, RecordHeader};
 pub use quorate_types::{
     Acks, Assignor, Endpoint, ErrorCode, Isolation, LeaderEpoch, Offset, PartitionId, Timestamp,
 };

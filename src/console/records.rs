@@ -7,11 +7,15 @@ use quorate_broker::{FetchLimits, FetchPosition, Holder};
 use quorate_gateway::{Caller, PartitionMetadata};
 use quorate_record::{Batch, Record};
 use quorate_types::{Isolation, Offset};
+use tokio::sync::Semaphore;
 
 /// Bytes of one fetch.
 const FETCH_BYTES: usize = 1 << 20;
 /// Bytes of a decompressed batch.
 pub(crate) const MAX_DECOMPRESSED: usize = 64 << 20;
+
+/// Permits to decompress a batch for a page or a download.
+static PICKS: Semaphore = Semaphore::const_new(2);
 
 /// Batches, each with whether its transaction was aborted.
 pub(crate) type Batches = Vec<(Batch, bool)>;
@@ -82,7 +86,10 @@ pub(crate) async fn read_batch(
 
 /// The records of a batch at some offsets. Decompression takes long, so a thread of its own does it.
 pub(crate) async fn pick(batch: Batch, offsets: BTreeSet<Offset>) -> Option<Vec<Record>> {
+    // It never closes. The thread holds the permit, because it continues if the request is canceled.
+    let permit = PICKS.acquire().await.ok()?;
     let picking = tokio::task::spawn_blocking(move || {
+        let _permit = permit;
         let all = batch.iter(MAX_DECOMPRESSED).ok()?;
         let records = all.filter_map(Result::ok);
         Some(

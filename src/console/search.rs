@@ -90,6 +90,21 @@ impl Wanted {
             _ => MAX_FOUND,
         }
     }
+
+    /// Sorts results as the page lists them, and drops those beyond the limit. Returns how many were dropped.
+    fn keep_first(&self, found: &mut Vec<Found>) -> u64 {
+        found.sort_by_key(|record| {
+            let time = match self.from {
+                From::Oldest => record.time.millis(),
+                _ => record.time.millis().saturating_neg(),
+            };
+            (time, record.partition, std::cmp::Reverse(record.offset))
+        });
+
+        let dropped = found.len().saturating_sub(self.limit());
+        found.truncate(self.limit());
+        dropped as u64
+    }
 }
 
 /// A record in the list.
@@ -246,6 +261,8 @@ pub(crate) fn preview(bytes: &[u8], characters: usize) -> String {
 #[derive(Default)]
 struct Scanned {
     found: Vec<Found>,
+    /// Results that were dropped because the page has no room for them.
+    left_out: u64,
     read: u64,
     first: Option<Timestamp>,
     last: Option<Timestamp>,
@@ -263,7 +280,10 @@ impl Found {
                 .value
                 .as_deref()
                 .map(|value| preview(value, MAX_VALUE)),
-            columns: Filter::values_at(columns, record),
+            columns: Filter::values_at(columns, record)
+                .iter()
+                .map(|value| preview(value.as_bytes(), MAX_VALUE))
+                .collect(),
             is_aborted,
         }
     }
@@ -393,7 +413,7 @@ impl Search {
             let furthest = each.max_by_key(|range| match (range.reached, is_backwards) {
                 (None, _) => i64::MAX,
                 (Some(reached), true) => reached.millis(),
-                (Some(reached), false) => -reached.millis(),
+                (Some(reached), false) => reached.millis().saturating_neg(),
             });
             let Some(next) = furthest else {
                 return;
@@ -448,7 +468,7 @@ impl Search {
                 .await?;
             first = first.or(scanned.first);
             last = scanned.last.or(last);
-            self.add(scanned.found, scanned.read);
+            self.add(scanned);
             if next <= at {
                 break;
             }
@@ -470,9 +490,15 @@ impl Search {
         offsets: Range<Offset>,
     ) -> Result<Scanned, String> {
         let (filter, columns) = (Arc::clone(&self.filter), Arc::clone(&self.columns));
+        let wanted = self.wanted.clone();
+        let running = Arc::clone(&self.running);
         let scanning = tokio::task::spawn_blocking(move || {
             let mut scanned = Scanned::default();
             for (batch, is_aborted) in batches {
+                // One fetch can have thousands of batches that each decompress to the limit.
+                if running.must_end() {
+                    break;
+                }
                 let records = batch
                     .iter(MAX_DECOMPRESSED)
                     .map_err(|error| error.to_string())?;
@@ -489,6 +515,10 @@ impl Search {
                             .found
                             .push(Found::new(partition, &record, &columns, is_aborted));
                     }
+                    // A batch can have millions of records (SEC-35).
+                    if scanned.found.len() >= 2 * MAX_FOUND {
+                        scanned.left_out += wanted.keep_first(&mut scanned.found);
+                    }
                 }
             }
             Ok(scanned)
@@ -496,25 +526,16 @@ impl Search {
         scanning.await.map_err(|panicked| panicked.to_string())?
     }
 
-    fn add(&self, found: Vec<Found>, read: u64) {
+    fn add(&self, scanned: Scanned) {
         let mut progress = self.running.progress.lock();
-        progress.read += read;
-        if found.is_empty() {
+        progress.read += scanned.read;
+        if scanned.found.is_empty() {
             return;
         }
-        progress.found.extend(found);
-        let is_forwards = self.wanted.from == From::Oldest;
-        progress.found.sort_by_key(|record| {
-            let time = if is_forwards {
-                record.time.millis()
-            } else {
-                -record.time.millis()
-            };
-            (time, record.partition, std::cmp::Reverse(record.offset))
-        });
-        let limit = self.wanted.limit();
-        progress.left_out += progress.found.len().saturating_sub(limit) as u64;
-        progress.found.truncate(limit);
+
+        progress.found.extend(scanned.found);
+        let dropped = self.wanted.keep_first(&mut progress.found);
+        progress.left_out += scanned.left_out + dropped;
     }
 
     /// Shows what comes from now on.
@@ -540,7 +561,7 @@ impl Search {
                 };
                 let end = next.max(range.until);
                 if let Ok(scanned) = self.scan(batches, number, range.until..end).await {
-                    self.add(scanned.found, scanned.read);
+                    self.add(scanned);
                 }
                 range.until = end;
             }

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use quorate_record::{AbortedBatches, Batch, BatchHeader, Record};
+use quorate_record::{AbortedBatches, Batch, BatchHeader, ScannedRecord};
 use quorate_types::{Fault, Faults, Offset};
 use tracing::debug;
 
@@ -318,15 +318,15 @@ impl<D: Dir> CompactionTicket<D> {
             *tombstones += u64::from(is_clean);
             return None;
         }
-        let stays = |record: &Record| {
-            let Some(key) = &record.key else {
+        let stays = |record: &ScannedRecord<'_>| {
+            let Some(key) = record.key else {
                 return !is_clean;
             };
             let is_replaced = map.last(key).is_some_and(|last| record.offset < last);
             if is_replaced || header.is_control || is_aborted && is_clean {
                 return false;
             }
-            let is_tombstone = record.value.is_none() && is_clean;
+            let is_tombstone = !record.has_value && is_clean;
             let is_kept = record.offset >= self.horizon && !D::Faults::has(Fault::DropTombstones);
             *tombstones += u64::from(is_tombstone && is_kept);
             !is_tombstone || is_kept
@@ -394,12 +394,7 @@ impl<D: Dir> CompactionTicket<D> {
                 if !map.has_room(batch.header().record_count as usize, batch.end_offset()) {
                     return Ok(Some(batch.base_offset()));
                 }
-                // Records that nobody can decode stay.
-                for record in batch.records().unwrap_or_default() {
-                    if let Some(key) = &record.key {
-                        map.insert(key, record.offset);
-                    }
-                }
+                insert_keys(map, batch);
             }
         }
         Ok(Some(next))
@@ -498,6 +493,20 @@ impl<D: Dir> CompactionTicket<D> {
         }
         Ok(true)
     }
+}
+
+/// Notes the offsets of a batch's keys. A batch that nobody can decode stays as it is, and must not replace other records.
+fn insert_keys(map: &mut OffsetMap, batch: &Batch) {
+    if batch.scan_all(|_| {}).is_err() {
+        return;
+    }
+
+    let scanned = batch.scan_all(|record| {
+        if let Some(key) = record.key {
+            map.insert(key, record.offset);
+        }
+    });
+    debug_assert!(scanned.is_ok(), "the batch has just been scanned");
 }
 
 fn split(bytes: bytes::Bytes) -> Result<Vec<Batch>, LogError> {

@@ -475,19 +475,19 @@ fn first_since(batch: &Batch, at: Timestamp, log_start: Offset) -> Option<(Offse
     }
     let first = batch.base_offset().max(log_start);
     let undecodable = Some((first, batch.header().newest()));
-    let Ok(records) = batch.iter(DECOMPRESSED_MAX) else {
+    let Ok(mut scan) = batch.scan(DECOMPRESSED_MAX) else {
         return undecodable;
     };
-    for decoded in records {
-        match decoded {
-            Ok(record) if record.timestamp >= at && record.offset >= log_start => {
+    loop {
+        match scan.next_record() {
+            Ok(Some(record)) if record.timestamp >= at && record.offset >= log_start => {
                 return Some((record.offset, record.timestamp));
             }
-            Ok(_) => {}
+            Ok(Some(_)) => {}
+            Ok(None) => return None,
             Err(_) => return undecodable,
         }
     }
-    None
 }
 
 fn read_block<D: Dir>(

@@ -248,7 +248,10 @@ impl<D: Dir> SegmentCheck<'_, D> {
             end.note_cut(path, position);
         }
         let is_epoch_right = self.check_epoch(path, position, batch, index);
-        if let Err(error) = batch.records() {
+        let decoded = batch
+            .iter(Batch::MAX_DECOMPRESSED)
+            .and_then(|mut records| records.try_for_each(|record| record.map(drop)));
+        if let Err(error) = decoded {
             self.findings.add(
                 Severity::Corruption,
                 path,

@@ -268,7 +268,7 @@ mod tests {
             timestamp: Timestamp::from_millis(0),
             key: Some("k".into()),
             value: value.map(Into::into),
-            headers: Vec::new(),
+            headers: quorate_record::Headers::default(),
         };
         let mut out = Vec::new();
         Format::parse(format, null)

@@ -141,13 +141,13 @@ mod tests {
                     timestamp: Timestamp::from_millis(1_769_860_800_123),
                     key: key.map(Into::into),
                     value: value.map(Into::into),
-                    headers: vec![header("h", value), header("h", key)],
+                    headers: [header("h", value), header("h", key)].into_iter().collect(),
                 };
                 let text = record_as_json("t", 3, &record).to_string();
                 let read = from_json(text.as_bytes()).unwrap();
                 assert_eq!(read.key.as_deref(), key, "{text}");
                 assert_eq!(read.value.as_deref(), value, "{text}");
-                assert_eq!(read.headers, record.headers, "{text}");
+                assert_eq!(read.headers, record.headers.to_vec(), "{text}");
                 assert_eq!(read.timestamp, Some(record.timestamp));
                 assert_eq!(read.partition, Some(PartitionId::new(3)));
             }

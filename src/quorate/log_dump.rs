@@ -318,7 +318,7 @@ fn record_text(record: &Record) -> String {
         "      record {} {time}: key {key}, value {value}",
         record.offset
     );
-    for header in &record.headers {
+    for header in record.headers.iter() {
         let value = bytes_text(header.value.as_deref());
         line.push_str(&format!(", header {:?} {value}", header.key));
     }

@@ -3,17 +3,13 @@
 use bytes::{Bytes, BytesMut};
 use quorate_types::{Compression, LeaderEpoch, Offset, Timestamp, TimestampType};
 
-use crate::compression::{compress, compress_at, decompress};
+use crate::compression::{compress_at, decompress};
 use crate::header::{
     ATTRIBUTES_AT, BASE_OFFSET_AT, BatchError, BatchHeader, HEADER_LEN, LEADER_EPOCH_AT,
     LOG_APPEND_TIME_BIT, MAX_TIMESTAMP_AT, ProducerTag, crc_of, crc32c, seal,
 };
 use crate::record::Record;
 use crate::record_codec::Records;
-
-/// The size limit of a batch's decompressed records. It bounds the memory that a small malicious
-/// batch can cost.
-const DECOMPRESSED_MAX: usize = 256 << 20;
 
 /// Copies the bytes if others share them.
 fn into_mut(bytes: Bytes) -> BytesMut {
@@ -30,6 +26,9 @@ pub struct Batch {
 }
 
 impl Batch {
+    /// The size limit of a stored batch's decompressed records, in bytes.
+    pub const MAX_DECOMPRESSED: usize = 256 << 20;
+
     /// Parses exactly one batch. Checks its length, magic byte, CRC and record count, but does not
     /// decode the records.
     ///
@@ -253,54 +252,14 @@ impl Batch {
         Self::parse(bytes.into())
     }
 
-    /// Removes the records that `keep` refuses; `None` if it keeps all. What is left covers the same offsets and the same
-    /// sequences of its producer, even if it has no records.
-    ///
-    /// # Errors
-    /// [`BatchError`] if the records cannot be decoded.
-    pub fn retain(
-        &self,
-        mut keep: impl FnMut(&Record) -> bool,
-    ) -> Result<Option<Self>, BatchError> {
-        let packed = self.bytes.slice(HEADER_LEN..);
-        let records = decompress(self.header.compression, packed, DECOMPRESSED_MAX)?;
-        let mut header = self.header.clone();
-        let mut kept = Vec::new();
-        let mut rest = Records::new(&self.header, records.clone());
-        header.record_count = 0;
-        // Kafka's number for no timestamp.
-        let mut newest = Timestamp::from_millis(-1);
-        loop {
-            let begin = records.len() - rest.bytes_left();
-            let Some(decoded) = rest.next() else { break };
-            let record = decoded?;
-            if keep(&record) {
-                newest = newest.max(record.timestamp);
-                kept.extend_from_slice(&records[begin..records.len() - rest.bytes_left()]);
-                header.record_count += 1;
-            }
-        }
-        if header.record_count == self.header.record_count {
-            return Ok(None);
-        }
-        header.max_timestamp = newest;
-        if kept.is_empty() {
-            header.compression = Compression::None;
-        }
-        let mut bytes = Vec::with_capacity(HEADER_LEN + kept.len());
-        header.write(&mut bytes);
-        bytes.extend_from_slice(&compress(header.compression, &kept));
-        seal(&mut bytes);
-        Self::parse(bytes.into()).map(Some)
-    }
-
-    /// Decodes all records.
+    /// Decodes all records. An empty record takes 17 times as much memory as in the batch, so a node uses [`Self::scan`] or
+    /// [`Self::iter`] instead (SEC-35).
     ///
     /// # Errors
     /// [`BatchError::TooLarge`] if they are larger than 256 MiB when decompressed,
     /// [`BatchError::Records`] if they cannot be decoded or do not match the header.
     pub fn records(&self) -> Result<Vec<Record>, BatchError> {
-        let iter = self.iter(DECOMPRESSED_MAX)?;
+        let iter = self.iter(Self::MAX_DECOMPRESSED)?;
         let mut records = Vec::with_capacity(iter.max_count());
         for record in iter {
             records.push(record?);

@@ -7,10 +7,10 @@ use quorate_types::{Compression, Timestamp};
 
 use crate::batch::Batch;
 use crate::compression::CORRUPT;
-use crate::decompression::{has_linked_blocks, reader};
+use crate::decompression::{MAX_ZSTD_WINDOW, has_linked_blocks, reader, small_window_reader};
 use crate::header::{BatchError, BatchHeader, HEADER_LEN};
 use crate::record::Record;
-use crate::record_codec::{read_int, read_long, skip};
+use crate::record_codec::{read_header_count, read_int, read_long, skip, skip_headers};
 
 /// What the records of a batch say together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,8 +81,8 @@ impl Batch {
     /// Checks the records of a produced batch.
     ///
     /// # Errors
-    /// [`BatchError::TooLarge`] if they are larger than `limit` bytes when decompressed, [`BatchError::Records`] if they are
-    /// malformed.
+    /// [`BatchError::TooLarge`] if they are larger than `limit` bytes when decompressed, or if they would fill a zstd window of
+    /// more than 32 MiB. [`BatchError::Records`] if they are malformed.
     pub fn check_records(&self, limit: usize) -> Result<RecordSummary, BatchError> {
         let (header, body) = (self.header(), &self.bytes()[HEADER_LEN..]);
         match header.compression {
@@ -91,6 +91,16 @@ impl Batch {
             Compression::Lz4 if has_linked_blocks(body) => Err(BatchError::Records(
                 "the blocks of the LZ4 frame depend on each other",
             )),
+            // Every reader needs memory for the part of the window that the records fill. The highest levels declare a
+            // large window even for a few records, so it is refused only if it is used.
+            Compression::Zstd if limit > MAX_ZSTD_WINDOW => {
+                let records =
+                    small_window_reader(body).map_err(|_| BatchError::Records(CORRUPT))?;
+                match check_body(header, records, limit) {
+                    Err(BatchError::Records(CORRUPT)) => self.check_records(MAX_ZSTD_WINDOW),
+                    checked => checked,
+                }
+            }
             codec => {
                 let records = reader(codec, body).map_err(|_| BatchError::Records(CORRUPT))?;
                 check_body(header, records, limit)
@@ -166,19 +176,7 @@ impl RecordSummary {
         skip(record, key)?;
         let value = read_int(record)?;
         skip(record, value)?;
-        let headers = read_int(record)?;
-        if headers < 0 {
-            return Err(BatchError::Records("a header count is negative"));
-        }
-        for _ in 0..headers {
-            let name = read_int(record)?;
-            if name < 0 {
-                return Err(BatchError::Records("a header has no name"));
-            }
-            skip(record, name)?;
-            let value = read_int(record)?;
-            skip(record, value)?;
-        }
-        Ok(())
+        let headers = read_header_count(record)?;
+        skip_headers(record, headers)
     }
 }

@@ -1,6 +1,6 @@
 //! Compresses and decompresses the records of a batch.
 
-use std::io::{Read, Write};
+use std::io::{self, Read, Write};
 
 use bytes::Bytes;
 use quorate_types::Compression;
@@ -18,53 +18,89 @@ const XERIAL_BLOCK: usize = 32 << 10;
 /// The level of Kafka's `compression.lz4.level` that stands for the fast mode. It is the default.
 const LZ4_FAST: i32 = 9;
 
+/// From this level on, zstd would choose a window whose tables take up to 800 MiB, however small the batch.
+const ZSTD_ULTRA: i32 = 20;
+/// The window of the level below: 8 MiB.
+const ZSTD_WINDOW_LOG: u32 = 23;
+
 pub(crate) fn compress(codec: Compression, body: &[u8]) -> Vec<u8> {
     compress_at(codec, None, body)
 }
 
 /// Compresses at one of the codec's levels (KIP-390), or at its default.
 pub(crate) fn compress_at(codec: Compression, level: Option<i32>, body: &[u8]) -> Vec<u8> {
-    const IN_MEMORY: &str = "writing to memory does not fail";
+    let compressed = compress_with(codec, level, |out| out.write_all(body));
+    compressed.expect("writing to memory does not fail")
+}
+
+/// Compresses the bytes that `write` produces, without holding all of them in memory. Fails only if `write` does.
+pub(crate) fn compress_with(
+    codec: Compression,
+    level: Option<i32>,
+    write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+) -> io::Result<Vec<u8>> {
+    let unsigned_level = level.and_then(|number| u32::try_from(number).ok());
     match codec {
-        Compression::None => body.to_vec(),
+        Compression::None => {
+            let mut out = Vec::new();
+            write(&mut out)?;
+            Ok(out)
+        }
         Compression::Gzip => {
-            let unsigned = level.and_then(|number| u32::try_from(number).ok());
-            let effort = unsigned.map_or(flate2::Compression::default(), flate2::Compression::new);
+            let effort =
+                unsigned_level.map_or(flate2::Compression::default(), flate2::Compression::new);
             let mut out = flate2::write::GzEncoder::new(Vec::new(), effort);
-            out.write_all(body).expect(IN_MEMORY);
-            out.finish().expect(IN_MEMORY)
+            write(&mut out)?;
+            out.finish()
         }
         Compression::Snappy => {
-            let mut out = [XERIAL_MAGIC, XERIAL_VERSIONS].concat();
-            for block in body.chunks(XERIAL_BLOCK) {
-                let packed = snap::raw::Encoder::new()
-                    .compress_vec(block)
-                    .expect("a block is 32 KiB");
-                out.extend_from_slice(&(packed.len() as u32).to_be_bytes());
-                out.extend_from_slice(&packed);
-            }
-            out
+            let mut out = XerialEncoder([XERIAL_MAGIC, XERIAL_VERSIONS].concat());
+            write(&mut out)?;
+            Ok(out.0)
         }
         Compression::Lz4 if level.is_some_and(|number| number != LZ4_FAST) => {
-            let unsigned = level.and_then(|number| u32::try_from(number).ok());
             let mut out = lz4::EncoderBuilder::new()
-                .level(unsigned.unwrap_or_default())
+                .level(unsigned_level.unwrap_or_default())
                 .checksum(lz4::ContentChecksum::NoChecksum)
                 .block_mode(lz4::BlockMode::Independent)
                 .block_size(lz4::BlockSize::Max64KB)
-                .build(Vec::new())
-                .expect(IN_MEMORY);
-            out.write_all(body).expect(IN_MEMORY);
+                .build(Vec::new())?;
+            write(&mut out)?;
             let (packed, done) = out.finish();
-            done.expect(IN_MEMORY);
-            packed
+            done.map(|()| packed)
         }
         Compression::Lz4 => {
             let mut out = lz4_flex::frame::FrameEncoder::new(Vec::new());
-            out.write_all(body).expect(IN_MEMORY);
-            out.finish().expect(IN_MEMORY)
+            write(&mut out)?;
+            Ok(out.finish()?)
         }
-        Compression::Zstd => zstd::encode_all(body, level.unwrap_or(3)).expect(IN_MEMORY),
+        Compression::Zstd => {
+            let level = level.unwrap_or(3);
+            let mut out = zstd::Encoder::new(Vec::new(), level)?;
+            if level >= ZSTD_ULTRA {
+                out.window_log(ZSTD_WINDOW_LOG)?;
+            }
+            write(&mut out)?;
+            out.finish()
+        }
+    }
+}
+
+/// Writes snappy blocks with their lengths. Each write makes a block, so small writes should be buffered.
+struct XerialEncoder(Vec<u8>);
+
+impl Write for XerialEncoder {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let block = &bytes[..bytes.len().min(XERIAL_BLOCK)];
+        let packed = snap::raw::Encoder::new().compress_vec(block)?;
+        self.0
+            .extend_from_slice(&(packed.len() as u32).to_be_bytes());
+        self.0.extend_from_slice(&packed);
+        Ok(block.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 

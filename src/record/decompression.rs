@@ -20,6 +20,9 @@ const LZ4_MAGIC: [u8; 4] = [0x04, 0x22, 0x4d, 0x18];
 /// The bit of a block's size that marks the block as not compressed.
 const LZ4_PLAIN: u32 = 1 << 31;
 
+/// The most memory that a produced batch may need for its zstd window, in bytes. Levels up to 20 stay within it.
+pub(crate) const MAX_ZSTD_WINDOW: usize = 32 << 20;
+
 fn corrupt() -> io::Error {
     io::ErrorKind::InvalidData.into()
 }
@@ -39,6 +42,13 @@ pub(crate) fn reader(codec: Compression, body: &[u8]) -> io::Result<Box<dyn BufR
             Box::new(BufReader::with_capacity(BUFFER, decoder))
         }
     })
+}
+
+/// Reads zstd frames, and fails at one whose window is larger than [`MAX_ZSTD_WINDOW`].
+pub(crate) fn small_window_reader(body: &[u8]) -> io::Result<impl BufRead> {
+    let mut decoder = zstd::Decoder::with_buffer(body)?;
+    decoder.window_log_max(MAX_ZSTD_WINDOW.ilog2())?;
+    Ok(BufReader::with_capacity(BUFFER, decoder))
 }
 
 /// Whether the blocks of an LZ4 frame refer to earlier ones. Kafka cannot read them, but logs may have some: earlier

@@ -5,10 +5,12 @@
 //! and `time` are those of the record. `= != < > <= >=` compare, `~` matches a regular expression, `and`, `or`, `not`
 //! and brackets combine. Any other text is searched for in key, value and headers.
 //!
-//! Bounds: [`MAX_LENGTH`] bytes and [`MAX_DEPTH`] brackets. A filter takes time in proportion to the record.
+//! Bounds: [`MAX_LENGTH`] bytes, [`MAX_DEPTH`] brackets, and [`MAX_PATTERNS`] regular expressions of [`MAX_PATTERN_BYTES`]
+//! together. A filter takes time in proportion to the record. A value with more than [`MAX_JSON_ITEMS`] items has no paths.
 
 use std::cmp::Ordering;
 
+use bytes::Bytes;
 use chrono::{DateTime, NaiveDate};
 use quorate_types::PartitionId;
 use regex::{Regex, RegexBuilder};
@@ -22,6 +24,12 @@ const MAX_LENGTH: usize = 4_096;
 const MAX_DEPTH: usize = 50;
 /// Memory that a regular expression may take.
 const MAX_REGEX: usize = 1 << 20;
+/// The most regular expressions in a filter.
+const MAX_PATTERNS: usize = 16;
+/// Their total length in bytes. Parsing a class such as `\W` takes kilobytes, which [`MAX_REGEX`] does not count.
+const MAX_PATTERN_BYTES: usize = 1_024;
+/// The most commas and opening brackets in a value that is parsed as JSON. Each may take hundreds of bytes.
+const MAX_JSON_ITEMS: usize = 100_000;
 
 /// A filter that cannot be understood.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -125,6 +133,26 @@ fn tokens(text: &str) -> Result<Vec<Token>, FilterError> {
         rest = rest.trim_start();
     }
     Ok(tokens)
+}
+
+/// Refuses regular expressions that are too expensive to compile (SEC-34).
+fn check_patterns(tokens: &[Token]) -> Result<(), FilterError> {
+    let lengths: Vec<usize> = tokens
+        .windows(2)
+        .filter_map(|pair| match pair {
+            [
+                Token::Operator("~"),
+                Token::Word(pattern) | Token::Quoted(pattern),
+            ] => Some(pattern.len()),
+            _ => None,
+        })
+        .collect();
+    if lengths.len() > MAX_PATTERNS || lengths.iter().sum::<usize>() > MAX_PATTERN_BYTES {
+        return fail(format!(
+            "a filter can have at most {MAX_PATTERNS} regular expressions, with {MAX_PATTERN_BYTES} bytes in total"
+        ));
+    }
+    Ok(())
 }
 
 fn path(text: &str) -> Result<Vec<Step>, FilterError> {
@@ -335,7 +363,12 @@ fn shown(value: &Value) -> String {
 }
 
 fn json(record: &Record) -> Option<Value> {
-    serde_json::from_slice(record.value.as_deref()?).ok()
+    let value = record.value.as_deref()?;
+    let mut items = memchr::memchr3_iter(b',', b'[', b'{', value);
+    if value.len() > MAX_JSON_ITEMS && items.nth(MAX_JSON_ITEMS).is_some() {
+        return None;
+    }
+    serde_json::from_slice(value).ok()
 }
 
 impl Candidate<'_> {
@@ -359,14 +392,17 @@ impl Candidate<'_> {
     }
 
     fn contains(&self, wanted: &str) -> bool {
-        let headers = self
-            .record
-            .headers
-            .iter()
-            .filter_map(|header| header.value.as_deref());
-        let own = [self.record.key.as_deref(), self.record.value.as_deref()];
-        let mut fields = own.into_iter().flatten().chain(headers);
-        fields.any(|field| memchr::memmem::find(field, wanted.as_bytes()).is_some())
+        let finder = memchr::memmem::Finder::new(wanted);
+        let has_text = |field: &Option<Bytes>| {
+            field
+                .as_ref()
+                .is_some_and(|bytes| finder.find(bytes).is_some())
+        };
+
+        let record = self.record;
+        has_text(&record.key)
+            || has_text(&record.value)
+            || record.headers.iter().any(|header| has_text(&header.value))
     }
 
     fn satisfies(&self, condition: &Condition) -> bool {
@@ -428,6 +464,7 @@ impl Filter {
             return Ok(Self::default());
         }
         let tokens = tokens(text)?;
+        check_patterns(&tokens)?;
         let is_plain = |token: &Token| match token {
             Token::Word(word) => !["and", "or", "not"].contains(&word.to_lowercase().as_str()),
             _ => false,
@@ -484,7 +521,6 @@ impl Filter {
 #[cfg(test)]
 mod tests {
     use crate::RecordHeader;
-    use bytes::Bytes;
     use quorate_types::{Offset, Timestamp};
 
     use super::*;
@@ -501,8 +537,24 @@ mod tests {
                     key: key.to_owned(),
                     value: Some(Bytes::from(value)),
                 })
-                .into(),
+                .into_iter()
+                .collect(),
         }
+    }
+
+    #[test]
+    fn expensive_patterns_are_refused_and_huge_json_is_not_parsed() {
+        let many = |count| vec!["key ~ a"; count].join(" or ");
+        assert!(Filter::parse(&many(MAX_PATTERNS)).is_ok());
+        assert!(Filter::parse(&many(MAX_PATTERNS + 1)).is_err());
+        assert!(Filter::parse(&format!("key ~ {}", "a".repeat(1_025))).is_err());
+
+        let list = |items| Record {
+            value: Some(format!("[{}]", vec!["0"; items].join(",")).into()),
+            ..record()
+        };
+        assert!(json(&list(MAX_JSON_ITEMS)).is_some());
+        assert!(json(&list(MAX_JSON_ITEMS + 1)).is_none());
     }
 
     fn matches(filter: &str) -> bool {

@@ -19,6 +19,7 @@ mod producers;
 mod record;
 mod record_codec;
 mod record_json;
+mod scan;
 #[cfg(test)]
 mod tests;
 
@@ -36,6 +37,7 @@ pub use producers::{
     is_ahead,
 };
 pub use quorate_types::{Compression, UnknownCompression};
-pub use record::{Record, RecordHeader};
+pub use record::{Headers, Record, RecordHeader};
 pub use record_codec::Records;
 pub use record_json::{put_record, record_as_json};
+pub use scan::{Scan, ScannedRecord};

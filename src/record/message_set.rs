@@ -12,6 +12,9 @@ use crate::header::BatchError;
 
 /// A message's offset and size come before its CRC.
 const MESSAGE_HEAD: usize = 12;
+/// A batch may be this many times as large as the message set that it is made of, plus [`GROWTH_BYTES`].
+const MAX_GROWTH: usize = 8;
+const GROWTH_BYTES: usize = 1 << 10;
 const CORRUPT: BatchError = BatchError::Records("a message is cut off or has an impossible length");
 
 /// The fields of one message.
@@ -82,8 +85,8 @@ impl Batch {
     /// `now`.
     ///
     /// # Errors
-    /// [`BatchError`] if a message is malformed, if there is none, or if they are larger than `limit` bytes when
-    /// decompressed.
+    /// [`BatchError`] if a message is malformed, if there is none, if they are larger than `limit` bytes when
+    /// decompressed, or if the batch is more than eight times as large as the set.
     pub fn from_message_set(set: &[u8], now: Timestamp, limit: usize) -> Result<Self, BatchError> {
         let mut rest = set;
         let mut begun = None;
@@ -118,10 +121,18 @@ impl Batch {
                 builder.push(at, inner.key, inner.value, &[]);
             }
         }
-        match begun {
-            Some(builder) if !builder.is_empty() => Ok(builder.build()),
-            _ => Err(BatchError::Records("there is no message")),
+        let batch = match begun {
+            Some(builder) if !builder.is_empty() => builder.build(),
+            _ => return Err(BatchError::Records("there is no message")),
+        };
+
+        // A request holds the batches of all its partitions at once. They grow this much if an uncompressed message comes
+        // before compressed ones, which no client sends.
+        let max_size = MAX_GROWTH * set.len() + GROWTH_BYTES;
+        if batch.size() > max_size {
+            return Err(BatchError::TooLarge { limit: max_size });
         }
+        Ok(batch)
     }
 }
 
@@ -144,8 +155,8 @@ fn with_lz4_checksum(frame: Bytes) -> Bytes {
 /// records are left out.
 ///
 /// # Errors
-/// [`BatchError`] if records cannot be decoded. [`BatchError::TooLarge`] if the first batch has more than `limit` bytes;
-/// the set ends before a later one that would exceed them.
+/// [`BatchError`] if records cannot be decoded. [`BatchError::TooLarge`] if the first batch has more than `limit` bytes when
+/// decompressed. Otherwise the set ends before the message or the batch that would exceed them, but has at least one message.
 pub fn to_message_set(
     batches: Bytes,
     from: Offset,
@@ -153,13 +164,19 @@ pub fn to_message_set(
     limit: usize,
 ) -> Result<Bytes, BatchError> {
     let mut set = Vec::new();
+    // Headers are left out, so the size of the set does not bound the work.
+    let mut decompressed = 0;
     for batch in Batch::split(batches)? {
-        let end = set.len();
-        let records = match batch.iter(limit - end) {
+        if set.is_empty() {
+            decompressed = 0;
+        }
+        let records = match batch.iter(limit.saturating_sub(decompressed)) {
             Ok(records) => records,
-            Err(BatchError::TooLarge { .. }) if end > 0 => break,
+            Err(BatchError::TooLarge { .. }) if !set.is_empty() => break,
             Err(error) => return Err(error),
         };
+        decompressed += records.bytes_left();
+
         let header = batch.header();
         let by_leader = header.timestamp_type == TimestampType::LogAppendTime;
         for decoded in records {
@@ -167,12 +184,14 @@ pub fn to_message_set(
             if record.offset < from || header.is_control {
                 continue;
             }
+
+            let end = set.len();
             write_message(&mut set, format, by_leader, &record);
-        }
-        // Messages have longer headers than records.
-        if set.len() > limit && end > 0 {
-            set.truncate(end);
-            break;
+            // An empty message is five times as large as an empty record.
+            if set.len() > limit && end > 0 {
+                set.truncate(end);
+                return Ok(set.into());
+            }
         }
     }
     Ok(set.into())
@@ -204,7 +223,7 @@ fn write_message(set: &mut Vec<u8>, format: u8, by_leader: bool, record: &crate:
 mod tests {
     use super::*;
     use crate::compression::compress;
-    use crate::{Record, RecordHeader};
+    use crate::{Headers, Record, RecordHeader};
 
     const NOW: Timestamp = Timestamp::from_millis(77);
 
@@ -214,7 +233,7 @@ mod tests {
             timestamp: Timestamp::from_millis(5),
             key: key.map(Bytes::from_static),
             value: value.map(Bytes::from_static),
-            headers: Vec::new(),
+            headers: Headers::default(),
         }
     }
 
@@ -295,6 +314,40 @@ mod tests {
         );
         assert_eq!(one.len(), 35, "the second batch does not fit");
         assert!(to_message_set(both.into(), Offset::ZERO, 0, 3).is_err());
+    }
+
+    #[test]
+    fn the_messages_of_one_batch_end_at_the_limit() {
+        let mut builder = BatchBuilder::new(Compression::Zstd);
+        for _ in 0..1_000 {
+            builder.push(NOW, None, None, &[]);
+        }
+        let batch = builder.build();
+
+        let both = [&batch.bytes()[..], batch.bytes()].concat();
+        let set = to_message_set(both.into(), Offset::ZERO, 1, 10_200).unwrap();
+        assert_eq!(set.len(), 300 * 34);
+    }
+
+    #[test]
+    fn a_compressed_message_does_not_become_a_large_uncompressed_batch() {
+        let mut inner = Vec::new();
+        let mut large = record(0, None, None);
+        large.value = Some(vec![0; 1 << 20].into());
+        write_message(&mut inner, 1, false, &large);
+
+        let mut outer = record(0, None, None);
+        outer.value = Some(compress(Compression::Gzip, &inner).into());
+        let mut compressed = Vec::new();
+        write_message(&mut compressed, 1, false, &outer);
+        compressed[MESSAGE_HEAD + 5] = 1;
+        let crc = crc32(&compressed[MESSAGE_HEAD + 4..]);
+        compressed[MESSAGE_HEAD..MESSAGE_HEAD + 4].copy_from_slice(&crc.to_be_bytes());
+        assert!(Batch::from_message_set(&compressed, NOW, 2 << 20).is_ok());
+
+        let mixed = [message_set(1), compressed].concat();
+        let refused = Batch::from_message_set(&mixed, NOW, 2 << 20);
+        assert!(matches!(refused, Err(BatchError::TooLarge { .. })));
     }
 
     #[test]

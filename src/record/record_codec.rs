@@ -7,7 +7,7 @@ use quorate_types::{Timestamp, TimestampType};
 
 use crate::compression::CORRUPT;
 use crate::header::{BatchError, BatchHeader};
-use crate::record::{Record, RecordHeader};
+use crate::record::{Headers, Record};
 
 pub(crate) fn write_varint(out: &mut Vec<u8>, value: i64) {
     let mut rest = ((value << 1) ^ (value >> 63)) as u64;
@@ -108,12 +108,34 @@ pub(crate) fn skip(source: &mut (impl BufRead + ?Sized), length: i32) -> Result<
 }
 
 /// Takes a field from the begin of a record. The lengths are those of [`skip`].
-fn take_field(record: &mut Bytes) -> Result<Option<Bytes>, BatchError> {
+pub(crate) fn take_field(record: &mut Bytes) -> Result<Option<Bytes>, BatchError> {
     match usize::try_from(read_int(&mut record.reader())?) {
         Err(_negative) => Ok(None),
         Ok(length) if length <= record.len() => Ok(Some(record.split_to(length))),
         Ok(_) => Err(CUT_OFF),
     }
+}
+
+/// Checks and skips `count` headers.
+#[inline]
+pub(crate) fn skip_headers(source: &mut impl BufRead, count: usize) -> Result<(), BatchError> {
+    for _ in 0..count {
+        let name = read_int(source)?;
+        if name < 0 {
+            return Err(BatchError::Records("a header has no name"));
+        }
+        skip(source, name)?;
+        let value = read_int(source)?;
+        skip(source, value)?;
+    }
+    Ok(())
+}
+
+/// Reads the number of a record's headers.
+#[inline]
+pub(crate) fn read_header_count(source: &mut impl BufRead) -> Result<usize, BatchError> {
+    usize::try_from(read_int(source)?)
+        .map_err(|_| BatchError::Records("a header count is negative"))
 }
 
 pub(crate) fn write_field(out: &mut Vec<u8>, field: Option<&[u8]>) {
@@ -195,7 +217,34 @@ impl Iterator for Records<'_> {
     }
 }
 
-/// Decodes a record, and also returns its offset delta: at least `lowest_delta`, because offsets rise.
+/// Reads the fields before a record's key. Returns its offset delta and its timestamp. The delta must be at least
+/// `lowest_delta`, because offsets rise.
+#[inline]
+pub(crate) fn read_position(
+    header: &BatchHeader,
+    record: &mut impl BufRead,
+    lowest_delta: i64,
+) -> Result<(i64, Timestamp), BatchError> {
+    // The attributes have no meaning yet.
+    skip(record, 1)?;
+    let timestamp_delta = read_long(record)?;
+    let offset_delta = i64::from(read_int(record)?);
+    if !(lowest_delta..=header.last_offset_delta.into()).contains(&offset_delta) {
+        return Err(BatchError::Records(
+            "an offset does not increase, or is beyond the end of the batch",
+        ));
+    }
+
+    let timestamp = match header.timestamp_type {
+        TimestampType::LogAppendTime => header.max_timestamp,
+        TimestampType::CreateTime => {
+            Timestamp::from_millis(header.base_timestamp.millis().wrapping_add(timestamp_delta))
+        }
+    };
+    Ok((offset_delta, timestamp))
+}
+
+/// Decodes a record, and also returns its offset delta.
 fn read_record(
     header: &BatchHeader,
     mut record: Bytes,
@@ -204,36 +253,22 @@ fn read_record(
     if record.is_empty() {
         return Err(BatchError::Records("a record is empty"));
     }
-    record.advance(1);
-    let timestamp_delta = read_long(&mut (&mut record).reader())?;
-    let offset_delta = i64::from(read_int(&mut (&mut record).reader())?);
-    if !(lowest_delta..=header.last_offset_delta.into()).contains(&offset_delta) {
-        return Err(BatchError::Records(
-            "an offset does not increase, or is beyond the end of the batch",
-        ));
-    }
+    let (offset_delta, timestamp) =
+        read_position(header, &mut (&mut record).reader(), lowest_delta)?;
     let key = take_field(&mut record)?;
     let value = take_field(&mut record)?;
-    let count = usize::try_from(read_int(&mut (&mut record).reader())?)
-        .map_err(|_| BatchError::Records("a header count is negative"))?;
-    let mut headers = Vec::with_capacity(count.min(record.len() / 2));
-    for _ in 0..count {
-        let name = take_field(&mut record)?.ok_or(BatchError::Records("a header has no name"))?;
-        headers.push(RecordHeader {
-            // Kafka takes any bytes, and its clients replace what is not UTF-8.
-            key: String::from_utf8_lossy(&name).into_owned(),
-            value: take_field(&mut record)?,
-        });
-    }
-    if !record.is_empty() {
+
+    let count = read_header_count(&mut (&mut record).reader())?;
+    let mut rest = &record[..];
+    skip_headers(&mut rest, count)?;
+    if !rest.is_empty() {
         return Err(BatchError::Records("bytes follow a record's headers"));
     }
-    let timestamp = match header.timestamp_type {
-        TimestampType::LogAppendTime => header.max_timestamp,
-        TimestampType::CreateTime => {
-            Timestamp::from_millis(header.base_timestamp.millis().wrapping_add(timestamp_delta))
-        }
+    let headers = match count {
+        0 => Headers::default(),
+        _ => Headers::from_checked(record, count),
     };
+
     let record = Record {
         offset: header.base_offset.plus(offset_delta as u64),
         timestamp,

@@ -61,7 +61,7 @@ fn records_are_decoded_from_every_codec() {
         assert_eq!(records[299].offset, Offset::new(369));
         assert_eq!(records[299].timestamp, Timestamp::from_millis(1_299));
         assert_eq!(records[299].value.as_deref(), Some(&b"value 299"[..]));
-        assert_eq!(records[0].headers[0].key, "h");
+        assert_eq!(records[0].headers.to_vec()[0].key, "h");
     }
 }
 
@@ -336,4 +336,31 @@ fn batches_compressed_at_any_level_of_a_codec_can_be_read() {
             "{codec:?}: {sizes:?}"
         );
     }
+}
+
+#[test]
+fn a_large_zstd_window_is_refused_only_if_the_records_fill_it() {
+    let with_large_window = |value_bytes: usize| {
+        let mut builder = BatchBuilder::new(Compression::None);
+        builder.push(Timestamp::default(), None, Some(&vec![0; value_bytes]), &[]);
+        let plain = builder.build();
+
+        let mut header = plain.header().clone();
+        header.compression = Compression::Zstd;
+        let mut bytes = Vec::new();
+        header.write(&mut bytes);
+        let mut encoder = zstd::Encoder::new(bytes, 1).unwrap();
+        encoder.window_log(27).unwrap();
+        std::io::Write::write_all(&mut encoder, &plain.bytes()[HEADER_LEN..]).unwrap();
+        let mut bytes = encoder.finish().unwrap();
+        seal(&mut bytes);
+        Batch::parse(bytes.into()).unwrap()
+    };
+    let check = |bytes| with_large_window(bytes).check_records(Batch::MAX_DECOMPRESSED);
+
+    assert!(check(1 << 20).is_ok());
+    assert_eq!(
+        check(33 << 20),
+        Err(BatchError::TooLarge { limit: 32 << 20 })
+    );
 }

@@ -11,6 +11,12 @@ use quorate_wire::WireError;
 const MAX_DECOMPRESSED: usize = 64 << 20;
 /// Approximate bytes of a record besides its key, value and headers, encoding included.
 const RECORD_OVERHEAD: usize = 32;
+/// The most headers of a record in a response. A response has at least one record, whose headers are built before their
+/// memory is reserved (SEC-35).
+const MAX_HEADERS: usize = 100_000;
+const TOO_MANY_HEADERS: BatchError = BatchError::Records(
+    "a record has more than 100,000 headers, so it can be read only as part of a whole batch",
+);
 
 /// Records of a batch, for one response.
 #[derive(Debug, Default, PartialEq)]
@@ -57,6 +63,13 @@ fn decode_chunks(
     let (mut chunks, mut total) = (Vec::new(), 0);
     let mut current = DecodedRecords::default();
     for decoded in batch.iter(MAX_DECOMPRESSED)? {
+        let is_wanted = |offset| offset >= from && until.is_none_or(|limit| offset < limit);
+        let decoded = match decoded {
+            Ok(record) if record.headers.len() > MAX_HEADERS && is_wanted(record.offset) => {
+                Err(TOO_MANY_HEADERS)
+            }
+            other => other,
+        };
         let record = match decoded {
             Ok(record) => record,
             Err(error) if current.records.is_empty() && chunks.is_empty() => return Err(error),
@@ -73,11 +86,7 @@ fn decode_chunks(
         }
         let bytes = record.key.as_ref().map_or(0, |key| key.len())
             + record.value.as_ref().map_or(0, |value| value.len())
-            + record
-                .headers
-                .iter()
-                .map(|header| header.key.len() + header.value.as_ref().map_or(0, |v| v.len()))
-                .sum::<usize>()
+            + record.headers.encoded_len()
             + RECORD_OVERHEAD * (1 + record.headers.len());
         if current.bytes > 0 && total + current.bytes + bytes > max_bytes {
             chunks.push(current);
@@ -96,7 +105,7 @@ fn decode_chunks(
             value: record.value,
             headers: record
                 .headers
-                .into_iter()
+                .iter()
                 .map(|header| v1::Header {
                     key: header.key,
                     value: header.value,
@@ -251,6 +260,25 @@ mod tests {
         // of it.
         assert!(value.is_unique());
         assert!(BytesMut::from(value).capacity() < 1_000);
+    }
+
+    #[test]
+    fn a_record_with_too_many_headers_is_refused_and_can_be_skipped() {
+        let header = RecordHeader {
+            key: String::new(),
+            value: None,
+        };
+        let mut builder = BatchBuilder::new(Compression::Zstd);
+        for count in [1, MAX_HEADERS + 1, 1] {
+            let headers = vec![header.clone(); count];
+            builder.push(Timestamp::from_millis(5), None, None, &headers);
+        }
+        let batch = builder.build();
+        let decode = |from| decode_batch(&batch, Offset::new(from), None, 1 << 20, 1 << 30, true);
+
+        assert_eq!(offsets(&decode(0).unwrap()), [(vec![0], 1)]);
+        assert_eq!(decode(1), Err(TOO_MANY_HEADERS));
+        assert_eq!(offsets(&decode(2).unwrap()), [(vec![2], 3)]);
     }
 
     #[test]

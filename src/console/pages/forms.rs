@@ -6,6 +6,7 @@ mod settings;
 use maud::{Markup, html};
 use quorate_gateway::TopicKey;
 use quorate_metadata::{MetadataImage, Topic};
+use quorate_record::Record;
 use quorate_types::words::counted;
 use quorate_types::{GroupId, PartitionId};
 
@@ -127,6 +128,8 @@ async fn produce(console: &Console, name: &str, form: &Form) -> Result<Page, Mis
         Some(place) => record::read(console, &topic, place).await,
         None => None,
     };
+    let is_too_large = copied.as_ref().is_some_and(|record| !fits_form(record));
+    let copied = copied.filter(fits_form);
     let both = copied
         .iter()
         .flat_map(|record| [&record.key, &record.value]);
@@ -138,12 +141,13 @@ async fn produce(console: &Console, name: &str, form: &Form) -> Result<Page, Mis
         |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned();
     let key = text(copied.as_ref().and_then(|record| record.key.as_deref()));
     let value = text(copied.as_ref().and_then(|record| record.value.as_deref()));
-    let originals = copied.iter().flat_map(|record| &record.headers);
+    let originals = copied.iter().flat_map(|record| record.headers.iter());
     let lines =
         originals.map(|header| format!("{}: {}", header.key, text(header.value.as_deref())));
     let headers = lines.collect::<Vec<_>>().join("\n");
     let fields = html! {
         (of_topic(&topic))
+        @if is_too_large { p.q { "The record is too large to copy into this form." } }
         (form.field("key", "Key", &html! { input name="key" value=(form.value("key", &key)) placeholder="optional"; }))
         (form.field("value", "Value", &html! { textarea name="value" rows="8" { (form.value("value", &value)) } }))
         label.check { input type="checkbox" name="deletes" checked[deletes]; " Tombstone (a null value, which deletes the key from a compacted topic)" }
@@ -267,4 +271,14 @@ fn delete_group(console: &Console, name: &str, form: &Form) -> Result<Page, Miss
         (post(form, &change, &fields))
     };
     Ok(titled(format!("{name}: delete"), Tab::Groups, body))
+}
+
+/// Whether a record is small enough to be edited. Escaping makes its text up to six times as large (SEC-35).
+fn fits_form(record: &Record) -> bool {
+    const MAX_BYTES: usize = 2 << 20;
+    const MAX_HEADERS: usize = 10_000;
+
+    let fields = record.key.iter().chain(&record.value);
+    let bytes = fields.map(|field| field.len()).sum::<usize>() + record.headers.encoded_len();
+    bytes <= MAX_BYTES && record.headers.len() <= MAX_HEADERS
 }

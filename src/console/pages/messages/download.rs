@@ -23,6 +23,9 @@ use crate::console::Console;
 use crate::format::error_sentence;
 use crate::records::{pick, read_batch};
 
+/// The most headers in the downloaded records of one batch. As JSON, each takes about 700 bytes of memory (SEC-35).
+const MAX_HEADERS: usize = 50_000;
+
 /// Places of records that are left to read, by partition and offset.
 type Places = Peekable<IntoIter<(PartitionId, Offset)>>;
 
@@ -50,9 +53,10 @@ async fn next_lines(
             offsets.insert(offset);
         }
         let count = offsets.len();
-        pick(batch, offsets)
-            .await
-            .filter(|records| records.len() == count)
+        pick(batch, offsets).await.filter(|records| {
+            let headers: usize = records.iter().map(|record| record.headers.len()).sum();
+            records.len() == count && headers <= MAX_HEADERS
+        })
     };
     let lines = read.await.map(|records| {
         let name = topic.name.as_str();

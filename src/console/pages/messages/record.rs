@@ -17,6 +17,8 @@ use crate::search::preview;
 
 /// The most bytes of a value that are shown.
 const MAX_SHOWN: usize = 64 << 10;
+/// The most headers that are shown.
+const MAX_SHOWN_HEADERS: usize = 200;
 
 /// The place of a record as it stands in an address: `3-1817661184`.
 pub(crate) fn place(text: &str) -> Option<(PartitionId, Offset)> {
@@ -114,9 +116,10 @@ fn views(value: &[u8]) -> Vec<(&'static str, String)> {
     let shown = &value[..value.len().min(MAX_SHOWN)];
     let mut views = Vec::new();
     if let Ok(text) = std::str::from_utf8(value) {
-        let is_json =
-            text.starts_with(['{', '[']) && serde_json::from_str::<serde_json::Value>(text).is_ok();
-        if is_json && value.len() <= MAX_SHOWN {
+        let is_json = value.len() <= MAX_SHOWN
+            && text.starts_with(['{', '['])
+            && serde_json::from_str::<serde_json::Value>(text).is_ok();
+        if is_json {
             views.push(("JSON", indented(text)));
         }
         views.push(("Text", preview(value, MAX_SHOWN)));
@@ -160,9 +163,14 @@ pub(super) async fn selected(
                 dt { "Time" } dd { (time(record.timestamp)) }
                 dt { "Key" } dd.m { @match record.key.as_deref() { Some(key) => (preview(key, 500)), None => span.q { "none" } } }
                 @if !record.headers.is_empty() {
-                    dt { "Headers" } dd.m { @for header in &record.headers {
-                        (header.key) ": " (header.value.as_deref().map(|value| preview(value, 200)).unwrap_or_default()) br;
-                    } }
+                    dt { "Headers" } dd.m {
+                        @for header in record.headers.iter().take(MAX_SHOWN_HEADERS) {
+                            (preview(header.key.as_bytes(), 200)) ": " (header.value.as_deref().map(|value| preview(value, 200)).unwrap_or_default()) br;
+                        }
+                        @if record.headers.len() > MAX_SHOWN_HEADERS {
+                            span.q { "and " (grouped((record.headers.len() - MAX_SHOWN_HEADERS) as u64)) " more" }
+                        }
+                    }
                 }
                 dt { "Size" } dd { (size(bytes as u64)) }
             }
