@@ -1,8 +1,12 @@
 //! Compiles `proto/` with protox, a protoc in Rust: a machine needs only cargo.
 
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::fmt::Write;
 use std::path::{Path, PathBuf};
 
 use prost::Message;
+use protox::prost_reflect::{DescriptorPool, Kind};
 
 /// What clients speak; told to them by server reflection.
 const PUBLIC: [&str; 9] = [
@@ -23,7 +27,7 @@ const INTERNAL: [&str; 3] = [
     "quorate/internal/v1/replication.proto",
 ];
 
-fn main() -> Result<(), Box<dyn std::error::Error>> {
+fn main() -> Result<(), Box<dyn Error>> {
     let root = Path::new("../../proto");
     println!("cargo:rerun-if-changed={}", root.display());
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
@@ -31,6 +35,68 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     std::fs::write(out.join("quorate.v1.bin"), public.encode_to_vec())?;
     let all = protox::compile(PUBLIC.iter().chain(&INTERNAL), [root])?;
     std::fs::write(out.join("all.bin"), all.encode_to_vec())?;
-    tonic_prost_build::configure().bytes(".").compile_fds(all)?;
+    let pool = DescriptorPool::from_file_descriptor_set(all.clone())?;
+    std::fs::write(out.join("shapes.rs"), shapes(&pool)?)?;
+    tonic_prost_build::configure()
+        .bytes(".")
+        .codec_path("crate::codec::CountingCodec")
+        .compile_fds(all)?;
     Ok(())
+}
+
+/// The tables by which `codec.rs` counts the items of requests.
+fn shapes(pool: &DescriptorPool) -> Result<String, Box<dyn Error>> {
+    let indexes: BTreeMap<String, usize> = pool
+        .all_messages()
+        .map(|message| message.full_name().to_owned())
+        .zip(0..)
+        .collect();
+
+    let mut code = String::from("static SHAPES: &[&[Field]] = &[\n");
+    for message in pool.all_messages() {
+        code.push_str("&[");
+        for field in message.fields() {
+            let is_repeated = field.is_list() || field.is_map();
+            let shape = match field.kind() {
+                Kind::Message(inner) => Some(indexes[inner.full_name()]),
+                Kind::String | Kind::Bytes if is_repeated => None,
+                _ => continue,
+            };
+            let number = field.number();
+            write!(
+                code,
+                "Field {{ number: {number}, is_repeated: {is_repeated}, shape: {shape:?} }},"
+            )?;
+        }
+        code.push_str("],\n");
+    }
+    code.push_str("];\n");
+
+    let mut limits = BTreeMap::new();
+    for service in pool.services() {
+        for method in service.methods() {
+            limits
+                .entry(rust_path(method.output().full_name()))
+                .or_default();
+
+            let input = method.input();
+            let limit = limits.entry(rust_path(input.full_name())).or_default();
+            if service.package_name() == "quorate.v1" {
+                *limit = Some(indexes[input.full_name()]);
+            }
+        }
+    }
+    for (path, shape) in limits {
+        writeln!(
+            code,
+            "impl Counted for {path} {{ const SHAPE: Option<usize> = {shape:?}; }}"
+        )?;
+    }
+    Ok(code)
+}
+
+fn rust_path(message: &str) -> String {
+    message
+        .replace("quorate.internal.v1.", "crate::internal::")
+        .replace("quorate.v1.", "crate::v1::")
 }

@@ -1,5 +1,7 @@
-//! The code generated from `proto/`, and nothing else.
+//! The code generated from `proto/`, and the codec that it uses.
 #![allow(missing_docs, clippy::all)]
+
+mod codec;
 
 /// What clients speak: `proto/quorate/v1`.
 pub mod v1 {
