@@ -1,5 +1,7 @@
 //! Gives a new cluster its id and feature level, and raises the level.
 
+use std::sync::Arc;
+
 use quorate_config::TopicSettings;
 use quorate_types::{ClusterId, ErrorCode};
 
@@ -73,7 +75,7 @@ impl PendingImage<'_> {
         let topics: Vec<Topic> = self.image.topics.values().cloned().collect();
         for mut topic in topics {
             for (name, value) in &kept {
-                let entry = topic.config.entry((*name).to_owned());
+                let entry = Arc::make_mut(&mut topic.config).entry((*name).to_owned());
                 entry.or_insert_with(|| (*value).to_owned());
             }
             // Never invalid: these are the settings in force.

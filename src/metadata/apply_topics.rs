@@ -1,6 +1,7 @@
 //! Creates, changes and deletes topics, and allocates producer ids and epochs.
 
 use std::cmp::Reverse;
+use std::sync::Arc;
 
 use quorate_config::TopicSettings;
 use quorate_types::{
@@ -81,7 +82,7 @@ impl PendingImage<'_> {
             partitions: create.partitions,
             created: self.at.index,
             settings: settings.clone(),
-            config: create.config.clone(),
+            config: Arc::new(create.config.clone()),
         };
         self.image.topic_ids.insert(topic.name.clone(), topic.id);
         self.image.topics.insert(topic.id, topic);
@@ -261,9 +262,9 @@ impl PendingImage<'_> {
                 let message = format!("{key}: cannot be both set and unset");
                 return Outcome::refused(ErrorCode::InvalidConfig, message);
             }
-            topic.config.remove(key);
+            Arc::make_mut(&mut topic.config).remove(key);
         }
-        topic.config.extend(alter.set.clone());
+        Arc::make_mut(&mut topic.config).extend(alter.set.clone());
         topic.settings = match TopicSettings::parse(&topic.config, level) {
             Ok(settings) => settings,
             Err(invalid) => {

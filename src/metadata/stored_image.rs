@@ -91,7 +91,7 @@ impl StoredTopic {
             created: self.created,
             // Never invalid: settings are checked before the image takes them.
             settings: TopicSettings::parse(&self.config, level).unwrap_or_default(),
-            config: self.config,
+            config: Arc::new(self.config),
         }
     }
 }
@@ -112,7 +112,7 @@ impl MetadataImage {
                     name: topic.name.clone(),
                     partitions: topic.partitions,
                     created: topic.created,
-                    config: topic.config.clone(),
+                    config: BTreeMap::clone(&topic.config),
                 })
                 .collect(),
             partitions: self

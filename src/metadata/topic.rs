@@ -1,6 +1,7 @@
 //! A topic in the image. Its partitions have registrations of their own.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use quorate_config::TopicSettings;
 use quorate_types::{RaftIndex, TopicId, TopicName};
@@ -18,6 +19,7 @@ pub struct Topic {
     pub created: RaftIndex,
     /// The settings, including defaults.
     pub settings: TopicSettings,
-    /// The settings that clients have set, by Kafka's names.
-    pub config: BTreeMap<String, String>,
+    /// The settings that clients have set, by Kafka's names. They are shared, because a request clones the topic for each
+    /// partition that it names, and a value can have 32 KiB.
+    pub config: Arc<BTreeMap<String, String>>,
 }

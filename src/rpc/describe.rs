@@ -45,9 +45,9 @@ pub(crate) fn topic(caller: &Caller, image: &MetadataImage, topic: &Topic) -> v1
         partitions: partitions.collect(),
         config: topic
             .config
-            .clone()
-            .into_iter()
+            .iter()
             .filter(|(name, _)| is_shown(name))
+            .map(|(name, value)| (name.clone(), value.clone()))
             .collect(),
         settings: TopicSettings::in_force(&topic.config, image.feature_level())
             .filter(|(setting, ..)| is_shown(setting.name))
