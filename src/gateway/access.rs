@@ -87,6 +87,12 @@ impl Caller {
             && (mode != Mode::On || security.is_super(self.login()))
     }
 
+    /// Whether the caller may do anything at all. If not, nothing expensive must be done for it (SEC-34).
+    pub fn has_permissions(&self) -> bool {
+        let (security, mode) = self.gateway.security();
+        mode != Mode::On || security.has_rights(self.login())
+    }
+
     /// The account that the caller's use of shared limits is charged to (SEC-31).
     pub fn tenant(&self) -> Tenant {
         let (security, mode) = self.gateway.security();

@@ -96,9 +96,16 @@ impl Caller {
     }
 
     /// The metadata with all changes that the quorum decided before this call. `None` if no quorum confirms it in time.
+    ///
+    /// Callers without any permission share the paced confirmations of refusals (SEC-18), so this may come before authorization.
     #[boxed]
     pub async fn fresh_metadata(&self) -> Option<Arc<MetadataImage>> {
-        self.gateway.fresh_image().await
+        if self.has_permissions() {
+            return self.gateway.fresh_image().await;
+        }
+
+        self.gateway.confirm_rights().await.ok()?;
+        Some(self.metadata())
     }
 
     /// [`Self::fresh_metadata`], or the present one if no quorum confirms it.

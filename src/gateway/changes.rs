@@ -20,21 +20,6 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 const CHANGES_PER_COMMAND: usize = 1_000;
 
 impl Gateway {
-    /// Returns when this node's image is as new as this call.
-    async fn catch_up(&self, limit: Duration) -> Result<(), RequestError> {
-        let deadline = Instant::now() + limit;
-        while self.fresh_image().await.is_none() {
-            if Instant::now() >= deadline {
-                let why = "the metadata quorum did not respond, so nothing was changed";
-                return Err(
-                    self.name_missing_nodes(RequestError::new(ErrorCode::RequestTimedOut, why))
-                );
-            }
-            sleep(RETRY_PAUSE).await;
-        }
-        Ok(())
-    }
-
     /// This node's callers and refusals, and what is wrong with the issuer of tokens. The rest is left empty.
     pub fn security_report(&self) -> SecurityReport {
         let (security, _) = self.security();
@@ -59,6 +44,21 @@ impl Gateway {
 }
 
 impl Caller {
+    /// Returns when this node's image is as new as this call.
+    async fn catch_up(&self, limit: Duration) -> Result<(), RequestError> {
+        let deadline = Instant::now() + limit;
+        while self.fresh_metadata().await.is_none() {
+            if Instant::now() >= deadline {
+                let why = "the metadata quorum did not respond, so nothing was changed";
+                return Err(self
+                    .gateway
+                    .name_missing_nodes(RequestError::new(ErrorCode::RequestTimedOut, why)));
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+        Ok(())
+    }
+
     /// Proposes a command if the caller has a right. The image that says so is as new as this call: a node that has been
     /// away may not know that security is on.
     pub(crate) async fn propose(
@@ -68,7 +68,7 @@ impl Caller {
         timeout: Duration,
     ) -> Result<Outcome, RequestError> {
         let began = Instant::now();
-        self.gateway.catch_up(timeout).await?;
+        self.catch_up(timeout).await?;
         self.check(operation, resource)
             .inspect_err(|error| self.note_refusal(error))?;
         self.propose_by_name(command, timeout.saturating_sub(began.elapsed()))
@@ -131,7 +131,7 @@ impl Caller {
         &self,
         changes: &[SecurityChange],
     ) -> Result<Vec<Result<(), RequestError>>, RequestError> {
-        self.gateway.catch_up(DECISION_TIMEOUT).await?;
+        self.catch_up(DECISION_TIMEOUT).await?;
         self.check_login().await?;
         self.gateway.check_level("security", SECURITY_LEVEL)?;
         let (before, _) = self.gateway.security();
@@ -184,7 +184,7 @@ impl Caller {
             }
         }
         // The changes are made, even if this node's image lags.
-        let _lag = self.gateway.fresh_image().await;
+        let _lag = self.fresh_metadata().await;
         Ok(outcomes)
     }
 }

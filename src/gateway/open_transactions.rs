@@ -66,6 +66,10 @@ impl<'a> Transactions<'a> {
     #[boxed('a)]
     pub async fn list(self, is_local: bool) -> Result<TransactionList, RequestError> {
         self.caller.authorize_list().await?;
+        if !self.caller.has_permissions() {
+            return Ok(TransactionList::default());
+        }
+
         let (gateway, image) = (self.gateway, self.gateway.image());
         let ask = async |broker: &Broker| {
             if broker.node == gateway.me() {

@@ -113,7 +113,7 @@ impl<'a> Transactions<'a> {
     }
 
     async fn confirmed_image(self) -> Result<Arc<MetadataImage>, RequestError> {
-        self.gateway.fresh_image().await.ok_or_else(|| {
+        self.caller.fresh_metadata().await.ok_or_else(|| {
             let why = format!("node {} cannot confirm the transaction because the metadata quorum is not responding; try again", self.gateway.me());
             RequestError::new(ErrorCode::CoordinatorNotAvailable, why)
         })
