@@ -280,13 +280,15 @@ impl Denial {
         operation: Operation,
         resource: Resource<'_>,
     ) -> RequestError {
-        let cut: String = resource.name.chars().take(SHOWN_NAME).collect();
-        let (kind, name, who) = (resource.kind, cut.escape_debug(), &login.principal);
+        // Escaping makes a character up to ten times as long, so it comes before the cut.
+        let name: String = resource.name.escape_debug().take(SHOWN_NAME).collect();
+        let kind = resource.kind;
+        let who = &login.principal;
         let (what, flag) = match kind {
             ResourceType::Cluster => ("the cluster".to_owned(), "--cluster".to_owned()),
             _ => (
                 format!("{kind} {name}"),
-                format!("--{kind} {}", shell_word(&name.to_string())),
+                format!("--{kind} {}", shell_word(&name)),
             ),
         };
         let verb = match operation {

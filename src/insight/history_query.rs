@@ -1,6 +1,6 @@
 //! Which part of the nodes' history to read, and the result.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_types::{GroupId, NodeId, TopicName};
@@ -14,9 +14,9 @@ pub struct HistoryQuery {
     /// How far back.
     pub span: HistorySpan,
     /// These topics, besides the nodes' own quantities.
-    pub topics: Vec<TopicName>,
+    pub topics: BTreeSet<TopicName>,
     /// These groups.
-    pub groups: Vec<GroupId>,
+    pub groups: BTreeSet<GroupId>,
     /// All topics and groups instead, with their last sample only.
     pub latest: bool,
     /// With `latest`, also the present size of each topic.
@@ -28,8 +28,8 @@ impl HistoryQuery {
     pub fn of_nodes(span: HistorySpan) -> Self {
         Self {
             span,
-            topics: Vec::new(),
-            groups: Vec::new(),
+            topics: BTreeSet::new(),
+            groups: BTreeSet::new(),
             latest: false,
             sizes: false,
         }

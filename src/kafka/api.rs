@@ -34,7 +34,7 @@ pub(crate) mod sasl;
 mod scram_users;
 mod transactions;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
 use kafka_protocol::messages::TopicName;
@@ -136,13 +136,27 @@ pub(crate) async fn answer(
 
 /// Items of a request that are worked on at a time.
 const CONCURRENT_ITEMS: usize = 256;
+/// Errors of a request that keep their message. A message is about a hundred times as large as the item that causes it.
+const MAX_ERROR_MESSAGES: usize = 1_000;
 
 /// Works on the items of a request together, and returns the results in their order. Items that need to know whether
 /// this node's image is current share a question to the metadata quorum.
-async fn for_each<'a, I, F: Future>(items: &'a [I], work: impl Fn(&'a I) -> F) -> Vec<F::Output> {
+async fn for_each<'a, I, T, F: Future<Output = Result<T, RequestError>>>(
+    items: &'a [I],
+    work: impl Fn(&'a I) -> F,
+) -> Vec<Result<T, RequestError>> {
     let mut results = Vec::with_capacity(items.len());
+    let mut errors = 0;
     for items in items.chunks(CONCURRENT_ITEMS) {
-        results.extend(join_all(items.iter().map(&work)).await);
+        for mut result in join_all(items.iter().map(&work)).await {
+            if let Err(error) = &mut result {
+                errors += 1;
+                if errors > MAX_ERROR_MESSAGES {
+                    error.message = String::new();
+                }
+            }
+            results.push(result);
+        }
     }
     results
 }
@@ -153,6 +167,23 @@ type TopicPartitions<'a> = Vec<(&'a str, Vec<i32>)>;
 /// Reads the partitions that a request asks for; `None` stands for all.
 fn requested_partitions<'a>(request: &mut Reader<'a>) -> Decoded<Option<TopicPartitions<'a>>> {
     request.nullable_structs(|topic| Ok((topic.string()?, topic.list(Reader::i32)?)))
+}
+
+/// Keeps only the first mention of each name, so that a response does not grow with repetitions (SEC-34).
+fn distinct(mut names: Vec<&str>) -> Vec<&str> {
+    let mut seen = BTreeSet::new();
+    names.retain(|name| seen.insert(*name));
+    names
+}
+
+/// [`distinct`] for partitions.
+fn distinct_partitions(mut topics: TopicPartitions<'_>) -> TopicPartitions<'_> {
+    let mut seen = BTreeMap::<&str, BTreeSet<i32>>::new();
+    for (name, numbers) in &mut topics {
+        let seen = seen.entry(*name).or_default();
+        numbers.retain(|number| seen.insert(*number));
+    }
+    topics
 }
 
 /// The partitions that a request asks about; `None` stands for all.

@@ -72,6 +72,7 @@ const FETCH: &[E] = &[
     E::CorruptMessage,
 ];
 const OFFSETS: &[E] = &[
+    E::InvalidRequest,
     E::TopicAuthorizationFailed,
     E::NotLeaderOrFollower,
     E::LeaderNotAvailable,

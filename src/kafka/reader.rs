@@ -6,6 +6,11 @@ use quorate_types::TopicId;
 /// Items in all arrays of a request. Each costs more memory than its bytes, and no client needs nearly as many.
 pub(crate) const MAX_ITEMS: usize = 200_000;
 pub(crate) const TOO_MANY_ITEMS: &str = "the request has too many array items";
+/// The longest string in bytes, as in Kafka. Versions with compact strings could encode longer ones.
+const MAX_STRING: usize = i16::MAX as usize;
+/// Bytes of names if each is counted once for every item below it. A topic's name is compared or copied for each of its
+/// partitions, so a long name before a long array would cost their product. Valid topic names cannot reach this.
+const MAX_REPEATED_BYTES: usize = 256 * MAX_ITEMS;
 
 /// Why a request cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -26,6 +31,10 @@ pub(crate) struct Reader<'a> {
     flexible: bool,
     /// The array items that the request may still have.
     items: usize,
+    /// The length of the longest string so far in the current structure and in those around it.
+    longest_name: usize,
+    /// What is left of [`MAX_REPEATED_BYTES`].
+    repeated_bytes: usize,
 }
 
 impl<'a> Reader<'a> {
@@ -36,6 +45,8 @@ impl<'a> Reader<'a> {
             at,
             flexible,
             items: MAX_ITEMS,
+            longest_name: 0,
+            repeated_bytes: MAX_REPEATED_BYTES,
         }
     }
 
@@ -114,6 +125,11 @@ impl<'a> Reader<'a> {
         let Some(length) = self.length(true)? else {
             return Ok(None);
         };
+        if length > MAX_STRING {
+            return self.malformed("a string is too long");
+        }
+        self.longest_name = self.longest_name.max(length);
+
         let bytes = self.take(length)?;
         match std::str::from_utf8(bytes) {
             Ok(text) => Ok(Some(text)),
@@ -150,9 +166,19 @@ impl<'a> Reader<'a> {
             Some(left) => self.items = left,
             None => return self.malformed(TOO_MANY_ITEMS),
         }
+        let longest_name = self.longest_name;
+        match self
+            .repeated_bytes
+            .checked_sub(count.saturating_mul(longest_name))
+        {
+            Some(left) => self.repeated_bytes = left,
+            None => return self.malformed("an array is too long for the name before it"),
+        }
+
         let mut items = Vec::new();
         for _ in 0..count {
             items.push(item(self)?);
+            self.longest_name = longest_name;
         }
         Ok(Some(items))
     }
@@ -222,6 +248,35 @@ mod tests {
         assert!(read(&many).is_err());
         let many_tags = [0xff, 0xff, 0xff, 0xff, 0x0f];
         assert!(Reader::new(&many_tags, 0, true).tags().is_err());
+    }
+
+    #[test]
+    fn a_long_name_cannot_have_a_long_array() {
+        let read = |name_bytes: i16, count: i32| {
+            let mut bytes = name_bytes.to_be_bytes().to_vec();
+            bytes.resize(2 + name_bytes as usize, b'a');
+            bytes.extend(count.to_be_bytes());
+            bytes.resize(bytes.len() + count as usize, 0);
+
+            let mut reader = Reader::new(&bytes, 0, false);
+            reader.string()?;
+            reader.list(Reader::i8).map(drop)
+        };
+
+        assert_eq!(read(249, 200_000), Ok(()));
+        assert_eq!(read(i16::MAX, 1_000), Ok(()));
+        assert!(read(i16::MAX, 2_000).is_err());
+    }
+
+    #[test]
+    fn a_compact_string_is_no_longer_than_an_ordinary_one() {
+        let mut bytes = vec![0x80, 0x80, 0x02];
+        bytes.resize(40_000, b'a');
+        let read = |bytes: &[u8]| Reader::new(bytes, 0, true).string().map(str::len);
+
+        assert_eq!(read(&bytes), Ok(MAX_STRING));
+        bytes[0] += 1;
+        assert!(read(&bytes).is_err());
     }
 
     #[test]

@@ -34,6 +34,8 @@ mod kafka_acl_tests;
 #[cfg(test)]
 mod kafka_admin_tests;
 #[cfg(test)]
+mod kafka_bounds_tests;
+#[cfg(test)]
 mod kafka_commit_tests;
 #[cfg(test)]
 mod kafka_connection_tests;

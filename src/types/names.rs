@@ -42,8 +42,10 @@ impl TopicName {
         if name == "." || name == ".." {
             return Err(InvalidTopicName::Dots);
         }
+        // A request may have a long name checked once for each of its partitions.
         if let Some(illegal) = name
             .chars()
+            .take(Self::MAX_LEN)
             .find(|c| !(c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-')))
         {
             return Err(InvalidTopicName::IllegalCharacter(illegal));

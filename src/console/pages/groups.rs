@@ -235,7 +235,7 @@ pub(crate) async fn page(console: &Console, name: &str) -> Result<Page, Missing>
         "lag unknown".to_owned()
     };
     let query = HistoryQuery {
-        groups: vec![id.clone()],
+        groups: [id.clone()].into(),
         ..HistoryQuery::of_nodes(HistorySpan::Hour)
     };
     let history = console.insight().history(query).await;

@@ -13,6 +13,8 @@ use crate::events::{Action, GroupError, RequestId};
 
 /// The longest name of a protocol or its type in bytes, as in Kafka. A generation stores both.
 const MAX_PROTOCOL_NAME: usize = i16::MAX as usize;
+/// The most protocols of a member. Clients have a few, and each is compared with all those of the other members.
+const MAX_PROTOCOLS: usize = 64;
 /// How long a new member may take to join with the id that it got.
 const NEW_ID_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -263,7 +265,8 @@ impl ClassicState {
         let has_long_name = names
             .chain([&join.protocol_type])
             .any(|name| name.len() > MAX_PROTOCOL_NAME);
-        if join.protocol_type.is_empty() || join.protocols.is_empty() || has_long_name {
+        let has_valid_count = (1..=MAX_PROTOCOLS).contains(&join.protocols.len());
+        if join.protocol_type.is_empty() || !has_valid_count || has_long_name {
             return Err(GroupError::OtherProtocol);
         }
         let others = || {

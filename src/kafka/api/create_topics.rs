@@ -23,6 +23,8 @@ use crate::writer::Writer;
 /// The shortest time that a creation gets. In Kafka, the client's timeout only limits the wait in the controller's queue,
 /// so clients get their topics with a timeout of a few milliseconds.
 const MIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// The most partitions of all topics in a request, as in Kafka. Even to validate them, each is placed on brokers.
+const MAX_PARTITIONS: u64 = 10_000;
 
 struct RequestedTopic {
     new: NewTopic,
@@ -33,6 +35,25 @@ struct RequestedTopic {
 /// A number of partitions or replicas; −1 stands for the default. 0 is passed on and refused.
 fn count(number: i32) -> Option<u32> {
     (number != -1).then(|| u32::try_from(number).unwrap_or(0))
+}
+
+/// Whether a request has too many partitions in total. A topic that has too many by itself is refused before any is placed.
+fn is_excessive(session: &Session, topics: &[RequestedTopic]) -> bool {
+    let default = session.gateway().config().partitions;
+    let counts = topics.iter().map(|topic| match topic.assignments.len() {
+        0 => u64::from(topic.new.partitions.unwrap_or(default)),
+        assigned => assigned as u64,
+    });
+    let total: u64 = counts
+        .map(|count| {
+            if count > MAX_PARTITIONS {
+                1
+            } else {
+                count.max(1)
+            }
+        })
+        .sum();
+    total > MAX_PARTITIONS
 }
 
 fn decode_topic(request: &mut Reader<'_>) -> Decoded<RequestedTopic> {
@@ -79,7 +100,14 @@ pub(crate) async fn handle(
         .gateway()
         .request_timeout(timeout_ms)
         .max(MIN_TIMEOUT);
+    let is_excessive = is_excessive(session, &topics);
     let creating = for_each(&topics, |topic| async {
+        if is_excessive {
+            let why = format!(
+                "a request can create at most {MAX_PARTITIONS} partitions; send fewer topics per request"
+            );
+            return Err(RequestError::new(ErrorCode::PolicyViolation, why));
+        }
         if repeated.contains(topic.new.name.as_str()) {
             return Err(named_twice());
         }

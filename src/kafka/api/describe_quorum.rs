@@ -7,7 +7,7 @@ use kafka_protocol::messages::{BrokerId, DescribeQuorumResponse};
 use quorate_quorum::{QuorumDescription, QuorumMember};
 use quorate_types::{Endpoint, ErrorCode, Timestamp};
 
-use crate::api::{text, topic_name};
+use crate::api::{distinct_partitions, text, topic_name};
 use crate::errors::NONE;
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
@@ -28,6 +28,7 @@ pub(crate) async fn handle(
         Ok((name, numbers))
     })?;
     request.tags()?;
+    let requested = distinct_partitions(requested);
     // First, because the leader goes on.
     let committed = session.caller.metadata().applied().index.to_signed() + 1;
     let described = session.caller.describe_quorum().await;

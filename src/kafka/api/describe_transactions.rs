@@ -1,7 +1,7 @@
 //! What `kafka-transactions.sh` asks for (KIP-664): ListTransactions, DescribeTransactions, DescribeProducers, and
 //! WriteTxnMarkers to abort. The leaders say which transactions are open.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use kafka_protocol::messages::describe_producers_response::{
@@ -20,10 +20,11 @@ use quorate_auth::Operation;
 use quorate_gateway::{DescribedTransaction, TopicKey};
 use quorate_metadata::{MetadataImage, TransactionalProducer, shard_of};
 use quorate_types::{ErrorCode, Offset, RequestError, TransactionKey};
-use regex::RegexBuilder;
+use regex::{Regex, RegexBuilder};
+use tokio::task::yield_now;
 
 use crate::api::transactions::{self, read_key, required};
-use crate::api::{outcome, text, topic_name};
+use crate::api::{distinct, distinct_partitions, outcome, text, topic_name};
 use crate::errors::{self, ErrorsOf, NONE};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
@@ -40,8 +41,10 @@ const STATES: [&str; 8] = [
     "Dead",
     "PrepareEpochFence",
 ];
+/// The longest pattern in bytes. Parsing a class such as `\W` takes kilobytes, which [`MAX_COMPILED_BYTES`] does not count.
+const MAX_PATTERN_BYTES: usize = 1_024;
 /// Bytes that the compiled pattern of a request may take.
-const MAX_PATTERN_BYTES: usize = 1 << 20;
+const MAX_COMPILED_BYTES: usize = 1 << 20;
 /// The most producers in one response.
 const MAX_PRODUCERS: usize = 200_000;
 
@@ -81,13 +84,23 @@ fn code_of(error: &RequestError) -> i16 {
     transactions::code_of(error, 0)
 }
 
+/// A regular expression that must match a whole transactional id. `None` if it is invalid or too large.
+fn compile(pattern: &str) -> Option<Regex> {
+    if pattern.len() > MAX_PATTERN_BYTES {
+        return None;
+    }
+    let mut builder = RegexBuilder::new(&format!("^(?:{pattern})$"));
+    builder.size_limit(MAX_COMPILED_BYTES).build().ok()
+}
+
 /// Clients ask every broker, so each lists the transactional ids that it coordinates.
 pub(crate) async fn list(
     session: &Session,
     version: i16,
     mut request: Reader<'_>,
 ) -> Decoded<Body> {
-    let (states, ids) = (request.list(Reader::string)?, request.list(Reader::i64)?);
+    let states = BTreeSet::from_iter(request.list(Reader::string)?);
+    let ids = BTreeSet::from_iter(request.list(Reader::i64)?);
     let min_age = if version >= 1 {
         u64::try_from(request.i64()?)
             .ok()
@@ -102,42 +115,54 @@ pub(crate) async fn list(
     };
     request.tags()?;
     let base = ListTransactionsResponse::default();
-    let compiled = pattern.map(|it| {
-        RegexBuilder::new(&format!("^(?:{it})$"))
-            .size_limit(MAX_PATTERN_BYTES)
-            .build()
-    });
-    let Ok(names) = compiled.transpose() else {
-        return Ok(Body::of(
-            &base.with_error_code(ErrorCode::InvalidRegularExpression.number()),
-            version,
-        ));
-    };
     let open = match open_transactions(session, false).await {
         Ok(all) => all,
         Err(error) => return Ok(Body::of(&base.with_error_code(code_of(&error)), version)),
     };
-    let (image, me) = (session.caller.metadata(), session.gateway().me());
-    let wanted = image.transactions().iter().filter(|(name, producer)| {
-        image.shard(shard_of(name.as_str())).coordinator == Some(me)
+    if !session.caller.has_permissions() {
+        return Ok(Body::of(&base, version));
+    }
+
+    let regex = pattern.and_then(compile);
+    if pattern.is_some() && regex.is_none() {
+        let code = ErrorCode::InvalidRegularExpression.number();
+        return Ok(Body::of(&base.with_error_code(code), version));
+    }
+
+    let image = session.caller.metadata();
+    let me = session.gateway().me();
+    let mut found = Vec::new();
+    for (name, producer) in image.transactions().iter() {
+        let is_wanted = image.shard(shard_of(name.as_str())).coordinator == Some(me)
             && session.caller.transactions().shows(Some(name))
-            && (states.is_empty() || states.contains(&state_of(producer, &open)))
+            && (states.is_empty() || states.contains(state_of(producer, &open)))
             && (ids.is_empty() || ids.contains(&producer.open.id.to_signed()))
-            && min_age.is_none_or(|least| open.get(&producer.open).is_some_and(|it| it.age > least))
-            && names.as_ref().is_none_or(|it| it.is_match(name.as_str()))
-    });
-    let found = wanted.map(|(name, producer)| {
-        listed::TransactionState::default()
-            .with_transactional_id(text(name.as_str()).into())
-            .with_producer_id(producer.open.id.to_signed().into())
-            .with_transaction_state(text(state_of(producer, &open)))
-    });
+            && min_age
+                .is_none_or(|least| open.get(&producer.open).is_some_and(|it| it.age > least));
+        if !is_wanted {
+            continue;
+        }
+        if let Some(regex) = &regex {
+            // One match can take milliseconds, and this thread serves other clients, too.
+            yield_now().await;
+            if !regex.is_match(name.as_str()) {
+                continue;
+            }
+        }
+        found.push(
+            listed::TransactionState::default()
+                .with_transactional_id(text(name.as_str()).into())
+                .with_producer_id(producer.open.id.to_signed().into())
+                .with_transaction_state(text(state_of(producer, &open))),
+        );
+    }
+
     let unknown = states
         .iter()
         .filter(|state| !STATES.contains(state))
         .map(|state| text(state));
     let response = base
-        .with_transaction_states(found.collect())
+        .with_transaction_states(found)
         .with_unknown_state_filters(unknown.collect());
     Ok(Body::of(&response, version))
 }
@@ -147,7 +172,7 @@ pub(crate) async fn describe(
     version: i16,
     mut request: Reader<'_>,
 ) -> Decoded<Body> {
-    let names = request.list(Reader::string)?;
+    let names = distinct(request.list(Reader::string)?);
     request.tags()?;
     let image = session.caller.newest_metadata().await;
     let open = open_transactions(session, false).await.unwrap_or_default();
@@ -208,7 +233,7 @@ pub(crate) async fn describe_producers(
     request.tags()?;
     let open = open_transactions(session, true).await.unwrap_or_default();
     let (mut response, mut room) = (DescribeProducersResponse::default(), MAX_PRODUCERS);
-    for (name, numbers) in topics {
+    for (name, numbers) in distinct_partitions(topics) {
         let mut topic = producers::TopicResponse::default().with_name(topic_name(name));
         for number in numbers {
             let found = async {

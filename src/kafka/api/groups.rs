@@ -1,6 +1,6 @@
 //! ListGroups, DescribeGroups and DeleteGroups: what tools ask about groups.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use kafka_protocol::messages::delete_groups_response::DeletableGroupResult;
@@ -13,7 +13,7 @@ use quorate_auth::{Operation, Resource};
 use quorate_metadata::{Group, GroupMembers, Member, MetadataImage};
 use quorate_types::{ErrorCode, GroupId, TopicPartition};
 
-use crate::api::{for_each, text};
+use crate::api::{distinct, for_each, text};
 use crate::errors::{self, ErrorsOf, NONE};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
@@ -80,8 +80,11 @@ pub(crate) async fn list(
     let image = session.caller.newest_metadata().await;
     let rebalancing = session.caller.groups().rebalancing().await;
     let me = session.gateway().me();
-    let is_wanted = |wanted: &[&str], is: &str| {
-        wanted.is_empty() || wanted.iter().any(|name| name.eq_ignore_ascii_case(is))
+    let lowercase = |names: Vec<&str>| names.into_iter().map(str::to_ascii_lowercase).collect();
+    let states: BTreeSet<String> = lowercase(states);
+    let types: BTreeSet<String> = lowercase(types);
+    let is_wanted = |wanted: &BTreeSet<String>, name: &str| {
+        wanted.is_empty() || wanted.contains(&name.to_ascii_lowercase())
     };
     let groups = image.groups().iter().filter_map(|(id, group)| {
         let kind = match group.members {
@@ -109,7 +112,7 @@ pub(crate) async fn describe(
     version: i16,
     mut request: Reader<'_>,
 ) -> Decoded<Body> {
-    let ids = request.list(Reader::string)?;
+    let ids = distinct(request.list(Reader::string)?);
     let with_operations = version >= 3 && request.bool()?;
     request.tags()?;
     let fresh = session.caller.fresh_metadata().await;

@@ -1,5 +1,7 @@
 //! ListConfigResources: what has settings.
 
+use std::collections::BTreeSet;
+
 use kafka_protocol::messages::ListConfigResourcesResponse;
 use kafka_protocol::messages::list_config_resources_response::ConfigResource;
 use quorate_auth::{Operation, Resource};
@@ -18,7 +20,7 @@ pub(crate) async fn handle(
     // Version 0 lists subscriptions to client metrics, of which there are none.
     let kinds = match version {
         0 => None,
-        _ => Some(request.list(Reader::i8)?),
+        _ => Some(BTreeSet::from_iter(request.list(Reader::i8)?)),
     };
     request.tags()?;
     let allowed = session

@@ -9,7 +9,9 @@ use quorate_broker::{ListedOffset, OffsetPosition};
 use quorate_gateway::{OffsetLookup, TopicKey};
 use quorate_types::{ErrorCode, Isolation, LeaderEpoch, RequestError, Timestamp};
 
-use crate::api::{for_each, isolation, leader_epoch, topic_name, with_topics};
+use crate::api::{
+    duplicates, for_each, isolation, leader_epoch, named_twice, topic_name, with_topics,
+};
 use crate::errors::{self, ErrorsOf};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
@@ -20,6 +22,16 @@ struct RequestedOffset {
     partition: i32,
     current_epoch: Option<LeaderEpoch>,
     time: i64,
+}
+
+/// The time that stands for the record with the highest timestamp (KIP-734).
+const MAX_TIMESTAMP: i64 = -3;
+
+impl RequestedOffset {
+    /// Whether the answer depends on the timestamps of records.
+    fn is_search(&self) -> bool {
+        self.time >= 0 || self.time == MAX_TIMESTAMP
+    }
 }
 
 pub(crate) async fn handle(
@@ -54,8 +66,14 @@ pub(crate) async fn handle(
     }
     request.tags()?;
     let requested = with_topics(&topics);
-    let mut results = for_each(&requested, |(name, asked)| {
-        look_up(session, name, asked, level)
+    // A search may decompress a batch. Kafka refuses every partition that is listed twice.
+    let searches = requested.iter().filter(|(_, asked)| asked.is_search());
+    let repeated = duplicates(searches.map(|(name, asked)| (*name, asked.partition)));
+    let mut results = for_each(&requested, async |(name, asked)| {
+        if repeated.contains(&(*name, asked.partition)) {
+            return Err(named_twice());
+        }
+        look_up(session, name, asked, level).await
     })
     .await
     .into_iter();
@@ -119,7 +137,7 @@ async fn look_up(
         -1 => OffsetPosition::Latest,
         // All records are on this node's disk, so the local log starts where the log does (KIP-405).
         -2 | -4 => OffsetPosition::Earliest,
-        -3 => OffsetPosition::MaxTimestamp,
+        MAX_TIMESTAMP => OffsetPosition::MaxTimestamp,
         // Nothing is in tiered storage.
         -5 => return Ok(None),
         time if time >= 0 => OffsetPosition::Timestamp(Timestamp::from_millis(time)),

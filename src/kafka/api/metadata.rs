@@ -62,10 +62,10 @@ fn decode<'a>(version: i16, request: &mut Reader<'a>) -> Decoded<MetadataRequest
             },
         })
     })?;
-    // A topic is described once, however often it is named.
+    // A topic is described once, however often it is named. The name beside an id is ignored.
     let mut named = BTreeSet::new();
     if let Some(asked) = &mut topics {
-        asked.retain(|topic| named.insert((topic.id, topic.name)));
+        asked.retain(|topic| named.insert(topic.id.ok_or(topic.name)));
     }
     let decoded = MetadataRequest {
         // Version 0 has no null, and means all topics with an empty list.
@@ -95,7 +95,8 @@ pub(crate) async fn handle(
     session.caller.topics().wait_for_new_leaders().await;
     let may_create = requested.may_create && session.shared.auto_create_topics;
     let topics = requested.topics.as_deref().unwrap_or_default();
-    let found = for_each(topics, |topic| find(session, topic, may_create)).await;
+    let lookups = for_each(topics, |topic| find(session, topic, may_create)).await;
+    let found = topics.iter().copied().zip(lookups).collect();
     let image = session.caller.metadata();
     let restarting = restarting(session, &image);
     if requested.topics.is_some() {
@@ -179,11 +180,11 @@ fn respond(
 }
 
 /// A requested topic, created if it does not exist and the client may do so.
-async fn find<'a>(
+async fn find(
     session: &Session,
-    requested: &AskedTopic<'a>,
+    requested: &AskedTopic<'_>,
     may_create: bool,
-) -> FoundTopic<'a> {
+) -> Result<Topic, RequestError> {
     let topics = session.caller.topics();
     let key = match requested.id {
         Some(id) => TopicKey::Id(id),
@@ -193,23 +194,22 @@ async fn find<'a>(
     let is_missing = |error: &RequestError| error.code == ErrorCode::UnknownTopicOrPartition;
     let new = match key {
         TopicKey::Name(name) if may_create && !INTERNAL_TOPICS.contains(&name) => name,
-        _ => return (*requested, found),
+        _ => return found,
     };
     if !found.as_ref().is_err_and(is_missing) {
-        return (*requested, found);
+        return found;
     }
     let creation = NewTopic {
         name: new.to_owned(),
         ..NewTopic::default()
     };
-    let created = match topics.create(creation, false).await {
+    match topics.create(creation, false).await {
         Ok(Some(topic)) => Ok(topic),
         // Another client was faster.
         Err(error) if error.code == ErrorCode::TopicAlreadyExists => topics.find(key).await,
         Err(error) => Err(error),
         Ok(None) => found,
-    };
-    (*requested, created)
+    }
 }
 
 /// Brokers that do not serve, but stay listed because they were stopped in order a moment ago. Members of groups that

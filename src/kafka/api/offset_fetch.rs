@@ -1,6 +1,6 @@
 //! OffsetFetch: what groups have committed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kafka_protocol::messages::offset_fetch_response::{
     OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponsePartitions,
@@ -13,7 +13,7 @@ use quorate_metadata::{CommittedOffset, MetadataImage, OffsetStability, Offsets}
 use quorate_types::{ErrorCode, GroupId, LeaderEpoch, PartitionId, TopicName, TopicPartition};
 
 use crate::api::classic::member_client_id;
-use crate::api::{committed_number, text, topic_name};
+use crate::api::{committed_number, distinct_partitions, text, topic_name};
 use crate::errors::NONE;
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
@@ -50,6 +50,29 @@ fn topics<'a>(request: &mut Reader<'a>) -> Decoded<Option<Partitions<'a>>> {
     request.nullable_structs(|topic| Ok((topic.string()?, topic.list(Reader::i32)?)))
 }
 
+/// Names each group and each of its partitions once. The metadata of one offset can be a thousand times as large as its
+/// number.
+fn merge_repeated(requested: Vec<RequestedGroup<'_>>) -> Vec<RequestedGroup<'_>> {
+    let mut groups: Vec<RequestedGroup<'_>> = Vec::new();
+    let mut indexes = BTreeMap::new();
+    for group in requested {
+        let index = *indexes.entry(group.id).or_insert(groups.len());
+        let Some(first) = groups.get_mut(index) else {
+            groups.push(group);
+            continue;
+        };
+        match (&mut first.topics, group.topics) {
+            (Some(topics), Some(more)) => topics.extend(more),
+            (topics, _) => *topics = None,
+        }
+    }
+
+    for group in &mut groups {
+        group.topics = group.topics.take().map(distinct_partitions);
+    }
+    groups
+}
+
 pub(crate) async fn handle(
     session: &Session,
     version: i16,
@@ -74,6 +97,8 @@ pub(crate) async fn handle(
         _ => None,
     };
     request.tags()?;
+    let groups = merge_repeated(groups);
+
     // The offsets are in the metadata, so any node can answer: clients get no error when a coordinator moves. That
     // matters, because some take one for "nothing was committed".
     let image = session.caller.fresh_metadata().await;

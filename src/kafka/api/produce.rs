@@ -13,7 +13,7 @@ use quorate_gateway::{
 use quorate_record::{Batch, BatchHeader, InvalidRecord, ProducerTag};
 use quorate_replication::Produced;
 use quorate_types::{
-    Acks, Compression, Endpoint, ErrorCode, NodeId, Offset, RequestError, TopicId,
+    Acks, Compression, Endpoint, ErrorCode, NodeId, Offset, RequestError, TopicId, TopicName,
 };
 use tokio::io::AsyncRead;
 use tokio::sync::Semaphore;
@@ -114,7 +114,10 @@ pub(crate) async fn begin(
 
     let mut tracked = Vec::with_capacity(partitions.len());
     for ((topic, (number, records)), prepared) in partitions.iter().zip(&mut prepared) {
-        let partition = (&topic.name, topic.id, number);
+        // The name is hashed for each partition, so an invalid one must not be much longer than a valid one.
+        let name = topic.name.as_bytes();
+        let name = &name[..name.len().min(TopicName::MAX_LEN + 1)];
+        let partition = (name, topic.id, number);
         let tag = continuing_producer(version, records);
         let batch = tag.map(|tag| session.batch_order.begin(partition, tag));
         if let Ok((_, call)) = prepared

@@ -62,7 +62,6 @@ pub(crate) async fn alter(
         Ok((name, partitions))
     })?;
     request.tags()?;
-    let targets = valid_targets(&topics);
     // Kafka starts a move whose target is down or short of space. The copy then waits (OPS-9).
     let options = ReassignOptions {
         force: true,
@@ -72,7 +71,16 @@ pub(crate) async fn alter(
     };
     let response = AlterPartitionReassignmentsResponse::default()
         .with_allow_replication_factor_change(may_change_factor);
-    let mut outcomes = match session.caller.replicas().reassign(&targets, options).await {
+    let reassigned = async {
+        // Each target has a copy of its topic's name, so they are made only for a caller that may move partitions.
+        let caller = &session.caller;
+        caller
+            .authorize(Operation::Alter, Resource::CLUSTER)
+            .await?;
+        let targets = valid_targets(&topics);
+        caller.replicas().reassign(&targets, options).await
+    };
+    let mut outcomes = match reassigned.await {
         Ok(outcomes) => outcomes.into_iter(),
         Err(error) => {
             let (code, message) = outcome(Err(error));
