@@ -23,6 +23,7 @@ use parking_lot::Mutex;
 use quorate_group::GroupTiming;
 use quorate_log::{DataDirectory, Space, TailBudget};
 use quorate_macros::boxed;
+use quorate_net::SharedLimit;
 use quorate_quorum::QuorumHandle;
 use quorate_replication::{StreamId, Timing, ToLeader};
 use quorate_types::{
@@ -99,10 +100,9 @@ struct BrokerInner {
     /// When the first and the last write found no lease, unless one has found it since.
     without_lease: Mutex<Option<Range<Duration>>>,
     progress: Progress,
-    produce_memory: Arc<Semaphore>,
+    produce_memory: SharedLimit,
     /// Bytes of produces that wait for memory and that no connection accounts for.
-    produce_waiting: Semaphore,
-    produce_bytes: usize,
+    produce_waiting: SharedLimit,
     memory_wait: metrics::Histogram,
     fetch_metrics: FetchMetrics,
     totals: Arc<TotalCounters>,
@@ -268,8 +268,6 @@ impl Broker {
     pub fn queues(&self) -> [Queue; 6] {
         let inner = &self.inner;
         let (messages, messages_limit) = inner.mailbox.usage();
-        let used =
-            |memory: &Semaphore, limit: usize| limit.saturating_sub(memory.available_permits());
         let [group_requests, commit_bytes] = inner.groups.queues();
         [
             group_requests,
@@ -281,8 +279,8 @@ impl Broker {
             },
             Queue {
                 name: "produce_bytes",
-                used: used(&inner.produce_memory, inner.produce_bytes),
-                limit: inner.produce_bytes,
+                used: inner.produce_memory.used(),
+                limit: inner.produce_memory.capacity(),
             },
             Queue {
                 name: "fetch_bytes",

@@ -6,13 +6,14 @@ use std::sync::Arc;
 
 use quorate_log::{Damage, FlushDone, LogError, LogStart, PartitionLog, RecoveryReport, Repaired};
 use quorate_metadata::MetadataImage;
+use quorate_net::SharedPermit;
 use quorate_record::ProducerState;
 use quorate_replication::{
     LeaderMessage, ProduceError, Produced, ProposalId, ProposalResult, ReadDone, StreamId,
     ToFollower, ToLeader,
 };
 use quorate_types::{BrokerEpoch, LeaderEpoch, NodeId, TopicPartition};
-use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 
 use crate::Disk;
 use crate::calls::{PartitionTransaction, ProduceCall};
@@ -83,7 +84,7 @@ pub(crate) enum Mail {
         deadline: std::time::Duration,
         answer: oneshot::Sender<Result<Produced, ProduceError>>,
         /// Held until the answer: it bounds the bytes of unanswered produces.
-        permit: OwnedSemaphorePermit,
+        permit: SharedPermit,
         /// When it was put into the mailbox, by the broker's clock.
         sent: std::time::Duration,
     },

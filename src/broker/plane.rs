@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use quorate_log::{Damage, DataDirectory, Flusher, Saver, TailBudget};
 use quorate_metadata::{DamagedReplica, MetadataImage};
+use quorate_net::SharedPermit;
 use quorate_quorum::QuorumHandle;
 use quorate_replication::{
     Action, BeatAnswer, ConfirmedImage, Context, DueBeats, Event, Hosting, NodeCounters, Peer,
@@ -21,7 +22,7 @@ use quorate_replication::{
 };
 use quorate_types::{NodeId, TopicPartition};
 use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::Disk;
@@ -58,7 +59,7 @@ pub(crate) struct UnansweredProduce {
     size: (usize, u32),
     /// When the plane took it from the mailbox, for the metrics.
     started: Duration,
-    _permit: OwnedSemaphorePermit,
+    _permit: SharedPermit,
 }
 
 /// Everything that [`Plane::recover`] needs.

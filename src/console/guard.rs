@@ -125,7 +125,8 @@ async fn admit(
         {
             return Err(login_page(StatusCode::UNAUTHORIZED, next, "", None));
         }
-        caller.arrive(peer);
+        let arrived = caller.on(peer).arrive();
+        arrived.map_err(|error| refuse_program(None, &error))?;
         let allowed = caller
             .authorize(Operation::Describe, Resource::CLUSTER)
             .await;

@@ -140,7 +140,9 @@ pub fn router(
         {
             return login::refuse_program(Some(&caller), &error);
         }
-        caller.arrive(&peer);
+        if let Err(error) = caller.on(&peer).arrive() {
+            return login::refuse_program(Some(&caller), &error);
+        }
         scrape(&permits, || recorded.render() + &computed())
     };
     router.route("/metrics", get(render))

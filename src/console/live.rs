@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fmt::Write;
+use std::future::poll_fn;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
@@ -11,6 +12,7 @@ use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use futures::stream;
+use quorate_net::Peer;
 use serde_json::json;
 use tokio::sync::mpsc::{self, Sender};
 use tokio::time::{interval, sleep};
@@ -64,6 +66,7 @@ async fn send_regions(console: &Console, address: &PageAddress, events: &Sender<
 /// `GET /live?page=URL`.
 pub(crate) async fn live(
     Extension(console): Extension<Console>,
+    Extension(peer): Extension<Peer>,
     RawQuery(query): RawQuery,
 ) -> Response {
     let Ok(permit) = console.streams().clone().try_acquire_owned() else {
@@ -72,12 +75,14 @@ pub(crate) async fn live(
     let own = PageAddress::parse(&format!("?{}", query.unwrap_or_default()));
     let address = PageAddress::parse(own.get("page").unwrap_or("/"));
     let (sender, events) = mpsc::channel(WAITING);
+    let mut login = console.caller().on(&peer).watch_login();
     tokio::spawn(async move {
         let _permit = permit;
         tokio::select! {
             () = send_beats(&sender) => {}
             () = send_regions(&console, &address, &sender) => {}
             () = sender.closed() => {}
+            _ = poll_fn(|cx| login.poll_ended(cx)) => {}
         }
     });
     let chunks = stream::unfold(events, |mut receiver| async move {

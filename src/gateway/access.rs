@@ -7,7 +7,6 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use quorate_auth::{Denial, Login, LoginMethod, Mode, Operation, Resource, Security, Tenant};
 use quorate_macros::boxed;
-use quorate_net::Peer;
 use quorate_types::{ErrorCode, RequestError};
 use tokio::time::{Instant, sleep_until};
 
@@ -60,7 +59,7 @@ fn is_unknown(login: &Login, security: &Security) -> bool {
 
 impl Caller {
     /// What security would say in a mode.
-    fn decide(
+    pub(crate) fn decide(
         &self,
         security: &Security,
         mode: Mode,
@@ -95,6 +94,10 @@ impl Caller {
 
     /// The account that the caller's use of shared limits is charged to (SEC-31).
     pub fn tenant(&self) -> Tenant {
+        if let Some(tenant) = &self.charged_to {
+            return tenant.clone();
+        }
+
         let (security, mode) = self.gateway.security();
         if mode != Mode::On || security.is_super(self.login()) {
             return Tenant::Privileged;
@@ -176,20 +179,6 @@ impl Caller {
             })
         };
         self.confirm_refusal(check).await
-    }
-
-    /// Notes that the caller uses a connection. If it has a name or a right, the limits before the login end (SEC-20).
-    pub fn arrive(&self, peer: &Peer) {
-        let (security, mode) = self.gateway.security();
-        if peer.is_pending() && (mode != Mode::On || !is_unknown(self.login(), &security)) {
-            peer.admit();
-        }
-        if !peer.is_internal {
-            self.gateway
-                .access()
-                .audit
-                .note_client(&security, self.login());
-        }
     }
 
     /// Checks that the caller may ask for a list, of which it gets what it [`Self::may`] describe. A caller without a login

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_auth::{Login, Operation};
+use quorate_auth::{Login, Operation, Tenant};
 use quorate_macros::boxed;
 use quorate_metadata::MetadataImage;
 
@@ -12,7 +12,9 @@ use crate::gateway::Gateway;
 #[derive(Clone)]
 pub struct Caller {
     pub(crate) gateway: Gateway,
-    login: Arc<Login>,
+    pub(crate) login: Arc<Login>,
+    /// The client that a node acts for, if that client is charged for the shared limits.
+    pub(crate) charged_to: Option<Tenant>,
     may_forward: bool,
 }
 
@@ -60,6 +62,7 @@ impl Gateway {
         Caller {
             gateway: self.clone(),
             login: Arc::new(login),
+            charged_to: None,
             may_forward,
         }
     }

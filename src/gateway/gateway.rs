@@ -12,6 +12,7 @@ use quorate_auth::{Bucket, Guesses, Principal, QuotaEntity, QuotaKind, Secret};
 use quorate_broker::Broker;
 use quorate_metadata::{Command, MetadataImage, Outcome};
 use quorate_net::tls::NodeTls;
+use quorate_net::{OpenLogins, SharedLimit};
 use quorate_quorum::QuorumHandle;
 use quorate_replication::KeptEpochs;
 use quorate_types::{ErrorCode, NodeId, PartitionId, RequestError, Timestamp};
@@ -75,7 +76,7 @@ struct GatewayState {
     forward: Arc<dyn Forward>,
     config: GatewayConfig,
     /// Permits for polls at other nodes: for long ones, and for short ones when no long one is free.
-    polls: (Semaphore, Semaphore),
+    polls: (SharedLimit, SharedLimit),
     /// Counts the requests that name neither a partition nor a key.
     round_robin: AtomicU32,
     /// The rest of the last block that the quorum has allocated to this node.
@@ -101,6 +102,7 @@ pub(crate) struct AccessState {
     /// Hashes the passwords that are remembered.
     pub(crate) process_key: Secret,
     pub(crate) issuer_keys: IssuerKeys,
+    pub(crate) open_logins: OpenLogins,
     pub(crate) audit: Audit,
     /// With the time at which the full ones were last removed.
     pub(crate) buckets: Mutex<(Buckets, Option<std::time::Instant>)>,
@@ -128,7 +130,7 @@ impl Gateway {
         forward: Arc<dyn Forward>,
         config: GatewayConfig,
     ) -> Self {
-        let polls = || Semaphore::new(config.forwarded_polls);
+        let polls = || SharedLimit::new(config.forwarded_polls);
         Self {
             state: Arc::new(GatewayState {
                 me,
@@ -150,6 +152,7 @@ impl Gateway {
                         config.tls.clone(),
                         config.issuer_keys_file.clone(),
                     ),
+                    open_logins: OpenLogins::default(),
                     audit: Audit::default(),
                     buckets: Mutex::default(),
                 },
@@ -188,7 +191,7 @@ impl Gateway {
         &self.state.access
     }
 
-    pub(crate) fn polls(&self) -> &(Semaphore, Semaphore) {
+    pub(crate) fn polls(&self) -> &(SharedLimit, SharedLimit) {
         &self.state.polls
     }
 

@@ -219,13 +219,13 @@ impl<'a> Logs<'a> {
         mut limits: FetchLimits,
     ) -> Result<Fetched, ForwardError> {
         let (long_polls, short_polls) = self.gateway.polls();
-        let _permit = match long_polls.try_acquire() {
-            Ok(permit) => Ok(permit),
-            Err(_) => {
+        let tenant = self.caller.tenant();
+        let _permit = match long_polls.try_acquire(&tenant, 1) {
+            Some(permit) => permit,
+            None => {
                 sleep(SHORT_POLL_INTERVAL).await;
                 (limits.max_wait, limits.min_bytes) = (Duration::ZERO, 0);
-                // The semaphore is never closed.
-                short_polls.acquire().await
+                short_polls.acquire(&tenant, 1).await
             }
         };
         let fetched =

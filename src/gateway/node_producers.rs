@@ -100,7 +100,9 @@ impl NodeProducer {
 
     /// The node itself, which writes the batches. Check the client's rights to the topics first.
     pub fn writer(&self) -> Caller {
-        self.client.gateway.caller(Login::node(), true)
+        let mut node = self.client.gateway.caller(Login::node(), true);
+        node.charged_to = Some(self.client.tenant());
+        node
     }
 
     /// Whether this node's image shows that the producer's writer has committed this number or a higher one.

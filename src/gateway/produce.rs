@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 use quorate_auth::{Operation, QuotaKind};
 use quorate_broker::{AccountedBy, MIN_STREAMED_PRODUCE, PendingProduce, ProduceCall};
 use quorate_macros::boxed;
+use quorate_net::SharedPermit;
 use quorate_record::{BatchError, InvalidRecord, partition_for_key};
 use quorate_replication::{ProduceError, Produced};
 use quorate_types::words::nodes;
 use quorate_types::{ErrorCode, NodeId, Offset, PartitionId, RequestError, TopicPartition};
-use tokio::sync::OwnedSemaphorePermit;
 
 use crate::caller::Logs;
 use crate::calls::PartitionMetadata;
@@ -85,9 +85,10 @@ impl<'a> Logs<'a> {
         size: usize,
         timeout: Duration,
         accounted_by: AccountedBy,
-    ) -> Result<OwnedSemaphorePermit, RequestError> {
+    ) -> Result<SharedPermit, RequestError> {
         let broker = self.gateway.broker();
-        let reserved = broker.reserve_produce_memory(size, timeout, accounted_by);
+        let tenant = self.caller.tenant();
+        let reserved = broker.reserve_produce_memory(&tenant, size, timeout, accounted_by);
         reserved.await.map_err(|error| produce_error(&error))
     }
 
@@ -139,9 +140,8 @@ impl<'a> Logs<'a> {
         for batch in batches {
             let with_memory = batch.and_then(|(partition, call)| {
                 let reserved = memory.as_mut().map_err(|error| error.clone())?;
-                let share = reserved_bytes(&call, by).min(reserved.num_permits());
-                let own = reserved.split(share).ok_or(ProduceError::Throttled);
-                Ok((partition, call, own.map_err(|error| produce_error(&error))?))
+                let own = reserved.split(reserved_bytes(&call, by));
+                Ok((partition, call, own))
             });
             started.push(match with_memory {
                 Ok((partition, call, own)) => Ok(self.submit(partition, call, own, waited).await),
@@ -176,7 +176,7 @@ impl<'a> Logs<'a> {
         self,
         partition: PartitionMetadata,
         mut call: ProduceCall,
-        memory: OwnedSemaphorePermit,
+        memory: SharedPermit,
         waited: Duration,
     ) -> StartedProduce {
         self.caller

@@ -13,7 +13,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesOrdered, StreamExt};
 use quorate_auth::QuotaKind;
-use quorate_net::LogLimit;
+use quorate_net::{BYTES_BEFORE_LOGIN, LogLimit};
 use quorate_types::RequestError;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Semaphore, mpsc};
@@ -136,6 +136,12 @@ async fn begin_request<R: AsyncRead + Unpin>(
     pending_bytes: &Arc<Semaphore>,
 ) -> Result<Begun, CloseReason> {
     frames.next().await?;
+    if session.tenant.is_none() && frames.remaining() > BYTES_BEFORE_LOGIN {
+        // An ACL may allow clients without a login something, or may just have been added.
+        session.claim_connection();
+    }
+    frames.charge_to(session.tenant.clone())?;
+
     if session.has_bare_sasl && !matches!(session.sasl, SaslState::Idle) {
         return Box::pin(bare_sasl_step(frames, session)).await;
     }
@@ -167,6 +173,9 @@ async fn begin_request<R: AsyncRead + Unpin>(
     let caller = session.caller.clone();
     let answered = async {
         let flexible = api.is_flexible(version);
+        if api.key == ApiKey::Produce {
+            frames.expect_produce();
+        }
         frames.tags(flexible).await?;
         if api.key == ApiKey::Produce {
             let request = produce::read(frames, version).await?;

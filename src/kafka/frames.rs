@@ -5,13 +5,16 @@
 //! one from the socket. Other requests are read whole.
 //!
 //! Bounds: buffers grow with the bytes that arrive, not with what a length promises. The bytes that all
-//! connections are receiving have a budget.
+//! connections are receiving have a budget, of which each tenant gets its share (SEC-31). A client that has not logged in
+//! takes nothing from it.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
+use quorate_auth::Tenant;
+use quorate_net::{BYTES_BEFORE_LOGIN, SharedLimit, SharedPermit};
 use quorate_types::TopicId;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -47,6 +50,11 @@ pub(crate) enum ReadError {
     NotKafka(&'static str),
     #[error("the request has {0} bytes, more than is allowed")]
     TooLong(usize),
+    #[error(
+        "the request has {0} bytes, but a client that has not authenticated or has no permissions may send \
+         at most 64 KiB"
+    )]
+    TooLongBeforeLogin(usize),
     #[error(transparent)]
     Malformed(#[from] Malformed),
 }
@@ -61,7 +69,7 @@ pub(crate) struct ReceiveBudget {
 
 #[derive(Clone)]
 struct BudgetPart {
-    bytes: Arc<Semaphore>,
+    bytes: SharedLimit,
     /// One connection at a time may go on without bytes from the budget. So half-received requests that have used up
     /// the budget finish one after another, instead of blocking each other.
     overdraft: Arc<Semaphore>,
@@ -70,7 +78,7 @@ struct BudgetPart {
 impl ReceiveBudget {
     pub(crate) fn new(bytes: usize) -> Self {
         let part = |bytes| BudgetPart {
-            bytes: Arc::new(Semaphore::new(bytes)),
+            bytes: SharedLimit::new(bytes),
             overdraft: Arc::new(Semaphore::new(1)),
         };
         let others = bytes / 4;
@@ -84,7 +92,7 @@ impl ReceiveBudget {
 /// What a request holds of the budget until it is handled.
 #[derive(Default)]
 pub(crate) struct Received {
-    bytes: Option<OwnedSemaphorePermit>,
+    bytes: Option<SharedPermit>,
     overdraft: Option<OwnedSemaphorePermit>,
 }
 
@@ -103,6 +111,8 @@ pub(crate) struct Frames<R> {
     receive_timeout: Duration,
     idle_timeout: Duration,
     budget: ReceiveBudget,
+    /// The tenant that the current request is charged to.
+    tenant: Option<Tenant>,
     is_produce: bool,
     received: Received,
 }
@@ -125,7 +135,8 @@ impl<R: AsyncRead + Unpin> Frames<R> {
             receive_timeout,
             idle_timeout,
             budget,
-            is_produce: true,
+            tenant: None,
+            is_produce: false,
             received: Received::default(),
         }
     }
@@ -150,11 +161,27 @@ impl<R: AsyncRead + Unpin> Frames<R> {
             length.map_err(|_| ReadError::NotKafka("the length of a request is negative"))?;
         self.left = self.length;
         (self.taken, self.items) = (0, MAX_ITEMS);
-        self.is_produce = true;
+        self.is_produce = false;
         if self.length > PRODUCE_MAX {
             return Err(ReadError::TooLong(self.length));
         }
         Ok(())
+    }
+
+    /// Charges the current request to a tenant. Without one, it takes nothing from the budget and may have only 64 KiB
+    /// (SEC-32). Call this after each [`Self::next`].
+    pub(crate) fn charge_to(&mut self, tenant: Option<Tenant>) -> Result<(), ReadError> {
+        if tenant.is_none() && self.length > BYTES_BEFORE_LOGIN {
+            return Err(ReadError::TooLongBeforeLogin(self.length));
+        }
+        self.tenant = tenant;
+        Ok(())
+    }
+
+    /// Lets the current request use the budget for produces. Call this before any of its bytes are taken.
+    pub(crate) fn expect_produce(&mut self) {
+        debug_assert_eq!(self.taken, 0);
+        self.is_produce = true;
     }
 
     /// Waits for the first byte of a request.
@@ -320,15 +347,14 @@ impl<R: AsyncRead + Unpin> Frames<R> {
 
     /// The rest of a request that is not a produce.
     pub(crate) async fn rest(&mut self) -> Result<BytesMut, ReadError> {
-        if self.length > OTHER_MAX {
-            return Err(ReadError::TooLong(self.length));
-        }
-        self.is_produce = false;
         self.take(self.left).await
     }
 
     /// Takes the next `count` bytes into a buffer of their own.
     pub(crate) async fn take(&mut self, count: usize) -> Result<BytesMut, ReadError> {
+        if !self.is_produce && self.length > OTHER_MAX {
+            return Err(ReadError::TooLong(self.length));
+        }
         if count > self.left {
             return Err(self
                 .malformed("the request ends in the middle of a field")
@@ -360,22 +386,30 @@ impl<R: AsyncRead + Unpin> Frames<R> {
     /// Reserves memory until the request may have `total` bytes. The time that this takes is not the client's.
     async fn reserve(&mut self, total: usize) {
         let permit = self.received.bytes.as_ref();
-        let reserved = OWN_SHARE + permit.map_or(0, OwnedSemaphorePermit::num_permits);
+        let reserved = OWN_SHARE + permit.map_or(0, SharedPermit::units);
         if total <= reserved || self.received.overdraft.is_some() {
             return;
         }
-        let permits = u32::try_from((total - reserved).max(CHUNK)).unwrap_or(u32::MAX);
+        let Some(tenant) = &self.tenant else { return };
+
+        let bytes = match tenant {
+            Tenant::Privileged => (total - reserved).max(CHUNK),
+            // A principal reserves the whole request at once. Otherwise its half-received requests could use up its share and
+            // all depend on the overdraft, which another principal can occupy.
+            Tenant::Principal(_) => self.length - reserved,
+        };
         let budget = if self.is_produce {
             &self.budget.produces
         } else {
             &self.budget.others
         };
-        let granted = match Arc::clone(&budget.bytes).try_acquire_many_owned(permits) {
-            Ok(more) => Some(more),
-            Err(_full) => {
+
+        let granted = match budget.bytes.try_acquire(tenant, bytes) {
+            Some(more) => Some(more),
+            None => {
                 let began = Instant::now();
                 let more = tokio::select! {
-                    more = Arc::clone(&budget.bytes).acquire_many_owned(permits) => more.ok(),
+                    more = budget.bytes.acquire(tenant, bytes) => Some(more),
                     slot = Arc::clone(&budget.overdraft).acquire_owned() => {
                         self.received.overdraft = slot.ok();
                         None
@@ -417,7 +451,8 @@ fn other_protocol(first: [u8; 4]) -> Option<&'static str> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 mod tests {
-    use tokio::io::AsyncWriteExt;
+    use quorate_auth::Principal;
+    use tokio::io::{AsyncWriteExt, DuplexStream};
 
     use super::*;
 
@@ -436,13 +471,62 @@ mod tests {
         };
         let receiving = async {
             frames.next().await.unwrap();
+            frames.charge_to(Some(Tenant::Privileged)).unwrap();
+            frames.expect_produce();
             for _ in 0..parts {
                 assert_eq!(frames.take(size).await.unwrap().len(), size);
             }
             let _received = frames.finish().unwrap();
-            BUDGET - BUDGET / 4 - budget.produces.bytes.available_permits()
+            budget.produces.bytes.used()
         };
         tokio::join!(sending, receiving).1
+    }
+
+    /// A connection on which the first `sent` bytes of a request have arrived.
+    async fn begin(
+        budget: &ReceiveBudget,
+        length: usize,
+        sent: usize,
+    ) -> (Frames<DuplexStream>, DuplexStream) {
+        let (mut client, server) = tokio::io::duplex(sent + 4);
+        client.write_u32(length as u32).await.unwrap();
+        client.write_all(&vec![7; sent]).await.unwrap();
+
+        let minute = Duration::from_secs(60);
+        let mut frames = Frames::new(server, minute, minute, budget.clone());
+        frames.next().await.unwrap();
+        (frames, client)
+    }
+
+    #[tokio::test]
+    async fn before_a_login_a_request_is_short_and_reserves_nothing() {
+        let budget = ReceiveBudget::new(BUDGET);
+
+        let (mut long, _client) = begin(&budget, BYTES_BEFORE_LOGIN + 1, 0).await;
+        assert!(long.charge_to(None).is_err());
+
+        let (mut short, _client) = begin(&budget, BYTES_BEFORE_LOGIN, BYTES_BEFORE_LOGIN).await;
+        short.charge_to(None).unwrap();
+        short.rest().await.unwrap();
+        assert_eq!(budget.others.bytes.used() + budget.produces.bytes.used(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn half_requests_of_one_tenant_do_not_delay_another() {
+        let budget = ReceiveBudget::new(BUDGET);
+        let tenant = |name| Some(Tenant::Principal(Principal::new(name).unwrap()));
+        for _ in 0..100 {
+            let (mut frames, client) = begin(&budget, 1 << 17, 1 << 16).await;
+            frames.charge_to(tenant("eve")).unwrap();
+            tokio::spawn(async move { (frames.rest().await.is_ok(), client) });
+        }
+        // The paused clock advances only when all of them wait.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+
+        let (mut frames, _client) = begin(&budget, 1 << 18, 1 << 18).await;
+        frames.charge_to(tenant("bob")).unwrap();
+        let received = timeout(Duration::from_secs(1), frames.rest()).await;
+        assert_eq!(received.unwrap().unwrap().len(), 1 << 18);
     }
 
     #[tokio::test]

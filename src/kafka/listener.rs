@@ -215,13 +215,14 @@ impl Connections {
         let Some(accepted) = completed else { return };
         let logins = Logins::new(&self.gateway, &accepted.peer);
         let caller = self.gateway.caller(logins.by_connection(), false);
-        let session = Session {
+        let mut session = Session {
             fetching: caller.logs().fetch_set(),
             connection: caller.transactions().open_connection(),
             shared: Arc::clone(&self.shared),
             caller,
             listener,
             peer: accepted.peer,
+            tenant: None,
             logins,
             sasl: SaslState::Idle,
             has_bare_sasl: false,
@@ -232,6 +233,11 @@ impl Connections {
             skipped: SkippedBatches::default(),
             open: accepted.open,
         };
+        // A client that is about to log in by SASL must not count as ANONYMOUS, whose share anybody can use up.
+        if session.peer.certificate.is_some() || !session.peer.is_pending() {
+            session.claim_connection();
+        }
+
         let limit = self.config.receive_timeout;
         let (reader, writer) = tokio::io::split(accepted.stream);
         let frames = Frames::new(reader, limit, IDLE_TIMEOUT, self.budget.clone());

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate_auth::{Login, Operation, ScramMechanism, SecurityChange};
+use quorate_auth::{Login, Operation, ScramMechanism, SecurityChange, Tenant};
 use quorate_broker::FetchSet;
 use quorate_gateway::{Caller, Gateway, Logins, PartitionMetadata, ScramLogin, TopicKey};
 use quorate_metadata::{Broker, BrokerState, MetadataImage};
@@ -64,6 +64,8 @@ pub(crate) struct Session {
     /// The name of the listener that the client connected to, or [`CLIENT_PORT`].
     pub(crate) listener: Arc<str>,
     pub(crate) peer: Peer,
+    /// The tenant that requests are charged to. `None` while the client has the limits of one that has not logged in.
+    pub(crate) tenant: Option<Tenant>,
     pub(crate) logins: Logins,
     pub(crate) sasl: SaslState,
     /// Whether the messages of the present login come without headers.
@@ -118,6 +120,11 @@ impl Session {
         }
     }
 
+    /// Lifts the limits of a client that has not logged in, if the caller has a permission and room for the connection.
+    pub(crate) fn claim_connection(&mut self) {
+        self.tenant = self.caller.on(&self.peer).claim().unwrap_or_default();
+    }
+
     /// Checks that the connection may make requests besides those for a login.
     pub(crate) async fn admit(&mut self) -> Result<(), RequestError> {
         if !matches!(self.sasl, SaslState::Idle) {
@@ -127,8 +134,8 @@ impl Session {
             ));
         }
         self.caller.check_login().await?;
-        if self.peer.is_pending() || self.noted.is_none_or(|at| at.elapsed() > NOTE_INTERVAL) {
-            self.caller.arrive(&self.peer);
+        if self.tenant.is_none() || self.noted.is_none_or(|at| at.elapsed() > NOTE_INTERVAL) {
+            self.tenant = self.caller.on(&self.peer).arrive()?;
             self.noted = Some(Instant::now());
         }
         Ok(())

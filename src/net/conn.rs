@@ -19,7 +19,7 @@ use crate::peer::Peer;
 use crate::tls::explain;
 
 /// Bytes that are read from a connection before its login (SEC-20).
-const BYTES_BEFORE_LOGIN: usize = 64 << 10;
+pub const BYTES_BEFORE_LOGIN: usize = 64 << 10;
 
 pub(crate) enum Socket {
     Plain(TcpStream),

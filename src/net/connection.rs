@@ -135,14 +135,19 @@ impl Connection {
         }
     }
 
-    fn poll_displaced(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
-        if let Some(displaced) = &mut self.displaced {
-            let _dropped = std::task::ready!(Pin::new(displaced).poll(cx));
-            self.displaced = None;
+    /// Fails once the node has closed the connection. Both reads and writes check this, because a client can keep the
+    /// server from doing either.
+    fn check_open(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        if let Some(displaced) = &mut self.displaced
+            && Pin::new(displaced).poll(cx).is_pending()
+        {
+            return Ok(());
         }
+
+        self.displaced = None;
         let why =
-            "there are too many connections, so this one was closed to make room for a new one";
-        Poll::Ready(io::Error::new(io::ErrorKind::ConnectionAborted, why))
+            "the connection was closed because its login has ended, or to make room for a new one";
+        Err(io::Error::new(io::ErrorKind::ConnectionAborted, why))
     }
 
     fn note_write(&mut self, written: &Poll<io::Result<usize>>) {
@@ -177,6 +182,7 @@ impl AsyncRead for Connection {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        self.check_open(cx)?;
         self.follow_runtime()?;
         // The reader is also woken when the caller has logged in.
         self.find_request(&[]);
@@ -194,10 +200,7 @@ impl AsyncRead for Connection {
                 self.has_spoken = true;
                 Poll::Ready(done)
             }
-            Poll::Pending => match self.poll_displaced(cx) {
-                Poll::Ready(error) => Poll::Ready(Err(error)),
-                Poll::Pending => self.poll_idle(cx).map(Err),
-            },
+            Poll::Pending => self.poll_idle(cx).map(Err),
         }
     }
 }
@@ -208,6 +211,7 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        self.check_open(cx)?;
         self.follow_runtime()?;
         let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
         self.note_write(&written);
@@ -219,6 +223,7 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.check_open(cx)?;
         self.follow_runtime()?;
         let written = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
         self.note_write(&written);
@@ -230,10 +235,12 @@ impl AsyncWrite for Connection {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.check_open(cx)?;
         Pin::new(&mut self.stream).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.check_open(cx)?;
         Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }

@@ -101,7 +101,7 @@ impl Handshakes {
                 "connections between nodes now require TLS",
             );
         }
-        if self.is_internal || peer.certificate.is_some() {
+        if self.is_internal {
             peer.admit();
         }
         if peer.is_pending() {

@@ -7,10 +7,8 @@
 //! While security is on, a connection counts as one without a request until its login, and such connections may take a
 //! quarter of the places (SEC-20). Those that have had their turn for a TLS handshake form a queue of their own, and the
 //! longer queue makes room. In a single queue, the retries of a crowd would displace each login before it is complete.
+//! After its login, a connection counts toward the share of its principal (SEC-31).
 
-use std::cmp::max_by_key;
-use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -20,6 +18,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::timeout;
 
 use crate::metrics::{OpenGauge, count_refused_connection};
+use crate::open_connections::{ConnectionEntry, OpenConnections};
 use crate::peer::Peer;
 
 /// How long a connection may take to make room for another.
@@ -30,33 +29,19 @@ pub struct ConnectionQuota {
     pub(crate) port: &'static str,
     pub(crate) limit: usize,
     permits: Arc<Semaphore>,
-    open: Mutex<OpenConnections>,
-}
-
-/// Connections are numbered in the order in which they were accepted. A connection ends when its sender is dropped.
-#[derive(Default)]
-struct OpenConnections {
-    next: u64,
-    by_address: BTreeMap<IpAddr, BTreeMap<u64, oneshot::Sender<()>>>,
-    /// Those without a request whose handshake has not begun, or that have none.
-    waiting: BTreeMap<u64, IpAddr>,
-    /// Those without a request whose handshake has begun.
-    advanced: BTreeMap<u64, IpAddr>,
-    /// The last address that had more than half of the connections.
-    largest: Option<IpAddr>,
+    open: Arc<Mutex<OpenConnections>>,
 }
 
 /// Counts an open connection for as long as it exists.
 pub struct OpenConnection {
-    quota: Arc<ConnectionQuota>,
-    number: u64,
+    entry: ConnectionEntry,
     peer: Peer,
     is_silent: AtomicBool,
     _gauge: OpenGauge,
     _permit: OwnedSemaphorePermit,
 }
 
-/// Resolves when the connection must end, because another one gets its place.
+/// Resolves when the connection must end, because another one gets its place or its login has ended.
 pub type Displaced = oneshot::Receiver<()>;
 
 impl ConnectionQuota {
@@ -66,7 +51,7 @@ impl ConnectionQuota {
             port,
             limit,
             permits: Arc::new(Semaphore::new(limit)),
-            open: Mutex::default(),
+            open: Arc::new(Mutex::new(OpenConnections::new(limit))),
         })
     }
 
@@ -75,25 +60,28 @@ impl ConnectionQuota {
     }
 
     /// Takes a place for a connection from this address. `None` if none becomes free.
-    pub(crate) async fn admit(
-        self: &Arc<Self>,
-        peer: &Peer,
-    ) -> Option<(OpenConnection, Displaced)> {
+    pub(crate) async fn admit(&self, peer: &Peer) -> Option<(OpenConnection, Displaced)> {
         let address = peer.address.ip();
         if peer.is_pending() && self.open.lock().limit_silent(self.limit.div_ceil(4)) {
             count_refused_connection(self.port);
         }
         let mut acquired = Arc::clone(&self.permits).try_acquire_owned().ok();
-        if acquired.is_none() && self.open.lock().make_room(address, self.limit) {
+        if acquired.is_none() && self.open.lock().make_room(address) {
             count_refused_connection(self.port);
             let free = Arc::clone(&self.permits).acquire_owned();
             acquired = timeout(ROOM_TIMEOUT, free).await.ok().and_then(Result::ok);
         }
         let permit = acquired?;
         let (end, displaced) = oneshot::channel();
+        let entry = ConnectionEntry {
+            table: Arc::clone(&self.open),
+            number: self.open.lock().add(address, end),
+            address,
+        };
+        peer.set_entry(entry.clone());
+
         let open = OpenConnection {
-            quota: Arc::clone(self),
-            number: self.open.lock().add(address, end, self.limit),
+            entry,
             peer: peer.clone(),
             is_silent: AtomicBool::new(true),
             _gauge: OpenGauge::connection(self.port),
@@ -103,96 +91,33 @@ impl ConnectionQuota {
     }
 }
 
-impl OpenConnections {
-    fn add(&mut self, address: IpAddr, end: oneshot::Sender<()>, limit: usize) -> u64 {
-        let number = self.next;
-        self.next += 1;
-        self.waiting.insert(number, address);
-        let same = self.by_address.entry(address).or_default();
-        same.insert(number, end);
-        if same.len() > limit / 2 {
-            self.largest = Some(address);
-        }
-        number
-    }
-
-    /// Ends a connection, if it is still open.
-    fn remove(&mut self, number: u64, address: IpAddr) {
-        self.remove_silent(number);
-        if let Some(same) = self.by_address.get_mut(&address) {
-            same.remove(&number);
-            if same.is_empty() {
-                self.by_address.remove(&address);
-            }
-        }
-    }
-
-    fn remove_silent(&mut self, number: u64) {
-        self.waiting.remove(&number);
-        self.advanced.remove(&number);
-    }
-
-    /// The connection without a request that is the next to make room.
-    fn next_silent(&self) -> Option<(u64, IpAddr)> {
-        let longer = max_by_key(&self.advanced, &self.waiting, |queue| queue.len());
-        let oldest = longer.first_key_value();
-        oldest.map(|(number, address)| (*number, *address))
-    }
-
-    /// Ends a connection without a request if there are `most` of them. Returns whether it did.
-    fn limit_silent(&mut self, most: usize) -> bool {
-        let is_full = self.waiting.len() + self.advanced.len() >= most;
-        let Some((number, address)) = self.next_silent().filter(|_| is_full) else {
-            return false;
-        };
-        self.remove(number, address);
-        true
-    }
-
-    /// Ends a connection in favour of a new one from `address`. `false` if none has to make room.
-    fn make_room(&mut self, address: IpAddr, limit: usize) -> bool {
-        let of_largest = || {
-            let largest = self.largest.filter(|largest| *largest != address)?;
-            let same = self.by_address.get(&largest)?;
-            let oldest = same.first_key_value().filter(|_| same.len() > limit / 2);
-            oldest.map(|(number, _)| (*number, largest))
-        };
-        let Some((number, address)) = self.next_silent().or_else(of_largest) else {
-            return false;
-        };
-        self.remove(number, address);
-        true
-    }
-}
-
 impl OpenConnection {
     /// The client has sent a request.
     pub fn on_request(&self) {
         if self.is_silent.load(Ordering::Relaxed) && !self.peer.is_pending() {
             self.is_silent.store(false, Ordering::Relaxed);
-            self.quota.open.lock().remove_silent(self.number);
+            self.entry.table.lock().remove_silent(self.entry.number);
         }
     }
 
     /// The connection has its turn for a TLS handshake.
     pub(crate) fn on_handshake(&self) {
-        let mut open = self.quota.open.lock();
-        if let Some(address) = open.waiting.remove(&self.number) {
-            open.advanced.insert(self.number, address);
-        }
+        self.entry.table.lock().advance(self.entry.number);
     }
 }
 
 impl Drop for OpenConnection {
     fn drop(&mut self) {
-        let mut open = self.quota.open.lock();
-        open.remove(self.number, self.peer.address.ip());
+        self.entry.close();
     }
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 mod tests {
+    use std::net::IpAddr;
+
+    use quorate_auth::{Principal, Tenant};
     use tokio::sync::oneshot::error::TryRecvError;
 
     use super::*;
@@ -227,6 +152,43 @@ mod tests {
             }
         };
         assert_eq!(staying(7, first_logs_in).await, [0, 3, 4, 5, 6]);
+    }
+
+    /// Logs in on new connections until one is refused. Returns the others.
+    async fn fill_share(
+        quota: &ConnectionQuota,
+        tenant: &Tenant,
+        others: &mut Vec<(OpenConnection, Displaced)>,
+    ) -> Vec<(OpenConnection, Displaced)> {
+        let address = IpAddr::from([10, 0, 0, 1]);
+        let mut connections = Vec::new();
+        loop {
+            let peer = Peer::new((address, 1).into(), address, true);
+            match quota.admit(&peer).await {
+                Some((open, displaced)) if peer.admit_as(tenant) => {
+                    open.on_request();
+                    connections.push((open, displaced));
+                }
+                _ => return connections,
+            }
+            others.retain_mut(|(_, displaced)| displaced.try_recv() == Err(TryRecvError::Empty));
+        }
+    }
+
+    #[tokio::test]
+    async fn the_principal_with_the_most_connections_gives_way() {
+        let quota = ConnectionQuota::new("test", 32);
+        let [eve, bob] = ["eve", "bob"].map(|it| Tenant::Principal(Principal::new(it).unwrap()));
+
+        let mut of_eve = fill_share(&quota, &eve, &mut Vec::new()).await;
+        assert_eq!(of_eve.len(), 23);
+
+        let mut of_bob = fill_share(&quota, &bob, &mut of_eve).await;
+        assert_eq!((of_eve.len(), of_bob.len()), (15, 14));
+        assert!(fill_share(&quota, &eve, &mut of_bob).await.is_empty());
+
+        let of_admins = fill_share(&quota, &Tenant::Privileged, &mut of_bob).await;
+        assert_eq!(of_admins.len(), 3);
     }
 
     #[tokio::test]

@@ -47,7 +47,7 @@ pub(crate) struct SecureNode {
     pub(crate) running: Vec<Running>,
     pub(crate) kafka: Endpoint,
     pub(crate) admin: Client,
-    grpc: Endpoint,
+    pub(crate) grpc: Endpoint,
     root: TempDir,
 }
 
@@ -156,7 +156,7 @@ enum LoginFailure {
     Closed,
 }
 
-async fn is_closed(client: &KafkaClient) -> bool {
+pub(crate) async fn is_closed(client: &KafkaClient) -> bool {
     let peeked = timeout(DEADLINE, client.stream.peek(&mut [0])).await;
     peeked.unwrap().unwrap_or(0) == 0
 }
@@ -255,7 +255,7 @@ async fn scram(at: &Endpoint, salted: &[u8]) -> Result<KafkaClient, LoginFailure
     .await
 }
 
-async fn is_served(client: &mut KafkaClient) -> bool {
+pub(crate) async fn is_served(client: &mut KafkaClient) -> bool {
     client.send(0, &DescribeClusterRequest::default()).await;
     !is_closed(client).await
 }

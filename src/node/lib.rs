@@ -78,6 +78,8 @@ mod old_kafka_tests;
 #[cfg(test)]
 mod overload_tests;
 #[cfg(test)]
+mod port_tests;
+#[cfg(test)]
 mod producer_tests;
 #[cfg(test)]
 mod retention_tests;

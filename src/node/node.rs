@@ -13,7 +13,7 @@ use quorate_broker::{Broker, ShutdownOutcome};
 use quorate_config::NodeSettings;
 use quorate_console::{Metrics, Readiness};
 use quorate_controller::{LivenessTiming, run_planner, run_transaction_timeouts};
-use quorate_gateway::Gateway;
+use quorate_gateway::{Gateway, sweep_logins};
 use quorate_insight::Insight;
 use quorate_log::DataDirectory;
 use quorate_metadata::{BrokerState, MetadataImage};
@@ -234,6 +234,7 @@ impl Node {
         spawn_until_cancelled(&mut helpers, &cancel, insight.record_history());
         let renewals = keeper.clone().run(handle.clone(), gateway.clone());
         spawn_until_cancelled(&mut helpers, &cancel, renewals);
+        spawn_until_cancelled(&mut helpers, &cancel, sweep_logins(gateway.clone()));
         let process = (settings.node_id, broker.clone(), handle.clone());
         let registered = kafka::registered(process, !kafka.is_empty()).boxed();
         let (server, of_kafka) = kafka::server(gateway, &settings, kafka);

@@ -8,24 +8,22 @@ use axum::extract::{Request, State};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
 use http::header::AUTHORIZATION;
-use http_body_util::BodyExt;
-use quorate_auth::{Operation, QuotaKind, Resource};
+use quorate_auth::{Operation, QuotaKind, Resource, Tenant};
 use quorate_gateway::{Caller, Gateway, Logins};
 use quorate_net::Peer;
 use quorate_types::{ErrorCode, RequestError};
 use quorate_wire::{FORWARDED, FORWARDED_LOGIN, NO_FORWARD};
-use tokio::sync::Semaphore;
 use tonic::Status;
 
-use crate::status::{overloaded, refused};
+use crate::admission::Admission;
+use crate::body::AdmittedBody;
+use crate::metrics::Method;
+use crate::status::refused;
 
 /// The header in which a program may name itself, for quotas and the audit log.
 const CLIENT_ID: &str = "client-id";
 /// Characters of it that count.
 const MAX_CLIENT_ID: usize = 255;
-
-/// Calls in progress of callers with neither a login nor a right. They must not use up the limits of the port (SEC-20).
-const MAX_CALLS_OF_STRANGERS: usize = 64;
 
 /// What a method needs before it begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -89,10 +87,14 @@ fn rule_of(path: &str) -> Option<MethodRule> {
     })
 }
 
-/// Puts logins and rights in front of the services for clients.
-pub fn with_access_control(services: Router, gateway: Gateway) -> Router {
-    let strangers = Arc::new(Semaphore::new(MAX_CALLS_OF_STRANGERS));
-    services.route_layer(from_fn_with_state((gateway, strangers), check_access))
+/// Puts logins, the port's limits and permissions in front of the services for clients, in this order.
+pub(crate) fn with_access_control(
+    services: Router,
+    gateway: Gateway,
+    admission: Admission,
+) -> Router {
+    let state = (gateway, Arc::new(admission));
+    services.route_layer(from_fn_with_state(state, check_access))
 }
 
 /// The sender of a call.
@@ -102,49 +104,54 @@ pub(crate) fn caller_of<T>(request: &tonic::Request<T>) -> Result<Caller, Status
 }
 
 async fn check_access(
-    State((gateway, strangers)): State<(Gateway, Arc<Semaphore>)>,
+    State((gateway, admission)): State<(Gateway, Arc<Admission>)>,
     request: Request,
     next: Next,
 ) -> Response {
+    let served = serve(&gateway, &admission, request, next).await;
+    served.unwrap_or_else(Status::into_http)
+}
+
+async fn serve(
+    gateway: &Gateway,
+    admission: &Admission,
+    request: Request,
+    next: Next,
+) -> Result<Response, Status> {
     let (mut head, body) = request.into_parts();
-    let caller = match admit(&gateway, &head).await {
-        Ok(caller) => caller,
-        Err(error) => return refused(error).into_http::<Body>(),
+    let (Some(rule), Some(method), Some(peer)) = (
+        rule_of(head.uri.path()),
+        head.extensions.get::<Arc<Method>>(),
+        head.extensions.get::<Peer>(),
+    ) else {
+        let why = "this node has no such method";
+        return Err(refused(RequestError::new(
+            ErrorCode::UnsupportedVersion,
+            why,
+        )));
     };
-    let is_stranger = head.extensions.get::<Peer>().is_some_and(Peer::is_pending);
-    let Ok(permit) = is_stranger
-        .then(|| strangers.try_acquire_owned())
-        .transpose()
-    else {
-        let status = overloaded(
-            "too many unauthenticated calls",
-            "authenticate with --tls-dir",
-        );
-        return status.into_http::<Body>();
-    };
+
+    let identified = admission.log_in(peer, identify(gateway, peer, &head));
+    let (caller, tenant) = identified.await?.map_err(refused)?;
+    let (permit, body) = admission.admit(tenant, method, body)?;
+    // A forwarded stream ends with the client's stream, on the node that has forwarded it.
+    let login = (method.streams && !peer.is_internal).then(|| caller.on(peer).watch_login());
+
+    apply_rule(&caller, rule).await.map_err(refused)?;
+
     head.extensions.insert(caller.clone());
     let response = caller
         .metered(next.run(Request::from_parts(head, body)))
         .await;
-    match permit {
-        // A stream counts until it ends.
-        Some(held) => response.map(|answer| {
-            Body::new(answer.map_frame(move |frame| {
-                let _held = &held;
-                frame
-            }))
-        }),
-        None => response,
-    }
+    Ok(response.map(|body| Body::new(AdmittedBody::new(body, permit, login))))
 }
 
-async fn admit(gateway: &Gateway, head: &http::request::Parts) -> Result<Caller, RequestError> {
-    let (Some(rule), Some(peer)) = (rule_of(head.uri.path()), head.extensions.get::<Peer>()) else {
-        return Err(RequestError::new(
-            ErrorCode::UnsupportedVersion,
-            "this node has no such method",
-        ));
-    };
+/// The sender of a call, and the tenant that the call is charged to. A caller without any permission has none.
+async fn identify(
+    gateway: &Gateway,
+    peer: &Peer,
+    head: &http::request::Parts,
+) -> Result<(Caller, Option<Tenant>), RequestError> {
     let header = |name: &str| head.headers.get(name).map(http::HeaderValue::as_bytes);
     let logins = Logins::new(gateway, peer);
     let is_forwarded = peer.is_internal && header(FORWARDED).is_some();
@@ -174,11 +181,15 @@ async fn admit(gateway: &Gateway, head: &http::request::Parts) -> Result<Caller,
     };
     let caller = gateway.caller(login, !is_forwarded && header(NO_FORWARD).is_none());
     caller.check_login().await?;
-    caller.arrive(peer);
+    let tenant = caller.on(peer).arrive_confirmed().await?;
+    Ok((caller, tenant))
+}
+
+async fn apply_rule(caller: &Caller, rule: MethodRule) -> Result<(), RequestError> {
     match rule {
         MethodRule::Named(None) => {}
         MethodRule::Named(Some(quota)) => caller.throttle(quota).await,
         MethodRule::Cluster(operation) => caller.authorize(operation, Resource::CLUSTER).await?,
     }
-    Ok(caller)
+    Ok(())
 }

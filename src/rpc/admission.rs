@@ -2,24 +2,38 @@
 //! streams, and the bytes of requests that are being received. A request is in progress until its
 //! response has been handed to the connection.
 //!
+//! A call is admitted after its login, and each tenant gets its share of every limit (SEC-31). Callers without any permission
+//! take nothing from these limits (SEC-32).
+//!
 //! At a limit a request is refused at once with a typed error, so that no queue grows without bound.
 
+use std::pin::pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::Poll;
 use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
+use axum::extract::{Request, State};
 use axum::http::StatusCode;
+use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
-use futures::future::BoxFuture;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use http_body_util::BodyExt;
+use quorate_auth::Tenant;
+use quorate_net::{Peer, SharedLimit, SharedPermit};
+use tokio::sync::Semaphore;
 use tonic::Status;
-use tower::{Layer, Service};
 
-use crate::body::{RequestBody, ResponseBody, ResponseMemory};
-use crate::metrics::{CallMetrics, Method, Methods};
+use crate::body::RequestBody;
+use crate::metrics::{Method, count_shed_request};
 use crate::status::overloaded;
+
+/// Calls in progress of callers without any permission.
+const MAX_CALLS_OF_STRANGERS: usize = 64;
+/// Calls in progress whose caller is not known yet, besides the few that each connection may always have.
+const MAX_UNIDENTIFIED_CALLS: usize = 1_024;
+/// The only stream that is served without a login.
+const HEALTH_WATCH: &str = "/grpc.health.v1.Health/Watch";
 
 /// Limits of a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,182 +51,228 @@ pub struct AdmissionLimits {
     pub receive_timeout: Duration,
 }
 
-/// Puts admission control in front of a port's services.
-pub fn with_admission_control(
-    services: Router,
+/// What the calls of a port hold of its limits.
+pub(crate) struct Admission {
+    requests: SharedLimit,
+    streams: SharedLimit,
+    request_bytes: SharedLimit,
+    other_bytes: SharedLimit,
+    strangers: SharedLimit,
+    unidentified: Arc<Semaphore>,
+    receive_timeout: Duration,
     port: &'static str,
-    limits: AdmissionLimits,
-) -> Router {
-    services.layer(AdmissionLayer {
-        state: Arc::new(PortState {
-            requests: Arc::new(Semaphore::new(limits.requests)),
-            streams: Arc::new(Semaphore::new(limits.streams)),
-            request_bytes: Arc::new(Semaphore::new(limits.request_bytes)),
-            other_bytes: Arc::new(Semaphore::new(limits.other_bytes)),
-            methods: Methods::of(port),
-            limits,
+}
+
+impl Admission {
+    pub(crate) fn new(port: &'static str, limits: AdmissionLimits) -> Self {
+        Self {
+            requests: SharedLimit::new(limits.requests),
+            streams: SharedLimit::new(limits.streams),
+            request_bytes: SharedLimit::new(limits.request_bytes),
+            other_bytes: SharedLimit::new(limits.other_bytes),
+            strangers: SharedLimit::new(MAX_CALLS_OF_STRANGERS),
+            unidentified: Arc::new(Semaphore::new(MAX_UNIDENTIFIED_CALLS)),
+            receive_timeout: limits.receive_timeout,
             port,
-        }),
+        }
+    }
+
+    /// Runs the login of a call. Most logins are decided at once. One that has to wait, for a password check or for the
+    /// quorum, needs a permit.
+    pub(crate) async fn log_in<F: Future>(
+        &self,
+        peer: &Peer,
+        login: F,
+    ) -> Result<F::Output, Status> {
+        let mut login = pin!(login);
+        if let Poll::Ready(outcome) = futures::poll!(&mut login) {
+            return Ok(outcome);
+        }
+
+        let Some(_permit) = peer.begin_unidentified_call(&self.unidentified) else {
+            count_shed_request(self.port, "logins");
+            let why = "too many calls are waiting for their authentication";
+            return Err(overloaded("the call was not authenticated", why));
+        };
+        Ok(login.await)
+    }
+
+    /// Acquires the permit for a request or a long-lived stream, and puts its body under the port's limits. `tenant` is
+    /// `None` for a caller without any permission.
+    pub(crate) fn admit(
+        &self,
+        tenant: Option<Tenant>,
+        method: &Arc<Method>,
+        body: Body,
+    ) -> Result<(SharedPermit, Body), Status> {
+        let permit = match &tenant {
+            Some(tenant) => self.acquire_permit(tenant, method)?,
+            None => self.acquire_permit_of_stranger()?,
+        };
+
+        let limit = if method.produces {
+            &self.request_bytes
+        } else {
+            &self.other_bytes
+        };
+        let memory = tenant.map(|tenant| (limit.clone(), tenant));
+        let body = RequestBody::new(body, memory, self.receive_timeout, Arc::clone(method));
+        Ok((permit, Body::new(body)))
+    }
+
+    fn acquire_permit(&self, tenant: &Tenant, method: &Method) -> Result<SharedPermit, Status> {
+        let (permits, name, what) = if method.streams {
+            (&self.streams, "streams", "too many streams")
+        } else {
+            (&self.requests, "requests", "too many requests in progress")
+        };
+
+        permits.try_acquire(tenant, 1).ok_or_else(|| {
+            count_shed_request(self.port, name);
+            let limit = permits.capacity();
+            let why = match tenant {
+                Tenant::Privileged => format!("the limit is {limit}"),
+                Tenant::Principal(name) => {
+                    format!("{name} has used up its share of the limit of {limit}")
+                }
+            };
+            overloaded(what, &why)
+        })
+    }
+
+    fn acquire_permit_of_stranger(&self) -> Result<SharedPermit, Status> {
+        // They all count as one, so one of them may use the whole limit.
+        let permit = self.strangers.try_acquire(&Tenant::Privileged, 1);
+        permit.ok_or_else(|| {
+            count_shed_request(self.port, "unauthenticated");
+            overloaded(
+                "too many unauthenticated calls",
+                "authenticate with --tls-dir, as a user who has a permission",
+            )
+        })
+    }
+}
+
+/// Limits the requests to services that admit no calls themselves: the console and the health checks. A request counts while its
+/// connection has no login, and a health watch always counts.
+pub(crate) fn with_limit_before_login(services: Router) -> Router {
+    let shared = Arc::new(Semaphore::new(MAX_UNIDENTIFIED_CALLS));
+    services.route_layer(from_fn_with_state(shared, limit_before_login))
+}
+
+async fn limit_before_login(
+    State(shared): State<Arc<Semaphore>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let is_watch = request.uri().path() == HEALTH_WATCH;
+    let permit = match request.extensions().get::<Peer>() {
+        Some(peer) if is_watch || peer.is_pending() => peer.begin_unidentified_call(&shared),
+        _ => return next.run(request).await,
+    };
+    let Some(permit) = permit else {
+        let why = "too many unauthenticated requests; try again later\n";
+        return (StatusCode::SERVICE_UNAVAILABLE, why).into_response();
+    };
+
+    let response = next.run(request).await;
+    if !is_watch {
+        return response;
+    }
+    response.map(|body| {
+        Body::new(body.map_frame(move |frame| {
+            let _held = &permit;
+            frame
+        }))
     })
-}
-
-fn refusal(status: &Status) -> Response {
-    status.clone().into_http::<Body>()
-}
-
-/// The response to a caller that does not speak gRPC over HTTP/2.
-fn not_grpc(is_method: bool) -> Response {
-    if is_method {
-        let why = "this is a gRPC method, which requires HTTP/2\n";
-        return (StatusCode::HTTP_VERSION_NOT_SUPPORTED, why).into_response();
-    }
-    let why = "not found; this port serves /healthz, /readyz, /metrics, and gRPC over HTTP/2\n";
-    (StatusCode::NOT_FOUND, why).into_response()
-}
-
-struct PortState {
-    requests: Arc<Semaphore>,
-    streams: Arc<Semaphore>,
-    request_bytes: Arc<Semaphore>,
-    other_bytes: Arc<Semaphore>,
-    methods: Methods,
-    limits: AdmissionLimits,
-    port: &'static str,
-}
-
-#[derive(Clone)]
-struct AdmissionLayer {
-    state: Arc<PortState>,
-}
-
-impl<S> Layer<S> for AdmissionLayer {
-    type Service = Admission<S>;
-
-    fn layer(&self, inner: S) -> Self::Service {
-        Admission {
-            inner,
-            state: Arc::clone(&self.state),
-        }
-    }
-}
-
-#[derive(Clone)]
-struct Admission<S> {
-    inner: S,
-    state: Arc<PortState>,
-}
-
-impl<S> Admission<S> {
-    /// Acquires a permit for a request or a long-lived stream.
-    fn acquire_permit(&self, method: &Method) -> Result<OwnedSemaphorePermit, Status> {
-        let PortState { limits, port, .. } = *self.state;
-        let (permits, limit, name, what) = if method.streams {
-            let what = "too many streams";
-            (&self.state.streams, limits.streams, "streams", what)
-        } else {
-            let what = "too many requests in progress";
-            (&self.state.requests, limits.requests, "requests", what)
-        };
-        Arc::clone(permits).try_acquire_owned().map_err(|_full| {
-            crate::metrics::count_shed_request(port, name);
-            overloaded(what, &format!("the limit is {limit}"))
-        })
-    }
-}
-
-impl<S> Service<http::Request<Body>> for Admission<S>
-where
-    S: Service<http::Request<Body>, Response = Response> + Send + 'static,
-    S::Future: Send + 'static,
-    S::Error: Send,
-{
-    type Response = Response;
-    type Error = S::Error;
-    type Future = BoxFuture<'static, Result<Response, S::Error>>;
-
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        self.inner.poll_ready(cx)
-    }
-
-    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        let method = Arc::clone(self.state.methods.get(request.uri().path()));
-        // Over TLS, browsers speak HTTP/2, too.
-        let content = request.headers().get(http::header::CONTENT_TYPE);
-        let is_grpc = method.is_known()
-            || content.is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"));
-        if request.version() < http::Version::HTTP_2 || !is_grpc {
-            let response = not_grpc(method.is_known());
-            return Box::pin(std::future::ready(Ok(response)));
-        }
-        let permit = match self.acquire_permit(&method) {
-            Ok(permit) => permit,
-            Err(status) => return Box::pin(std::future::ready(Ok(refusal(&status)))),
-        };
-        let mut call_metrics = CallMetrics::start(&method);
-        let memory = if method.produces {
-            Arc::clone(&self.state.request_bytes)
-        } else {
-            Arc::clone(&self.state.other_bytes)
-        };
-        let receive_timeout = self.state.limits.receive_timeout;
-        let admitted = request.map(|body| {
-            Body::new(RequestBody::new(
-                body,
-                memory,
-                receive_timeout,
-                Some(method),
-            ))
-        });
-        let call = self.inner.call(admitted);
-        Box::pin(async move {
-            let mut response = call.await?;
-            let memory = response.extensions_mut().remove::<ResponseMemory>();
-            call_metrics.on_response(&response);
-            Ok(response
-                .map(|body| Body::new(ResponseBody::new(body, permit, memory, call_metrics))))
-        })
-    }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::pin::Pin;
-
-    use http_body::Body as _;
+    use futures::FutureExt;
+    use http_body_util::BodyExt;
+    use quorate_auth::Principal;
 
     use super::*;
+    use crate::body::AdmittedBody;
+    use crate::metrics::Methods;
 
-    #[tokio::test]
-    async fn a_request_is_in_progress_until_its_response_has_been_read() {
+    fn admission(calls: usize) -> Admission {
         let limits = AdmissionLimits {
-            requests: 2,
-            streams: 1,
+            requests: calls,
+            streams: calls,
             request_bytes: 1 << 20,
             other_bytes: 1 << 20,
             receive_timeout: Duration::from_secs(1),
         };
-        let router = Router::new().fallback(|| async { "an answer" });
-        let mut port = with_admission_control(router, "test", limits);
-        let mut ask = async || {
-            let request =
-                http::Request::post("/quorate.v1.Admin/ListTopics").version(http::Version::HTTP_2);
-            let answer = Service::call(&mut port, request.body(Body::empty()).unwrap());
-            answer.await.unwrap()
+        Admission::new("test", limits)
+    }
+
+    fn method(name: &str) -> Arc<Method> {
+        Arc::clone(Methods::of("test").get(&format!("/quorate.v1.{name}")))
+    }
+
+    #[tokio::test]
+    async fn a_request_is_in_progress_until_its_response_has_been_read() {
+        let admission = admission(2);
+        let method = method("Admin/ListTopics");
+        let ask = || {
+            let admitted = admission.admit(Some(Tenant::Privileged), &method, Body::empty());
+            let (permit, _) = admitted.ok()?;
+            Some(AdmittedBody::new(Body::from("an answer"), permit, None))
         };
-        let refused = |answer: &Response| answer.headers().contains_key("grpc-status");
-        let (mut first, second) = (ask().await, ask().await);
-        assert!(!refused(&first) && !refused(&second));
-        assert!(refused(&ask().await), "nobody has read the two");
-        loop {
-            let mut body = Pin::new(first.body_mut());
-            if std::future::poll_fn(|cx| body.as_mut().poll_frame(cx))
-                .await
-                .is_none()
+
+        let first = ask().unwrap();
+        let _second = ask().unwrap();
+        assert!(ask().is_none(), "nobody has read the two");
+
+        first.collect().await.unwrap();
+        assert!(ask().is_some());
+    }
+
+    #[test]
+    fn each_tenant_gets_its_share_and_strangers_get_none() {
+        let admission = admission(32);
+        let tenant = |name| Some(Tenant::Principal(Principal::new(name).unwrap()));
+        let mut held = Vec::new();
+
+        for name in ["Admin/ListTopics", "Producer/ProduceStream"] {
+            let method = method(name);
+            for (tenant, expected) in [(tenant("eve"), 23), (tenant("bob"), 6)]
+                .into_iter()
+                .chain([
+                    (None, MAX_CALLS_OF_STRANGERS),
+                    (Some(Tenant::Privileged), 3),
+                ])
             {
+                let admit = || admission.admit(tenant.clone(), &method, Body::empty()).ok();
+                let calls: Vec<_> = std::iter::from_fn(admit).collect();
+                assert_eq!(calls.len(), expected, "{name} of {tenant:?}");
+                held.push(calls);
+            }
+            held.clear();
+        }
+    }
+
+    #[tokio::test]
+    async fn logins_that_wait_keep_no_other_connection_out() {
+        let admission = admission(1);
+        let connect = || Peer::new(([10, 0, 0, 1], 1).into(), [10, 0, 0, 2].into(), true);
+        let flooding = connect();
+        let newcomer = connect();
+        let log_in = |peer| Box::pin(admission.log_in(peer, std::future::pending::<()>()));
+
+        let mut waiting = Vec::new();
+        loop {
+            let mut login = log_in(&flooding);
+            if (&mut login).now_or_never().is_some() {
                 break;
             }
+            waiting.push(login);
         }
-        drop(first);
-        assert!(!refused(&ask().await));
+
+        assert_eq!(waiting.len(), MAX_UNIDENTIFIED_CALLS + 4);
+        assert!(log_in(&newcomer).now_or_never().is_none(), "it may wait");
+        assert!(admission.log_in(&flooding, async {}).await.is_ok());
     }
 }

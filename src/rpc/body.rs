@@ -9,12 +9,14 @@ use axum::body::Body;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http_body::{Frame, SizeHint};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use quorate_auth::Tenant;
+use quorate_net::{BYTES_BEFORE_LOGIN, LoginWatch, SharedLimit, SharedPermit};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Sleep, sleep, timeout};
 use tonic::Status;
 
 use crate::metrics::{CallMetrics, Method};
-use crate::status::overloaded;
+use crate::status::{overloaded, refused};
 
 /// How long received bytes may wait for memory.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -73,22 +75,23 @@ impl Framing {
 /// has been decoded. A message that is not complete in time ends the request.
 pub(crate) struct RequestBody {
     inner: Body,
-    memory: Arc<Semaphore>,
-    reserved: Option<OwnedSemaphorePermit>,
+    /// `None` for a caller without any permission. It reserves nothing, and its messages may have only 64 KiB (SEC-32).
+    memory: Option<(SharedLimit, Tenant)>,
+    reserved: Option<SharedPermit>,
     framing: Framing,
     /// Received bytes that wait for memory.
-    waiting: Option<(Bytes, BoxFuture<'static, Option<OwnedSemaphorePermit>>)>,
+    waiting: Option<(Bytes, BoxFuture<'static, Option<SharedPermit>>)>,
     receive_timeout: Duration,
     deadline: Option<Pin<Box<Sleep>>>,
-    method: Option<Arc<Method>>,
+    method: Arc<Method>,
 }
 
 impl RequestBody {
     pub(crate) fn new(
         inner: Body,
-        memory: Arc<Semaphore>,
+        memory: Option<(SharedLimit, Tenant)>,
         receive_timeout: Duration,
-        method: Option<Arc<Method>>,
+        method: Arc<Method>,
     ) -> Self {
         Self {
             inner,
@@ -104,27 +107,42 @@ impl RequestBody {
 
     /// To be called when the service asks for more bytes: it has decoded every complete message.
     fn release_decoded(&mut self) {
-        if let Some(reserved) = &mut self.reserved {
-            let decoded = reserved
-                .num_permits()
-                .saturating_sub(self.framing.incomplete);
-            drop(reserved.split(decoded));
+        if let Some(reserved) = &mut self.reserved
+            && reserved.units() > self.framing.incomplete
+        {
+            reserved.shrink_to(self.framing.incomplete);
         }
     }
 
-    fn accept(&mut self, bytes: Bytes, permit: OwnedSemaphorePermit) -> Bytes {
+    fn accept(&mut self, bytes: Bytes, permit: SharedPermit) -> Bytes {
         match &mut self.reserved {
             Some(reserved) => reserved.merge(permit),
             none => *none = Some(permit),
         }
-        // Bytes after the end of a message belong to the next one, which has just begun.
-        if self.framing.advance(&bytes) {
+        self.count(&bytes);
+        bytes
+    }
+
+    fn accept_of_stranger(&mut self, bytes: Bytes) -> Result<Bytes, Status> {
+        self.count(&bytes);
+        let size = bytes
+            .len()
+            .max(self.framing.incomplete + self.framing.missing);
+        if size > BYTES_BEFORE_LOGIN {
+            return Err(overloaded(
+                "the request is too large",
+                "a client that has not authenticated or has no permissions may send at most 64 KiB",
+            ));
+        }
+        Ok(bytes)
+    }
+
+    fn count(&mut self, bytes: &[u8]) {
+        // In a stream, bytes after the end of a message belong to the next one, which has just begun.
+        if self.framing.advance(bytes) && self.method.streams_requests {
             self.deadline = None;
         }
-        if let Some(method) = &self.method {
-            method.add_received_bytes(bytes.len());
-        }
-        bytes
+        self.method.add_received_bytes(bytes.len());
     }
 
     fn poll_memory(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
@@ -145,9 +163,10 @@ impl RequestBody {
         })
     }
 
-    /// Ready when an incomplete message has timed out.
+    /// Ready when the client has taken too long. It may pause only between the messages of a stream. Any other request must
+    /// begin and end in time, because it holds its permit meanwhile.
     fn poll_deadline(&mut self, cx: &mut Context<'_>) -> Poll<Status> {
-        if self.framing.incomplete == 0 {
+        if self.method.streams_requests && self.framing.incomplete == 0 {
             return Poll::Pending;
         }
         let receive_timeout = self.receive_timeout;
@@ -186,12 +205,21 @@ impl http_body::Body for RequestBody {
             Ok(bytes) => bytes,
             Err(other) => return Poll::Ready(Some(Ok(other))),
         };
-        let size = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
-        match Arc::clone(&self.memory).try_acquire_many_owned(size) {
-            Ok(permit) => Poll::Ready(Some(Ok(Frame::data(self.accept(bytes, permit))))),
-            Err(_full) => {
-                let memory = Arc::clone(&self.memory).acquire_many_owned(size);
-                let waiting = async move { timeout(MEMORY_TIMEOUT, memory).await.ok()?.ok() };
+        let Some((memory, tenant)) = &self.memory else {
+            let accepted = self.accept_of_stranger(bytes);
+            return Poll::Ready(Some(accepted.map(Frame::data).map_err(Into::into)));
+        };
+
+        let size = bytes.len();
+        match memory.try_acquire(tenant, size) {
+            Some(permit) => Poll::Ready(Some(Ok(Frame::data(self.accept(bytes, permit))))),
+            None => {
+                let memory = memory.clone();
+                let tenant = tenant.clone();
+                let waiting = async move {
+                    let acquiring = memory.acquire(&tenant, size);
+                    timeout(MEMORY_TIMEOUT, acquiring).await.ok()
+                };
                 self.waiting = Some((bytes, Box::pin(waiting)));
                 let accepted = ready!(self.poll_memory(cx));
                 Poll::Ready(accepted.map(|received| received.map(Frame::data).map_err(Into::into)))
@@ -221,13 +249,73 @@ impl ResponseMemory {
     }
 }
 
-/// The body of a response. It is handed over in chunks, and holds the request's permit and the
-/// response's memory until the end.
+/// The response to an admitted call. It holds the call's permit. A stream ends with an error when its login ends (SEC-33).
+pub(crate) struct AdmittedBody {
+    inner: Body,
+    login: Option<LoginWatch>,
+    /// Tracks the messages of a stream, so that it does not end in the middle of one.
+    framing: Framing,
+    _permit: SharedPermit,
+}
+
+impl AdmittedBody {
+    pub(crate) fn new(inner: Body, permit: SharedPermit, login: Option<LoginWatch>) -> Self {
+        Self {
+            inner,
+            login,
+            framing: Framing::default(),
+            _permit: permit,
+        }
+    }
+}
+
+impl http_body::Body for AdmittedBody {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        let this = &mut *self;
+        let Some(login) = &mut this.login else {
+            return Pin::new(&mut this.inner).poll_frame(cx);
+        };
+
+        if this.framing.incomplete == 0
+            && let Poll::Ready(error) = login.poll_ended(cx)
+        {
+            this.login = None;
+            this.inner = Body::empty();
+            let mut trailers = http::HeaderMap::new();
+            let added = refused(error).add_header(&mut trailers);
+            let frame = added.map(|()| Frame::trailers(trailers));
+            return Poll::Ready(Some(frame.map_err(axum::Error::new)));
+        }
+
+        let frame = ready!(Pin::new(&mut this.inner).poll_frame(cx));
+        if let Some(Ok(frame)) = &frame
+            && let Some(bytes) = frame.data_ref()
+        {
+            this.framing.advance(bytes);
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.inner.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.inner.size_hint()
+    }
+}
+
+/// The body of a response. It is handed over in chunks, and holds the response's memory until the end.
 pub(crate) struct ResponseBody {
     inner: Body,
     /// The rest of the frame that is being handed over.
     rest: Bytes,
-    _permit: OwnedSemaphorePermit,
     _memory: Option<ResponseMemory>,
     call_metrics: CallMetrics,
 }
@@ -235,14 +323,12 @@ pub(crate) struct ResponseBody {
 impl ResponseBody {
     pub(crate) fn new(
         inner: Body,
-        permit: OwnedSemaphorePermit,
         memory: Option<ResponseMemory>,
         call_metrics: CallMetrics,
     ) -> Self {
         Self {
             inner,
             rest: Bytes::new(),
-            _permit: permit,
             _memory: memory,
             call_metrics,
         }
@@ -299,6 +385,20 @@ mod tests {
     use tokio_stream::StreamExt;
 
     use super::*;
+    use crate::metrics::Methods;
+
+    const STREAM: &str = "/quorate.v1.Producer/ProduceStream";
+
+    fn request_to(
+        path: &str,
+        body: Body,
+        memory: Option<&SharedLimit>,
+        seconds: u64,
+    ) -> RequestBody {
+        let memory = memory.map(|limit| (limit.clone(), Tenant::Privileged));
+        let method = Arc::clone(Methods::of("test").get(path));
+        RequestBody::new(body, memory, Duration::from_secs(seconds), method)
+    }
 
     #[test]
     fn framing_knows_what_belongs_to_an_open_message() {
@@ -335,26 +435,23 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn received_bytes_use_memory_until_they_are_decoded() {
-        let memory = Arc::new(Semaphore::new(10));
+        let memory = SharedLimit::new(10);
         // A message of three bytes, and the first four of five.
         let first = vec![0, 0, 0, 0, 3, 1, 2, 3];
         let body = frames(vec![first, vec![0, 0], vec![0, 0, 5, 1]]);
-        let mut request = RequestBody::new(body, Arc::clone(&memory), Duration::from_secs(1), None);
+        let mut request = request_to(STREAM, body, Some(&memory), 1);
         assert!(next(&mut request).await.unwrap().is_ok());
-        assert_eq!(memory.available_permits(), 2, "not decoded yet");
+        assert_eq!(memory.used(), 8, "not decoded yet");
         assert!(next(&mut request).await.unwrap().is_ok());
-        assert_eq!(memory.available_permits(), 8, "the first is decoded");
+        assert_eq!(memory.used(), 2, "the first is decoded");
         assert!(next(&mut request).await.unwrap().is_ok());
-        assert_eq!(memory.available_permits(), 4);
+        assert_eq!(memory.used(), 6);
         drop(request);
-        assert_eq!(memory.available_permits(), 10);
+        assert_eq!(memory.used(), 0);
 
-        let mut starved = RequestBody::new(
-            frames(vec![vec![0; 11]]),
-            Arc::new(Semaphore::new(10)),
-            Duration::from_secs(1),
-            None,
-        );
+        let body = frames(vec![vec![0, 0, 0, 0, 6], vec![7; 6]]);
+        let mut starved = request_to(STREAM, body, Some(&memory), 1);
+        assert!(next(&mut starved).await.unwrap().is_ok());
         let refused = next(&mut starved).await.unwrap().unwrap_err();
         let status = Status::from_error(refused);
         assert_eq!(status.code(), tonic::Code::ResourceExhausted);
@@ -364,16 +461,38 @@ mod tests {
     async fn a_message_that_is_never_complete_ends_the_request() {
         let begun = tokio_stream::once(Ok::<_, std::io::Error>(vec![0, 0, 0, 0, 9, 1]));
         let body = Body::from_stream(begun.chain(tokio_stream::pending()));
-        let mut request = RequestBody::new(
-            body,
-            Arc::new(Semaphore::new(99)),
-            Duration::from_secs(30),
-            None,
-        );
+        let mut request = request_to(STREAM, body, Some(&SharedLimit::new(99)), 30);
         assert!(next(&mut request).await.unwrap().is_ok());
         let late = next(&mut request).await.unwrap().unwrap_err();
         let status = Status::from_error(late);
         assert_eq!(status.code(), tonic::Code::DeadlineExceeded);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_stream_may_stay_silent() {
+        const UNARY: &str = "/quorate.v1.Producer/Produce";
+        let memory = SharedLimit::new(99);
+
+        for (path, messages, times_out) in [(UNARY, 0, true), (UNARY, 1, true), (STREAM, 0, false)]
+        {
+            let sent = std::iter::repeat_n(vec![0; PREFIX_BYTES], messages);
+            let sent = tokio_stream::iter(sent.map(Ok::<_, std::io::Error>));
+            let body = Body::from_stream(sent.chain(tokio_stream::pending()));
+            let mut request = request_to(path, body, Some(&memory), 30);
+
+            let failing = async { while next(&mut request).await.unwrap().is_ok() {} };
+            let failed = timeout(Duration::from_secs(60), failing).await;
+            assert_eq!(failed.is_ok(), times_out, "{path} after {messages}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_large_message_of_a_stranger_is_refused_by_its_length() {
+        let body = frames(vec![vec![0, 0, 0, 0, 1, 7], vec![0, 0, 1, 0, 0]]);
+        let mut request = request_to(STREAM, body, None, 30);
+
+        assert!(next(&mut request).await.unwrap().is_ok());
+        assert!(next(&mut request).await.unwrap().is_err());
     }
 
     /// Each frame ends one message and begins the next, so that one is always open.
@@ -387,8 +506,7 @@ mod tests {
             Ok::<_, std::io::Error>(chunk)
         });
         let body = Body::from_stream(Box::pin(paced).chain(tokio_stream::pending()));
-        let memory = Arc::new(Semaphore::new(99));
-        let mut request = RequestBody::new(body, memory, Duration::from_secs(5), None);
+        let mut request = request_to(STREAM, body, Some(&SharedLimit::new(99)), 5);
         for number in 0..11 {
             let frame = next(&mut request).await.unwrap();
             assert!(frame.is_ok(), "frame {number}: {frame:?}");

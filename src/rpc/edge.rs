@@ -7,6 +7,7 @@ use quorate_controller::LastPlan;
 use quorate_gateway::Gateway;
 use quorate_insight::Insight;
 use quorate_macros::boxed;
+use quorate_net::SharedLimit;
 use quorate_types::NodeId;
 use tokio::sync::Semaphore;
 
@@ -57,8 +58,8 @@ struct EdgeState {
     config: EdgeConfig,
     peers: Arc<Peers>,
     /// Heartbeats that wait for a new assignment.
-    waiting_heartbeats: Semaphore,
-    streamed_fetches: Semaphore,
+    waiting_heartbeats: SharedLimit,
+    streamed_fetches: SharedLimit,
     subscriptions: Subscriptions,
     decompressions: Semaphore,
     transaction_writes: ProduceForwarder,
@@ -73,8 +74,8 @@ impl Edge {
                 gateway,
                 insight,
                 peers,
-                waiting_heartbeats: Semaphore::new(config.waiting_members),
-                streamed_fetches: Semaphore::new(MAX_STREAMED_FETCHES),
+                waiting_heartbeats: SharedLimit::new(config.waiting_members),
+                streamed_fetches: SharedLimit::new(MAX_STREAMED_FETCHES),
                 decompressions: Semaphore::new(MAX_DECOMPRESSIONS),
                 subscriptions: Subscriptions::default(),
                 transaction_writes: ProduceForwarder::default(),
@@ -107,12 +108,12 @@ impl Edge {
     }
 
     /// Permits for heartbeats that wait for a new assignment.
-    pub(crate) fn waiting_heartbeats(&self) -> &Semaphore {
+    pub(crate) fn waiting_heartbeats(&self) -> &SharedLimit {
         &self.state.waiting_heartbeats
     }
 
     /// Permits for the fetches of `FetchStream` calls.
-    pub(crate) fn streamed_fetches(&self) -> &Semaphore {
+    pub(crate) fn streamed_fetches(&self) -> &SharedLimit {
         &self.state.streamed_fetches
     }
 

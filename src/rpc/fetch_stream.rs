@@ -86,13 +86,13 @@ impl Edge {
             request_id,
             request,
         } = request;
-        let fetched = match self.streamed_fetches().try_acquire() {
-            Ok(_permit) => {
+        let fetched = match self.streamed_fetches().try_acquire(&caller.tenant(), 1) {
+            Some(_permit) => {
                 caller
                     .metered(self.fetch_once(request.unwrap_or_default(), caller))
                     .await
             }
-            Err(_full) => {
+            None => {
                 let message = "too many fetches are waiting on this node; try again later";
                 Err(ErrorInfo::new(ErrorCode::ThrottlingQuotaExceeded, message))
             }

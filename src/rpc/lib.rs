@@ -8,6 +8,7 @@ mod access;
 mod admin;
 mod admission;
 mod body;
+mod calls;
 mod cluster;
 mod cluster_check;
 mod consume;

@@ -58,6 +58,8 @@ pub(crate) struct Method {
     name: String,
     /// Whether either side sends a stream: such calls are long-lived.
     pub(crate) streams: bool,
+    /// Whether the client sends a stream. Otherwise it sends one message and ends its side of the call.
+    pub(crate) streams_requests: bool,
     /// Whether its requests carry records.
     pub(crate) produces: bool,
     ok: Counter,
@@ -68,7 +70,12 @@ pub(crate) struct Method {
 }
 
 impl Method {
-    fn new(port: &'static str, name: String, streams: bool) -> Self {
+    fn new(
+        port: &'static str,
+        name: String,
+        streams_requests: bool,
+        streams_responses: bool,
+    ) -> Self {
         Self {
             ok: requests(port, &name, Code::Ok),
             calls: gauge!("quorate_grpc_calls", "port" => port, "method" => name.clone()),
@@ -84,7 +91,8 @@ impl Method {
             produces: PRODUCE_METHODS.contains(&name.as_str()),
             port,
             name,
-            streams,
+            streams: streams_requests || streams_responses,
+            streams_requests,
         }
     }
 
@@ -117,27 +125,28 @@ impl Methods {
         let files = prost_types::FileDescriptorSet::decode(FILE_DESCRIPTOR_SET)
             .expect("the descriptors were encoded by the build");
         let mut by_path = HashMap::new();
-        let mut add = |path: String, streams| {
+        let mut add = |path: String, streams_requests, streams_responses| {
             let name = path.trim_start_matches('/').to_owned();
-            by_path.insert(path, Arc::new(Method::new(port, name, streams)));
+            let method = Method::new(port, name, streams_requests, streams_responses);
+            by_path.insert(path, Arc::new(method));
         };
         for file in &files.file {
             for service in &file.service {
                 for method in &service.method {
                     let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
-                    add(path, method.client_streaming() || method.server_streaming());
+                    add(path, method.client_streaming(), method.server_streaming());
                 }
             }
         }
-        add("/grpc.health.v1.Health/Check".to_owned(), false);
-        add("/grpc.health.v1.Health/Watch".to_owned(), true);
+        add("/grpc.health.v1.Health/Check".to_owned(), false, false);
+        add("/grpc.health.v1.Health/Watch".to_owned(), false, true);
         for version in ["v1", "v1alpha"] {
             let service = format!("/grpc.reflection.{version}.ServerReflection");
-            add(format!("{service}/ServerReflectionInfo"), true);
+            add(format!("{service}/ServerReflectionInfo"), true, true);
         }
         Self {
             by_path,
-            other: Arc::new(Method::new(port, OTHER.to_owned(), false)),
+            other: Arc::new(Method::new(port, OTHER.to_owned(), false, false)),
         }
     }
 

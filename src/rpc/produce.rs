@@ -6,12 +6,12 @@ use prost::Message;
 use quorate_auth::Operation;
 use quorate_broker::{AccountedBy, FirstSequence, ProduceCall};
 use quorate_gateway::{Caller, PartitionMetadata, Retry, Route, TopicKey, batch_error};
+use quorate_net::SharedPermit;
 use quorate_proto::v1;
 use quorate_record::Batch;
 use quorate_replication::Produced;
 use quorate_types::{ErrorCode, LeaderEpoch, Offset, PartitionId};
 use quorate_wire::ErrorInfo;
-use tokio::sync::OwnedSemaphorePermit;
 
 use crate::edge::Edge;
 use crate::forwarding::topic_id_of;
@@ -135,7 +135,7 @@ impl Edge {
         request: &mut v1::ProduceRequest,
         accounted_by: AccountedBy,
         caller: &Caller,
-    ) -> Result<(OwnedSemaphorePermit, Duration), ErrorInfo> {
+    ) -> Result<(SharedPermit, Duration), ErrorInfo> {
         if let Some(v1::produce_request::Payload::Records(list)) = &request.payload {
             let batch = records_to_batch(request, &list.records, self.gateway().time())
                 .map_err(invalid_request)?;

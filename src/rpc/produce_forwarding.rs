@@ -14,11 +14,12 @@ use futures::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 use quorate_auth::Login;
 use quorate_gateway::{Caller, Retry};
+use quorate_net::SharedPermit;
 use quorate_proto::v1;
 use quorate_proto::v1::producer_client::ProducerClient;
 use quorate_types::{Endpoint, ErrorCode};
 use quorate_wire::ErrorInfo;
-use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_stream::wrappers::ReceiverStream;
@@ -37,7 +38,7 @@ pub(crate) type ProduceResult = Result<v1::ProduceResponse, ErrorInfo>;
 
 /// Memory for the bytes of a request, until the request has been handed to the connection and has been
 /// answered or has timed out. It does not depend on the client's task, which may be blocked.
-type RequestMemory = Arc<OwnedSemaphorePermit>;
+type RequestMemory = Arc<SharedPermit>;
 
 /// A request that has not been sent yet.
 struct QueuedProduce {
@@ -103,7 +104,7 @@ impl ProduceForwarder {
         &self,
         peers: &Peers,
         leader: Endpoint,
-        (request, limit, memory): (v1::ProduceRequest, Duration, OwnedSemaphorePermit),
+        (request, limit, memory): (v1::ProduceRequest, Duration, SharedPermit),
         caller: &Caller,
     ) -> oneshot::Receiver<ProduceResult> {
         let (result, pending) = oneshot::channel();
@@ -303,7 +304,8 @@ async fn next_response(
 
 #[cfg(test)]
 mod tests {
-    use tokio::sync::Semaphore;
+    use quorate_auth::Tenant;
+    use quorate_net::SharedLimit;
 
     use super::*;
 
@@ -317,7 +319,7 @@ mod tests {
             host: "leader".to_owned(),
             port: 1,
         };
-        let memory = Arc::new(Semaphore::new(100));
+        let memory = SharedLimit::new(100);
         let forwarder = ProduceForwarder::default();
         let mut results = Vec::new();
         // More than may wait between two tasks.
@@ -327,7 +329,7 @@ mod tests {
                 request: v1::ProduceRequest::default(),
                 deadline: Instant::now() + Duration::from_millis(500),
                 result,
-                memory: Arc::new(Arc::clone(&memory).try_acquire_owned().unwrap()),
+                memory: Arc::new(memory.try_acquire(&Tenant::Privileged, 1).unwrap()),
             };
             let client = ProducerClient::new(channel.clone());
             let context = StreamContext {
@@ -349,6 +351,6 @@ mod tests {
                 "{refused:?}"
             );
         }
-        assert_eq!(memory.available_permits(), 100);
+        assert_eq!(memory.used(), 0);
     }
 }

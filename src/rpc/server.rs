@@ -4,10 +4,12 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use axum::Router;
+use futures::TryStreamExt;
 use quorate_config::{INTERNAL_CONNECTIONS, NodeSettings, OTHER_REQUEST_BYTES};
+use quorate_gateway::{Gateway, Logins};
 use quorate_macros::boxed;
 use quorate_net::{
-    Accepted, ConnectionLimits, Handshakes, MESSAGE_BYTES, accept, serve_http2, tune_server,
+    Accepted, ConnectionLimits, Handshakes, MESSAGE_BYTES, Peer, accept, serve_http2, tune_server,
 };
 use quorate_proto::internal::controller_server::ControllerServer;
 use quorate_proto::v1::FILE_DESCRIPTOR_SET;
@@ -26,12 +28,14 @@ use tokio_util::sync::CancellationToken;
 use tonic::server::NamedService;
 use tonic::service::Routes;
 use tonic::transport::Server;
+use tonic::transport::server::Connected;
 use tonic_health::ServingStatus;
 use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::server::{HealthReporter, health_reporter};
 
 use crate::access::with_access_control;
-use crate::admission::{AdmissionLimits, with_admission_control};
+use crate::admission::{Admission, AdmissionLimits, with_limit_before_login};
+use crate::calls::with_call_metrics;
 use crate::cluster_check::with_cluster_check;
 use crate::control::ControllerService;
 use crate::edge::Edge;
@@ -119,11 +123,11 @@ fn client_services(edge: &Edge, port: &Port) -> Router {
         .routes()
         .add_service(set().build_v1().expect(GOOD))
         .add_service(set().build_v1alpha().expect(GOOD));
-    with_admission_control(
-        with_access_control(routes.prepare().into_axum_router(), edge.gateway().clone()),
-        port.name,
-        port.admission,
-    )
+
+    let services = routes.prepare().into_axum_router();
+    let admission = Admission::new(port.name, port.admission);
+    let services = with_access_control(services, edge.gateway().clone(), admission);
+    with_call_metrics(services, port.name)
 }
 
 /// Adds the health service outside the limits: it must answer under any load.
@@ -159,6 +163,15 @@ async fn update_health(reporter: HealthReporter, is_ready: impl Fn() -> bool) ->
     }
 }
 
+/// A client certificate is a login, even if the client makes no call for a while.
+fn log_in_by_certificate(gateway: &Gateway, peer: &Peer) {
+    if peer.certificate.is_some() {
+        let caller = gateway.caller(Logins::new(gateway, peer).by_connection(), false);
+        // If the certificate's share is used up, each call gets that error, unless it has another login.
+        let _refused = caller.on(peer).claim();
+    }
+}
+
 /// The services on the port for clients.
 pub struct ClientServices {
     /// The gRPC services.
@@ -184,17 +197,19 @@ pub async fn serve_clients(
 ) -> Result<(), tonic::transport::Error> {
     let port = Port::new("clients", &settings);
     let (reporter, health) = health_reporter();
-    let router =
-        with_health(client_services(&services.edge, &port), health).merge(services.console);
+    let others = with_limit_before_login(with_health(services.console, health));
+    let router = client_services(&services.edge, &port).merge(others);
 
-    let handshakes = Handshakes::with_clients(services.edge.gateway().config().tls.clone());
+    let gateway = services.edge.gateway().clone();
+    let handshakes = Handshakes::with_clients(gateway.config().tls.clone());
     let incoming = accept(
         listener,
         port.name,
         port.connections,
         handshakes,
         Some(services.kafka),
-    );
+    )
+    .inspect_ok(move |connection| log_in_by_certificate(&gateway, &connection.connect_info()));
     let server = tune_server(Server::builder())
         .accept_http1(true)
         .max_concurrent_streams(port.streams_per_connection)

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quorate_auth::Tenant;
 use tokio::runtime::{Builder, Runtime};
 
 use super::frames::{Frames, ReadError, ReceiveBudget};
@@ -79,7 +80,8 @@ async fn read_from_connection(request: &[u8], fields: &[u8], flexible: bool) {
     let sent = [&length.to_be_bytes(), request].concat();
     let second = Duration::from_secs(1);
     let mut frames = Frames::new(&sent[..], second, second, ReceiveBudget::new(1 << 20));
-    while frames.next().await.is_ok() {
+    while frames.next().await.is_ok() && frames.charge_to(Some(Tenant::Privileged)).is_ok() {
+        frames.expect_produce();
         if read_frame(&mut frames, fields, flexible).await.is_err() || frames.finish().is_err() {
             return;
         }

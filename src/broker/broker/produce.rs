@@ -1,13 +1,14 @@
 //! Produce requests on their way to the plane: memory, a look at the records, the topic's codec, and the wait for the answer.
 
-use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_auth::Tenant;
 use quorate_config::TopicSettings;
+use quorate_net::SharedPermit;
 use quorate_record::{Batch, BatchError, InvalidRecord, Record, RecordDefect, RecordSummary};
 use quorate_replication::{ProduceError, Produced, check_timestamp};
 use quorate_types::{Acks, Timestamp, TimestampType, TopicPartition};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
 use super::Broker;
@@ -66,20 +67,20 @@ impl PendingProduce {
 
 impl Broker {
     /// Reserves memory for a produce of `size` bytes that this node appends or forwards. Hold the permit
-    /// until the produce is answered.
+    /// until the produce is answered. A tenant gets at most its share of the memory, and waits behind no other (SEC-31).
     ///
     /// # Errors
     /// [`ProduceError::Throttled`] if no memory is free within `patience`, or if too many bytes wait for
     /// it already.
     pub async fn reserve_produce_memory(
         &self,
+        tenant: &Tenant,
         size: usize,
         patience: Duration,
         accounted_by: AccountedBy,
-    ) -> Result<OwnedSemaphorePermit, ProduceError> {
+    ) -> Result<SharedPermit, ProduceError> {
         let inner = &self.inner;
-        let permits = u32::try_from(size.min(inner.produce_bytes)).unwrap_or(u32::MAX);
-        if let Ok(permit) = Arc::clone(&inner.produce_memory).try_acquire_many_owned(permits) {
+        if let Some(permit) = inner.produce_memory.try_acquire(tenant, size) {
             return Ok(permit);
         }
         let refused = |error| {
@@ -88,19 +89,18 @@ impl Broker {
         };
         let _waiting = match accounted_by {
             AccountedBy::Connection => None,
-            AccountedBy::Broker => match inner.produce_waiting.try_acquire_many(permits) {
-                Ok(waiting) => Some(waiting),
-                Err(_full) => return refused(ProduceError::Throttled),
+            AccountedBy::Broker => match inner.produce_waiting.try_acquire(tenant, size) {
+                Some(waiting) => Some(waiting),
+                None => return refused(ProduceError::Throttled),
             },
         };
         let begun = inner.clock.now();
-        let acquiring = Arc::clone(&inner.produce_memory).acquire_many_owned(permits);
+        let acquiring = inner.produce_memory.acquire(tenant, size);
         let memory = timeout(patience, acquiring).await;
         let waited = inner.clock.now().saturating_sub(begun);
         inner.memory_wait.record(waited.as_secs_f64());
         match memory {
-            Ok(Ok(permit)) => Ok(permit),
-            Ok(Err(_closed)) => refused(ProduceError::LeadershipLost),
+            Ok(permit) => Ok(permit),
             Err(_elapsed) => refused(ProduceError::Throttled),
         }
     }
@@ -113,11 +113,7 @@ impl Broker {
     /// Queues a batch for the partition's leader on this node. Batches keep their order if one task
     /// awaits each call before it makes the next. `memory` is the memory reserved for the batch. The answer
     /// comes within the call's timeout (R3).
-    pub async fn submit(
-        &self,
-        mut call: ProduceCall,
-        memory: OwnedSemaphorePermit,
-    ) -> PendingProduce {
+    pub async fn submit(&self, mut call: ProduceCall, memory: SharedPermit) -> PendingProduce {
         let inner = &self.inner;
         let (answer, pending) = oneshot::channel();
         let deadline = inner.clock.now() + call.timeout;
@@ -175,10 +171,10 @@ impl Broker {
         &self,
         partition: &TopicPartition,
         received: Batch,
-        held: OwnedSemaphorePermit,
+        held: SharedPermit,
         deadline: Duration,
         invalid_records: &mut Vec<InvalidRecord>,
-    ) -> Result<(Batch, OwnedSemaphorePermit), ProduceError> {
+    ) -> Result<(Batch, SharedPermit), ProduceError> {
         let (batch, found) = self.check_records(received).await?;
         let image = self.inner.quorum.image();
         let Some(topic) = image.topic(partition.topic_id) else {
@@ -202,11 +198,12 @@ impl Broker {
             return Err(ProduceError::TooLarge { size, limit });
         }
         let inner = &self.inner;
-        let permit = match grow(&inner.produce_memory, held, size.min(inner.produce_bytes)) {
+        let tenant = held.tenant().clone();
+        let permit = match grow(held, size) {
             Some(permit) => permit,
             None => {
                 let patience = deadline.saturating_sub(inner.clock.now());
-                self.reserve_produce_memory(size, patience, AccountedBy::Broker)
+                self.reserve_produce_memory(&tenant, size, patience, AccountedBy::Broker)
                     .await?
             }
         };
@@ -313,33 +310,29 @@ fn invalid(error: &BatchError) -> ProduceError {
 
 /// Grows a permit to `size` bytes. If the memory is not free, releases the permit and returns `None`:
 /// two produces that each keep memory while they wait for more would block each other.
-fn grow(
-    memory: &Arc<Semaphore>,
-    mut permit: OwnedSemaphorePermit,
-    size: usize,
-) -> Option<OwnedSemaphorePermit> {
-    let missing = u32::try_from(size.saturating_sub(permit.num_permits())).unwrap_or(u32::MAX);
-    let more = Arc::clone(memory).try_acquire_many_owned(missing).ok()?;
-    permit.merge(more);
-    Some(permit)
+fn grow(mut permit: SharedPermit, size: usize) -> Option<SharedPermit> {
+    let missing = size.saturating_sub(permit.units());
+    permit.try_grow(missing).then_some(permit)
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 mod tests {
+    use quorate_net::SharedLimit;
+
     use super::*;
 
     #[test]
     fn a_larger_batch_gets_more_memory_or_releases_what_it_had() {
-        let memory = Arc::new(Semaphore::new(10));
-        let held = || Arc::clone(&memory).try_acquire_many_owned(4).unwrap();
-        let more = grow(&memory, held(), 7).unwrap();
-        assert_eq!(memory.available_permits(), 3);
+        let memory = SharedLimit::new(10);
+        let held = || memory.try_acquire(&Tenant::Privileged, 4).unwrap();
+        let more = grow(held(), 7).unwrap();
+        assert_eq!(memory.used(), 7);
         drop(more);
-        let same = grow(&memory, held(), 2).unwrap();
-        assert_eq!(memory.available_permits(), 6);
-        assert!(grow(&memory, held(), 7).is_none());
-        assert_eq!(memory.available_permits(), 6);
+        let same = grow(held(), 2).unwrap();
+        assert_eq!(memory.used(), 4);
+        assert!(grow(held(), 7).is_none());
+        assert_eq!(memory.used(), 4);
         drop(same);
     }
 }

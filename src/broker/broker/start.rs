@@ -8,6 +8,7 @@ use std::{io, thread};
 use parking_lot::Mutex;
 use quorate_log::{DataDirectory, TailBudget};
 use quorate_metadata::{DamagedReplica, RegisterBroker};
+use quorate_net::SharedLimit;
 use quorate_quorum::QuorumHandle;
 use quorate_types::BrokerEpoch;
 use tokio::runtime::{Builder, Handle};
@@ -167,9 +168,8 @@ impl Broker {
                 contact,
                 without_lease: Mutex::default(),
                 progress,
-                produce_memory: Arc::new(Semaphore::new(config.produce_bytes)),
-                produce_waiting: Semaphore::new(config.produce_bytes),
-                produce_bytes: config.produce_bytes,
+                produce_memory: SharedLimit::new(config.produce_bytes),
+                produce_waiting: SharedLimit::new(config.produce_bytes),
                 memory_wait: memory_wait(),
                 fetch_metrics: FetchMetrics::new(Arc::clone(&totals)),
                 totals,

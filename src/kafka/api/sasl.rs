@@ -148,7 +148,7 @@ async fn log_in(session: &mut Session, login: Login) -> Result<(), RequestError>
     }
 
     session.caller.check_login().await?;
-    session.caller.arrive(&session.peer);
+    session.tenant = session.caller.on(&session.peer).arrive()?;
     session.open.on_request();
     Ok(())
 }

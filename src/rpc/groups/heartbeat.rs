@@ -83,8 +83,8 @@ impl Edge {
         let (id, groups) = (quorate_wire::group_id(&request.group)?, caller.groups());
         // Checked before it is passed on, so that this node reports what is wrong.
         let mut heartbeat = parse_heartbeat(id.clone(), &request, caller)?;
-        let wait_permit = self.waiting_heartbeats().try_acquire();
-        if wait_permit.is_err() {
+        let wait_permit = self.waiting_heartbeats().try_acquire(&caller.tenant(), 1);
+        if wait_permit.is_none() {
             (request.max_wait_ms, heartbeat.wait) = (0, Duration::ZERO);
         }
         let (route, shard) = groups.coordinator(&id)?;

@@ -188,8 +188,8 @@ async fn first_answer(channel: &Channel, row: Row) -> Result<Vec<u8>, Status> {
 async fn try_all(connect: impl AsyncFn() -> Channel, actor: &Actor) -> Vec<String> {
     let (mut wrong, mut channel) = (Vec::new(), connect().await);
     for row in rows(actor) {
-        // SEC-20: a connection without a login ends after 10 s, and all rows may take longer.
-        if actor.user.is_none() {
+        // SEC-20: a connection of a caller without any right ends after 10 s, and all rows may take longer.
+        if actor.rights.is_empty() {
             channel = connect().await;
         }
         let (method, is_allowed, item) = (row.method, row.is_allowed, row.item.clone());

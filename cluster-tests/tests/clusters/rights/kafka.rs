@@ -82,7 +82,10 @@ async fn call<R: Request>(
 
 impl Probe<'_> {
     async fn connected(&mut self) -> TcpStream {
-        if let Some(open) = self.stream.take() {
+        // SEC-20: a connection of a caller without any right ends after 10 s, and all requests may take longer.
+        if let Some(open) = self.stream.take()
+            && !self.actor.rights.is_empty()
+        {
             return open;
         }
         let mut stream = TcpStream::connect(self.node.to_string()).await.unwrap();
