@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_auth::{Login, Operation};
+use quorate_auth::{Login, Operation, Tenant};
 use quorate_macros::boxed;
 use quorate_metadata::MetadataImage;
 
@@ -12,7 +12,9 @@ use crate::gateway::Gateway;
 #[derive(Clone)]
 pub struct Caller {
     pub(crate) gateway: Gateway,
-    login: Arc<Login>,
+    pub(crate) login: Arc<Login>,
+    /// The client that a node acts for, if that client is charged for the shared limits.
+    pub(crate) charged_to: Option<Tenant>,
     may_forward: bool,
 }
 
@@ -60,6 +62,7 @@ impl Gateway {
         Caller {
             gateway: self.clone(),
             login: Arc::new(login),
+            charged_to: None,
             may_forward,
         }
     }
@@ -96,9 +99,16 @@ impl Caller {
     }
 
     /// The metadata with all changes that the quorum decided before this call. `None` if no quorum confirms it in time.
+    ///
+    /// Callers without any permission share the paced confirmations of refusals (SEC-18), so this may come before authorization.
     #[boxed]
     pub async fn fresh_metadata(&self) -> Option<Arc<MetadataImage>> {
-        self.gateway.fresh_image().await
+        if self.has_permissions() {
+            return self.gateway.fresh_image().await;
+        }
+
+        self.gateway.confirm_rights().await.ok()?;
+        Some(self.metadata())
     }
 
     /// [`Self::fresh_metadata`], or the present one if no quorum confirms it.

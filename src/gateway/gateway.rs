@@ -13,6 +13,7 @@ use quorate_broker::Broker;
 use quorate_metadata::{Command, MetadataImage, Outcome};
 use quorate_net::SharedLimit;
 use quorate_net::tls::NodeTls;
+use quorate_net::{OpenLogins, SharedLimit};
 use quorate_quorum::QuorumHandle;
 use quorate_replication::KeptEpochs;
 use quorate_types::{ErrorCode, NodeId, PartitionId, RequestError, Timestamp};
@@ -102,6 +103,7 @@ pub(crate) struct AccessState {
     /// Hashes the passwords that are remembered.
     pub(crate) process_key: Secret,
     pub(crate) issuer_keys: IssuerKeys,
+    pub(crate) open_logins: OpenLogins,
     pub(crate) audit: Audit,
     /// With the time at which the full ones were last removed.
     pub(crate) buckets: Mutex<(Buckets, Option<std::time::Instant>)>,
@@ -151,6 +153,7 @@ impl Gateway {
                         config.tls.clone(),
                         config.issuer_keys_file.clone(),
                     ),
+                    open_logins: OpenLogins::default(),
                     audit: Audit::default(),
                     buckets: Mutex::default(),
                 },

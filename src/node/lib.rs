@@ -34,6 +34,8 @@ mod kafka_acl_tests;
 #[cfg(test)]
 mod kafka_admin_tests;
 #[cfg(test)]
+mod kafka_bounds_tests;
+#[cfg(test)]
 mod kafka_commit_tests;
 #[cfg(test)]
 mod kafka_connection_tests;
@@ -75,6 +77,8 @@ mod old_image_tests;
 mod old_kafka_tests;
 #[cfg(test)]
 mod overload_tests;
+#[cfg(test)]
+mod port_tests;
 #[cfg(test)]
 mod producer_tests;
 #[cfg(test)]
