@@ -59,7 +59,7 @@ pub enum SecurityChange {
     SetQuota(QuotaEntity, QuotaKind, Option<Rate>),
     /// Sets or removes the issuer of tokens.
     SetIssuer(Option<TokenIssuer>),
-    /// Revokes the certificate with this fingerprint and common name.
+    /// Revokes all certificates whose key has this fingerprint. The name is only for display.
     Revoke(Fingerprint, String),
 }
 

@@ -11,15 +11,16 @@ use serde::{Deserialize, Serialize};
 use crate::principal::Principal;
 use crate::subject::Subject;
 
-/// The SHA-256 of a certificate, in hexadecimal digits.
+/// Identifies the public key of a certificate: its SHA-256, in hexadecimal digits (SEC-11). A hash of the whole certificate would
+/// not do, because anybody can replace an ECDSA signature with another valid one.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Fingerprint(Arc<str>);
 
 impl Fingerprint {
-    /// The fingerprint of a certificate in DER.
-    pub fn of(certificate: &[u8]) -> Self {
-        let hash = digest(&SHA256, certificate);
+    /// The fingerprint of a public key. The caller chooses bytes that are the same in every encoding of the key.
+    pub fn of(key: &[u8]) -> Self {
+        let hash = digest(&SHA256, key);
         let digits = hash.as_ref().iter().map(|byte| format!("{byte:02x}"));
         Self(digits.collect::<String>().into())
     }

@@ -134,7 +134,7 @@ pub struct Security {
     pub quotas: Quotas,
     /// The issuer of tokens, with the entry that set it.
     pub issuer: Option<(TokenIssuer, RaftIndex)>,
-    /// The certificates that nodes refuse, each with its common name.
+    /// The keys whose certificates nodes refuse, each with the name of one such certificate.
     pub revoked: OrdMap<Fingerprint, String>,
 }
 

@@ -17,7 +17,7 @@ use crate::incoming::Accepted;
 use crate::log_limit::LogLimit;
 use crate::peer::Peer;
 use crate::quota::OpenConnection;
-use crate::tls::{Certificate, NodeTls, explain};
+use crate::tls::{Certificate, NodeTls, chain_fingerprints, explain};
 
 /// The first byte of a TLS handshake. It begins no HTTP request, and as a Kafka length it exceeds the largest request.
 const TLS_RECORD: u8 = 0x16;
@@ -153,13 +153,11 @@ impl Handshakes {
             .map_err(explain)?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let shown = chain.first().and_then(Certificate::parse);
+        let keys = chain_fingerprints(chain).unwrap_or_default();
         let mut conn = Conn::encrypted(stream);
         peer.is_encrypted = true;
         if let Some(certificate) = shown {
-            conn.end_when(
-                self.tls.revocation(certificate.fingerprint.clone()),
-                "the certificate is revoked",
-            );
+            conn.end_when(self.tls.revocation(keys), "the certificate is revoked");
             let role = certificate.role_in(&identity.own.domain);
             peer.certificate = Some((Arc::new(certificate), role));
         }

@@ -13,6 +13,7 @@ mod trust_store;
 mod verifiers;
 
 pub use self::authority::{Authority, CertificateRequest, IssuedCertificate};
+pub(crate) use self::certificate::chain_fingerprints;
 pub use self::certificate::{Certificate, NODE_GRACE};
 pub use self::client::ClientFolder;
 pub use self::folder::{CA_FILE, CERTIFICATE_FILE, FolderError, KEY_FILE, LOGIN_FILE, TOKEN_FILE};

@@ -18,7 +18,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use crate::conn::{Conn, dial};
-use crate::tls::{Certificate, ClientFolder, NodeTls, explain, web_client};
+use crate::tls::{ClientFolder, NodeTls, chain_fingerprints, explain, web_client};
 
 /// How long a handshake may take. A busy node lets clients wait for their turn.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -110,14 +110,9 @@ impl NodeTls {
             .1
             .peer_certificates()
             .unwrap_or_default();
-        let shown = chain.first().and_then(Certificate::parse);
+        let keys = chain_fingerprints(chain).unwrap_or_default();
         let mut conn = Conn::encrypted(encrypted);
-        if let Some(certificate) = shown {
-            conn.end_when(
-                self.revocation(certificate.fingerprint),
-                "the certificate is revoked",
-            );
-        }
+        conn.end_when(self.revocation(keys), "the certificate is revoked");
         Ok(conn)
     }
 

@@ -267,7 +267,7 @@ fn show(global: &Global, path: &Path) -> Outcome {
             if global.output == OutputFormat::Text {
                 let (begins, ends) = (day(it.begins.millis()), day(it.ends.millis()));
                 output::line(format!(
-                    "{}: {role} {}\n  subject:    {}\n  hosts:      {}\n  valid:      {begins} to {ends}\n  signed by:  {}\n  SHA-256:    {}",
+                    "{}: {role} {}\n  subject:    {}\n  hosts:      {}\n  valid:      {begins} to {ends}\n  signed by:  {}\n  key:        {}",
                     file.display(),
                     it.name,
                     it.subject,

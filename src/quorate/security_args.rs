@@ -25,7 +25,7 @@ pub enum CertCommand {
         /// A PEM file or a credentials directory
         path: PathBuf,
     },
-    /// Permanently revoke a certificate on all nodes
+    /// Permanently revoke a certificate, and all others with the same key
     #[command(after_help = "Example:\n  quorate cert revoke certs/billing/tls.crt")]
     Revoke {
         /// The certificate file or its credentials directory

@@ -5,6 +5,7 @@ starts with a certificate that has expired (SEC-11).
 LONGEST_GAP is the bound in seconds for each writer (default 5, because a busy machine is no failure)."""
 
 import datetime
+import hashlib
 import json
 import shutil
 import signal
@@ -93,7 +94,8 @@ class Clients:
 
 
 def fingerprint(file):
-    return x509.load_pem_x509_certificate(file.read_bytes()).fingerprint(hashes.SHA256()).hex()
+    key = x509.load_pem_x509_certificate(file.read_bytes()).public_key()
+    return hashlib.sha256(key.public_numbers().x.to_bytes(32, "big")).hexdigest()
 
 
 def hand_out(cluster, what):

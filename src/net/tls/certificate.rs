@@ -4,10 +4,12 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use quorate_auth::{CertificateRole, Fingerprint, Subject};
+use quorate_auth::{CertificateRole, DerElement, Fingerprint, Subject};
 use quorate_types::Timestamp;
 use rustls::pki_types::CertificateDer;
 use x509_parser::extensions::GeneralName;
+use x509_parser::oid_registry as oids;
+use x509_parser::x509::SubjectPublicKeyInfo;
 
 use crate::tls::folder::{FolderError, certificates, read_required};
 
@@ -35,7 +37,7 @@ pub struct Certificate {
     pub begins: Timestamp,
     /// The end of its validity.
     pub ends: Timestamp,
-    /// Its SHA-256.
+    /// Identifies its public key.
     pub fingerprint: Fingerprint,
 }
 
@@ -65,6 +67,40 @@ fn host(name: &GeneralName<'_>) -> Option<String> {
         }
         _ => None,
     }
+}
+
+/// Hashes the part of a public key that stays the same however its holder encodes it: the x coordinate of a point, which may
+/// be compressed or not, or the modulus of an RSA key. Returns `None` if the key is malformed.
+fn key_fingerprint(key: &SubjectPublicKeyInfo<'_>) -> Option<Fingerprint> {
+    let algorithm = &key.algorithm.algorithm;
+    let bytes: &[u8] = &key.subject_public_key.data;
+
+    if *algorithm == oids::OID_KEY_TYPE_EC_PUBLIC_KEY {
+        let x = match bytes.split_first()? {
+            (2 | 3, x) => x,
+            (_, both) => &both[..both.len() / 2],
+        };
+        return Some(Fingerprint::of(x));
+    }
+
+    if [oids::OID_PKCS1_RSAENCRYPTION, oids::OID_PKCS1_RSASSAPSS].contains(algorithm) {
+        let modulus = DerElement::parse(bytes)?.children()?.first()?.content;
+        let start = modulus.iter().position(|byte| *byte != 0)?;
+        return Some(Fingerprint::of(&modulus[start..]));
+    }
+
+    Some(Fingerprint::of(bytes))
+}
+
+/// The fingerprints of all keys in a chain. Returns `None` if one cannot be read: it might be a revoked one.
+pub(crate) fn chain_fingerprints<'a>(
+    chain: impl IntoIterator<Item = &'a CertificateDer<'a>>,
+) -> Option<Vec<Fingerprint>> {
+    let fingerprints = chain.into_iter().map(|der| {
+        let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
+        key_fingerprint(certificate.public_key())
+    });
+    fingerprints.collect()
 }
 
 impl Certificate {
@@ -102,7 +138,7 @@ impl Certificate {
                 .map_or_else(|| issuer.to_string(), str::to_owned),
             begins: time(parsed.validity().not_before),
             ends: time(parsed.validity().not_after),
-            fingerprint: Fingerprint::of(der),
+            fingerprint: key_fingerprint(parsed.public_key())?,
         })
     }
 
@@ -140,5 +176,24 @@ impl Certificate {
             .millis()
             .saturating_add(NODE_GRACE.as_millis() as i64);
         time.is_none_or(|now| (self.begins.millis()..=last).contains(&now.millis()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{KeyPair, PublicKeyData};
+    use x509_parser::prelude::FromDer;
+
+    use super::*;
+
+    #[test]
+    fn a_compressed_point_has_the_same_fingerprint() {
+        let der = KeyPair::generate().unwrap().subject_public_key_info();
+        let (_, mut key) = SubjectPublicKeyInfo::from_der(&der).unwrap();
+        let uncompressed = key_fingerprint(&key).unwrap();
+
+        key.subject_public_key.data = [&[2], &key.subject_public_key.data[1..33]].concat().into();
+
+        assert_eq!(key_fingerprint(&key), Some(uncompressed));
     }
 }

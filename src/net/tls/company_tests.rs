@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use quorate_auth::{CertificateRole, DerElement, Fingerprint};
+use quorate_auth::{CertificateRole, DerElement};
 use quorate_types::Timestamp;
 use rcgen::{
     BasicConstraints, CertificateParams, CustomExtension, DistinguishedName, DnType,
@@ -97,6 +97,15 @@ impl Holder {
         self
     }
 
+    /// The same certificate with another signature, because ECDSA signatures are random.
+    fn signed_again(mut self, issuer: &Self) -> Self {
+        let issuer = Issuer::from_params(&issuer.parameters, &issuer.key);
+        let certificate = self.parameters.signed_by(&self.key, &issuer).unwrap();
+        assert_ne!(certificate.der()[..], self.der[..]);
+        self.der = certificate.der().to_vec();
+        self
+    }
+
     fn client_of(issuer: &Self) -> Self {
         Self::new("app", Some(issuer), |_| {}).version_1(Some(issuer))
     }
@@ -134,6 +143,14 @@ impl TestNode {
             .add(CertificateDer::from_pem_slice(root.certificate.as_bytes()).unwrap())
             .unwrap();
         Self { tls, roots }
+    }
+
+    fn revoke(&self, holder: &Holder) {
+        let certificate = Certificate::parse(&holder.der.clone().into()).unwrap();
+        self.tls.set_policy(TlsPolicy {
+            revoked: [certificate.fingerprint].into(),
+            ..TlsPolicy::default()
+        });
     }
 
     /// Whether the port for clients accepts a chain. The client has the key of the first certificate.
@@ -252,7 +269,7 @@ async fn signatures_dates_and_purposes_are_verified() {
             Holder::new("company", None, |_| {}).version_1(None),
         ),
         ("without the key", stolen),
-        ("another fingerprint", reencoded),
+        ("not in DER", reencoded),
         ("expired", old(expired)),
         ("expired and in ca.crt", expired_pin),
         (
@@ -338,12 +355,32 @@ async fn a_revoked_client_that_is_marked_as_a_ca_cannot_sign_a_successor() {
     let node = TestNode::trusting(&[&company]);
     assert!(node.accepts(&[&successor, &client]).await);
 
-    node.tls.set_policy(TlsPolicy {
-        revoked: [Fingerprint::of(&client.der)].into(),
-        ..TlsPolicy::default()
-    });
+    node.revoke(&client);
 
     assert!(!node.accepts(&[&successor, &client]).await);
+    let client = client.signed_again(&company);
+    assert!(!node.accepts(&[&successor, &client]).await);
+}
+
+/// Anybody can compute a second valid ECDSA signature from the first one.
+#[tokio::test]
+async fn a_revoked_key_stays_out_with_another_signature() {
+    let company = Holder::new("company", None, as_authority);
+    let node = TestNode::trusting(&[&company]);
+
+    for algorithm in [
+        &rcgen::PKCS_ECDSA_P256_SHA256,
+        &rcgen::PKCS_RSA_SHA256,
+        &rcgen::PKCS_ED25519,
+    ] {
+        let client = Holder::with_key(algorithm, "app", Some(&company), |_| {});
+        assert!(node.accepts(&[&client]).await, "{algorithm:?}");
+
+        node.revoke(&client);
+
+        let client = client.signed_again(&company);
+        assert!(!node.accepts(&[&client]).await, "{algorithm:?}");
+    }
 }
 
 #[tokio::test]

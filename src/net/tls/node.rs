@@ -297,12 +297,12 @@ impl NodeTls {
         })
     }
 
-    /// Returns when a certificate is revoked.
+    /// Returns when one of the keys in a peer's chain is revoked.
     pub(crate) fn revocation(
         &self,
-        certificate: Fingerprint,
+        keys: Vec<Fingerprint>,
     ) -> impl Future<Output = ()> + Send + use<> {
-        self.until(move |rules| rules.policy.revoked.contains(&certificate))
+        self.until(move |rules| keys.iter().any(|key| rules.policy.revoked.contains(key)))
     }
 
     pub(crate) fn note_failure(&self, from: IpAddr, why: String) {

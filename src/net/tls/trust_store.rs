@@ -194,8 +194,7 @@ struct SignedPart<'a> {
 }
 
 impl<'a> SignedPart<'a> {
-    /// The bytes outside the signed part must have their one valid encoding. Otherwise the holder of a revoked certificate
-    /// could change them, and with them its fingerprint.
+    /// The bytes outside the signed part must have their one valid encoding, so that all parsers read the same certificate.
     fn parse(der: &'a [u8]) -> Option<Self> {
         const SEQUENCE: u8 = 0x30;
         const BIT_STRING: u8 = 0x03;

@@ -18,7 +18,7 @@ use rustls::{
     Error, RootCertStore, ServerConfig, SignatureScheme,
 };
 
-use crate::tls::certificate::Certificate;
+use crate::tls::certificate::{Certificate, chain_fingerprints};
 use crate::tls::folder::PROVIDER;
 use crate::tls::trust_store::{self, TrustStore};
 
@@ -98,8 +98,9 @@ impl PeerVerifier {
         let certificate = Certificate::parse(der).ok_or(CertificateError::BadEncoding)?;
         let time = self.cluster.time();
         // A revoked client that is marked as a CA must not sign its own successor.
-        let mut chain = intermediates.iter().chain([der]);
-        if chain.any(|der| self.cluster.is_revoked(&Fingerprint::of(der))) {
+        let mut keys = chain_fingerprints(intermediates).ok_or(CertificateError::BadEncoding)?;
+        keys.push(certificate.fingerprint.clone());
+        if keys.iter().any(|key| self.cluster.is_revoked(key)) {
             return Err(CertificateError::Revoked.into());
         }
         if !self.wants_nodes {
