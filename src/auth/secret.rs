@@ -44,6 +44,12 @@ impl Secret {
         Self::new(mac.sign())
     }
 
+    /// The first eight bytes as a number, for choices that must not be predictable. Missing bytes count as zero.
+    pub(crate) fn to_number(&self) -> u64 {
+        let bytes = self.0.iter().take(8);
+        bytes.fold(0, |number, byte| number << 8 | u64::from(*byte))
+    }
+
     /// Replaces the secrets in a serialized value, so that it can be printed.
     pub fn hide_all(value: &mut Value) {
         match value {

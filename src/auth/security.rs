@@ -3,7 +3,7 @@
 use std::fmt;
 
 use imbl::OrdMap;
-use quorate_types::{ErrorCode, RaftIndex, RequestError, Timestamp};
+use quorate_types::{ErrorCode, ProducerOwner, RaftIndex, RequestError, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::acl::{Operation, Pattern, Permission, Resource, ResourceType};
@@ -169,6 +169,16 @@ impl Security {
         let key = self.key.clone().unwrap_or_else(|| Secret::new([0]));
         let salt = key.sign(mechanism.name(), name.as_str().as_bytes());
         (ScramKeys::fake(mechanism, salt), RaftIndex::ZERO)
+    }
+
+    /// The mark of a principal in its producer ids (SEC-38). It depends on the cluster's key, so that nobody can search for a
+    /// name with the mark of another. `None` until the cluster has a key.
+    pub fn producer_owner(&self, principal: &Principal) -> Option<ProducerOwner> {
+        let hash = self
+            .key
+            .as_ref()?
+            .sign("producer", principal.as_str().as_bytes());
+        Some(ProducerOwner::from_hash(hash.to_number()))
     }
 
     /// Checks that a caller is served at all in a mode. `now` is asked only for logins that end.

@@ -1,10 +1,11 @@
 //! The one way to a node's data: whatever an edge reads or changes, it does as a caller.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use quorate_auth::{Login, Operation, Tenant};
 use quorate_macros::boxed;
 use quorate_metadata::MetadataImage;
+use quorate_types::ProducerOwner;
 
 use crate::gateway::Gateway;
 
@@ -16,6 +17,8 @@ pub struct Caller {
     /// The client that a node acts for, if that client is charged for the shared limits.
     pub(crate) charged_to: Option<Tenant>,
     may_forward: bool,
+    /// Computed at the first use, because every batch needs it.
+    pub(crate) producer_owner: OnceLock<ProducerOwner>,
 }
 
 /// The cluster's topics, as one caller sees and changes them.
@@ -64,6 +67,7 @@ impl Gateway {
             login: Arc::new(login),
             charged_to: None,
             may_forward,
+            producer_owner: OnceLock::new(),
         }
     }
 }

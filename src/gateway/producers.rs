@@ -1,11 +1,11 @@
-//! The ids and epochs of idempotent producers (R11).
+//! The ids and epochs of idempotent producers (R11). An id belongs to the principal that asked for it (SEC-38).
 
-use quorate_auth::{Operation, Resource};
+use quorate_auth::{Mode, Operation, Resource};
 use quorate_macros::boxed;
 use quorate_metadata::{Command, Outcome};
 use quorate_record::ProducerTag;
 use quorate_replication::ProduceError;
-use quorate_types::{ErrorCode, ProducerEpoch, ProducerId, RequestError};
+use quorate_types::{ErrorCode, ProducerEpoch, ProducerId, ProducerOwner, RequestError};
 
 use crate::caller::Caller;
 use crate::produce::produce_error;
@@ -21,9 +21,16 @@ impl Caller {
     #[boxed]
     pub async fn allocate_producer_id(&self) -> Result<ProducerId, RequestError> {
         authorize_producer(self).await?;
-        if let Some(id) = self.gateway.unused_producer_ids().lock().next() {
-            return Ok(ProducerId::new(id));
+        // Before ACLs are enforced, a producer may still change its principal, or have none.
+        let owner = match self.gateway.security().1 {
+            Mode::On => self.producer_owner().unwrap_or(ProducerOwner::NOBODY),
+            Mode::Off | Mode::Trial => ProducerOwner::NOBODY,
+        };
+
+        if let Some(serial) = self.gateway.unused_producer_ids().lock().next() {
+            return Ok(ProducerId::idempotent(owner, serial));
         }
+
         let command = Command::AllocateProducerIds { count: BLOCK };
         match self
             .gateway
@@ -32,9 +39,9 @@ impl Caller {
         {
             Outcome::ProducerIds { first, count } => {
                 let mut block = first.get()..first.get() + u64::from(count);
-                let id = block.next().unwrap_or(first.get());
+                let serial = block.next().unwrap_or(first.get());
                 *self.gateway.unused_producer_ids().lock() = block;
-                Ok(ProducerId::new(id))
+                Ok(ProducerId::idempotent(owner, serial))
             }
             other => Err(unexpected(&other)),
         }
@@ -45,7 +52,7 @@ impl Caller {
     ///
     /// # Errors
     /// `INVALID_PRODUCER_EPOCH` if `epoch` is not the id's newest one, `UNKNOWN_PRODUCER_ID` if nobody has the
-    /// id; `REQUEST_TIMED_OUT`.
+    /// id; `CLUSTER_AUTHORIZATION_FAILED` if it is not the caller's; `REQUEST_TIMED_OUT`.
     #[boxed]
     pub async fn bump_producer_epoch(
         &self,
@@ -53,6 +60,8 @@ impl Caller {
         epoch: ProducerEpoch,
     ) -> Result<(ProducerId, ProducerEpoch), RequestError> {
         authorize_producer(self).await?;
+        self.confirm_refusal(|| self.check_owner(id)).await?;
+
         let command = Command::BumpProducerEpoch { id, epoch };
         match self
             .gateway
@@ -69,13 +78,54 @@ impl Caller {
     /// Kafka's Java producer raises its epoch by itself.
     ///
     /// # Errors
-    /// `INVALID_PRODUCER_EPOCH`.
+    /// `INVALID_PRODUCER_EPOCH`; `CLUSTER_AUTHORIZATION_FAILED` if the id belongs to another principal.
     pub fn check_producer(&self, tag: &ProducerTag) -> Result<(), RequestError> {
+        // A batch with another's id could fence that producer, or make its next batch look like a duplicate.
+        if tag
+            .id
+            .owner()
+            .is_some_and(|owner| owner != ProducerOwner::NOBODY)
+        {
+            self.check_owner(tag.id)
+                .inspect_err(|error| self.note_refusal(error))?;
+        }
+
         let current = self.gateway.image().producer_epoch(tag.id);
         if tag.epoch < current {
             return Err(produce_error(&ProduceError::StaleProducerEpoch { current }));
         }
         Ok(())
+    }
+
+    fn producer_owner(&self) -> Option<ProducerOwner> {
+        if let Some(owner) = self.producer_owner.get() {
+            return Some(*owner);
+        }
+        let owner = self
+            .gateway
+            .security()
+            .0
+            .producer_owner(&self.login().principal)?;
+        Some(*self.producer_owner.get_or_init(|| owner))
+    }
+
+    fn check_owner(&self, id: ProducerId) -> Result<(), RequestError> {
+        let is_own = id
+            .owner()
+            .is_some_and(|owner| Some(owner) == self.producer_owner());
+        if is_own || self.may_do_everything() {
+            return Ok(());
+        }
+
+        // The id is left out, so that the audit log has one line for all attempts.
+        let why = format!(
+            "{} may not use a producer id that was not issued to it; restart the producer to get a new id",
+            self.login().principal
+        );
+        Err(RequestError::new(
+            ErrorCode::ClusterAuthorizationFailed,
+            why,
+        ))
     }
 }
 

@@ -348,10 +348,14 @@ impl PendingImage<'_> {
     /// new id instead if the old one has no epochs left, which also closes it, or if its newest
     /// epoch is no longer known.
     pub(crate) fn bump_producer_epoch(&mut self, id: ProducerId, epoch: ProducerEpoch) -> Outcome {
-        if id.get() >= self.image.next_producer_id {
-            let message = format!("producer id {id} was never allocated");
-            return Outcome::refused(ErrorCode::UnknownProducerId, message);
-        }
+        let owner = match id.owner() {
+            Some(owner) if id.serial() < self.image.next_producer_id => owner,
+            _ => {
+                let message = format!("producer id {id} was never allocated");
+                return Outcome::refused(ErrorCode::UnknownProducerId, message);
+            }
+        };
+
         let epochs = &mut self.image.producer_epochs;
         if !epochs.is_forgotten(id) {
             let newest = epochs.of(id);
@@ -371,7 +375,7 @@ impl PendingImage<'_> {
                 return Outcome::ProducerEpoch { id, epoch: next };
             }
         }
-        let id = ProducerId::new(self.image.next_producer_id);
+        let id = ProducerId::idempotent(owner, self.image.next_producer_id);
         self.image.next_producer_id += 1;
         let epoch = ProducerEpoch::ZERO;
         Outcome::ProducerEpoch { id, epoch }

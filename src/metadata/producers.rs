@@ -5,10 +5,10 @@
 //! 0.
 
 use imbl::OrdMap;
-use quorate_types::{ProducerEpoch, ProducerId};
+use quorate_types::{ProducerEpoch, ProducerId, ProducerOwner};
 use serde::{Deserialize, Serialize};
 
-/// The maximum number of listed ids. Beyond it, the lowest id is dropped.
+/// The maximum number of listed ids. Beyond it, the owner that has the most loses its lowest id (SEC-31).
 const KEPT_MAX: usize = 100_000;
 
 /// The epoch of an id that has no epochs left. No batch can have it, so every batch with the id is
@@ -19,8 +19,10 @@ pub(crate) const CLOSED: ProducerEpoch = ProducerEpoch::new(ProducerEpoch::LAST.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct ProducerEpochs {
     given: OrdMap<ProducerId, ProducerEpoch>,
-    /// The newest epoch is unknown for ids that are lower than this one and not in `given`.
-    forgotten_below: ProducerId,
+    /// The number of ids in `given`, for each owner that has any.
+    counts: OrdMap<ProducerOwner, usize>,
+    /// The newest epoch is unknown for an owner's ids that are lower than this one and not in `given`.
+    forgotten_below: OrdMap<ProducerOwner, ProducerId>,
 }
 
 /// [`ProducerEpochs`] as stored in the image.
@@ -28,30 +30,48 @@ pub(crate) struct ProducerEpochs {
 #[serde(deny_unknown_fields)]
 pub(crate) struct StoredProducerEpochs {
     given: Vec<(ProducerId, ProducerEpoch)>,
+    /// For ids without an owner.
     forgotten_below: ProducerId,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    forgotten_by_owner: Vec<(ProducerOwner, ProducerId)>,
 }
 
 impl StoredProducerEpochs {
     pub(crate) fn is_empty(&self) -> bool {
-        self.given.is_empty() && self.forgotten_below == ProducerId::ZERO
+        self.given.is_empty()
+            && self.forgotten_below == ProducerId::ZERO
+            && self.forgotten_by_owner.is_empty()
     }
 }
 
 impl From<&ProducerEpochs> for StoredProducerEpochs {
     fn from(epochs: &ProducerEpochs) -> Self {
+        let mut by_owner = epochs.forgotten_below.clone();
+
         Self {
             given: epochs.given.iter().map(|(id, at)| (*id, *at)).collect(),
-            forgotten_below: epochs.forgotten_below,
+            forgotten_below: by_owner.remove(&ProducerOwner::NOBODY).unwrap_or_default(),
+            forgotten_by_owner: by_owner.into_iter().collect(),
         }
     }
 }
 
 impl From<StoredProducerEpochs> for ProducerEpochs {
     fn from(stored: StoredProducerEpochs) -> Self {
-        Self {
-            given: stored.given.into_iter().collect(),
-            forgotten_below: stored.forgotten_below,
+        let mut epochs = Self {
+            forgotten_below: stored.forgotten_by_owner.into_iter().collect(),
+            ..Self::default()
+        };
+        if stored.forgotten_below != ProducerId::ZERO {
+            epochs
+                .forgotten_below
+                .insert(ProducerOwner::NOBODY, stored.forgotten_below);
         }
+
+        for (id, epoch) in stored.given {
+            epochs.insert(id, epoch);
+        }
+        epochs
     }
 }
 
@@ -62,17 +82,45 @@ impl ProducerEpochs {
     }
 
     pub(crate) fn is_forgotten(&self, id: ProducerId) -> bool {
-        id < self.forgotten_below && !self.given.contains_key(&id)
+        let below = id
+            .owner()
+            .and_then(|owner| self.forgotten_below.get(&owner));
+        below.is_some_and(|below| id < *below) && !self.given.contains_key(&id)
     }
 
     pub(crate) fn set(&mut self, id: ProducerId, epoch: ProducerEpoch) {
-        self.given.insert(id, epoch);
-        if self.given.len() > KEPT_MAX
-            && let Some(oldest) = self.given.get_min().map(|(id, _)| *id)
-        {
-            self.given.remove(&oldest);
-            self.forgotten_below = self.forgotten_below.max(oldest.next());
+        self.insert(id, epoch);
+        if self.given.len() > KEPT_MAX {
+            self.forget_one();
         }
+    }
+
+    fn insert(&mut self, id: ProducerId, epoch: ProducerEpoch) {
+        if self.given.insert(id, epoch).is_none()
+            && let Some(owner) = id.owner()
+        {
+            *self.counts.entry(owner).or_default() += 1;
+        }
+    }
+
+    /// Forgets the lowest id of the owner that has the most.
+    fn forget_one(&mut self) {
+        let Some((&owner, &count)) = self.counts.iter().max_by_key(|(_, count)| **count) else {
+            return;
+        };
+        let Some((&lowest, _)) = self.given.range(ProducerId::idempotent(owner, 0)..).next() else {
+            return;
+        };
+
+        self.given.remove(&lowest);
+        if count == 1 {
+            self.counts.remove(&owner);
+        } else {
+            self.counts.insert(owner, count - 1);
+        }
+
+        let below = self.forgotten_below.entry(owner).or_default();
+        *below = lowest.next().max(*below);
     }
 }
 
@@ -145,6 +193,32 @@ mod tests {
         assert_eq!(bump(&mut cluster, 0, 0), Ok((kept + 2, 0)));
         assert_eq!(bump(&mut cluster, 1, 0), Ok((kept + 3, 0)));
         assert_eq!(bump(&mut cluster, 2, 1), Ok((2, 2)));
+        let read = MetadataImage::decode(&cluster.image.encode()).unwrap();
+        assert_eq!(read, cluster.image);
+    }
+
+    #[test]
+    fn an_owner_with_many_ids_displaces_only_its_own() {
+        let mut cluster = Cluster::default();
+        let kept = KEPT_MAX as u64;
+        cluster.image.next_producer_id = kept + 2;
+        let bob = |serial| ProducerId::idempotent(ProducerOwner::from_hash(1), serial);
+        let eve = |serial| ProducerId::idempotent(ProducerOwner::from_hash(2), serial);
+        assert_eq!(bump(&mut cluster, bob(1).get(), 0), Ok((bob(1).get(), 1)));
+
+        for serial in 2..kept + 2 {
+            cluster
+                .image
+                .producer_epochs
+                .set(eve(serial), ProducerEpoch::new(1));
+        }
+
+        assert_eq!(newest(&cluster.image, bob(1).get()), 1);
+        assert_eq!(bump(&mut cluster, bob(0).get(), 0), Ok((bob(0).get(), 1)));
+        assert_eq!(
+            bump(&mut cluster, eve(2).get(), 1),
+            Ok((eve(kept + 2).get(), 0))
+        );
         let read = MetadataImage::decode(&cluster.image.encode()).unwrap();
         assert_eq!(read, cluster.image);
     }

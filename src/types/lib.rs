@@ -33,7 +33,7 @@ pub use numbers::{
     SubscriptionId, Term, Timestamp,
 };
 pub use request_error::{CurrentLeader, LostRange, RequestError};
-pub use transactions::{Isolation, TransactionKey};
+pub use transactions::{Isolation, ProducerOwner, TransactionKey};
 
 /// A partition of a topic, by the topic's id. A topic that is deleted and created again has another
 /// id.

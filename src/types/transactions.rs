@@ -10,8 +10,44 @@ use crate::numbers::{ProducerEpoch, ProducerId};
 const TRANSACTIONAL_BIT: u64 = 1 << 62;
 /// The lowest bits of such an id count how often the producer has used up its epochs.
 const ROUND_BITS: u32 = 22;
+/// The lowest bits of an idempotent producer's id are its serial number. The 21 bits above them identify its owner (SEC-38).
+const SERIAL_BITS: u32 = 41;
+
+/// Identifies the principal that an idempotent producer's id belongs to (SEC-38).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct ProducerOwner(u32);
+
+impl ProducerOwner {
+    /// The owner of the ids that are allocated while ACLs are not enforced.
+    pub const NOBODY: Self = Self(0);
+    const MAX: u32 = (TRANSACTIONAL_BIT >> SERIAL_BITS) as u32 - 1;
+
+    /// The owner for a hash of a principal's name. It is never [`Self::NOBODY`].
+    pub const fn from_hash(hash: u64) -> Self {
+        Self((hash % Self::MAX as u64) as u32 + 1)
+    }
+}
 
 impl ProducerId {
+    /// The id of an idempotent producer. Only the lowest 41 bits of `serial` count.
+    pub const fn idempotent(owner: ProducerOwner, serial: u64) -> Self {
+        Self::new((owner.0 as u64) << SERIAL_BITS | Self::new(serial).serial())
+    }
+
+    /// The owner of an idempotent producer's id. `None` for a transactional producer, which ACLs protect instead.
+    pub const fn owner(self) -> Option<ProducerOwner> {
+        if self.get() >= TRANSACTIONAL_BIT {
+            return None;
+        }
+        Some(ProducerOwner((self.get() >> SERIAL_BITS) as u32))
+    }
+
+    /// The number that the quorum has allocated for an idempotent producer's id.
+    pub const fn serial(self) -> u64 {
+        self.get() & ((1 << SERIAL_BITS) - 1)
+    }
+
     /// The first id of the transactional producer with this number, which is below 2⁴⁰.
     pub const fn transactional(number: u64) -> Self {
         Self::new(TRANSACTIONAL_BIT | number << ROUND_BITS)
@@ -97,6 +133,17 @@ mod tests {
         assert!(last < next && next.id < ProducerId::transactional(8));
         assert_eq!(next.producer(), first);
         assert_eq!(next.id.transactional_number(), Some(7));
+    }
+
+    #[test]
+    fn an_id_carries_its_owner_and_never_looks_transactional() {
+        for hash in [0, u64::from(ProducerOwner::MAX) - 1, u64::MAX] {
+            let owner = ProducerOwner::from_hash(hash);
+            assert_ne!(owner, ProducerOwner::NOBODY);
+            assert_eq!(ProducerId::idempotent(owner, 7).serial(), 7);
+            assert_eq!(ProducerId::idempotent(owner, u64::MAX).owner(), Some(owner));
+        }
+        assert_eq!(ProducerId::transactional(0).owner(), None);
     }
 
     #[test]
