@@ -1,10 +1,11 @@
 //! Topics and partitions as this node's metadata image has them, and where their leaders are.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_auth::{Operation, Resource};
 use quorate_macros::boxed;
-use quorate_metadata::Topic;
+use quorate_metadata::{MetadataImage, Topic};
 use quorate_types::{
     CurrentLeader, ErrorCode, PartitionId, RequestError, TopicName, TopicPartition,
 };
@@ -24,6 +25,23 @@ impl<'a> Topics<'a> {
     pub fn shows(self, topic: &Topic) -> bool {
         self.caller
             .may(self.operation, Resource::topic(topic.name.as_str()))
+    }
+
+    /// The partitions whose topics exist and are shown to the caller. A response that has only those tells nothing about
+    /// the existence of other topics (SEC-26).
+    pub fn shown_partitions(
+        self,
+        image: &MetadataImage,
+        partitions: impl IntoIterator<Item = TopicPartition>,
+    ) -> Vec<TopicPartition> {
+        let mut is_shown = BTreeMap::new();
+        let shown = partitions.into_iter().filter(|partition| {
+            let topic = || image.topic(partition.topic_id);
+            *is_shown
+                .entry(partition.topic_id)
+                .or_insert_with(|| topic().is_some_and(|topic| self.shows(topic)))
+        });
+        shown.collect()
     }
 
     /// Looks a topic up in this node's image, which may be old: [`Self::find`] makes sure that a missing topic does not

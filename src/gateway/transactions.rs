@@ -246,10 +246,30 @@ impl<'a> Transactions<'a> {
         match (own, name) {
             (Some(known), Some(given)) if known == given => {}
             (Some(_), None) if self.caller.may_do_everything() => {}
-            (Some(known), None) => drop(self.authorize(Operation::Write, known).await?),
+            (Some(known), None) => self.authorize_by_key(known, key).await?,
             _ => return Err(unmapped()),
         }
         Ok(Arc::clone(producer))
+    }
+
+    /// Checks Write on a transactional id that the caller has named only by a producer id. These are easy to guess, so the
+    /// error has the name only if the caller may describe it (SEC-26).
+    async fn authorize_by_key(self, name: &str, key: TransactionKey) -> Result<(), RequestError> {
+        let Err(mut error) = self.authorize(Operation::Write, name).await else {
+            return Ok(());
+        };
+
+        let resource = Resource::transactional_id(name);
+        if error.code == ErrorCode::TransactionalIdAuthorizationFailed
+            && !self.caller.may(Operation::Describe, resource)
+        {
+            let principal = &self.caller.login().principal;
+            error.message = format!(
+                "{principal} may not write to the transactional id of producer {}",
+                key.id
+            );
+        }
+        Err(error)
     }
 
     /// Begins a transaction of a client that keeps its epoch, unless it has begun already (TX-12).

@@ -107,7 +107,7 @@ impl Position {
     }
 }
 
-/// The partitions that a group reads or has read, by their topics.
+/// The partitions that a group reads or has read, by their topics. Only topics that the user may describe count (SEC-26).
 async fn positions(
     console: &Console,
     image: &MetadataImage,
@@ -118,7 +118,11 @@ async fn positions(
     let owners = partition_owners(image, group);
     let partitions: BTreeSet<_> = offsets.keys().chain(owners.keys()).copied().collect();
     let mut topics: BTreeMap<TopicId, Vec<PartitionId>> = BTreeMap::new();
-    for partition in partitions {
+    for partition in console
+        .caller()
+        .topics()
+        .shown_partitions(image, partitions)
+    {
         let of_topic = topics.entry(partition.topic_id).or_default();
         of_topic.push(partition.partition);
     }
@@ -277,7 +281,7 @@ pub(crate) async fn page(console: &Console, name: &str) -> Result<Page, Missing>
         }))
         div.half {
             (regions.add("topics", "panel", &list_topics(name, &positions, may_change)))
-            (regions.add("members", "panel", &list_members(&image, group)))
+            (regions.add("members", "panel", &list_members(group, &positions)))
         }
         (regions.add("partitions", "panel", &list_positions(group, &positions)))
     };
@@ -312,9 +316,10 @@ fn clients(group: &Group) -> BTreeMap<&MemberId, (&str, &str)> {
 }
 
 /// The members, with the number of their partitions.
-fn list_members(image: &MetadataImage, group: &Group) -> Markup {
+fn list_members(group: &Group, topics: &[(TopicName, Vec<Position>)]) -> Markup {
     let mut partitions: BTreeMap<&MemberId, usize> = BTreeMap::new();
-    for owner in partition_owners(image, group).into_values() {
+    let positions = topics.iter().flat_map(|(_, positions)| positions);
+    for owner in positions.filter_map(|position| position.member.as_ref()) {
         *partitions.entry(owner).or_default() += 1;
     }
     let members = clients(group);

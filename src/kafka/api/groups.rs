@@ -138,7 +138,7 @@ pub(crate) async fn describe(
         let id = GroupId::new_or_empty(name).ok();
         let is_rebalancing = id.as_ref().is_some_and(|id| rebalancing.contains(id));
         match id.and_then(|id| image.group(&id)) {
-            Some(group) => describe_group(version, image, group, described)
+            Some(group) => describe_group(session, version, image, group, described)
                 .with_group_state(text(state(group, is_rebalancing))),
             // Its first members are joining.
             None if is_rebalancing => described.with_group_state(text("PreparingRebalance")),
@@ -155,6 +155,7 @@ pub(crate) async fn describe(
 }
 
 fn describe_group(
+    session: &Session,
     version: i16,
     image: &MetadataImage,
     group: &Group,
@@ -188,7 +189,7 @@ fn describe_group(
                     .with_group_instance_id(instance(profile.instance.as_ref()))
                     .with_client_id(text(&profile.client_id))
                     .with_client_host(text(&format!("/{}", profile.client_host)))
-                    .with_member_assignment(assignment(image, member))
+                    .with_member_assignment(assignment(session, image, member))
             })
             .collect(),
     };
@@ -203,10 +204,14 @@ fn describe_group(
 }
 
 /// What a member reads, in the form in which the leader of a classic group would assign it (ConsumerProtocolAssignment,
-/// version 0).
-fn assignment(image: &MetadataImage, member: &Member) -> Bytes {
+/// version 0). Topics that the caller may not describe are left out (SEC-26).
+fn assignment(session: &Session, image: &MetadataImage, member: &Member) -> Bytes {
     let mut topics: BTreeMap<_, Vec<TopicPartition>> = BTreeMap::new();
-    for partition in member.assigned() {
+    for partition in session
+        .caller
+        .topics()
+        .shown_partitions(image, member.assigned())
+    {
         if let Some(topic) = image.topic(partition.topic_id) {
             topics.entry(&topic.name).or_default().push(partition);
         }

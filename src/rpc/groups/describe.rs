@@ -9,7 +9,7 @@ use std::ops::Bound;
 use futures::StreamExt;
 use futures::future::join;
 use futures::stream;
-use quorate_auth::Operation;
+use quorate_auth::{Operation, Resource};
 use quorate_gateway::Caller;
 use quorate_group::{GroupState, classic_partitions, partition_owners};
 use quorate_metadata::{
@@ -47,7 +47,33 @@ fn summary(image: &MetadataImage, id: &GroupId, group: &Group) -> v1::GroupSumma
     }
 }
 
-fn describe_member(image: &MetadataImage, id: &MemberId, member: &Member) -> v1::MemberDescription {
+/// The partitions of the topics that the caller may describe (SEC-26).
+fn shown_partitions(
+    caller: &Caller,
+    image: &MetadataImage,
+    partitions: impl IntoIterator<Item = TopicPartition>,
+) -> Vec<v1::TopicPartitions> {
+    by_topic(
+        image,
+        caller
+            .topics()
+            .shown_partitions(image, partitions)
+            .into_iter(),
+    )
+}
+
+/// The names that the caller may describe, whether such topics exist or not.
+fn shown_topics<'a>(caller: &Caller, names: impl Iterator<Item = &'a str>) -> Vec<String> {
+    let shown = names.filter(|name| caller.may(Operation::Describe, Resource::topic(name)));
+    shown.map(str::to_owned).collect()
+}
+
+fn describe_member(
+    caller: &Caller,
+    image: &MetadataImage,
+    id: &MemberId,
+    member: &Member,
+) -> v1::MemberDescription {
     let profile = &member.profile;
     v1::MemberDescription {
         member_id: id.to_string(),
@@ -55,16 +81,17 @@ fn describe_member(image: &MetadataImage, id: &MemberId, member: &Member) -> v1:
         instance_id: profile.instance.as_ref().map(ToString::to_string),
         client_id: profile.client_id.clone(),
         client_host: profile.client_host.clone(),
-        topics: profile.topics.iter().map(ToString::to_string).collect(),
+        topics: shown_topics(caller, profile.topics.iter().map(|name| name.as_str())),
         assignor: quorate_wire::assignor_to_proto(profile.assignor).into(),
         session_timeout_ms: profile.session_timeout_ms,
         rebalance_timeout_ms: profile.rebalance_timeout_ms,
-        partitions: by_topic(image, member.assigned()),
-        revoking: by_topic(image, member.revoking()),
+        partitions: shown_partitions(caller, image, member.assigned()),
+        revoking: shown_partitions(caller, image, member.revoking()),
     }
 }
 
 fn describe_classic_member(
+    caller: &Caller,
     image: &MetadataImage,
     generation: GroupEpoch,
     id: &MemberId,
@@ -74,8 +101,8 @@ fn describe_classic_member(
     v1::MemberDescription {
         member_id: id.to_string(),
         member_epoch: generation.get(),
-        topics: topics.into_iter().map(str::to_owned).collect(),
-        partitions: by_topic(image, classic_partitions(image, member).into_iter()),
+        topics: shown_topics(caller, topics.into_iter()),
+        partitions: shown_partitions(caller, image, classic_partitions(image, member)),
         instance_id: member.instance.as_ref().map(ToString::to_string),
         client_id: member.client_id.clone(),
         client_host: member.client_host.clone(),
@@ -151,13 +178,14 @@ impl Edge {
             match &group.members {
                 GroupMembers::Consumer(consumer) => {
                     let entries = consumer.members.range(range);
-                    let next = entries.map(|(id, member)| describe_member(&image, id, member));
+                    let next =
+                        entries.map(|(id, member)| describe_member(caller, &image, id, member));
                     members.extend(page.take(next, prost::Message::encoded_len));
                 }
                 GroupMembers::Classic(classic) => {
                     let entries = classic.members.range(range);
                     let next = entries.map(|(id, member)| {
-                        describe_classic_member(&image, group.epoch, id, member)
+                        describe_classic_member(caller, &image, group.epoch, id, member)
                     });
                     members.extend(page.take(next, prost::Message::encoded_len));
                 }
@@ -189,12 +217,8 @@ async fn group_lag(
     let mut partitions: Vec<TopicPartition> = committed.keys().copied().collect();
     let owners = &partition_owners(image, group);
     partitions.extend(owners.keys().copied());
-    let is_shown = |id: &TopicPartition| {
-        image
-            .topic(id.topic_id)
-            .is_some_and(|topic| caller.topics().shows(topic))
-    };
-    partitions.retain(|id| after.is_none_or(|last| *id > last) && is_shown(id));
+    partitions.retain(|id| after.is_none_or(|last| *id > last));
+    let mut partitions = caller.topics().shown_partitions(image, partitions);
     partitions.sort();
     partitions.dedup();
     let on_page = page.take(partitions.into_iter(), |id| {

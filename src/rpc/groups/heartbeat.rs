@@ -136,8 +136,8 @@ fn parse_heartbeat(
         group,
         member: quorate_wire::member_id(&request.member_id)?,
         epoch: GroupEpoch::new(request.member_epoch),
-        owned: existing_partitions(&image, &request.owned)?,
-        in_use: existing_partitions(&image, &request.in_use)?,
+        owned: existing_partitions(caller, &image, &request.owned)?,
+        in_use: existing_partitions(caller, &image, &request.in_use)?,
         profile: profile.transpose()?,
         leave: parse_leave(request.leave)?,
         wait: Duration::from_millis(request.max_wait_ms.into()),
@@ -147,17 +147,19 @@ fn parse_heartbeat(
 /// The partitions that a message names, without those that do not exist in this node's image.
 /// The coordinator's image has every partition that the group has assigned to the member.
 pub(crate) fn existing_partitions(
+    caller: &Caller,
     image: &MetadataImage,
     topics: &[v1::TopicPartitions],
 ) -> Result<BTreeSet<TopicPartition>, ErrorInfo> {
-    let mut partitions = parse_partitions(image, topics)?;
+    let mut partitions = parse_partitions(caller, image, topics)?;
     partitions.retain(|partition| image.partition(partition).is_some());
     Ok(partitions)
 }
 
 /// The partitions that a message names, whether they exist or not. A topic without an id is left
-/// out if this node's image does not have it.
+/// out if this node's image does not have it, or if the caller may not describe it (SEC-26).
 pub(crate) fn parse_partitions(
+    caller: &Caller,
     image: &MetadataImage,
     topics: &[v1::TopicPartitions],
 ) -> Result<BTreeSet<TopicPartition>, ErrorInfo> {
@@ -172,7 +174,10 @@ pub(crate) fn parse_partitions(
         let id = if topic.topic_id.is_empty() {
             let name = TopicName::new(&topic.topic)
                 .map_err(|error| ErrorInfo::new(ErrorCode::InvalidTopic, error.to_string()))?;
-            image.topic_by_name(&name).map(|topic| topic.id)
+            let topic = image.topic_by_name(&name);
+            topic
+                .filter(|topic| caller.topics().shows(topic))
+                .map(|topic| topic.id)
         } else {
             let id = quorate_wire::topic_id(&topic.topic_id);
             Some(id.map_err(invalid_request)?)

@@ -53,7 +53,8 @@ impl Call {
                 self.commits.push(pending);
             }
             ClientMessage::GiveUp(give_up) => {
-                for partition in existing_partitions(&self.caller.metadata(), &give_up.partitions)?
+                for partition in
+                    existing_partitions(&self.caller, &self.caller.metadata(), &give_up.partitions)?
                 {
                     match &self.last_transaction {
                         _ if self.options.auto_commit => self.member.abandon(&partition),

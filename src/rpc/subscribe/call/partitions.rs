@@ -40,7 +40,7 @@ impl Call {
             Err(error) => return self.heartbeats.retry(error, !has_joined),
         };
         // The coordinator may know a topic that this node's image does not show yet.
-        let assigned = parse_partitions(&self.caller.metadata(), &response.assigned)?;
+        let assigned = parse_partitions(&self.caller, &self.caller.metadata(), &response.assigned)?;
         let answer = Answer {
             epoch: GroupEpoch::new(response.member_epoch),
             assigned: assigned.into_iter().collect(),
