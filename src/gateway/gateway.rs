@@ -16,11 +16,11 @@ use quorate_net::{OpenLogins, SharedLimit};
 use quorate_quorum::QuorumHandle;
 use quorate_replication::KeptEpochs;
 use quorate_types::{ErrorCode, NodeId, PartitionId, RequestError, Timestamp};
-use tokio::sync::Semaphore;
 
 use crate::audit::Audit;
 use crate::forward::Forward;
 use crate::issuer_keys::IssuerKeys;
+use crate::login_queue::LoginQueue;
 use crate::producer_pool::ProducerPool;
 
 /// Timeouts of requests, and defaults of new topics.
@@ -93,12 +93,12 @@ pub(crate) struct AccessState {
     pub(crate) passwords: Mutex<PasswordChecks>,
     /// Held while a password is hashed, so that passwords take one core at most.
     pub(crate) hashing: Arc<tokio::sync::Mutex<()>>,
-    /// The places of attempts that wait to be hashed. A caller's network chooses the queue.
-    pub(crate) password_queues: [Semaphore; 16],
+    /// The places of attempts that wait to be hashed.
+    pub(crate) password_queue: LoginQueue,
     /// The same for attempts that wait for their user's budget of checks. They must not take the places of other users.
-    pub(crate) budget_queues: [Semaphore; 16],
+    pub(crate) budget_queue: LoginQueue,
     /// The same for failed attempts whose answer is delayed.
-    pub(crate) delay_queues: [Semaphore; 16],
+    pub(crate) delay_queue: LoginQueue,
     /// Hashes the passwords that are remembered.
     pub(crate) process_key: Secret,
     pub(crate) issuer_keys: IssuerKeys,
@@ -110,8 +110,10 @@ pub(crate) struct AccessState {
 
 type Buckets = BTreeMap<(QuotaEntity, QuotaKind), Bucket>;
 
-/// Attempts in one queue. Each takes a few milliseconds.
-const PASSWORD_QUEUE: usize = 64;
+/// Passwords of one user name and network that wait to be hashed. Each delays other users by a few milliseconds.
+const MAX_HASHES_PER_USER: usize = 2;
+/// Attempts of one user name and network that wait for their budget of checks, or for their refusal.
+const MAX_WAITING_PER_USER: usize = 64;
 
 /// The outcomes of recent logins with passwords.
 #[derive(Default)]
@@ -144,9 +146,9 @@ impl Gateway {
                     producers: ProducerPool::default(),
                     passwords: Mutex::default(),
                     hashing: Arc::default(),
-                    password_queues: std::array::from_fn(|_| Semaphore::new(PASSWORD_QUEUE)),
-                    budget_queues: std::array::from_fn(|_| Semaphore::new(PASSWORD_QUEUE)),
-                    delay_queues: std::array::from_fn(|_| Semaphore::new(PASSWORD_QUEUE)),
+                    password_queue: LoginQueue::new(MAX_HASHES_PER_USER),
+                    budget_queue: LoginQueue::new(MAX_WAITING_PER_USER),
+                    delay_queue: LoginQueue::new(MAX_WAITING_PER_USER),
                     process_key: Secret::new(rand::random::<[u8; 32]>()),
                     issuer_keys: IssuerKeys::new(
                         config.tls.clone(),

@@ -16,6 +16,7 @@ mod gateway;
 mod groups;
 mod issuer_keys;
 mod leaders;
+mod login_queue;
 mod logins;
 mod logs;
 mod node_producers;

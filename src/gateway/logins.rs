@@ -1,6 +1,5 @@
 //! Finds out who calls: by a certificate, a password or a token (SEC-13 to SEC-20).
 
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -8,16 +7,16 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use quorate_auth::{
     CertificateRole, Failures, Login, LoginMethod, Mode, Principal, QuotaKind, ScramChallenge,
-    ScramKeys, ScramMechanism, ScramRequest, Secret, TokenError, is_nearby, network_of,
+    ScramKeys, ScramMechanism, ScramRequest, Secret, TokenError, is_nearby,
 };
 use quorate_macros::boxed;
 use quorate_net::Peer;
 use quorate_types::{ErrorCode, RaftIndex, RequestError};
-use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, sleep_until, timeout};
 
 use crate::gateway::Gateway;
+use crate::login_queue::QueueFull;
 
 /// How long a password may wait for its check and for its refusal. Clients give a login 10 s or more.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -169,14 +168,6 @@ impl Logins {
         Ok(login)
     }
 
-    /// A place in the queue of the caller's network. Callers of one network cannot take all places.
-    fn queue_up<'a>(&self, queues: &'a [Semaphore]) -> Result<SemaphorePermit<'a>, RequestError> {
-        let mut hasher = DefaultHasher::new();
-        network_of(self.connection.host).hash(&mut hasher);
-        let queue = &queues[hasher.finish() as usize % queues.len()];
-        queue.try_acquire().map_err(busy)
-    }
-
     fn with_failures<T>(
         &self,
         user: &Principal,
@@ -216,7 +207,8 @@ impl Logins {
                 return Err(busy(()));
             }
             if place.is_none() {
-                place = Some(self.queue_up(&self.gateway.access().budget_queues)?);
+                let queue = &self.gateway.access().budget_queue;
+                place = Some(queue.enter(self.connection.host, user).map_err(busy)?);
             }
             sleep(TURN_INTERVAL).await;
         }
@@ -279,9 +271,19 @@ impl Logins {
             return Ok(None);
         }
 
-        let is_remembered = access.passwords.lock().right.get(user) == Some(&hash);
-        if !is_remembered {
-            let _place = self.queue_up(&access.password_queues)?;
+        // The budget of checks bounds the attempts that wait here. One that is ahead may have the same password.
+        let place = loop {
+            if access.passwords.lock().right.get(user) == Some(&hash) {
+                break None;
+            }
+            match access.password_queue.enter(self.connection.host, user) {
+                Ok(place) => break Some(place),
+                Err(QueueFull::ForUser) if Instant::now() < deadline => sleep(TURN_INTERVAL).await,
+                Err(full) => return Err(busy(full)),
+            }
+        };
+
+        if let Some(_place) = place {
             let turn = timeout(CHECK_TIMEOUT, Arc::clone(&access.hashing).lock_owned()).await;
             let turn = turn.map_err(busy)?;
 
@@ -343,10 +345,10 @@ impl Logins {
                 .named(user, LoginMethod::Password(version), None)),
             Err(error) => {
                 // One gRPC connection can have many such attempts. SCRAM needs no place, because each has its own connection.
-                let queues = &self.gateway.access().delay_queues;
+                let queue = &self.gateway.access().delay_queue;
                 let _place = self
                     .delays_refusals(&user)
-                    .then(|| self.queue_up(queues))
+                    .then(|| queue.enter(self.connection.host, &user).map_err(busy))
                     .transpose()?;
                 Err(self.delay_failure(&user, error, deadline).await)
             }
