@@ -133,12 +133,34 @@ impl ScramKeys {
         }
     }
 
-    /// Keys that no password fits, for a user that does not exist (SEC-20).
-    pub(crate) fn fake(mechanism: ScramMechanism, salt: Secret) -> Self {
+    /// Keys that no password fits, for a user that does not exist (SEC-20). They have the iterations of `model`, and a salt
+    /// of the same length and alphabet that follows from `seed`. Without a model they look like those of [`Self::derive`].
+    pub(crate) fn fake(mechanism: ScramMechanism, seed: &Secret, model: Option<&Self>) -> Self {
+        // Kafka's tools write a random number in base 36.
+        const DIGITS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
+
+        let iterations = model.map_or(Self::ITERATIONS, |model| model.iterations);
+        let length = model.map_or(32, |model| model.salt.expose().len());
+        let is_text =
+            model.is_some_and(|model| model.salt.expose().iter().all(|byte| DIGITS.contains(byte)));
+
+        // A real salt changes whenever its form does.
+        let mut salt = Vec::new();
+        while salt.len() < length {
+            let position = format!("{iterations} {length} {is_text} {}", salt.len());
+            salt.extend_from_slice(seed.sign("salt", position.as_bytes()).expose());
+        }
+        salt.truncate(length);
+        if is_text {
+            for byte in &mut salt {
+                *byte = DIGITS[usize::from(*byte) % DIGITS.len()];
+            }
+        }
+
         Self {
             mechanism,
-            iterations: Self::ITERATIONS,
-            salt,
+            iterations,
+            salt: Secret::new(salt),
             stored_key: Secret::new(vec![0; mechanism.length()]),
             server_key: Secret::new(vec![0; mechanism.length()]),
         }

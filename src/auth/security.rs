@@ -17,6 +17,8 @@ use crate::token::TokenIssuer;
 
 /// Characters of a resource's name in an error.
 const SHOWN_NAME: usize = 255;
+/// Users whose keys the fake keys of unknown users may imitate. It bounds the work for a login.
+const MAX_MODELS: usize = 1_000;
 
 /// Whether the cluster enforces TLS and ACLs (SEC-3).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -167,8 +169,21 @@ impl Security {
         }
 
         let key = self.key.clone().unwrap_or_else(|| Secret::new([0]));
-        let salt = key.sign(mechanism.name(), name.as_str().as_bytes());
-        (ScramKeys::fake(mechanism, salt), RaftIndex::ZERO)
+        let seed = key.sign(mechanism.name(), name.as_str().as_bytes());
+        let model = self.model_keys(mechanism, seed.to_number());
+        (ScramKeys::fake(mechanism, &seed, model), RaftIndex::ZERO)
+    }
+
+    /// The real keys that fake ones imitate. Each tool has its own iterations and kind of salt, so fake keys must show the
+    /// same mix as real ones. Rendezvous hashing keeps the choice for most seeds when users come and go.
+    fn model_keys(&self, mechanism: ScramMechanism, seed: u64) -> Option<&ScramKeys> {
+        const MIXER: u64 = 0x9e37_79b9_7f4a_7c15;
+
+        let users = self.users.values().take(MAX_MODELS);
+        let keys = users
+            .flat_map(|user| &user.keys)
+            .filter(|keys| keys.mechanism == mechanism);
+        keys.max_by_key(|keys| (keys.stored_key.to_number() ^ seed).wrapping_mul(MIXER))
     }
 
     /// The mark of a principal in its producer ids (SEC-38). It depends on the cluster's key, so that nobody can search for a

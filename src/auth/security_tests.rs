@@ -1,3 +1,5 @@
+use std::collections::BTreeSet;
+
 use quorate_types::{ErrorCode, RaftIndex, Timestamp};
 
 use crate::*;
@@ -135,6 +137,29 @@ fn an_unknown_user_looks_like_a_known_one() {
     let real = ScramKeys::derive(ScramMechanism::Sha512, &Secret::new("a"), [1; 32]);
     let shape = |keys: &ScramKeys| (keys.iterations, keys.salt.expose().len());
     assert_eq!(shape(&fake("eve")), shape(&real));
+}
+
+#[test]
+fn unknown_users_show_the_same_mix_of_keys_as_known_ones() {
+    let mechanism = ScramMechanism::Sha256;
+    let (mut security, _) = with_root();
+    let own = UserChange::SetKeys(ScramKeys::derive(mechanism, &Secret::new("a"), [1; 32]));
+    security
+        .apply(&SecurityChange::User(name("app"), own), RaftIndex::new(6))
+        .unwrap();
+
+    let form = |user: &str| {
+        let (keys, _) = security.keys_of(&name(user), mechanism);
+        let salt = keys.salt.expose();
+        (
+            keys.iterations,
+            salt.len(),
+            salt.iter().all(u8::is_ascii_alphanumeric),
+        )
+    };
+    let unknown: BTreeSet<_> = (0..50).map(|user| form(&user.to_string())).collect();
+
+    assert_eq!(unknown, BTreeSet::from([form("root"), form("app")]));
 }
 
 #[test]
