@@ -61,6 +61,8 @@ pub enum SecurityChange {
     SetIssuer(Option<TokenIssuer>),
     /// Revokes all certificates whose key has this fingerprint. The name is only for display.
     Revoke(Fingerprint, String),
+    /// Ends all sessions of a user in the console, if the user exists. Other logins continue.
+    LogOut(Principal),
 }
 
 fn check_room(count: usize, limit: usize, what: &str) -> Result<(), RequestError> {
@@ -143,6 +145,11 @@ impl Security {
                     .filter(|letter| !letter.is_control())
                     .take(MAX_NAME);
                 self.revoked.insert(fingerprint.clone(), shown.collect());
+            }
+            SecurityChange::LogOut(name) => {
+                if let Some(user) = self.users.get_mut(name) {
+                    user.keys_version = at;
+                }
             }
         }
         Ok(())
@@ -255,6 +262,7 @@ impl fmt::Display for SecurityChange {
             Self::Revoke(fingerprint, name) => {
                 write!(f, "certificate {name:?} revoked ({fingerprint})")
             }
+            Self::LogOut(name) => write!(f, "user {name} logged out"),
         }
     }
 }

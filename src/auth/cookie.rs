@@ -1,5 +1,6 @@
 //! Sessions of the web console (SEC-16). A cookie names the user, the user's versions and its own end, under a MAC with the
-//! cluster's key. So every node accepts it, and none stores it.
+//! cluster's key. So every node accepts it, and none stores it. Logging out raises a version, which ends all
+//! sessions of the user.
 
 use std::time::Duration;
 
@@ -33,8 +34,8 @@ impl Security {
         )
     }
 
-    /// The login in a cookie that a node of this cluster has made, unless the user has newer keys. It may have ended for
-    /// other reasons: see [`Self::admit`].
+    /// The login in a cookie that a node of this cluster has made, unless the user has newer keys or has logged out. It
+    /// may have ended for other reasons: see [`Self::admit`].
     pub fn read_cookie(&self, connection: &Login, cookie: &str) -> Option<Login> {
         let (first, second) = cookie.split_once('.')?;
         let [content, mac] = [first, second].map(|part| URL_SAFE_NO_PAD.decode(part).ok());
@@ -44,17 +45,20 @@ impl Security {
         }
         let (name, version, keys_version, ends): (Principal, RaftIndex, RaftIndex, i64) =
             serde_json::from_slice(&signed).ok()?;
-        if self
-            .users
-            .get(&name)
-            .is_some_and(|user| user.keys_version > keys_version)
-        {
-            return None;
-        }
-        Some(connection.named(
-            name,
-            LoginMethod::Password(version),
-            Some(Timestamp::from_millis(ends)),
-        ))
+
+        let ends = Some(Timestamp::from_millis(ends));
+        let login = Login {
+            cookie_version: Some(keys_version),
+            ..connection.named(name, LoginMethod::Password(version), ends)
+        };
+        (!self.has_outdated_cookie(&login)).then_some(login)
+    }
+
+    /// Whether a login comes from a cookie whose user has since logged out or received new keys.
+    pub fn has_outdated_cookie(&self, login: &Login) -> bool {
+        login.cookie_version.is_some_and(|version| {
+            let user = self.users.get(&login.principal);
+            user.is_some_and(|user| user.keys_version > version)
+        })
     }
 }

@@ -91,6 +91,8 @@ pub struct Login {
     pub has_super_certificate: bool,
     /// The end of its token, certificate or session.
     pub ends: Option<Timestamp>,
+    /// For a session of the console, the [`User::keys_version`](crate::User::keys_version) in its cookie.
+    pub cookie_version: Option<RaftIndex>,
     /// Its address.
     pub host: IpAddr,
     /// Whether it uses TLS.
@@ -110,6 +112,7 @@ impl Login {
             method: LoginMethod::None,
             has_super_certificate: false,
             ends: None,
+            cookie_version: None,
             host,
             is_encrypted,
             is_nearby,
@@ -137,6 +140,7 @@ impl Login {
             method,
             has_super_certificate: false,
             ends,
+            cookie_version: None,
             ..self.clone()
         }
     }

@@ -94,7 +94,7 @@ impl fmt::Display for Policy {
 pub struct User {
     /// The entry of the metadata log that created the user or last ended its logins. Logins of another version have ended.
     pub version: RaftIndex,
-    /// The entry that last replaced or deleted keys. Older cookies of the console have ended.
+    /// The entry that last replaced or deleted keys, or logged the user out. Older cookies of the console have ended.
     pub keys_version: RaftIndex,
     /// Whether the user may do everything.
     pub is_super: bool,
@@ -219,6 +219,7 @@ impl Security {
             LoginMethod::Certificate(print) if self.revoked.contains_key(print) => {
                 "the certificate is revoked"
             }
+            _ if self.has_outdated_cookie(login) => "the user has logged out or has a new password",
             _ if login.ends.is_some_and(|end| end <= now()) => "it has expired",
             _ if is_on && !login.is_encrypted && !policy.is_tls_optional => {
                 return Err(Denial::Unencrypted);

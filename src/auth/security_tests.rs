@@ -93,6 +93,22 @@ fn keys_from_kafkas_api_end_cookies_but_not_connections() {
 }
 
 #[test]
+fn a_logout_ends_cookies_and_their_streams_but_no_other_login() {
+    let (mut security, root) = with_root();
+    let cookie = security.cookie_for(&root, NOW).unwrap();
+    let session = security.read_cookie(&nobody(), &cookie).unwrap();
+
+    let change = SecurityChange::LogOut(name("root"));
+    security.apply(&change, RaftIndex::new(6)).unwrap();
+
+    assert_eq!(security.read_cookie(&nobody(), &cookie), None);
+    assert!(security.admit(Mode::On, &session, || NOW).is_err());
+    assert_eq!(security.admit(Mode::On, &root, || NOW), Ok(()));
+    let cookie = security.cookie_for(&root, NOW).unwrap();
+    assert!(security.read_cookie(&nobody(), &cookie).is_some());
+}
+
+#[test]
 fn a_login_does_not_outlive_the_last_keys_of_its_user() {
     let (mut security, root) = with_root();
     for (entry, change) in [

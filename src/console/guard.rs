@@ -5,7 +5,8 @@ use std::net::IpAddr;
 use axum::Extension;
 use axum::extract::{Request, State};
 use axum::http::header::{
-    CACHE_CONTROL, CONTENT_SECURITY_POLICY, HOST, ORIGIN, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
+    CACHE_CONTROL, CONTENT_SECURITY_POLICY, HOST, ORIGIN, REFERRER_POLICY,
+    STRICT_TRANSPORT_SECURITY, X_CONTENT_TYPE_OPTIONS,
 };
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use axum::middleware::Next;
@@ -20,6 +21,9 @@ use crate::console::Console;
 use crate::format::error_sentence;
 use crate::login::{LOGIN_PAGE, identify, login_page, refuse_program};
 
+/// One week. Browsers apply it to every port of the host, so a mistake should not last long.
+const HSTS: &str = "max-age=604800";
+
 /// The host without its port, in lower case: `[::1]:7070` is `::1`.
 fn host_name(host: &str) -> String {
     let name = match host.strip_prefix('[') {
@@ -29,14 +33,30 @@ fn host_name(host: &str) -> String {
     name.trim_end_matches('.').to_ascii_lowercase()
 }
 
+/// The host that a request names, with its port.
+fn requested_host(request: &Request) -> String {
+    let header = || Some(request.headers().get(HOST)?.to_str().ok()?.to_owned());
+    let authority = request.uri().authority().map(ToString::to_string);
+    authority.or_else(header).unwrap_or_default()
+}
+
+fn is_localhost(name: &str) -> bool {
+    name == "localhost" || name.ends_with(".localhost")
+}
+
+/// Whether the cluster refuses clients without TLS (SEC-12).
+fn requires_tls(console: &Console) -> bool {
+    let (security, mode) = console.gateway().security();
+    mode == Mode::On && !security.policy.is_tls_optional
+}
+
 /// Whether a browser may use this name. Any name could point here for a while (DNS rebinding), and the pages of its
 /// owner could then read and change everything.
 fn allows(console: &Console, host: &str) -> bool {
     let name = host_name(host);
-    let is_local = name == "localhost" || name.ends_with(".localhost");
     let is = |known: &str| host_name(known) == name;
     let image = console.caller().metadata();
-    is_local
+    is_localhost(&name)
         || name.parse::<IpAddr>().is_ok()
         || console.config().hosts.iter().any(|known| is(known))
         || image
@@ -55,10 +75,7 @@ fn check(
         let value = headers.get(name)?.to_str().ok()?;
         Some(value.to_owned())
     };
-    let named = request.uri().authority().map(ToString::to_string);
-    let host = named
-        .or_else(|| text(request.headers(), HOST))
-        .unwrap_or_default();
+    let host = requested_host(request);
     if !allows(console, &host) {
         let name = host_name(&host);
         return Err((
@@ -106,10 +123,10 @@ async fn admit(
         .path_and_query()
         .map_or("/", |it| it.as_str())
         .to_owned();
-    let ((security, mode), is_open) = (console.gateway().security(), is_for_everybody(&request));
+    let is_open = is_for_everybody(&request);
     let (head, body) = request.into_parts();
     let is_reading = matches!(head.method, Method::GET | Method::HEAD);
-    if mode == Mode::On && !peer.is_encrypted && !security.policy.is_tls_optional && is_reading {
+    if requires_tls(console) && !peer.is_encrypted && is_reading {
         return Err(Redirect::temporary(&format!("https://{host}{target}")).into_response());
     }
     let identified = identify(console.gateway(), peer, &head.headers).await;
@@ -148,6 +165,11 @@ pub(crate) async fn guard(
     request: Request,
     next: Next,
 ) -> Response {
+    // On localhost, the header would force https on every other program that a developer runs.
+    let pins_https = peer.is_encrypted
+        && requires_tls(&console)
+        && !is_localhost(&host_name(&requested_host(&request)));
+
     let (mut response, nodes) = match admit(&console, &peer, request).await {
         Ok((own, mut admitted)) => {
             // The login page may wait for its turn, and must not keep others out meanwhile.
@@ -171,6 +193,9 @@ pub(crate) async fn guard(
     }
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(REFERRER_POLICY, HeaderValue::from_static("same-origin"));
+    if pins_https {
+        headers.insert(STRICT_TRANSPORT_SECURITY, HeaderValue::from_static(HSTS));
+    }
     let cached = headers.entry(CACHE_CONTROL);
     cached.or_insert(HeaderValue::from_static("no-store"));
     response

@@ -123,7 +123,12 @@ pub(crate) async fn show(RawQuery(query): RawQuery) -> Response {
     login_page(StatusCode::OK, next_page(&address), "", None)
 }
 
-fn with_cookie(console: &Console, value: &str, seconds: u64, next: &str) -> Response {
+fn with_cookie(
+    console: &Console,
+    value: &str,
+    seconds: u64,
+    response: impl IntoResponse,
+) -> Response {
     let secure = if console.caller().login().is_encrypted {
         "; Secure"
     } else {
@@ -132,7 +137,7 @@ fn with_cookie(console: &Console, value: &str, seconds: u64, next: &str) -> Resp
     let name = cookie_name(console.gateway());
     let cookie =
         format!("{name}={value}; Max-Age={seconds}; Path=/; HttpOnly; SameSite=Lax{secure}");
-    ([(SET_COOKIE, cookie)], Redirect::to(next)).into_response()
+    ([(SET_COOKIE, cookie)], response).into_response()
 }
 
 /// `POST /login`.
@@ -154,7 +159,7 @@ pub(crate) async fn log_in(
                 &console,
                 &cookie.unwrap_or_default(),
                 COOKIE_LIFETIME.as_secs(),
-                next_page(&form),
+                Redirect::to(next_page(&form)),
             )
         }
         Err(error) => login_page(
@@ -166,9 +171,19 @@ pub(crate) async fn log_in(
     }
 }
 
-/// `POST /logout`.
+/// `POST /logout`. The browser forgets its cookie even if copies of it cannot be invalidated.
 pub(crate) async fn log_out(Extension(console): Extension<Console>) -> Response {
-    with_cookie(&console, "", 0, LOGIN_PAGE)
+    let response = match console.caller().log_out().await {
+        Ok(()) => Redirect::to(LOGIN_PAGE).into_response(),
+        Err(error) => {
+            let problem = format!(
+                "This browser is logged out, but your session may still be valid. Log in and out again later. {}",
+                error_sentence(error.code, &error.message)
+            );
+            login_page(StatusCode::SERVICE_UNAVAILABLE, "/", "", Some(&problem))
+        }
+    };
+    with_cookie(&console, "", 0, response)
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use quorate_auth::{
 use quorate_macros::boxed;
 use quorate_metadata::{Command, Outcome, SECURITY_LEVEL};
 use quorate_types::{ErrorCode, RaftIndex, RequestError};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::caller::Caller;
 use crate::gateway::Gateway;
@@ -90,6 +90,41 @@ impl Caller {
         self.gateway
             .propose(requester.into_iter().chain([command]).collect(), timeout)
             .await
+    }
+
+    /// Ends all sessions of the caller's user in the console, on all nodes (SEC-16). Does nothing unless the caller has shown
+    /// a cookie.
+    ///
+    /// # Errors
+    /// `REQUEST_TIMED_OUT` if the quorum does not decide in time. The sessions may then continue.
+    #[boxed]
+    pub async fn log_out(&self) -> Result<(), RequestError> {
+        let login = self.login();
+        if login.cookie_version.is_none() {
+            return Ok(());
+        }
+
+        let _turn = timeout(DECISION_TIMEOUT, self.gateway.access().logout.lock())
+            .await
+            .map_err(|_| {
+                RequestError::new(
+                    ErrorCode::RequestTimedOut,
+                    "other logouts are waiting for the metadata quorum",
+                )
+            })?;
+        if self.gateway.security().0.has_outdated_cookie(login) {
+            return Ok(());
+        }
+
+        let changes = vec![SecurityChange::LogOut(login.principal.clone())];
+        let command = Command::AlterSecurity { changes };
+        self.gateway
+            .propose(vec![command], DECISION_TIMEOUT)
+            .await?;
+
+        // The sessions have ended, even if this node's image lags.
+        let _lag = self.gateway.fresh_image().await;
+        Ok(())
     }
 
     /// Users, ACLs and the mode are guarded in every mode, or somebody could plant a user before the switch (SEC-14).

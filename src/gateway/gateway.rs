@@ -99,6 +99,8 @@ pub(crate) struct AccessState {
     pub(crate) budget_queue: LoginQueue,
     /// The same for failed attempts whose answer is delayed.
     pub(crate) delay_queue: LoginQueue,
+    /// Held while a logout is proposed, so that logouts cost the quorum little.
+    pub(crate) logout: tokio::sync::Mutex<()>,
     /// Hashes the passwords that are remembered.
     pub(crate) process_key: Secret,
     pub(crate) issuer_keys: IssuerKeys,
@@ -149,6 +151,7 @@ impl Gateway {
                     password_queue: LoginQueue::new(MAX_HASHES_PER_USER),
                     budget_queue: LoginQueue::new(MAX_WAITING_PER_USER),
                     delay_queue: LoginQueue::new(MAX_WAITING_PER_USER),
+                    logout: tokio::sync::Mutex::default(),
                     process_key: Secret::new(rand::random::<[u8; 32]>()),
                     issuer_keys: IssuerKeys::new(
                         config.tls.clone(),

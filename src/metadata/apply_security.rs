@@ -38,6 +38,8 @@ impl PendingImage<'_> {
                     code: error.code,
                 }),
                 Ok(()) if is_first || matches!(change, SecurityChange::InitKey(_)) => {}
+                // Any user can log out, and must not be able to displace other events.
+                Ok(()) if matches!(change, SecurityChange::LogOut(_)) => {}
                 Ok(()) => {
                     let kind = EventKind::SecurityChanged(change.to_string().into());
                     self.emit(EventSubject::Cluster, kind, self.request.clone());
