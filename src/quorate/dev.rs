@@ -1,6 +1,8 @@
 //! `quorate dev`: runs a cluster on this machine, and carries out actions such as `quorate dev kill 2`.
 
+use std::fs::Permissions;
 use std::io;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -96,7 +98,10 @@ fn data_directory(named: Option<&PathBuf>) -> io::Result<(PathBuf, Option<TempDi
     if let Some(path) = named {
         return Ok((std::path::absolute(path)?, None));
     }
-    let temporary = tempfile::Builder::new().prefix("quorate-").tempdir()?;
+    let temporary = tempfile::Builder::new()
+        .prefix("quorate-")
+        .permissions(Permissions::from_mode(0o700))
+        .tempdir()?;
     Ok((temporary.path().to_owned(), Some(temporary)))
 }
 

@@ -1,18 +1,23 @@
 //! Finds the clusters that `quorate dev` runs on this machine, and selects the one that an action is for.
 //! Each cluster has a marker file among the user's temporary files. It contains the data directory, which
 //! has the addresses.
+//!
+//! Other local users can create files there, too. A marker is never trusted, and a directory never removed, unless it
+//! belongs to this user.
 
 use std::fmt;
 use std::fs;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use quorate_types::Endpoint;
 
+use crate::client_files::create_folder;
 use crate::dev_control::is_running;
 use crate::failure::Failure;
 use crate::global_args::Global;
-use crate::output::list;
+use crate::output::{list, notice};
 
 /// A cluster that `quorate dev` runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,8 +46,19 @@ impl Drop for Marker {
 
 /// The directory of the marker files; each user has one.
 fn markers() -> PathBuf {
-    let user = nix::unistd::getuid();
+    let user = nix::unistd::geteuid();
     std::env::temp_dir().join(format!("quorate-dev-clusters-{user}"))
+}
+
+/// Whether a file or a directory belongs to this user, and no other user can change it. A symbolic link never counts, because
+/// its mode allows everything.
+fn is_own(path: &Path) -> bool {
+    const WRITABLE_BY_OTHERS: u32 = 0o022;
+
+    fs::symlink_metadata(path).is_ok_and(|metadata| {
+        metadata.uid() == nix::unistd::geteuid().as_raw()
+            && metadata.mode() & WRITABLE_BY_OTHERS == 0
+    })
 }
 
 fn addresses_of(directory: &Path) -> PathBuf {
@@ -57,16 +73,29 @@ fn temporary_mark(directory: &Path) -> PathBuf {
 impl DevCluster {
     /// Lets actions find the cluster; its socket must be open. If this process is killed, the next
     /// `quorate dev` removes a `temporary` directory.
-    pub(crate) fn announce(&self, temporary: bool) -> io::Result<Marker> {
+    ///
+    /// Returns `None` if another user controls the directory of the markers. The cluster can run without one.
+    pub(crate) fn announce(&self, temporary: bool) -> io::Result<Option<Marker>> {
         fs::write(addresses_of(&self.directory), list(&self.addresses))?;
         if temporary {
             fs::write(temporary_mark(&self.directory), "")?;
         }
+
         let markers = markers();
-        fs::create_dir_all(&markers)?;
+        let created = create_folder(&markers);
+        if fs::symlink_metadata(&markers).is_ok() && !is_own(&markers) {
+            notice(format_args!(
+                "warning: other users can change {}, so commands such as `quorate dev stop` need --data-dir; \
+                 remove that directory, or set TMPDIR",
+                markers.display()
+            ));
+            return Ok(None);
+        }
+        created?;
+
         let marker = markers.join(std::process::id().to_string());
         fs::write(&marker, self.directory.as_os_str().as_encoded_bytes())?;
-        Ok(Marker(marker))
+        Ok(Some(Marker(marker)))
     }
 
     fn read(directory: PathBuf) -> Self {
@@ -90,14 +119,22 @@ impl DevCluster {
 
 /// Lists the running clusters by their addresses. Removes the markers and temporary data of dead ones.
 pub(crate) fn running() -> Vec<DevCluster> {
-    let markers = fs::read_dir(markers()).into_iter().flatten().flatten();
+    running_in(&markers())
+}
+
+fn running_in(markers: &Path) -> Vec<DevCluster> {
+    if !is_own(markers) {
+        return Vec::new();
+    }
+
+    let markers = fs::read_dir(markers).into_iter().flatten().flatten();
     let mut running: Vec<DevCluster> = markers
         .filter_map(|marker| {
             let directory = PathBuf::from(fs::read_to_string(marker.path()).ok()?);
             if is_running(&directory) {
                 return Some(DevCluster::read(directory));
             }
-            if temporary_mark(&directory).exists() {
+            if is_own(&directory) && temporary_mark(&directory).exists() {
                 let _in_use = fs::remove_dir_all(&directory);
             }
             drop(Marker(marker.path()));
@@ -182,7 +219,30 @@ fn choose(
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
     use super::*;
+
+    #[test]
+    fn data_is_removed_only_if_no_other_user_could_have_marked_it() {
+        for (markers_mode, data_mode, is_kept) in [
+            (0o700, 0o700, false),
+            (0o777, 0o700, true),
+            (0o700, 0o1777, true),
+        ] {
+            let root = tempfile::tempdir().unwrap();
+            let [markers, data] = ["markers", "data"].map(|name| root.path().join(name));
+            for (directory, mode) in [(&markers, markers_mode), (&data, data_mode)] {
+                fs::create_dir(directory).unwrap();
+                fs::set_permissions(directory, fs::Permissions::from_mode(mode)).unwrap();
+            }
+            fs::write(temporary_mark(&data), "").unwrap();
+            fs::write(markers.join("1"), data.as_os_str().as_encoded_bytes()).unwrap();
+
+            assert_eq!(running_in(&markers), []);
+            assert_eq!(data.exists(), is_kept, "{markers_mode:o} {data_mode:o}");
+        }
+    }
 
     fn cluster(port: u16) -> DevCluster {
         let at = |port| Endpoint {

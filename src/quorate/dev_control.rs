@@ -1,8 +1,9 @@
 //! The control socket of `quorate dev`, in its data directory: `quorate dev kill 2` and other actions use
 //! it.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
 use std::io;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -11,6 +12,8 @@ use nix::fcntl::{Flock, FlockArg};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::timeout;
+
+use crate::client_files::create_folder;
 
 /// The longest time for an action and its answer.
 const ANSWER: Duration = Duration::from_secs(60);
@@ -28,7 +31,7 @@ pub(crate) fn socket(directory: &Path) -> PathBuf {
 /// # Errors
 /// [`io::ErrorKind::ResourceBusy`] if another `quorate dev` has the lock.
 pub(crate) fn lock(directory: &Path) -> io::Result<Flock<File>> {
-    fs::create_dir_all(directory)?;
+    create_folder(directory)?;
     let file = File::create(directory.join("dev.lock"))?;
     Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, error)| match error {
         Errno::EWOULDBLOCK => io::Error::new(
@@ -61,7 +64,11 @@ pub(crate) fn listen(directory: &Path) -> io::Result<UnixListener> {
     let path = socket(directory);
     // A process that was killed has left its socket behind. A live one would hold the lock.
     let _none = fs::remove_file(&path);
-    UnixListener::bind(path)
+    let listener = UnixListener::bind(&path)?;
+
+    // Whoever can connect can kill the nodes.
+    fs::set_permissions(&path, Permissions::from_mode(0o600))?;
+    Ok(listener)
 }
 
 /// Reads one action from a connection.

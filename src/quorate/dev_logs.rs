@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Seek, SeekFrom, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
@@ -77,6 +78,7 @@ impl NodeLog {
             .create(true)
             .append(true)
             .read(true)
+            .mode(0o600)
             .open(path)?;
         file.seek(SeekFrom::End(0))?;
         Ok(Self {
