@@ -4,6 +4,7 @@
 
 mod console;
 mod grpc;
+mod identity;
 mod kafka;
 mod new_users;
 

@@ -101,7 +101,7 @@ async fn try_all(node: &Endpoint, actor: &Actor) -> Vec<String> {
             !answer.starts_with("HTTP/1.1 5") && !answer.contains(PASSWORD),
             "{row}: {answer}"
         );
-        let is_list = ["GET /topics", "GET /find?q=rights"].contains(&row);
+        let is_list = ["GET /topics", "GET /find?q=rights", "GET /groups/{group}"].contains(&row);
         assert!(
             !is_list || actor.has(Topic, Describe) || !answer.contains(&actor.topic),
             "{row}"
