@@ -11,15 +11,16 @@ use serde::{Deserialize, Serialize};
 use crate::principal::Principal;
 use crate::subject::Subject;
 
-/// The SHA-256 of a certificate, in hexadecimal digits.
+/// Identifies the public key of a certificate: its SHA-256, in hexadecimal digits (SEC-11). A hash of the whole certificate would
+/// not do, because anybody can replace an ECDSA signature with another valid one.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Fingerprint(Arc<str>);
 
 impl Fingerprint {
-    /// The fingerprint of a certificate in DER.
-    pub fn of(certificate: &[u8]) -> Self {
-        let hash = digest(&SHA256, certificate);
+    /// The fingerprint of a public key. The caller chooses bytes that are the same in every encoding of the key.
+    pub fn of(key: &[u8]) -> Self {
+        let hash = digest(&SHA256, key);
         let digits = hash.as_ref().iter().map(|byte| format!("{byte:02x}"));
         Self(digits.collect::<String>().into())
     }
@@ -90,6 +91,8 @@ pub struct Login {
     pub has_super_certificate: bool,
     /// The end of its token, certificate or session.
     pub ends: Option<Timestamp>,
+    /// For a session of the console, the [`User::keys_version`](crate::User::keys_version) in its cookie.
+    pub cookie_version: Option<RaftIndex>,
     /// Its address.
     pub host: IpAddr,
     /// Whether it uses TLS.
@@ -109,6 +112,7 @@ impl Login {
             method: LoginMethod::None,
             has_super_certificate: false,
             ends: None,
+            cookie_version: None,
             host,
             is_encrypted,
             is_nearby,
@@ -136,6 +140,7 @@ impl Login {
             method,
             has_super_certificate: false,
             ends,
+            cookie_version: None,
             ..self.clone()
         }
     }

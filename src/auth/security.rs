@@ -3,7 +3,7 @@
 use std::fmt;
 
 use imbl::OrdMap;
-use quorate_types::{ErrorCode, RaftIndex, RequestError, Timestamp};
+use quorate_types::{ErrorCode, ProducerOwner, RaftIndex, RequestError, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::acl::{Operation, Pattern, Permission, Resource, ResourceType};
@@ -17,6 +17,8 @@ use crate::token::TokenIssuer;
 
 /// Characters of a resource's name in an error.
 const SHOWN_NAME: usize = 255;
+/// Users whose keys the fake keys of unknown users may imitate. It bounds the work for a login.
+const MAX_MODELS: usize = 1_000;
 
 /// Whether the cluster enforces TLS and ACLs (SEC-3).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,7 +94,7 @@ impl fmt::Display for Policy {
 pub struct User {
     /// The entry of the metadata log that created the user or last ended its logins. Logins of another version have ended.
     pub version: RaftIndex,
-    /// The entry that last replaced or deleted keys. Older cookies of the console have ended.
+    /// The entry that last replaced or deleted keys, or logged the user out. Older cookies of the console have ended.
     pub keys_version: RaftIndex,
     /// Whether the user may do everything.
     pub is_super: bool,
@@ -134,7 +136,7 @@ pub struct Security {
     pub quotas: Quotas,
     /// The issuer of tokens, with the entry that set it.
     pub issuer: Option<(TokenIssuer, RaftIndex)>,
-    /// The certificates that nodes refuse, each with its common name.
+    /// The keys whose certificates nodes refuse, each with the name of one such certificate.
     pub revoked: OrdMap<Fingerprint, String>,
 }
 
@@ -167,8 +169,31 @@ impl Security {
         }
 
         let key = self.key.clone().unwrap_or_else(|| Secret::new([0]));
-        let salt = key.sign(mechanism.name(), name.as_str().as_bytes());
-        (ScramKeys::fake(mechanism, salt), RaftIndex::ZERO)
+        let seed = key.sign(mechanism.name(), name.as_str().as_bytes());
+        let model = self.model_keys(mechanism, seed.to_number());
+        (ScramKeys::fake(mechanism, &seed, model), RaftIndex::ZERO)
+    }
+
+    /// The real keys that fake ones imitate. Each tool has its own iterations and kind of salt, so fake keys must show the
+    /// same mix as real ones. Rendezvous hashing keeps the choice for most seeds when users come and go.
+    fn model_keys(&self, mechanism: ScramMechanism, seed: u64) -> Option<&ScramKeys> {
+        const MIXER: u64 = 0x9e37_79b9_7f4a_7c15;
+
+        let users = self.users.values().take(MAX_MODELS);
+        let keys = users
+            .flat_map(|user| &user.keys)
+            .filter(|keys| keys.mechanism == mechanism);
+        keys.max_by_key(|keys| (keys.stored_key.to_number() ^ seed).wrapping_mul(MIXER))
+    }
+
+    /// The mark of a principal in its producer ids (SEC-38). It depends on the cluster's key, so that nobody can search for a
+    /// name with the mark of another. `None` until the cluster has a key.
+    pub fn producer_owner(&self, principal: &Principal) -> Option<ProducerOwner> {
+        let hash = self
+            .key
+            .as_ref()?
+            .sign("producer", principal.as_str().as_bytes());
+        Some(ProducerOwner::from_hash(hash.to_number()))
     }
 
     /// Checks that a caller is served at all in a mode. `now` is asked only for logins that end.
@@ -194,6 +219,7 @@ impl Security {
             LoginMethod::Certificate(print) if self.revoked.contains_key(print) => {
                 "the certificate is revoked"
             }
+            _ if self.has_outdated_cookie(login) => "the user has logged out or has a new password",
             _ if login.ends.is_some_and(|end| end <= now()) => "it has expired",
             _ if is_on && !login.is_encrypted && !policy.is_tls_optional => {
                 return Err(Denial::Unencrypted);

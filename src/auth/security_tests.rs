@@ -1,3 +1,5 @@
+use std::collections::BTreeSet;
+
 use quorate_types::{ErrorCode, RaftIndex, Timestamp};
 
 use crate::*;
@@ -91,6 +93,22 @@ fn keys_from_kafkas_api_end_cookies_but_not_connections() {
 }
 
 #[test]
+fn a_logout_ends_cookies_and_their_streams_but_no_other_login() {
+    let (mut security, root) = with_root();
+    let cookie = security.cookie_for(&root, NOW).unwrap();
+    let session = security.read_cookie(&nobody(), &cookie).unwrap();
+
+    let change = SecurityChange::LogOut(name("root"));
+    security.apply(&change, RaftIndex::new(6)).unwrap();
+
+    assert_eq!(security.read_cookie(&nobody(), &cookie), None);
+    assert!(security.admit(Mode::On, &session, || NOW).is_err());
+    assert_eq!(security.admit(Mode::On, &root, || NOW), Ok(()));
+    let cookie = security.cookie_for(&root, NOW).unwrap();
+    assert!(security.read_cookie(&nobody(), &cookie).is_some());
+}
+
+#[test]
 fn a_login_does_not_outlive_the_last_keys_of_its_user() {
     let (mut security, root) = with_root();
     for (entry, change) in [
@@ -135,6 +153,29 @@ fn an_unknown_user_looks_like_a_known_one() {
     let real = ScramKeys::derive(ScramMechanism::Sha512, &Secret::new("a"), [1; 32]);
     let shape = |keys: &ScramKeys| (keys.iterations, keys.salt.expose().len());
     assert_eq!(shape(&fake("eve")), shape(&real));
+}
+
+#[test]
+fn unknown_users_show_the_same_mix_of_keys_as_known_ones() {
+    let mechanism = ScramMechanism::Sha256;
+    let (mut security, _) = with_root();
+    let own = UserChange::SetKeys(ScramKeys::derive(mechanism, &Secret::new("a"), [1; 32]));
+    security
+        .apply(&SecurityChange::User(name("app"), own), RaftIndex::new(6))
+        .unwrap();
+
+    let form = |user: &str| {
+        let (keys, _) = security.keys_of(&name(user), mechanism);
+        let salt = keys.salt.expose();
+        (
+            keys.iterations,
+            salt.len(),
+            salt.iter().all(u8::is_ascii_alphanumeric),
+        )
+    };
+    let unknown: BTreeSet<_> = (0..50).map(|user| form(&user.to_string())).collect();
+
+    assert_eq!(unknown, BTreeSet::from([form("root"), form("app")]));
 }
 
 #[test]
