@@ -337,6 +337,7 @@ impl<'a> Topics<'a> {
 
     fn charge_partitions(self, count: u32) {
         self.caller
+            .quotas()
             .charge(QuotaKind::ControllerMutationRate, count.into());
     }
 

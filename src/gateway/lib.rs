@@ -44,6 +44,7 @@ pub use node_producers::NodeProducer;
 pub use offsets::MAX_OFFSETS;
 pub use open_transactions::{DescribedTransaction, TransactionList};
 pub use produce::{StartedProduce, batch_error};
+pub use quotas::Quotas;
 pub use replicas::{ReassignOptions, Reassigned, Target};
 pub use transactions::KeptClient;
 

@@ -96,7 +96,10 @@ impl Logins {
     #[boxed]
     pub async fn throttle_connection(&self) -> Result<(), RequestError> {
         let caller = self.gateway.caller(self.by_connection(), false);
-        caller.spend(QuotaKind::ConnectionCreationRate, 1.0).await
+        caller
+            .quotas()
+            .spend(QuotaKind::ConnectionCreationRate, 1.0)
+            .await
     }
 
     /// Whether passwords and tokens may be sent as they are (SEC-15).

@@ -172,7 +172,10 @@ impl<'a> Logs<'a> {
     ) -> Result<(Fetched, Option<SharedPermit>), RequestError> {
         let Route::Remote(leader) = self.leader(partition)? else {
             self.authorize(Operation::Read, partition).await?;
-            self.caller.throttle(QuotaKind::ConsumerByteRate).await?;
+            self.caller
+                .quotas()
+                .throttle(QuotaKind::ConsumerByteRate)
+                .await?;
             let call = self.gateway.broker().fetch(
                 partition.id,
                 position,
@@ -247,6 +250,7 @@ impl<'a> Logs<'a> {
             return Ok(());
         }
         self.caller
+            .quotas()
             .spend(QuotaKind::ConsumerByteRate, bytes as f64)
             .await
     }

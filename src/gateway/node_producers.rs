@@ -58,8 +58,12 @@ impl<'a> Transactions<'a> {
             Some(name) => Some(self.authorize(Operation::Write, name).await?),
             None => None,
         };
-        self.caller.throttle(QuotaKind::ProducerByteRate).await?;
         self.caller
+            .quotas()
+            .throttle(QuotaKind::ProducerByteRate)
+            .await?;
+        self.caller
+            .quotas()
             .spend(QuotaKind::ProducerByteRate, bytes as f64)
             .await?;
         let lock = match &named {

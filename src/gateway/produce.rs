@@ -162,6 +162,7 @@ impl<'a> Logs<'a> {
     /// Waits until the caller's quota allows it to write `bytes` (SEC-30).
     async fn pay_for_write(self, bytes: usize) -> Result<(), RequestError> {
         self.caller
+            .quotas()
             .spend(QuotaKind::ProducerByteRate, bytes as f64)
             .await
     }

@@ -23,7 +23,7 @@ impl Caller {
         authorize_producer(self).await?;
         // Before ACLs are enforced, a producer may still change its principal, or have none.
         let owner = match self.gateway.security().1 {
-            Mode::On => self.producer_owner().unwrap_or(ProducerOwner::NOBODY),
+            Mode::On => producer_owner(self).unwrap_or(ProducerOwner::NOBODY),
             Mode::Off | Mode::Trial => ProducerOwner::NOBODY,
         };
 
@@ -60,7 +60,7 @@ impl Caller {
         epoch: ProducerEpoch,
     ) -> Result<(ProducerId, ProducerEpoch), RequestError> {
         authorize_producer(self).await?;
-        self.confirm_refusal(|| self.check_owner(id)).await?;
+        self.confirm_refusal(|| check_owner(self, id)).await?;
 
         let command = Command::BumpProducerEpoch { id, epoch };
         match self
@@ -86,8 +86,7 @@ impl Caller {
             .owner()
             .is_some_and(|owner| owner != ProducerOwner::NOBODY)
         {
-            self.check_owner(tag.id)
-                .inspect_err(|error| self.note_refusal(error))?;
+            check_owner(self, tag.id).inspect_err(|error| self.note_refusal(error))?;
         }
 
         let current = self.gateway.image().producer_epoch(tag.id);
@@ -95,37 +94,6 @@ impl Caller {
             return Err(produce_error(&ProduceError::StaleProducerEpoch { current }));
         }
         Ok(())
-    }
-
-    fn producer_owner(&self) -> Option<ProducerOwner> {
-        if let Some(owner) = self.producer_owner.get() {
-            return Some(*owner);
-        }
-        let owner = self
-            .gateway
-            .security()
-            .0
-            .producer_owner(&self.login().principal)?;
-        Some(*self.producer_owner.get_or_init(|| owner))
-    }
-
-    fn check_owner(&self, id: ProducerId) -> Result<(), RequestError> {
-        let is_own = id
-            .owner()
-            .is_some_and(|owner| Some(owner) == self.producer_owner());
-        if is_own || self.may_do_everything() {
-            return Ok(());
-        }
-
-        // The id is left out, so that the audit log has one line for all attempts.
-        let why = format!(
-            "{} may not use a producer id that was not issued to it; restart the producer to get a new id",
-            self.login().principal
-        );
-        Err(RequestError::new(
-            ErrorCode::ClusterAuthorizationFailed,
-            why,
-        ))
     }
 }
 
@@ -141,4 +109,35 @@ async fn authorize_producer(caller: &Caller) -> Result<(), RequestError> {
         None => caller.check(Operation::IdempotentWrite, Resource::CLUSTER),
     };
     caller.confirm_refusal(check).await
+}
+
+fn producer_owner(caller: &Caller) -> Option<ProducerOwner> {
+    if let Some(owner) = caller.producer_owner.get() {
+        return Some(*owner);
+    }
+    let owner = caller
+        .gateway
+        .security()
+        .0
+        .producer_owner(&caller.login().principal)?;
+    Some(*caller.producer_owner.get_or_init(|| owner))
+}
+
+fn check_owner(caller: &Caller, id: ProducerId) -> Result<(), RequestError> {
+    let is_own = id
+        .owner()
+        .is_some_and(|owner| Some(owner) == producer_owner(caller));
+    if is_own || caller.may_do_everything() {
+        return Ok(());
+    }
+
+    // The id is left out, so that the audit log has one line for all attempts.
+    let why = format!(
+        "{} may not use a producer id that was not issued to it; restart the producer to get a new id",
+        caller.login().principal
+    );
+    Err(RequestError::new(
+        ErrorCode::ClusterAuthorizationFailed,
+        why,
+    ))
 }

@@ -1,7 +1,7 @@
 //! Enforces quotas (SEC-30).
 //!
-//! Every request first waits in [`Caller::throttle`] for the debt that its sender has, before it is read and takes memory.
-//! That alone would let any number of concurrent requests through. So bytes are also paid for in [`Caller::spend`] before
+//! Every request first waits in [`Quotas::throttle`] for the debt that its sender has, before it is read and takes memory.
+//! That alone would let any number of concurrent requests through. So bytes are also paid for in [`Quotas::spend`] before
 //! they are written or sent, which puts concurrent requests in line. Time is known only afterward, and becomes debt.
 
 use std::sync::Arc;
@@ -29,38 +29,55 @@ fn count_throttled(kind: QuotaKind) {
 
 /// Gives an amount back if the request that paid it is cancelled while it waits.
 struct Refund<'a> {
-    caller: &'a Caller,
+    quotas: Quotas<'a>,
     kind: QuotaKind,
     amount: f64,
 }
 
 impl Drop for Refund<'_> {
     fn drop(&mut self) {
-        self.caller
+        self.quotas
             .with_bucket(self.kind, |bucket, now| bucket.refund(self.amount, now));
     }
 }
 
+/// The quotas that apply to one caller.
+#[derive(Clone, Copy)]
+pub struct Quotas<'a> {
+    caller: &'a Caller,
+}
+
 impl Caller {
+    /// The caller's quotas.
+    pub fn quotas(&self) -> Quotas<'_> {
+        Quotas { caller: self }
+    }
+}
+
+impl Quotas<'_> {
     /// The quota of this kind that applies to the caller, and the callers that share it.
-    fn quota(&self, kind: QuotaKind) -> Option<(QuotaEntity, Rate)> {
+    fn quota(self, kind: QuotaKind) -> Option<(QuotaEntity, Rate)> {
         // What a node writes for a client is charged to that client (TX-14).
-        if self.login().method == LoginMethod::Node {
+        if self.caller.login().method == LoginMethod::Node {
             return None;
         }
-        self.metadata().security().quotas.find(self.login(), kind)
+        self.caller
+            .metadata()
+            .security()
+            .quotas
+            .find(self.caller.login(), kind)
     }
 
     /// Reads or changes the caller's bucket. Returns `None` if no quota applies.
     fn with_bucket<T>(
-        &self,
+        self,
         kind: QuotaKind,
         action: impl FnOnce(&mut Bucket, Instant) -> T,
     ) -> Option<T> {
         let (entity, rate) = self.quota(kind)?;
         let mut key = (entity, kind);
 
-        let (buckets, swept) = &mut *self.gateway.access().buckets.lock();
+        let (buckets, swept) = &mut *self.caller.gateway.access().buckets.lock();
         let now = Instant::now();
         if swept.is_none_or(|at| now > at + Duration::from_secs(10)) {
             buckets.retain(|_, bucket| !bucket.is_full(now));
@@ -69,7 +86,7 @@ impl Caller {
 
         // A user that fills the table must not get to share a bucket with other users.
         if buckets.len() >= MAX_BUCKETS && !buckets.contains_key(&key) {
-            let user = QuotaName::Named(self.login().principal.as_str().into());
+            let user = QuotaName::Named(self.caller.login().principal.as_str().into());
             key.0 = QuotaEntity::client(user, QuotaName::Absent);
         }
 
@@ -79,12 +96,12 @@ impl Caller {
     }
 
     /// Adds an amount, in the unit of the quota, to the caller's debt.
-    pub(crate) fn charge(&self, kind: QuotaKind, amount: f64) {
+    pub(crate) fn charge(self, kind: QuotaKind, amount: f64) {
         self.with_bucket(kind, |bucket, now| bucket.charge(amount, now));
     }
 
     /// How long the caller's next request of this kind must wait. The time that requests take counts for every kind.
-    pub fn delay(&self, kind: QuotaKind) -> Duration {
+    pub fn delay(self, kind: QuotaKind) -> Duration {
         let debt = |kind| self.with_bucket(kind, |bucket, now| bucket.debt(now));
         debt(kind)
             .max(debt(QuotaKind::RequestPercentage))
@@ -95,7 +112,7 @@ impl Caller {
     ///
     /// # Errors
     /// `THROTTLING_QUOTA_EXCEEDED`, after 50 s, if the debt lasts longer than a minute.
-    pub async fn throttle(&self, kind: QuotaKind) -> Result<(), RequestError> {
+    pub async fn throttle(self, kind: QuotaKind) -> Result<(), RequestError> {
         let mut delay = self.delay(kind);
         if delay.is_zero() {
             return Ok(());
@@ -121,9 +138,9 @@ impl Caller {
     ///
     /// # Errors
     /// As for [`Self::throttle`].
-    pub async fn throttle_urgent(&self) -> Result<(), RequestError> {
+    pub async fn throttle_urgent(self) -> Result<(), RequestError> {
         let kind = QuotaKind::RequestPercentage;
-        if self.delay(kind) <= PATIENCE + MAX_QUEUED || self.tenant() == Tenant::Privileged {
+        if self.delay(kind) <= PATIENCE + MAX_QUEUED || self.caller.tenant() == Tenant::Privileged {
             return Ok(());
         }
         self.throttle(kind).await
@@ -133,7 +150,7 @@ impl Caller {
     ///
     /// # Errors
     /// `THROTTLING_QUOTA_EXCEEDED` if that debt is larger. Nothing is charged then, nor if the wait is cancelled.
-    pub(crate) async fn spend(&self, kind: QuotaKind, amount: f64) -> Result<(), RequestError> {
+    pub(crate) async fn spend(self, kind: QuotaKind, amount: f64) -> Result<(), RequestError> {
         let debt = self.with_bucket(kind, |bucket, now| {
             let debt = bucket.debt(now);
             if debt <= MAX_QUEUED {
@@ -152,7 +169,7 @@ impl Caller {
         }
 
         let mut refund = Refund {
-            caller: self,
+            quotas: self,
             kind,
             amount,
         };
@@ -161,34 +178,34 @@ impl Caller {
         Ok(())
     }
 
-    fn quota_exceeded(&self, debt: Duration) -> RequestError {
+    fn quota_exceeded(self, debt: Duration) -> RequestError {
         let message = format!(
             "{} has exceeded its quota on node {}; try again in {} s, or raise the quota with `quorate quota set`",
-            self.login(),
-            self.gateway.me(),
+            self.caller.login(),
+            self.caller.gateway.me(),
             debt.as_secs()
         );
         RequestError::new(ErrorCode::ThrottlingQuotaExceeded, message)
     }
 
-    fn meter(&self) -> Meter {
+    fn meter(self) -> Meter {
         let kind = QuotaKind::RequestPercentage;
         let mut meter = Meter {
-            tenant: self.tenant(),
+            tenant: self.caller.tenant(),
             charge: None,
         };
 
         if self.quota(kind).is_some() {
-            let caller = self.clone();
+            let caller = self.caller.clone();
             meter.charge = Some(Arc::new(move |time: Duration| {
-                caller.charge(kind, time.as_secs_f64() * 100.0);
+                caller.quotas().charge(kind, time.as_secs_f64() * 100.0);
             }));
         }
         meter
     }
 
     /// Runs a request, and charges the caller for its time, also on threads for blocking work.
-    pub fn metered<F: Future>(&self, request: F) -> impl Future<Output = F::Output> + use<F> {
+    pub fn metered<F: Future>(self, request: F) -> impl Future<Output = F::Output> + use<F> {
         self.meter().run(request)
     }
 }

@@ -201,6 +201,7 @@ async fn begin_request<R: AsyncRead + Unpin>(
         Ok(begun(ready(body.into_answer()).boxed(), since))
     };
     caller
+        .quotas()
         .metered(answered)
         .await
         .map_err(|error| CloseReason::Request {
@@ -242,6 +243,7 @@ async fn admit(session: &mut Session, key: ApiKey) -> Result<(), CloseReason> {
         | K::FindCoordinator => {
             return session
                 .caller
+                .quotas()
                 .throttle_urgent()
                 .await
                 .map_err(CloseReason::Throttled);
@@ -250,6 +252,7 @@ async fn admit(session: &mut Session, key: ApiKey) -> Result<(), CloseReason> {
     };
     session
         .caller
+        .quotas()
         .throttle(quota)
         .await
         .map_err(CloseReason::Throttled)

@@ -141,6 +141,7 @@ async fn serve(
 
     head.extensions.insert(caller.clone());
     let response = caller
+        .quotas()
         .metered(next.run(Request::from_parts(head, body)))
         .await;
     Ok(response.map(|body| Body::new(AdmittedBody::new(body, permit, login))))
@@ -187,8 +188,8 @@ async fn identify(
 
 async fn apply_rule(caller: &Caller, rule: MethodRule) -> Result<(), RequestError> {
     match rule {
-        MethodRule::Named(None) => caller.throttle_urgent().await?,
-        MethodRule::Named(Some(quota)) => caller.throttle(quota).await?,
+        MethodRule::Named(None) => caller.quotas().throttle_urgent().await?,
+        MethodRule::Named(Some(quota)) => caller.quotas().throttle(quota).await?,
         MethodRule::Cluster(operation) => caller.authorize(operation, Resource::CLUSTER).await?,
     }
     Ok(())

@@ -90,6 +90,7 @@ impl Edge {
         let fetched = match self.streamed_fetches().try_acquire(&caller.tenant(), 1) {
             Some(_permit) => {
                 caller
+                    .quotas()
                     .metered(self.fetch_once(request.unwrap_or_default(), caller))
                     .await
             }

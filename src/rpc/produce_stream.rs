@@ -128,6 +128,7 @@ impl Edge {
         let refused =
             |error| Box::pin(std::future::ready(stream_response(request_id, Err(error)))) as _;
         match caller
+            .quotas()
             .metered(self.start_produce(request, caller, forwarder))
             .await
         {
@@ -142,7 +143,10 @@ impl Edge {
         caller: &Caller,
         forwarder: &ProduceForwarder,
     ) -> Result<BoxFuture<'static, ProduceResult>, ErrorInfo> {
-        caller.throttle(QuotaKind::ProducerByteRate).await?;
+        caller
+            .quotas()
+            .throttle(QuotaKind::ProducerByteRate)
+            .await?;
         let partition = self.choose_partition(&mut request, caller).await?;
         let (logs, accounted_by) = (caller.logs(), AccountedBy::Connection);
         if let Route::Remote(leader) = logs.leader(&partition)? {

@@ -472,7 +472,7 @@ fn encode_invalid_records(out: &mut Writer, records: &[InvalidRecord], messages_
 
 /// How long the client's next request will wait, in milliseconds (KIP-219).
 pub(crate) fn throttle_time(caller: &Caller, kind: QuotaKind) -> i32 {
-    i32::try_from(caller.delay(kind).as_millis()).unwrap_or(i32::MAX)
+    i32::try_from(caller.quotas().delay(kind).as_millis()).unwrap_or(i32::MAX)
 }
 
 /// The content of the tagged field `CurrentLeader`.

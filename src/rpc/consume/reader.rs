@@ -322,7 +322,7 @@ impl PartitionReader {
         // connection to another node, where they would block other requests. They are also decoded at
         // once, because the responses may need less memory.
         let fetch = Box::pin(self.fetch_and_build(position, limits, has_permit));
-        let fetch = tokio::spawn(self.caller.metered(fetch));
+        let fetch = tokio::spawn(self.caller.quotas().metered(fetch));
         let joined = AbortOnDropHandle::new(fetch).await;
         let fetched = joined.map_err(|error| {
             if error.is_panic() {
