@@ -127,7 +127,9 @@ async fn without_a_quorum_nothing_is_acknowledged_and_with_one_it_goes_on() {
             "led by the survivor {leads}: {code:?} after {} ms",
             took.as_millis()
         );
-        let expected: &[ErrorCode] = if leads {
+        // Once the leader notices that it is cut off, it no longer claims to lead (R18).
+        let is_cut_off = format!("{answer:?}").contains("the leader has lost contact");
+        let expected: &[ErrorCode] = if leads && !is_cut_off {
             &[ErrorCode::RequestTimedOut, ErrorCode::NotEnoughReplicas]
         } else {
             &[ErrorCode::NotLeaderOrFollower]
