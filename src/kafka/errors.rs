@@ -37,6 +37,7 @@ pub(crate) enum ErrorsOf {
 }
 
 const PRODUCE: &[E] = &[
+    E::ClusterAuthorizationFailed,
     E::TopicAuthorizationFailed,
     E::NotLeaderOrFollower,
     E::FencedLeaderEpoch,
