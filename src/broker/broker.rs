@@ -32,7 +32,7 @@ use quorate_types::{
     TopicPartition,
 };
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 

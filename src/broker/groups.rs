@@ -194,7 +194,7 @@ impl Groups {
             },
             Queue {
                 name: "commit_bytes",
-                used: COMMIT_BYTES.saturating_sub(inner.commit_budget.available_permits()),
+                used: inner.commit_budget.used(),
                 limit: COMMIT_BYTES,
             },
         ]

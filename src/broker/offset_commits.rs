@@ -216,7 +216,6 @@ fn error_of_whole(
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 mod tests {
-    use std::sync::Arc;
 
     use quorate_auth::Tenant;
     use quorate_net::SharedLimit;

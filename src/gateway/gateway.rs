@@ -11,7 +11,6 @@ use parking_lot::Mutex;
 use quorate_auth::{Bucket, Guesses, Principal, QuotaEntity, QuotaKind, Secret};
 use quorate_broker::Broker;
 use quorate_metadata::{Command, MetadataImage, Outcome};
-use quorate_net::SharedLimit;
 use quorate_net::tls::NodeTls;
 use quorate_net::{OpenLogins, SharedLimit};
 use quorate_quorum::QuorumHandle;

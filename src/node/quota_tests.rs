@@ -12,7 +12,7 @@ use crate::kafka_tests::{KafkaClient, batch, fetch, produce, start_kafka, text};
 use crate::tests::{Running, eventually, stop};
 
 const BYTES_PER_SECOND: f64 = 100_000.0;
-const RECORD: [u8; 50_000] = [0; 50_000];
+static RECORD: [u8; 50_000] = [0; 50_000];
 const CONNECTIONS: usize = 6;
 /// The last request waits for five records, less the one second that a full bucket holds.
 const LEAST_TIME: Duration = Duration::from_millis(1_500);

@@ -11,7 +11,6 @@ use futures::future::BoxFuture;
 use http_body::{Frame, SizeHint};
 use quorate_auth::Tenant;
 use quorate_net::{BYTES_BEFORE_LOGIN, LoginWatch, SharedLimit, SharedPermit};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Sleep, sleep, timeout};
 use tonic::Status;
 

@@ -12,7 +12,7 @@ use quorate_net::{SharedLimit, WorkQueue};
 use quorate_quorum::QuorumHandle;
 use quorate_types::BrokerEpoch;
 use tokio::runtime::{Builder, Handle};
-use tokio::sync::{Semaphore, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, info_span};
 
