@@ -4,9 +4,9 @@ use quorate_types::{Compression, LeaderEpoch, Offset, Timestamp, TimestampType};
 
 use crate::batch::Batch;
 use crate::compression::compress;
+use crate::fields::{field_len, varint_len, write_field, write_varint};
 use crate::header::{BatchHeader, HEADER_LEN, ProducerTag, seal};
 use crate::record::RecordHeader;
-use crate::record_codec::{field_len, varint_len, write_field, write_varint};
 
 /// Collects records and encodes them as one batch with base offset 0.
 #[derive(Debug)]

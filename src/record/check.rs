@@ -8,9 +8,9 @@ use quorate_types::{Compression, Timestamp};
 use crate::batch::Batch;
 use crate::compression::CORRUPT;
 use crate::decompression::{MAX_ZSTD_WINDOW, has_linked_blocks, reader, small_window_reader};
+use crate::fields::{read_header_count, read_int, read_long, skip, skip_headers};
 use crate::header::{BatchError, BatchHeader, HEADER_LEN};
 use crate::record::Record;
-use crate::record_codec::{read_header_count, read_int, read_long, skip, skip_headers};
 
 /// What the records of a batch say together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

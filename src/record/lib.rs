@@ -10,6 +10,7 @@ mod check;
 mod compression;
 mod decompression;
 mod epochs;
+mod fields;
 mod filter;
 mod header;
 mod marker;

@@ -5,7 +5,7 @@ use std::fmt;
 use bytes::Bytes;
 use quorate_types::{Offset, Timestamp};
 
-use crate::record_codec::{take_field, write_field};
+use crate::fields::{take_field, write_field};
 
 /// A record with its offset and timestamp.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -11,8 +11,9 @@ use xxhash_rust::xxh3::Xxh3Default;
 use crate::batch::Batch;
 use crate::compression::{CORRUPT, compress_with};
 use crate::decompression::reader;
+use crate::fields::{read_int, skip, write_varint};
 use crate::header::{BatchError, BatchHeader, HEADER_LEN, seal};
-use crate::record_codec::{read_int, read_position, skip, write_varint};
+use crate::record_codec::read_position;
 
 /// Bytes of a key that are copied. The rest is hashed.
 const KEY_PREFIX: usize = 64 << 10;

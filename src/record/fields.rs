@@ -1,0 +1,154 @@
+//! Encodes and decodes the parts of a record: zigzag varints and fields with a length before them.
+
+use std::io::BufRead;
+
+use bytes::{Buf, Bytes};
+
+use crate::compression::CORRUPT;
+use crate::header::BatchError;
+
+pub(crate) fn write_varint(out: &mut Vec<u8>, value: i64) {
+    let mut rest = ((value << 1) ^ (value >> 63)) as u64;
+    while rest >= 0x80 {
+        out.push(rest as u8 | 0x80);
+        rest >>= 7;
+    }
+    out.push(rest as u8);
+}
+
+/// The number of bytes that [`write_varint`] writes.
+pub(crate) fn varint_len(value: i64) -> usize {
+    let zigzag = ((value << 1) ^ (value >> 63)) as u64;
+    (64 - zigzag.leading_zeros() as usize).max(1).div_ceil(7)
+}
+
+const CUT_OFF: BatchError = BatchError::Records("a number or a field is cut off");
+
+/// Reads a variable-length number of at most `max` bytes, without its sign.
+#[inline(always)]
+fn read_raw(source: &mut (impl BufRead + ?Sized), max: u32) -> Result<u64, BatchError> {
+    // Most have one or two.
+    match source.fill_buf() {
+        Ok([low @ ..0x80, ..]) => {
+            let value = u64::from(*low);
+            source.consume(1);
+            Ok(value)
+        }
+        Ok([low, high @ ..0x80, ..]) => {
+            let value = u64::from(low & 0x7f) | u64::from(*high) << 7;
+            source.consume(2);
+            Ok(value)
+        }
+        Ok(_) => read_long_raw(source, max),
+        // Another read could go on behind the damage.
+        Err(_) => Err(BatchError::Records(CORRUPT)),
+    }
+}
+
+#[inline(never)]
+fn read_long_raw(source: &mut (impl BufRead + ?Sized), max: u32) -> Result<u64, BatchError> {
+    let (mut value, mut shift) = (0, 0);
+    loop {
+        let next = source
+            .fill_buf()
+            .map_err(|_| BatchError::Records(CORRUPT))?;
+        let mut read = 0;
+        for byte in next {
+            value |= u64::from(byte & 0x7f) << shift;
+            read += 1;
+            if *byte < 0x80 {
+                source.consume(read);
+                return Ok(value);
+            }
+            shift += 7;
+            if shift == 7 * max {
+                return Err(BatchError::Records("a number is too long"));
+            }
+        }
+        if read == 0 {
+            return Err(CUT_OFF);
+        }
+        // The number goes on in the next block.
+        source.consume(read);
+    }
+}
+
+/// Reads a timestamp delta.
+#[inline]
+pub(crate) fn read_long(source: &mut (impl BufRead + ?Sized)) -> Result<i64, BatchError> {
+    let value = read_raw(source, 10)?;
+    Ok((value >> 1) as i64 ^ -((value & 1) as i64))
+}
+
+/// Reads a length, a count or an offset delta. Like Kafka, ignores bits above the 32nd.
+#[inline]
+pub(crate) fn read_int(source: &mut (impl BufRead + ?Sized)) -> Result<i32, BatchError> {
+    let value = read_raw(source, 5)? as u32;
+    Ok((value >> 1) as i32 ^ -((value & 1) as i32))
+}
+
+/// Skips a field of this length. Null fields have a negative one.
+#[inline]
+pub(crate) fn skip(source: &mut (impl BufRead + ?Sized), length: i32) -> Result<(), BatchError> {
+    let mut left = usize::try_from(length).unwrap_or(0);
+    while left > 0 {
+        let next = source
+            .fill_buf()
+            .map_err(|_| BatchError::Records(CORRUPT))?;
+        let skipped = next.len().min(left);
+        if skipped == 0 {
+            return Err(CUT_OFF);
+        }
+        source.consume(skipped);
+        left -= skipped;
+    }
+    Ok(())
+}
+
+/// Takes a field from the begin of a record. The lengths are those of [`skip`].
+pub(crate) fn take_field(record: &mut Bytes) -> Result<Option<Bytes>, BatchError> {
+    match usize::try_from(read_int(&mut record.reader())?) {
+        Err(_negative) => Ok(None),
+        Ok(length) if length <= record.len() => Ok(Some(record.split_to(length))),
+        Ok(_) => Err(CUT_OFF),
+    }
+}
+
+/// Checks and skips `count` headers.
+#[inline]
+pub(crate) fn skip_headers(source: &mut impl BufRead, count: usize) -> Result<(), BatchError> {
+    for _ in 0..count {
+        let name = read_int(source)?;
+        if name < 0 {
+            return Err(BatchError::Records("a header has no name"));
+        }
+        skip(source, name)?;
+        let value = read_int(source)?;
+        skip(source, value)?;
+    }
+    Ok(())
+}
+
+/// Reads the number of a record's headers.
+#[inline]
+pub(crate) fn read_header_count(source: &mut impl BufRead) -> Result<usize, BatchError> {
+    usize::try_from(read_int(source)?)
+        .map_err(|_| BatchError::Records("a header count is negative"))
+}
+
+pub(crate) fn write_field(out: &mut Vec<u8>, field: Option<&[u8]>) {
+    match field {
+        None => write_varint(out, -1),
+        Some(content) => {
+            write_varint(out, content.len() as i64);
+            out.extend_from_slice(content);
+        }
+    }
+}
+
+pub(crate) fn field_len(field: Option<&[u8]>) -> usize {
+    match field {
+        None => 1,
+        Some(content) => varint_len(content.len() as i64) + content.len(),
+    }
+}
