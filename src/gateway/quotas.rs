@@ -155,6 +155,10 @@ impl Quotas<'_> {
             let debt = bucket.debt(now);
             if debt <= MAX_QUEUED {
                 bucket.charge(amount, now);
+                // A connection waits for its own cost as well, because it has no next request that would (KIP-612).
+                if kind == QuotaKind::ConnectionCreationRate {
+                    return bucket.debt(now).min(MAX_QUEUED);
+                }
             }
             debt
         });
