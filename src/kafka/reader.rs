@@ -33,7 +33,7 @@ pub(crate) struct Reader<'a> {
     items: usize,
     /// The length of the longest string so far in the current structure and in those around it.
     longest_name: usize,
-    /// What is left of [`MAX_REPEATED_BYTES`].
+    /// The unused part of [`MAX_REPEATED_BYTES`].
     repeated_bytes: usize,
 }
 

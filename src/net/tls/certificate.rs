@@ -188,7 +188,8 @@ mod tests {
 
     #[test]
     fn a_compressed_point_has_the_same_fingerprint() {
-        let der = KeyPair::generate().unwrap().subject_public_key_info();
+        let key_pair = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
+        let der = key_pair.subject_public_key_info();
         let (_, mut key) = SubjectPublicKeyInfo::from_der(&der).unwrap();
         let uncompressed = key_fingerprint(&key).unwrap();
 
