@@ -66,7 +66,7 @@ pub(crate) fn listen(directory: &Path) -> io::Result<UnixListener> {
     let _none = fs::remove_file(&path);
     let listener = UnixListener::bind(&path)?;
 
-    // Whoever can connect can kill the nodes.
+    // Any process that connects can kill the nodes.
     fs::set_permissions(&path, Permissions::from_mode(0o600))?;
     Ok(listener)
 }

@@ -40,7 +40,7 @@ fn read_raw(source: &mut (impl BufRead + ?Sized), max: u32) -> Result<u64, Batch
             Ok(value)
         }
         Ok(_) => read_long_raw(source, max),
-        // Another read could go on behind the damage.
+        // A retry could continue past the corrupt data.
         Err(_) => Err(BatchError::Records(CORRUPT)),
     }
 }
@@ -68,7 +68,7 @@ fn read_long_raw(source: &mut (impl BufRead + ?Sized), max: u32) -> Result<u64, 
         if read == 0 {
             return Err(CUT_OFF);
         }
-        // The number goes on in the next block.
+        // The number continues in the next block.
         source.consume(read);
     }
 }
