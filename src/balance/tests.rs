@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use quorate_metadata::{
     AlterPartition, BrokerMark, Command, CreateTopic, Envelope, LogId, MAX_LEVEL, MetadataImage,
-    MoveReason, Origin, Outcome, RegisterBroker, ReplicaChange,
+    MoveReason, Origin, Outcome, RegisterBroker, ReplicaChange, Tenant,
 };
 use quorate_types::{
     DirectoryId, Endpoint, Incarnation, NodeId, Offset, PartitionId, RaftIndex, Term, Timestamp,
@@ -122,6 +122,7 @@ impl Cluster {
             seed: 0,
             config: BTreeMap::new(),
             assignment: (0..partitions).map(|it| nodes(&place(it))).collect(),
+            tenant: Tenant::Privileged,
         }));
     }
 

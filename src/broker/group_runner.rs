@@ -220,8 +220,8 @@ impl RunnerState {
             tracing::warn!(
                 groups,
                 limit,
-                "the number of groups is close to `max-groups`; at the limit, creating a group deletes the \
-                 group that has been empty the longest, along with its committed offsets"
+                "the number of groups is close to `max-groups`; at the limit, creating a group deletes an \
+                 empty group of the same user or of the user with the most groups, along with its committed offsets"
             );
         }
         // Not again for each group that comes and goes.
@@ -249,8 +249,11 @@ impl RunnerState {
                 let _gone = answer.send(self.core.rebalancing_groups(cx));
             }
             GroupMail::Commit(part) => {
-                match self.core.commit(cx, &part.group, part.by.as_ref(), out) {
-                    Ok(epoch) => {
+                match self
+                    .core
+                    .commit(cx, &part.group, part.by.as_ref(), part.memory.tenant())
+                {
+                    Ok((epoch, claim)) => {
                         let size = offset_commits::commit_size(
                             &part.group,
                             part.by.as_ref(),
@@ -263,6 +266,7 @@ impl RunnerState {
                         let accepted = AcceptedPart {
                             part,
                             epoch,
+                            claim,
                             arrival,
                         };
                         self.commits(by_client || by_us).push(accepted, size);

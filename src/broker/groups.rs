@@ -9,7 +9,7 @@ use quorate_config::COMMIT_BYTES;
 use quorate_group::{Answer, ClassicAnswer, ClassicRequest, GroupError, GroupTiming, Heartbeat};
 use quorate_macros::boxed;
 use quorate_metadata::{Shard, group_shard};
-use quorate_net::{Meter, SharedLimit};
+use quorate_net::SharedLimit;
 use quorate_quorum::QuorumHandle;
 use quorate_types::GroupId;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -135,10 +135,10 @@ impl Groups {
     #[boxed]
     pub async fn commit(&self, call: CommitCall) -> Result<RefusedOffsets, GroupError> {
         let inner = &self.inner;
-        let size = commit_size(&call.group, call.by.as_ref(), &call.offsets).bytes;
+        let size = commit_size(&call.group, call.by.as_ref(), &call.offsets);
         let mut memory = inner
             .commit_budget
-            .try_acquire(&Meter::current().tenant, size)
+            .try_acquire(&call.tenant, size.bytes)
             .ok_or(GroupError::Throttled)?;
         let parts = split(call.offsets);
         let mut answers = Vec::with_capacity(parts.len());

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_group::GroupError;
-use quorate_metadata::{Command, Committer, OffsetCommit, OffsetToCommit, Outcome, RefusedItem};
+use quorate_metadata::{
+    Command, Committer, GroupClaim, OffsetCommit, OffsetToCommit, Outcome, RefusedItem, Tenant,
+};
 use quorate_net::SharedPermit;
 use quorate_quorum::{ProposeError, QuorumHandle};
 use quorate_types::{CoordinatorEpoch, ErrorCode, GroupId, MemberId};
@@ -16,8 +18,8 @@ use crate::accumulator::Size;
 /// Limits of one part; a proposal takes several parts.
 const PART_ITEMS: usize = 1_000;
 const PART_BYTES: usize = 128 << 10;
-/// Approximate size of one offset in the metadata log, without its metadata string.
-const ITEM_BYTES: usize = 160;
+/// Approximate size of a commit in the metadata log, without its names and offsets.
+const COMMIT_OVERHEAD: usize = 160;
 /// How long a proposal of commits is tried. A caller with a shorter timeout does not wait for its end.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -32,6 +34,8 @@ pub struct CommitCall {
     pub offsets: Vec<OffsetToCommit>,
     /// How long to wait for the quorum.
     pub timeout: Duration,
+    /// The tenant that commits.
+    pub tenant: Tenant,
 }
 
 /// The refused offsets, by their index in the call.
@@ -43,7 +47,7 @@ pub(crate) struct CommitPart {
     pub(crate) by: Option<Committer>,
     pub(crate) offsets: Vec<OffsetToCommit>,
     pub(crate) answer: oneshot::Sender<Result<RefusedOffsets, GroupError>>,
-    /// Held until the answer: it bounds the bytes of waiting commits.
+    /// Held until the answer: it bounds the bytes of waiting commits, and names their tenant.
     pub(crate) memory: SharedPermit,
 }
 
@@ -51,6 +55,7 @@ pub(crate) struct CommitPart {
 pub(crate) struct AcceptedPart {
     pub(crate) part: CommitPart,
     pub(crate) epoch: CoordinatorEpoch,
+    pub(crate) claim: Option<GroupClaim>,
     /// The order of arrival, if the client did not number the commit.
     pub(crate) arrival: Option<u64>,
 }
@@ -70,15 +75,9 @@ pub(crate) struct ProposedPart {
     _memory: SharedPermit,
 }
 
-/// Approximate size of an offset in the metadata log, which is JSON: escaped characters are longer there.
+/// The most bytes that an offset takes in the metadata log.
 fn offset_bytes(offset: &OffsetToCommit) -> usize {
-    let escaped = |byte: u8| match byte {
-        b'"' | b'\\' => 2,
-        0..0x20 => 6,
-        _ => 1,
-    };
-    let metadata = offset.metadata.bytes().map(escaped).sum::<usize>();
-    ITEM_BYTES + metadata
+    quorate_metadata::offset_bytes(&offset.metadata) as usize
 }
 
 pub(crate) fn commit_size(
@@ -90,7 +89,7 @@ pub(crate) fn commit_size(
     let names = group.as_str().len() + member;
     Size {
         items: offsets.len(),
-        bytes: ITEM_BYTES + names + offsets.iter().map(offset_bytes).sum::<usize>(),
+        bytes: COMMIT_OVERHEAD + names + offsets.iter().map(offset_bytes).sum::<usize>(),
     }
 }
 
@@ -123,6 +122,7 @@ pub(crate) async fn propose(quorum: QuorumHandle, accepted: Vec<AcceptedPart>) -
         let AcceptedPart {
             part,
             epoch,
+            claim,
             arrival,
         } = commit;
         parts.push(ProposedPart {
@@ -138,6 +138,7 @@ pub(crate) async fn propose(quorum: QuorumHandle, accepted: Vec<AcceptedPart>) -
             by: part.by,
             offsets: part.offsets,
             arrival,
+            claim,
         }
     });
     let command = Command::CommitOffsets {
@@ -216,8 +217,6 @@ fn error_of_whole(
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 mod tests {
-
-    use quorate_auth::Tenant;
     use quorate_net::SharedLimit;
     use quorate_types::{Offset, PartitionId, TopicId, TopicPartition};
 
@@ -246,10 +245,10 @@ mod tests {
                 .all(|part| part.iter().map(offset_bytes).sum::<usize>() <= PART_BYTES)
         );
         assert_eq!(parts.concat(), offsets);
-        // Escaped characters are longer in the metadata log.
+        // Text with control characters is a third longer in the metadata log.
         let control = "\u{1}".repeat(4_096);
         let parts = split((0..100).map(|number| offset(number, &control)).collect());
-        assert_eq!(parts.iter().map(Vec::len).max(), Some(5));
+        assert_eq!(parts.iter().map(Vec::len).max(), Some(22));
         assert_eq!(split(vec![offset(0, "")]).len(), 1);
     }
 

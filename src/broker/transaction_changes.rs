@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use metrics::counter;
 use parking_lot::Mutex;
-use quorate_metadata::{Command, Outcome, TransactionChange, TransactionResult};
-use quorate_net::{Meter, SharedLimit, SharedPermit};
+use quorate_metadata::{Command, Outcome, Tenant, TransactionChange, TransactionResult};
+use quorate_net::{SharedLimit, SharedPermit};
 use quorate_quorum::QuorumHandle;
 use quorate_types::{ErrorCode, TransactionKey};
 use tokio::runtime::Handle;
@@ -85,9 +85,10 @@ impl TransactionChanges {
     pub(crate) async fn propose(
         self: &Arc<Self>,
         change: TransactionChange,
+        tenant: &Tenant,
     ) -> Option<TransactionResult> {
         let (answer, result) = oneshot::channel();
-        match self.queue(change, Some(answer)) {
+        match self.queue(change, tenant, Some(answer)) {
             Ok(()) => result.await.ok(),
             Err(code) => Some(TransactionResult::Refused(code)),
         }
@@ -95,21 +96,20 @@ impl TransactionChanges {
 
     /// Proposes an abort for a leader, which asks again as long as the transaction is open (TX-9).
     pub(crate) fn abort(self: &Arc<Self>, key: TransactionKey) {
-        let _full = self.queue(TransactionChange::Abort(key), None);
+        let _full = self.queue(TransactionChange::Abort(key), &Tenant::Privileged, None);
     }
 
     fn queue(
         self: &Arc<Self>,
         change: TransactionChange,
+        tenant: &Tenant,
         answer: Option<oneshot::Sender<TransactionResult>>,
     ) -> Result<(), ErrorCode> {
         let size = size_of(&change);
         if size.bytes > MAX_CHANGE_BYTES {
             return Err(ErrorCode::InvalidCommitOffsetSize);
         }
-        let reserved = self
-            .memory
-            .try_acquire(&Meter::current().tenant, size.bytes);
+        let reserved = self.memory.try_acquire(tenant, size.bytes);
         let memory = reserved.ok_or(ErrorCode::CoordinatorLoadInProgress)?;
         self.waiting.lock().push(
             PendingChange {

@@ -33,6 +33,8 @@ pub struct ClusterSettings {
     pub replace_after: Duration,
     /// Which moves the planner begins.
     pub balance: BalanceMode,
+    /// The most partitions of all topics together, at least 1. Tenants share them (SEC-31).
+    pub max_partitions: u64,
 }
 
 impl Default for ClusterSettings {
@@ -41,6 +43,7 @@ impl Default for ClusterSettings {
             move_bytes: 64 << 20,
             replace_after: Duration::from_secs(15 * 60),
             balance: BalanceMode::On,
+            max_partitions: 100_000,
         }
     }
 }
@@ -86,6 +89,10 @@ impl ClusterSettings {
                 let time = Some(parse_duration(value)?).filter(|time| time.as_secs() > 0);
                 self.replace_after = time.ok_or("must be at least 1s")?;
             }
+            "max-partitions" => {
+                let count = value.parse().ok().filter(|count| *count > 0);
+                self.max_partitions = count.ok_or("must be a whole number, at least 1")?;
+            }
             "balance" => {
                 let mode = MODES.iter().find(|(name, _)| *name == value);
                 self.balance = mode.ok_or("must be on, repair or off")?.1;
@@ -97,13 +104,18 @@ impl ClusterSettings {
     }
 
     /// The name, the value and the meaning of each setting.
-    pub fn describe(&self) -> [(&'static str, String, &'static str); 3] {
+    pub fn describe(&self) -> [(&'static str, String, &'static str); 4] {
         let mode = MODES.iter().filter(|(_, mode)| *mode == self.balance);
         [
             (
                 "balance",
                 mode.map(|(name, _)| *name).collect(),
                 "Automatic replica moves: on, repair (only off failed and draining nodes) or off",
+            ),
+            (
+                "max-partitions",
+                self.max_partitions.to_string(),
+                "Maximum number of partitions of all topics together",
             ),
             (
                 Self::MOVE_BYTES,
@@ -137,7 +149,12 @@ mod tests {
             ("replace-after", "10", "with a unit"),
             ("replace-after", "10ms", "at least 1s"),
             ("balance", "true", "on, repair or off"),
-            ("balanse", "on", "balance, move-bytes, replace-after"),
+            (
+                "balanse",
+                "on",
+                "balance, max-partitions, move-bytes, replace-after",
+            ),
+            ("max-partitions", "0", "at least 1"),
         ] {
             let error = parse(key, value).unwrap_err().to_string();
             assert!(error.contains(advice), "{error}");

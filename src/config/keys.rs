@@ -130,7 +130,8 @@ settings! {
     /// its own timeout
     group_session_timeout: Duration = key("group-session-timeout", Kind::Duration(100..=HOUR), Some("45s"));
     /// Maximum number of consumer groups in the cluster. At the limit, creating a group deletes the
-    /// group that has been empty the longest, including its committed offsets
+    /// group that has been empty the longest, including its committed offsets. With ACLs, each user
+    /// gets a share, and only groups of the same user or of the user with the most are deleted
     max_groups: usize = key("max-groups", Kind::Count(1..=1_000_000), Some("10000"));
     /// Maximum total size of the members' subscriptions in a classic group (the kind that Kafka
     /// clients use). The same limit applies separately to their assignments. Members that exceed it

@@ -218,6 +218,7 @@ impl<'a> Topics<'a> {
             seed: id.as_u64_pair().0,
             config: new.config,
             assignment: new.assignment,
+            tenant: self.caller.tenant(),
         });
         self.to(Operation::Create)
             .change(resource(), command, validate_only)
@@ -267,6 +268,7 @@ impl<'a> Topics<'a> {
             topic_id: topic.id,
             set: gateway.requested(set)?,
             unset: gateway.changeable(unset),
+            tenant: self.caller.tenant(),
         };
         if alter.set.is_empty() && alter.unset.is_empty() {
             return Ok(topic);
@@ -318,6 +320,7 @@ impl<'a> Topics<'a> {
             partitions: count,
             seed: Uuid::new_v4().as_u64_pair().0,
             assignment,
+            tenant: self.caller.tenant(),
         });
         topics
             .change(Resource::topic(name), add, validate_only)

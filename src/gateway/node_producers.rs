@@ -1,26 +1,25 @@
 //! The node as a transactional producer for its clients, so that they need no id, epoch or sequence (TX-14).
 
-use std::sync::Arc;
-
 use quorate_auth::{Login, Operation, QuotaKind, Resource};
 use quorate_macros::boxed;
 use quorate_metadata::{
     EndTransaction, InitTransactions, TransactionChange, TransactionOffsets, TransactionResult,
     TransactionStatus,
 };
-use quorate_types::{ErrorCode, RequestError, TransactionKey, TransactionalId};
-use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit};
+use quorate_net::SharedPermit;
+use quorate_types::{RequestError, TransactionKey, TransactionalId};
+use tokio::sync::OwnedMutexGuard;
 
 use crate::caller::{Caller, Transactions};
-use crate::producer_pool::MAX_READY;
-use crate::transactions::{NODE_PREFIX, refusal};
+use crate::producer_pool::{MAX_READY, NODE_PREFIX};
+use crate::transactions::refusal;
 
 /// A producer that one call has for itself, until this is dropped.
 pub struct NodeProducer {
     client: Caller,
     init: InitTransactions,
     _lock: Option<OwnedMutexGuard<()>>,
-    _permit: OwnedSemaphorePermit,
+    _permit: SharedPermit,
 }
 
 impl<'a> Transactions<'a> {
@@ -70,21 +69,15 @@ impl<'a> Transactions<'a> {
             Some(name) => Some(all.lock_of(name).lock_owned().await),
             None => None,
         };
-        let acquired = Arc::clone(&all.permits).acquire_owned().await;
-        let permit = acquired.map_err(|_closed| refusal(ErrorCode::CoordinatorLoadInProgress))?;
+        let permit = all.permits.acquire(&self.caller.tenant(), 1).await;
         let placeholder = TransactionalId::new(NODE_PREFIX).expect("the prefix is a valid name");
         let mut init = InitTransactions {
             node: Some(me),
             ..self.init_of(placeholder, timeout_ms)?
         };
         init.name = named.unwrap_or_else(|| {
-            let (free, made) = &mut all.state.lock().free;
             init.client = format!("clients of node {me}");
-            free.pop().unwrap_or_else(|| {
-                *made += 1;
-                TransactionalId::new(&format!("{NODE_PREFIX}{me}-{made}"))
-                    .expect("numbers make a valid name")
-            })
+            all.take_own(me, &init.tenant)
         });
         Ok(NodeProducer {
             client: self.caller.clone(),
@@ -142,6 +135,7 @@ impl NodeProducer {
             .image()
             .transactions()
             .by_name(&self.init.name)
+            .filter(|it| it.tenant == self.init.tenant)
             .map(|it| (it.open, self.init.timeout_ms));
         match ready.filter(|_| ready == present) {
             Some((key, _)) => Ok(key),
@@ -206,8 +200,8 @@ impl NodeProducer {
 impl Drop for NodeProducer {
     fn drop(&mut self) {
         if self.init.name.as_str().starts_with(NODE_PREFIX) {
-            let (free, _) = &mut self.client.gateway.access().producers.state.lock().free;
-            free.push(self.init.name.clone());
+            let pool = &self.client.gateway.access().producers;
+            pool.release_own(self.init.tenant.clone(), self.init.name.clone());
         }
     }
 }

@@ -135,6 +135,7 @@ impl<'a> Groups<'a> {
                 group,
                 by,
                 via: None,
+                claim: Some(self.timing().claim_of(&self.caller.tenant())),
                 offsets: commit.offsets,
             },
             commit.refused,
@@ -182,6 +183,7 @@ impl<'a> Groups<'a> {
                 by,
                 offsets: commit.offsets,
                 timeout,
+                tenant: self.caller.tenant(),
             };
             match self.gateway.broker().groups().commit(call).await {
                 Ok(more) => {

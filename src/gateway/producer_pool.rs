@@ -4,17 +4,20 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
-use quorate_types::{TransactionKey, TransactionalId};
-use tokio::sync::Semaphore;
+use quorate_auth::Tenant;
+use quorate_net::SharedLimit;
+use quorate_types::{NodeId, TransactionKey, TransactionalId};
 
-/// The most transactions that a node makes at a time.
+/// The transactional ids of the nodes' own producers begin with this (TX-14).
+pub(crate) const NODE_PREFIX: &str = "__node-";
+/// The most transactions that a node makes at a time. Tenants share them (SEC-31).
 const MAX_PRODUCERS: usize = 256;
 /// The most producers of which a node remembers that it need not initialize them.
 pub(crate) const MAX_READY: usize = 10_000;
 
 /// The transactional producers that a node uses.
 pub(crate) struct ProducerPool {
-    pub(crate) permits: Arc<Semaphore>,
+    pub(crate) permits: SharedLimit,
     pub(crate) state: Mutex<ProducerUse>,
 }
 
@@ -22,8 +25,10 @@ pub(crate) struct ProducerPool {
 pub(crate) struct ProducerUse {
     /// The lock of each writer. A call holds it for its whole transaction.
     locks: BTreeMap<TransactionalId, Weak<tokio::sync::Mutex<()>>>,
-    /// The node's own producers that nobody uses, and how many it has made.
-    pub(crate) free: (Vec<TransactionalId>, usize),
+    /// The node's own producers that nobody uses, each with the tenant that used it last.
+    free: Vec<(Tenant, TransactionalId)>,
+    /// How many own producers the node has made.
+    made: usize,
     /// The open transactions that this process knows to be empty, with their timeouts in milliseconds.
     pub(crate) ready: BTreeMap<TransactionalId, (TransactionKey, u32)>,
 }
@@ -31,13 +36,34 @@ pub(crate) struct ProducerUse {
 impl Default for ProducerPool {
     fn default() -> Self {
         Self {
-            permits: Arc::new(Semaphore::new(MAX_PRODUCERS)),
+            permits: SharedLimit::new(MAX_PRODUCERS),
             state: Mutex::default(),
         }
     }
 }
 
 impl ProducerPool {
+    /// Takes one of the node's own producers. The caller must hold a permit. A producer is charged to the tenant that
+    /// initialized it, so one that another tenant has used costs an init, and is the last choice.
+    pub(crate) fn take_own(&self, node: NodeId, tenant: &Tenant) -> TransactionalId {
+        let mut state = self.state.lock();
+        if let Some(index) = state.free.iter().rposition(|(last, _)| last == tenant) {
+            return state.free.remove(index).1;
+        }
+        if state.made >= MAX_PRODUCERS && !state.free.is_empty() {
+            return state.free.remove(0).1;
+        }
+
+        state.made += 1;
+        TransactionalId::new(&format!("{NODE_PREFIX}{node}-{}", state.made))
+            .expect("numbers make a valid name")
+    }
+
+    /// Returns a producer from [`Self::take_own`].
+    pub(crate) fn release_own(&self, tenant: Tenant, name: TransactionalId) {
+        self.state.lock().free.push((tenant, name));
+    }
+
     pub(crate) fn lock_of(&self, writer: &TransactionalId) -> Arc<tokio::sync::Mutex<()>> {
         let locks = &mut self.state.lock().locks;
         if locks.len() >= MAX_READY {
@@ -47,5 +73,29 @@ impl ProducerPool {
         let lock = known.upgrade().unwrap_or_default();
         *known = Arc::downgrade(&lock);
         lock
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_auth::Principal;
+
+    use super::*;
+
+    #[test]
+    fn a_tenant_leaves_producers_to_others_and_gets_its_own_back() {
+        let pool = ProducerPool::default();
+        let node = NodeId::new(1);
+        let [eve, bob] =
+            ["eve", "bob"].map(|name| Tenant::Principal(Principal::new(name).unwrap()));
+
+        let permits: Vec<_> = std::iter::from_fn(|| pool.permits.try_acquire(&eve, 1)).collect();
+        assert_eq!(permits.len(), 180);
+        assert!(pool.permits.try_acquire(&bob, 1).is_some());
+
+        let name = pool.take_own(node, &eve);
+        pool.release_own(eve.clone(), name.clone());
+        assert_ne!(pool.take_own(node, &bob), name);
+        assert_eq!(pool.take_own(node, &eve), name);
     }
 }

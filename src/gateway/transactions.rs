@@ -16,11 +16,10 @@ use quorate_types::{ErrorCode, GroupId, NoFaults, RequestError, TransactionKey, 
 use tokio::time::timeout;
 
 use crate::caller::Transactions;
+use crate::producer_pool::NODE_PREFIX;
 
 /// How long a request waits for this node's image to show its transaction, before the node asks the quorum.
 const IMAGE_WAIT: Duration = Duration::from_millis(100);
-/// The transactional ids of the nodes' own producers begin with this (TX-14).
-pub(crate) const NODE_PREFIX: &str = "__node-";
 
 /// What to tell a client whose change the quorum has refused with this code.
 pub(crate) fn refusal(code: ErrorCode) -> RequestError {
@@ -37,6 +36,14 @@ pub(crate) fn refusal(code: ErrorCode) -> RequestError {
         ErrorCode::InvalidTxnState => "the transaction has already ended with the opposite outcome",
         ErrorCode::InvalidCommitOffsetSize => {
             "a transaction can commit at most 10,000 offsets, and a request can contain at most 2 MiB of offsets"
+        }
+        ErrorCode::PolicyViolation => {
+            "this user has its full share of the cluster's transactional ids or groups; reuse existing ones, or \
+             wait until unused ones expire"
+        }
+        ErrorCode::GroupMaxSizeReached => {
+            "the committed offsets of this user's groups fill its share of the cluster's metadata; delete groups \
+             that are no longer needed"
         }
         ErrorCode::CoordinatorLoadInProgress => {
             "too many transactions are waiting for the metadata quorum or for partitions without a leader; try again"
@@ -84,7 +91,13 @@ impl<'a> Transactions<'a> {
     ) -> Result<TransactionResult, RequestError> {
         self.gateway
             .check_level("a transaction", TRANSACTIONS_LEVEL)?;
-        match self.gateway.broker().change_transaction(change).await {
+        let tenant = self.caller.tenant();
+        match self
+            .gateway
+            .broker()
+            .change_transaction(change, &tenant)
+            .await
+        {
             Some(TransactionResult::Refused(code)) => Err(refusal(code)),
             Some(result) => Ok(result),
             None => {
@@ -186,6 +199,7 @@ impl<'a> Transactions<'a> {
             client,
             from: None,
             node: None,
+            tenant: self.caller.tenant(),
         })
     }
 
@@ -248,6 +262,10 @@ impl<'a> Transactions<'a> {
             (Some(_), None) if self.caller.may_do_everything() => {}
             (Some(known), None) => self.authorize_by_key(known, key).await?,
             _ => return Err(unmapped()),
+        }
+
+        if image.transactions().must_wait(producer) {
+            return Err(refusal(ErrorCode::CoordinatorLoadInProgress));
         }
         Ok(Arc::clone(producer))
     }
@@ -437,6 +455,12 @@ impl<'a> Transactions<'a> {
                 ErrorCode::InvalidProducerEpoch,
                 format!("there is no transaction of {key}"),
             ));
+        }
+        if !image
+            .transactions()
+            .has_room_for_abort(&self.caller.tenant())
+        {
+            return Err(refusal(ErrorCode::CoordinatorLoadInProgress));
         }
         self.next_key(TransactionChange::Abort(key)).await.map(drop)
     }

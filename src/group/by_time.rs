@@ -42,10 +42,6 @@ impl<T: Copy + Ord> ByTime<T> {
         self.by_time.iter()
     }
 
-    pub(crate) fn len(&self) -> usize {
-        self.times.len()
-    }
-
     /// Removes and returns a group whose time has come.
     pub(crate) fn pop_due(&mut self, now: T) -> Option<GroupId> {
         let (at, id) = self.by_time.first().cloned()?;

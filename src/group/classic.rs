@@ -20,6 +20,7 @@ use quorate_types::{GroupEpoch, InstanceId, MemberId};
 
 use crate::classic_events::{ClassicAnswer, Join, Joined};
 use crate::events::{Action, GroupError, ProposalId, RequestId};
+use crate::memory::{ITEM_MEMORY, MEMBER_MEMORY};
 use crate::timing::GroupTiming;
 
 /// What a classic group's state is checked against.
@@ -88,6 +89,8 @@ struct Seat {
     protocols: Vec<String>,
     /// What the member counts against `group-max-bytes`.
     bytes: usize,
+    /// About the bytes of this seat, without `join`.
+    memory: usize,
     join: Option<PendingJoin>,
     sync: Option<RequestId>,
     has_synced: bool,
@@ -97,6 +100,8 @@ struct Seat {
 struct PendingJoin {
     request: RequestId,
     join: Box<Join>,
+    /// See [`Join::memory`].
+    memory: usize,
     /// Whether a proposed generation has it.
     is_proposed: bool,
 }
@@ -122,7 +127,9 @@ impl<'a> Surroundings<'a> {
 impl Seat {
     fn new(profile: &ClassicMember, protocols: Vec<String>, bytes: usize, now: Duration) -> Self {
         let session = milliseconds(profile.session_timeout_ms);
+        let names = protocols.iter().map(|name| ITEM_MEMORY + name.len());
         Self {
+            memory: MEMBER_MEMORY + names.sum::<usize>(),
             instance: profile.instance.clone(),
             session,
             rebalance: milliseconds(profile.rebalance_timeout_ms),
@@ -172,9 +179,61 @@ impl ClassicState {
             .filter(|proposal| !proposal.is_shown(at))
     }
 
-    /// Whether the group is not in the image yet.
-    pub(crate) fn is_new(&self) -> bool {
-        self.version.is_none()
+    /// About the bytes that this state takes beyond the image.
+    pub(crate) fn memory(&self) -> usize {
+        let seats = self.seats.values().map(|seat| seat.memory);
+        let pending = self.seats.values().filter_map(|seat| seat.join.as_ref());
+        let replacement = self.replacement.as_ref();
+        let assignments = self.assignments.iter().flatten();
+
+        seats.sum::<usize>()
+            + pending.map(|pending| pending.memory).sum::<usize>()
+            + replacement.map_or(0, |replacement| replacement.join.memory())
+            + assignments.map(ClassicAssignment::size).sum::<usize>()
+            + self.new_ids.len() * MEMBER_MEMORY
+    }
+
+    /// Removes the members whose proposal the quorum has no room for. The others rebalance without them.
+    pub(crate) fn refuse_growth(
+        &mut self,
+        at: &Surroundings<'_>,
+        id: ProposalId,
+        error: &GroupError,
+        out: &mut Vec<Action>,
+    ) {
+        let Some(proposed) = self.in_flight.as_ref().filter(|it| it.id == id) else {
+            return;
+        };
+        let refused: Vec<MemberId> = match &proposed.change {
+            ClassicChange::Generation(_) => self.grown_members(at),
+            ClassicChange::Assignments(_) => {
+                let leader = at.members().and_then(|members| members.leader.clone());
+                leader.into_iter().collect()
+            }
+            ClassicChange::Replacement { member, .. } => vec![member.clone()],
+        };
+
+        if let Some(replacement) = self.replacement.take_if(|it| refused.contains(&it.member)) {
+            answer(out, replacement.request, Err(error.clone()));
+        }
+        for member in &refused {
+            if let Some(mut seat) = self.seats.remove(member) {
+                seat.refuse(error, out);
+            }
+        }
+        self.start_rebalance(at, out);
+    }
+
+    /// The joining members that are new or larger than in the image; all joining members if there are no such.
+    fn grown_members(&self, at: &Surroundings<'_>) -> Vec<MemberId> {
+        let joining = self.seats.iter().filter(|(_, seat)| seat.join.is_some());
+        let (grown, others): (Vec<_>, Vec<_>) = joining.partition(|(id, seat)| {
+            let member = at.members().and_then(|members| members.members.get(*id));
+            member.is_none_or(|member| seat.bytes > member.size(id, member.metadata.len()))
+        });
+
+        let refused = if grown.is_empty() { others } else { grown };
+        refused.into_iter().map(|(id, _)| id.clone()).collect()
     }
 
     fn remove(&mut self, at: &Surroundings<'_>, member: &MemberId, out: &mut Vec<Action>) {

@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
-use quorate_metadata::{Assignment as ClassicAssignment, ClassicMember};
+use quorate_metadata::{Assignment as ClassicAssignment, ClassicMember, Tenant};
 use quorate_types::{GroupEpoch, GroupId, InstanceId, MemberId};
+
+use crate::memory::{ITEM_MEMORY, MEMBER_MEMORY};
 
 /// A request of a member.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,9 +64,21 @@ pub struct Join {
     pub protocols: Vec<(String, Arc<[u8]>)>,
     /// The member's settings. Metadata and assignment are empty.
     pub profile: ClassicMember,
+    /// The tenant that sent the request.
+    pub tenant: Tenant,
 }
 
 impl Join {
+    /// About the bytes that the coordinator keeps while the request waits.
+    pub(crate) fn memory(&self) -> usize {
+        let protocols = self.protocols.iter();
+        let protocols = protocols.map(|(name, metadata)| ITEM_MEMORY + name.len() + metadata.len());
+        MEMBER_MEMORY
+            + self.group.as_str().len()
+            + self.protocol_type.len()
+            + protocols.sum::<usize>()
+    }
+
     /// The bytes that the member counts against `group-max-bytes`, whichever of its assignors the group chooses.
     pub(crate) fn size(&self) -> usize {
         let metadata = self.protocols.iter().map(|(_, metadata)| metadata.len());

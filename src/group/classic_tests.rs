@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_metadata::{Assignment, ClassicMember, Committer};
+use quorate_metadata::{Assignment, ClassicMember, Committer, Tenant};
 use quorate_types::{ErrorCode, GroupEpoch, InstanceId};
 
 use crate::test_world::{SESSION, World, group, member};
@@ -39,6 +39,7 @@ pub(crate) fn join(name: &str, has_id: bool) -> Join {
             metadata: Arc::default(),
             assignment: Arc::default(),
         },
+        tenant: Tenant::Privileged,
     }
 }
 
@@ -236,8 +237,8 @@ fn commits_of_the_current_generation_keep_the_session() {
         for _ in 0..3 {
             world.pass(SESSION * 2 / 3);
             let node = world.coordinator();
-            world.with(node, |coordinator, cx, out| {
-                let _removed = coordinator.commit(cx, &group(), Some(&by), out);
+            world.with(node, |coordinator, cx, _out| {
+                let _removed = coordinator.commit(cx, &group(), Some(&by), &Tenant::Privileged);
             });
         }
         assert_eq!(world.members(), usize::from(stays));
@@ -334,6 +335,7 @@ fn a_slow_quorum_delays_a_rebalance_and_a_refused_one_is_repeated() {
         by: None,
         offsets: Vec::new(),
         arrival: None,
+        claim: None,
     }];
     world.apply(quorate_metadata::Command::CommitOffsets { commits });
     for (node, action) in held {

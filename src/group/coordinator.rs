@@ -13,23 +13,33 @@ use std::time::Duration;
 
 use imbl::ordmap::DiffItem;
 use quorate_metadata::{
-    AlterGroup, ClusterUptime, GROUP_SHARDS, Group, GroupMembers, MetadataImage, group_shard,
+    AlterGroup, ClusterUptime, GROUP_SHARDS, Group, GroupMembers, Ledger, MemberChange,
+    MetadataImage, Tenant, group_shard,
 };
 use quorate_types::{
-    CoordinatorEpoch, ErrorCode, Fault, Faults, GroupId, GroupShard, NoFaults, NodeId, RaftIndex,
+    CoordinatorEpoch, ErrorCode, Fault, Faults, GroupId, GroupShard, NoFaults, NodeId,
 };
 
 use crate::by_time::ByTime;
-use crate::classic::ClassicState;
+use crate::classic::{ClassicState, Surroundings};
 use crate::events::{Action, Context, GroupError, ProposalId, ProposalResult, RequestId};
-use crate::plan::next_change_with;
+use crate::plan::{next_change_with, without_growth};
 use crate::sessions::{GroupSessions, ProposalInFlight};
 use crate::timing::GroupTiming;
 
 /// How long to wait before proposing again after a proposal was refused or its outcome is unknown.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// How long a group waits before it tries to grow again, after the quorum had no room for it.
+const FULL_DELAY: Duration = Duration::from_secs(1);
 /// A longer gap between two events means that this node was paused. The gap then ends no session.
 const PAUSE: Duration = Duration::from_millis(500);
+
+/// The last tenant that used a group here, and the memory that it is charged for it.
+#[derive(Debug, Default)]
+struct GroupClient {
+    tenant: Tenant,
+    bytes: u64,
+}
 
 /// The coordinator of the groups whose shards belong to this node.
 #[derive(Debug)]
@@ -50,14 +60,13 @@ pub struct Coordinator {
     deadlines: ByTime,
     classic: BTreeMap<GroupId, ClassicState>,
     classic_deadlines: ByTime,
-    /// All groups of the cluster without members, by when they were last used: in the cluster's uptime, and
-    /// within a step of it by the metadata index at which this node saw it. Classic groups without
+    /// All groups of the cluster without members, by the cluster's uptime when they were last used. Classic groups without
     /// offsets have no uptime, so they come first.
-    idle: ByTime<(Option<ClusterUptime>, RaftIndex)>,
-    /// Idle groups that this node has proposed to delete, to make room for new ones.
-    evicted: BTreeSet<GroupId>,
-    /// Classic groups that clients join here, and that the image does not have yet.
-    new_classic: BTreeSet<GroupId>,
+    idle: ByTime<Option<ClusterUptime>>,
+    /// Has an entry for each group in `groups` or `classic` that a client has used here.
+    clients: BTreeMap<GroupId, GroupClient>,
+    /// The bytes in `clients`, by tenant.
+    memory: Ledger,
     last_tick: Duration,
     last_event: Duration,
     /// Sessions have been extended for pauses before this time.
@@ -87,8 +96,8 @@ impl Coordinator {
             classic: BTreeMap::new(),
             classic_deadlines: ByTime::default(),
             idle: ByTime::default(),
-            evicted: BTreeSet::new(),
-            new_classic: BTreeSet::new(),
+            clients: BTreeMap::new(),
+            memory: Ledger::default(),
             last_tick: now,
             last_event: now,
             extended_at: now,
@@ -173,6 +182,7 @@ impl Coordinator {
             for id in gone.cloned().collect::<Vec<_>>() {
                 self.drop_group(&id, out);
                 self.drop_classic(&id, out);
+                self.update_memory(&id);
             }
         }
         if gained.is_empty() {
@@ -229,14 +239,14 @@ impl Coordinator {
     /// Checks that a member can join a group: it has no members of the other protocol, and a new one is allowed.
     fn check_joinable(
         &self,
-        id: &GroupId,
+        tenant: &Tenant,
         group: Option<&Group>,
         is_same_type: impl Fn(&GroupMembers) -> bool,
     ) -> Result<(), GroupError> {
         match group {
             Some(known) if known.members.is_empty() || is_same_type(&known.members) => Ok(()),
             Some(_) => Err(GroupError::OtherProtocol),
-            None => self.check_room(id),
+            None => self.check_room(tenant),
         }
     }
 
@@ -273,10 +283,20 @@ impl Coordinator {
         let Some(group) = self.proposals.remove(&id) else {
             return;
         };
-        if outcome != ProposalResult::Applied {
-            self.evicted.remove(&group);
-        }
+        let limit_error = match outcome {
+            ProposalResult::Refused(code) => self.limit_error(code),
+            ProposalResult::Applied | ProposalResult::Unknown => None,
+        };
+
         if let Some(state) = self.classic.get_mut(&group) {
+            if let Some(error) = &limit_error {
+                let at = Surroundings {
+                    now: cx.now,
+                    timing: &self.timing,
+                    group: self.image.group(&group).map(Arc::as_ref),
+                };
+                state.refuse_growth(&at, id, error, out);
+            }
             let is_applied = outcome == ProposalResult::Applied;
             state.on_proposal_result(id, is_applied, cx.now + RETRY_DELAY);
             self.advance_classic(cx, &group, out);
@@ -290,6 +310,9 @@ impl Coordinator {
             } else {
                 state.in_flight = None;
                 state.not_before = cx.now + RETRY_DELAY;
+            }
+            if let Some(error) = &limit_error {
+                state.refuse_growth(error, out);
             }
             state.dirty = true;
             self.advance(cx, &group, out);
@@ -349,17 +372,24 @@ impl Coordinator {
         state.clear_applied_proposal(version);
         if state.dirty && state.in_flight.is_none() && state.not_before <= cx.now {
             state.dirty = false;
-            if let Some(change) = next_change_with(&image, id, &state.pending, self.fault) {
+            let mut change = next_change_with(&image, id, &state.pending, self.fault);
+            if std::mem::take(&mut state.must_not_grow) {
+                change = change.and_then(without_growth);
+                state.dirty = true;
+                state.not_before = cx.now + FULL_DELAY;
+            }
+            if let Some(change) = change {
                 self.propose(change, out);
             }
         }
-        let Some(state) = self.groups.get(id) else {
-            return;
-        };
-        if state.is_idle() {
+
+        if self.groups.get(id).is_some_and(GroupSessions::is_idle) {
             self.groups.remove(id);
-            return self.deadlines.set(id, None);
         }
+        self.update_memory(id);
+        let Some(state) = self.groups.get(id) else {
+            return self.deadlines.set(id, None);
+        };
         // Members whose removal is pending need no timer: the proposal's outcome triggers the next
         // step.
         let sessions = state
@@ -378,10 +408,13 @@ impl Coordinator {
         );
     }
 
-    fn propose(&mut self, change: AlterGroup, out: &mut Vec<Action>) {
-        if change.version.is_none() {
-            self.make_room(out);
+    fn propose(&mut self, mut change: AlterGroup, out: &mut Vec<Action>) {
+        // Taking a group over makes it larger, which must not hold up the removal of members.
+        let grows = |member: &MemberChange| member.profile.is_some() || !member.assign.is_empty();
+        if change.members.iter().any(grows) {
+            change.claim = self.claim_for(&change.group);
         }
+
         let id = self.new_proposal_id();
         self.proposals.insert(id, change.group.clone());
         if let Some(state) = self.groups.get_mut(&change.group) {

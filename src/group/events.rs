@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::classic_events::ClassicAnswer;
-use quorate_metadata::{AlterGroup, MemberProfile, MetadataImage};
+use quorate_metadata::{AlterGroup, MemberProfile, MetadataImage, Tenant};
 use quorate_types::{ErrorCode, GroupEpoch, GroupId, MemberId, NodeId, TopicPartition};
 
 /// The state of the node when the coordinator handles an event.
@@ -73,6 +73,8 @@ pub struct Heartbeat {
     pub leave: Leave,
     /// How long the answer may wait for a new assignment.
     pub wait: Duration,
+    /// The tenant that sent the heartbeat.
+    pub tenant: Tenant,
 }
 
 /// The coordinator's answer to a heartbeat. `P` names a partition, as in [`crate::Member`].
@@ -124,12 +126,23 @@ pub enum GroupError {
     /// The group has the maximum number of members.
     #[error("the group already has {0} members, which is the limit set by `group-max-members`")]
     GroupFull(usize),
-    /// The cluster has the maximum number of groups, and all of them have members.
+    /// The tenant has its share of the groups, and no idle group can make room.
     #[error(
-        "the cluster already has {0} groups with members, which is the limit set by `max-groups`; raise it on \
-         every node"
+        "there is no room for another group: `max-groups` is {0}, and the groups that count against this user's \
+         share all have members; stop some of them, or raise it on every node"
     )]
     TooManyGroups(usize),
+    /// The groups of the tenant take its whole share of the cluster's metadata.
+    #[error(
+        "the members and committed offsets of this user's groups fill its share of the cluster's metadata; delete \
+         groups that are no longer needed"
+    )]
+    MetadataFull,
+    /// The members of the tenant take its whole share of the coordinator's memory.
+    #[error(
+        "too many members of this user are joining groups at this coordinator; try again later"
+    )]
+    Overloaded,
     /// The group still has members.
     #[error("the group has members; stop them first")]
     NonEmpty,
@@ -193,7 +206,7 @@ impl GroupError {
             Self::UnknownGroup(_) => ErrorCode::GroupIdNotFound,
             Self::FencedEpoch { .. } => ErrorCode::FencedMemberEpoch,
             Self::UnreleasedInstance => ErrorCode::UnreleasedInstanceId,
-            Self::GroupFull(_) => ErrorCode::GroupMaxSizeReached,
+            Self::GroupFull(_) | Self::MetadataFull => ErrorCode::GroupMaxSizeReached,
             Self::TooManyGroups(_) => ErrorCode::PolicyViolation,
             Self::TooLarge { .. } => ErrorCode::MessageTooLarge,
             Self::NonEmpty => ErrorCode::NonEmptyGroup,
@@ -204,7 +217,7 @@ impl GroupError {
             Self::FencedInstance => ErrorCode::FencedInstanceId,
             Self::Invalid(_) => ErrorCode::InvalidRequest,
             Self::Undecided => ErrorCode::RequestTimedOut,
-            Self::Throttled => ErrorCode::ThrottlingQuotaExceeded,
+            Self::Throttled | Self::Overloaded => ErrorCode::ThrottlingQuotaExceeded,
         }
     }
 }

@@ -30,6 +30,7 @@ mod member;
 #[cfg(test)]
 mod member_tests;
 mod members;
+mod memory;
 mod plan;
 #[cfg(test)]
 mod plan_tests;

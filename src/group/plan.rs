@@ -109,6 +109,16 @@ pub(crate) fn next_change_with(
     })
 }
 
+/// The part of a change that takes no room in the image; `None` if nothing is left.
+pub(crate) fn without_growth(mut change: AlterGroup) -> Option<AlterGroup> {
+    for member in &mut change.members {
+        member.profile = None;
+        member.assign.clear();
+    }
+    change.members.retain(has_effect);
+    (!change.gone.is_empty() || !change.members.is_empty()).then_some(change)
+}
+
 /// Shortens a change to the remaining budget. It always keeps the released partitions, because
 /// other members may get them in the same change. A new member is added with its whole profile or
 /// not at all.

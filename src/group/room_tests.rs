@@ -1,8 +1,8 @@
-//! New groups at the limit of `max-groups`.
+//! New groups at the limit of `max-groups`, and members at the limit of a coordinator's memory.
 
 use std::time::Duration;
 
-use quorate_metadata::{Command, CommittedPosition, OffsetCommit, OffsetToCommit};
+use quorate_metadata::{Command, CommittedPosition, OffsetCommit, OffsetToCommit, Tenant};
 use quorate_types::{ErrorCode, GroupId, Offset, PartitionId, TopicPartition};
 
 use crate::test_world::{TOPIC, World, member};
@@ -45,11 +45,12 @@ impl World {
         let id = GroupId::new(group).unwrap();
         let node = self.image.coordinator(&id).coordinator.unwrap();
         let mut checked = Err(GroupError::CutOff);
-        self.with(node, |coordinator, cx, out| {
-            checked = coordinator.commit(cx, &id, None, out);
+        self.with(node, |coordinator, cx, _out| {
+            checked = coordinator.commit(cx, &id, None, &Tenant::Privileged);
         });
+        let (coordinator_epoch, claim) = checked?;
         let commit = OffsetCommit {
-            coordinator_epoch: checked?,
+            coordinator_epoch,
             group: id,
             by: None,
             offsets: vec![OffsetToCommit {
@@ -59,10 +60,16 @@ impl World {
                 metadata: String::new(),
             }],
             arrival: None,
+            claim,
         };
         let commits = vec![commit];
         self.apply(Command::CommitOffsets { commits });
         Ok(())
+    }
+
+    fn shares_coordinator(&self, name: &str) -> bool {
+        let shard = self.image.coordinator(&GroupId::new(name).unwrap());
+        shard.coordinator == Some(self.coordinator())
     }
 
     fn groups(&self) -> Vec<&str> {
@@ -108,7 +115,7 @@ fn an_idle_group_that_is_used_meanwhile_stays() {
     let mut world = world(3);
     world.use_once("old");
     world.beat_in("a", Leave::No).unwrap();
-    world.beat_in("b", Leave::No).unwrap();
+    world.use_once("b");
     world.held_proposals = Some(Vec::new());
     let group = GroupId::new("new").unwrap();
     let node = world.image.coordinator(&group).coordinator.unwrap();
@@ -118,17 +125,71 @@ fn an_idle_group_that_is_used_meanwhile_stays() {
     };
     world.send_to(node, beat);
     let held = world.held_proposals.take().unwrap();
-    // Its coordinator has not heard of the deletion.
     world.commit_in("old").unwrap();
     for (node, action) in held {
         world.carry_out(node, action);
     }
-    assert_eq!(world.groups(), ["a", "b", "new", "old"]);
-    // The next new group makes up for it.
-    world.pass(Duration::from_millis(100));
-    world.beat_in("b", Leave::ForGood).unwrap();
-    world.use_once("newest");
-    assert_eq!(world.groups(), ["a", "new", "newest"]);
+    assert_eq!(world.groups(), ["a", "new", "old"]);
+}
+
+#[test]
+fn members_are_told_if_another_group_has_taken_the_last_place() {
+    let mut world = world(1);
+    world.held_proposals = Some(Vec::new());
+    let request = world.send(world.beat_of("m"));
+    let held = world.held_proposals.take().unwrap();
+    world.beat_in("other", Leave::No).unwrap();
+
+    for (node, action) in held {
+        world.carry_out(node, action);
+    }
+
+    let answer = world.answers.remove(&request);
+    assert_eq!(answer, Some(Err(GroupError::TooManyGroups(1))));
+    assert_eq!(
+        world.coordinators[&world.coordinator()].active_groups(),
+        usize::from(world.shares_coordinator("other"))
+    );
+}
+
+#[test]
+fn classic_members_are_told_if_another_group_has_taken_the_last_place() {
+    let mut world = world(1);
+    let request = world.joins(crate::classic_tests::join("a", false));
+    world.beat_in("other", Leave::No).unwrap();
+
+    world.pass(Duration::from_secs(2));
+
+    let answer = world.classic_answers.remove(&request);
+    assert_eq!(answer, Some(Err(GroupError::TooManyGroups(1))));
+    assert_eq!(
+        world.coordinators[&world.coordinator()].active_groups(),
+        usize::from(world.shares_coordinator("other"))
+    );
+}
+
+#[test]
+fn a_coordinator_keeps_a_limited_number_of_bytes_for_joining_members() {
+    let timing = GroupTiming {
+        max_memory: 100_000,
+        ..GroupTiming::default()
+    };
+    let mut world = World::new(2, timing);
+    let large_join = |name| {
+        let mut join = crate::classic_tests::join(name, false);
+        join.protocols
+            .push(("unused".to_owned(), vec![0; 60_000].into()));
+        join
+    };
+
+    world.joins(large_join("a"));
+    let refused = world.joins(large_join("b"));
+    let answer = world.classic_answers.remove(&refused);
+    assert_eq!(answer, Some(Err(GroupError::Overloaded)));
+
+    world.pass(Duration::from_millis(500));
+    let waiting = world.joins(large_join("b"));
+    assert_eq!(world.classic_answers.remove(&waiting), None);
 }
 
 #[test]

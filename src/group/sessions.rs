@@ -8,8 +8,16 @@ use quorate_metadata::{ConsumerMembers, GroupVersion, Member, MemberProfile};
 use quorate_types::{Fault, GroupEpoch, InstanceId, MemberId, TopicPartition};
 
 use crate::events::{Action, GroupError, Heartbeat, ProposalId, RequestId};
+use crate::memory::{ITEM_MEMORY, MEMBER_MEMORY};
 use crate::plan::PendingChanges;
 use crate::timing::{GroupTiming, session_timeout};
+
+/// About the bytes that a profile takes until it is in the image.
+pub(crate) fn profile_memory(profile: &MemberProfile) -> usize {
+    let topics = profile.topics.iter();
+    let topics = topics.map(|name| ITEM_MEMORY + name.as_str().len());
+    MEMBER_MEMORY + topics.sum::<usize>()
+}
 
 /// A heartbeat that waits for a new assignment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,9 +70,33 @@ pub(crate) struct GroupSessions {
     pub(crate) not_before: Duration,
     /// A new change may be needed.
     pub(crate) dirty: bool,
+    /// The last change was refused for lack of room, so the next one only removes members and frees partitions.
+    pub(crate) must_not_grow: bool,
 }
 
 impl GroupSessions {
+    /// About the bytes of the profiles that are not in the image yet. Everything else is bounded by what the image has.
+    pub(crate) fn memory(&self) -> usize {
+        self.pending.profiles.values().map(profile_memory).sum()
+    }
+
+    /// Drops the new members and subscriptions for which the quorum has no room.
+    pub(crate) fn refuse_growth(&mut self, error: &GroupError, out: &mut Vec<Action>) {
+        self.must_not_grow = true;
+        self.pending.profiles.clear();
+
+        self.sessions.retain(|_, session| {
+            if session.joining
+                && let Some(waiting) = session.waiting
+            {
+                let request = waiting.request;
+                let result = Err(error.clone());
+                out.push(Action::Answer { request, result });
+            }
+            !session.joining
+        });
+    }
+
     /// Updates the sessions from the image. Every member in the image gets a session. If this
     /// coordinator does not know the member, its whole session starts when the old coordinator can
     /// have answered for the last time.
@@ -134,7 +166,7 @@ impl GroupSessions {
     pub(crate) fn add_reported_changes(
         &mut self,
         member: &Member,
-        beat: Heartbeat,
+        mut beat: Heartbeat,
         fault: Option<Fault>,
     ) {
         let pending = &mut self.pending;
@@ -144,6 +176,7 @@ impl GroupSessions {
             pending.profiles.insert(beat.member.clone(), profile);
             self.dirty = true;
         }
+        beat.in_use.retain(|at| member.owned.contains_key(at));
         // If the member is busy with a partition that it must revoke, plan again: it may revoke
         // another one instead.
         if member.revoking().any(|at| beat.in_use.contains(&at)) {

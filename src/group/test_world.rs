@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_metadata::{
     Command, CreateTopic, Envelope, LogId, MemberProfile, MetadataImage, Origin, Outcome,
-    RegisterBroker,
+    RegisterBroker, Tenant,
 };
 use quorate_types::{
     Assignor, DirectoryId, Endpoint, GroupEpoch, GroupId, Incarnation, MemberId, NodeId, Term,
@@ -102,6 +102,7 @@ impl World {
             seed: 0,
             config: BTreeMap::new(),
             assignment: Vec::new(),
+            tenant: Tenant::Privileged,
         }));
     }
 
@@ -259,6 +260,7 @@ impl World {
             profile: Some(profile()),
             leave: Leave::No,
             wait: Duration::ZERO,
+            tenant: Tenant::Privileged,
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_metadata::Member;
+use quorate_metadata::{GroupClaim, Member, Tenant};
 use quorate_types::GroupEpoch;
 
 use crate::events::Answer;
@@ -30,6 +30,8 @@ pub struct GroupTiming {
     pub max_classic_bytes: usize,
     /// The maximum number of groups in the cluster.
     pub max_groups: usize,
+    /// The bytes that a coordinator keeps beyond the image: for members that are joining, and for those of classic groups.
+    pub max_memory: u64,
     /// How long a group without members keeps its offsets. The deletion may come up to two uptime
     /// steps later.
     pub offsets_retention: Duration,
@@ -52,6 +54,7 @@ impl Default for GroupTiming {
             max_classic_members: 10_000,
             max_classic_bytes: 2 << 20,
             max_groups: 10_000,
+            max_memory: 128 << 20,
             offsets_retention: seconds(7 * 24 * 3_600),
             controller_timeout: seconds(3),
         }
@@ -59,6 +62,14 @@ impl Default for GroupTiming {
 }
 
 impl GroupTiming {
+    /// The claim of a command that uses a group on behalf of `tenant`.
+    pub fn claim_of(&self, tenant: &Tenant) -> GroupClaim {
+        GroupClaim {
+            tenant: tenant.clone(),
+            max_groups: self.max_groups as u64,
+        }
+    }
+
     /// How much of [`Self::max_groups`] this many groups are, in percent.
     pub fn groups_percent(&self, groups: usize) -> usize {
         groups * 100 / self.max_groups.max(1)

@@ -353,8 +353,8 @@ impl Evidence<'_> {
         let limit = grouped(timing.max_groups as u64);
         let groups = counted(count as u64, "consumer group", "consumer groups");
         let what = format!("The cluster has {groups}, and max-groups allows {limit}");
-        let why = "At the limit, creating a group deletes the group that has been empty the longest, along \
-             with its committed offsets.";
+        let why = "At the limit, creating a group deletes an empty group of the same user or of the user \
+             with the most groups, along with its committed offsets.";
         let advice = "If an application uses a new group id each time it starts, give it a fixed one. \
              Otherwise, raise max-groups on every node.";
         self.add(

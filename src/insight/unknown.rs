@@ -48,7 +48,8 @@ mod tests {
     use std::collections::BTreeMap;
 
     use quorate_metadata::{
-        Command, CreateTopic, Envelope, LogId, OffsetCommit, OffsetToCommit, Origin, RegisterBroker,
+        Command, CreateTopic, Envelope, LogId, OffsetCommit, OffsetToCommit, Origin,
+        RegisterBroker, Tenant,
     };
     use quorate_types::{
         DirectoryId, Endpoint, GroupId, Incarnation, Offset, PartitionId, Term, Timestamp, TopicId,
@@ -106,6 +107,7 @@ mod tests {
             seed: 0,
             config: BTreeMap::new(),
             assignment: Vec::new(),
+            tenant: Tenant::Privileged,
         };
         apply(&mut image, Command::CreateTopic(create));
         let groups = ["a", "b"].map(|id| GroupId::new(id).unwrap());
@@ -124,6 +126,7 @@ mod tests {
                     metadata: String::new(),
                 }],
                 arrival: None,
+                claim: None,
             });
         let commits = each.collect();
         apply(&mut image, Command::CommitOffsets { commits });

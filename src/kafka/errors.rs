@@ -103,6 +103,7 @@ const OFFSET_COMMIT: &[E] = &[
     E::RequestTimedOut,
     E::UnknownTopicOrPartition,
     E::OffsetMetadataTooLarge,
+    E::InvalidCommitOffsetSize,
     E::InvalidRequest,
     E::InvalidGroupId,
     E::PolicyViolation,
@@ -158,6 +159,7 @@ pub(crate) fn code(api: ErrorsOf, code: ErrorCode) -> ErrorCode {
             // Tools that reset offsets expect this one.
             E::NonEmptyGroup => E::UnknownMemberId,
             E::FencedMemberEpoch => E::IllegalGeneration,
+            E::GroupMaxSizeReached => E::InvalidCommitOffsetSize,
             _ => of_coordinator(code),
         },
         // Clients take this one only from a commit.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use quorate_metadata::{
     ClusterUptime, Command, CreateTopic, Envelope, LogId, MetadataImage, Origin, RegisterBroker,
+    Tenant,
 };
 use quorate_types::{
     BrokerEpoch, DirectoryId, Endpoint, Incarnation, NodeId, PartitionId, RaftIndex, Term,
@@ -455,6 +456,7 @@ fn gets_a_leader_again(durability: &str) {
         seed: 0,
         config: BTreeMap::from([("durability".to_owned(), durability.to_owned())]),
         assignment: Vec::new(),
+        tenant: Tenant::Privileged,
     });
     apply(&mut controller.image, create);
     let partition = TopicPartition::new(topic_id, PartitionId::new(0));
@@ -492,6 +494,7 @@ fn a_broker_that_keeps_losing_a_leadership_gets_it_back_less_and_less_often() {
         seed: 0,
         config: BTreeMap::new(),
         assignment: Vec::new(),
+        tenant: Tenant::Privileged,
     });
     apply(&mut controller.image, create);
     let partition = TopicPartition::new(topic_id, PartitionId::new(0));

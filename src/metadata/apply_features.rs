@@ -80,7 +80,7 @@ impl PendingImage<'_> {
             }
             // Never invalid: these are the settings in force.
             topic.settings = TopicSettings::parse(&topic.config, new).unwrap_or_default();
-            self.image.topics.insert(topic.id, topic);
+            self.image.store_topic(topic);
         }
     }
 }

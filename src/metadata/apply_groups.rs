@@ -13,24 +13,18 @@ use crate::apply::PendingImage;
 use crate::broker::BrokerState;
 use crate::classic_members::ClassicChange;
 use crate::command::Outcome;
-use crate::features::TRANSACTIONS_LEVEL;
 use crate::group::{
     CommittedOffset, ConsumerMembers, GROUP_SHARDS, Group, GroupMembers, Member, Offsets, Owned,
     Shard, choose_coordinator,
 };
 use crate::group_command::{
-    AlterGroup, Committer, MemberChange, OffsetCommit, OffsetToCommit, RefusedItem,
+    AlterGroup, Committer, GroupClaim, MemberChange, OffsetCommit, OffsetToCommit, RefusedItem,
 };
+use crate::group_storage::OffsetsEdit;
 use crate::image::MetadataImage;
+use crate::ledger::{is_privileged, owner_after_use};
 use crate::staged_offsets::StagedOffsets;
 use crate::transaction_command::TransactionOffsets;
-
-/// From this many committed offsets on, those of further partitions are refused: a snapshot must stay below 1 GiB.
-const MAX_OFFSETS: usize = 5_000_000;
-
-/// New groups start above the epochs of deleted groups. A deleted group whose epoch has reached
-/// this limit, half of all epochs, does not count, or it would leave too few epochs to new groups.
-const INHERITED_EPOCH_LIMIT: GroupEpoch = GroupEpoch::new(1 << 31);
 
 impl PendingImage<'_> {
     /// Assigns every shard to an active broker. Runs whenever a broker changes its state. A shard
@@ -102,19 +96,37 @@ impl PendingImage<'_> {
         } else if group.empty_since.is_none() {
             group.empty_since = Some(self.image.cluster_uptime);
         }
-        if alter.delete {
-            if !group.members.is_empty() {
-                return Err(ErrorCode::NonEmptyGroup);
-            }
-            self.image.groups.remove(&alter.group);
-            self.image.set_offsets(&alter.group, Offsets::new());
-            if group.epoch < INHERITED_EPOCH_LIMIT {
-                let highest = &mut self.image.highest_deleted_epoch;
-                *highest = group.epoch.max(*highest);
-            }
-        } else {
-            let id = alter.group.clone();
-            self.image.groups.insert(id, Arc::new(group));
+
+        if !alter.delete {
+            return self.store_used_group(&alter.group, group, alter.claim.as_ref());
+        }
+        if !group.members.is_empty() {
+            return Err(ErrorCode::NonEmptyGroup);
+        }
+        self.image.remove_group(&alter.group);
+        Ok(())
+    }
+
+    fn store_used_group(
+        &mut self,
+        id: &GroupId,
+        mut group: Group,
+        claim: Option<&GroupClaim>,
+    ) -> Result<(), ErrorCode> {
+        group.used_at = self.at.index;
+        if let Some(claim) = claim {
+            group.tenant = owner_after_use(&group.tenant, &claim.tenant);
+        }
+        self.image.store_group(id, group, claim)
+    }
+
+    /// Lets a principal that commits offsets take over a group of a super user.
+    fn claim_group(&mut self, id: &GroupId, claim: Option<&GroupClaim>) -> Result<(), ErrorCode> {
+        if claim.is_some_and(|claim| !is_privileged(&claim.tenant))
+            && let Some(group) = self.image.group(id)
+            && is_privileged(&group.tenant)
+        {
+            return self.store_used_group(id, Group::clone(group), claim);
         }
         Ok(())
     }
@@ -225,7 +237,7 @@ impl PendingImage<'_> {
                     (0..items).for_each(|item| refuse(item, code));
                 }
                 Ok(member) => {
-                    let mut offsets = self.image.offsets(&commit.group);
+                    let mut offsets = self.image.edit_offsets(&commit.group);
                     let mut committed = Vec::new();
                     for (item, offset) in (0..).zip(&commit.offsets) {
                         let by = commit.by.as_ref().zip(member.as_deref());
@@ -238,7 +250,7 @@ impl PendingImage<'_> {
                             Err(code) => refuse(item, code),
                         }
                     }
-                    self.image.set_offsets(&commit.group, offsets);
+                    self.image.store_offsets(&commit.group, offsets);
 
                     let before = self.at.index.next();
                     self.supersede_staged_offsets(&commit.group, committed.into_iter(), before);
@@ -252,14 +264,24 @@ impl PendingImage<'_> {
     /// group without members, and creates the group if there is none.
     fn committer(&mut self, commit: &OffsetCommit) -> Result<Option<Arc<Member>>, ErrorCode> {
         self.check_coordinator_epoch(&commit.group, commit.coordinator_epoch)?;
-        match &commit.by {
-            Some(by) => self.image.committing_member(&commit.group, by, self.fault),
-            None => self.renew_empty_group(&commit.group).map(|()| None),
-        }
+        let claim = commit.claim.as_ref();
+        let Some(by) = &commit.by else {
+            return self.renew_empty_group(&commit.group, claim).map(|()| None);
+        };
+
+        let member = self
+            .image
+            .committing_member(&commit.group, by, self.fault)?;
+        self.claim_group(&commit.group, claim)?;
+        Ok(member)
     }
 
     /// The retention of the group's offsets starts again. The new epoch refuses a deletion that was proposed before.
-    fn renew_empty_group(&mut self, id: &GroupId) -> Result<(), ErrorCode> {
+    fn renew_empty_group(
+        &mut self,
+        id: &GroupId,
+        claim: Option<&GroupClaim>,
+    ) -> Result<(), ErrorCode> {
         let known = self.image.groups.get(id);
         let mut group = known.map_or_else(|| self.new_group(), |group| Group::clone(group));
         if !group.members.is_empty() {
@@ -267,8 +289,7 @@ impl PendingImage<'_> {
         }
         bump_epoch(&mut group)?;
         group.empty_since = Some(self.image.cluster_uptime);
-        self.image.groups.insert(id.clone(), Arc::new(group));
-        Ok(())
+        self.store_used_group(id, group, claim)
     }
 
     /// Commits all offsets of a transaction, or none (TX-2). Skips those of deleted topics.
@@ -276,20 +297,16 @@ impl PendingImage<'_> {
         &mut self,
         commits: &[&StagedOffsets],
     ) -> Result<(), ErrorCode> {
-        let before = (
-            self.image.groups.clone(),
-            self.image.offsets.clone(),
-            self.image.offset_count,
-        );
+        if commits.is_empty() {
+            return Ok(());
+        }
+
+        let before = self.image.clone();
         let result = commits
             .iter()
             .try_for_each(|commit| self.commit_in_transaction(commit));
         if result.is_err() {
-            (
-                self.image.groups,
-                self.image.offsets,
-                self.image.offset_count,
-            ) = before;
+            *self.image = before;
         }
         result
     }
@@ -308,10 +325,12 @@ impl PendingImage<'_> {
 
         let group = self.image.group(&commit.group);
         if group.is_none_or(|group| group.members.is_empty()) {
-            self.renew_empty_group(&commit.group)?;
+            self.renew_empty_group(&commit.group, commit.claim.as_ref())?;
+        } else {
+            self.claim_group(&commit.group, commit.claim.as_ref())?;
         }
 
-        let mut offsets = self.image.offsets(&commit.group);
+        let mut offsets = self.image.edit_offsets(&commit.group);
         for offset in &commit.offsets {
             if !staged.needs_ownership && staged.superseded.contains(&offset.partition) {
                 continue;
@@ -328,14 +347,14 @@ impl PendingImage<'_> {
                 Err(code) => return Err(code),
             }
         }
-        self.image.set_offsets(&commit.group, offsets);
+        self.image.store_offsets(&commit.group, offsets);
         Ok(())
     }
 
     /// Returns `false` for a commit that changes nothing, because it is a repeat or was overtaken.
     fn commit(
         &self,
-        offsets: &mut Offsets,
+        offsets: &mut OffsetsEdit,
         by: Option<(&Committer, &Member)>,
         arrived: Option<(CoordinatorEpoch, u64)>,
         commit: &OffsetToCommit,
@@ -374,11 +393,6 @@ impl PendingImage<'_> {
             offsets.remove(&partition);
             return Ok(true);
         };
-        let is_full = self.image.offset_count >= MAX_OFFSETS
-            && self.image.feature_level >= TRANSACTIONS_LEVEL;
-        if is_full && !offsets.contains_key(&partition) {
-            return Err(ErrorCode::GroupMaxSizeReached);
-        }
         let committed = CommittedOffset {
             offset,
             leader_epoch: commit.leader_epoch,
@@ -387,11 +401,12 @@ impl PendingImage<'_> {
             by: order,
             arrived,
         };
-        offsets.insert(partition, committed);
+        offsets.insert(partition, committed)?;
         Ok(true)
     }
 
-    /// Commits offset 0 in new partitions of a topic for every group that has offsets in the topic.
+    /// Commits offset 0 in new partitions of a topic for every group that has offsets in the topic. A group
+    /// whose tenant cannot afford them all gets none: refusing the partitions would let a reader block the topic's owner.
     pub(crate) fn commit_first_offsets(&mut self, topic: TopicId, partitions: Range<u32>) {
         let first = CommittedOffset {
             offset: Offset::ZERO.into(),
@@ -412,11 +427,17 @@ impl PendingImage<'_> {
             .map(|(id, _)| id.clone())
             .collect();
         for group in reading {
-            let mut offsets = self.image.offsets(&group);
-            for partition in partitions.clone().map(PartitionId::new) {
-                offsets.insert(TopicPartition::new(topic, partition), first.clone());
+            let mut offsets = self.image.edit_offsets(&group);
+            if !offsets.has_room_for(partitions.len()) {
+                continue;
             }
-            self.image.set_offsets(&group, offsets);
+            let inserted = partitions.clone().try_for_each(|number| {
+                let partition = TopicPartition::new(topic, PartitionId::new(number));
+                offsets.insert(partition, first.clone())
+            });
+            if inserted.is_ok() {
+                self.image.store_offsets(&group, offsets);
+            }
         }
     }
 
@@ -432,8 +453,11 @@ impl PendingImage<'_> {
         });
         let owning: Vec<GroupId> = owners.map(|(id, _)| id.clone()).collect();
         for id in owning {
-            if let Some(group) = self.image.groups.get_mut(&id) {
-                Arc::make_mut(group).remove_topic(topic);
+            if let Some(group) = self.image.group(&id) {
+                let mut group = Group::clone(group);
+                group.remove_topic(topic);
+                let stored = self.image.store_group(&id, group, None);
+                assert!(stored.is_ok(), "a group can always shrink");
             }
         }
         let of_topic = |offsets: &Offsets| -> Vec<TopicPartition> {
@@ -448,27 +472,16 @@ impl PendingImage<'_> {
             .filter(|(_, partitions)| !partitions.is_empty())
             .collect();
         for (id, partitions) in committed {
-            let mut offsets = self.image.offsets(&id);
+            let mut offsets = self.image.edit_offsets(&id);
             for partition in partitions {
                 offsets.remove(&partition);
             }
-            self.image.set_offsets(&id, offsets);
+            self.image.store_offsets(&id, offsets);
         }
     }
 }
 
 impl MetadataImage {
-    /// Replaces the committed offsets of a group.
-    fn set_offsets(&mut self, id: &GroupId, offsets: Offsets) {
-        self.offset_count += offsets.len();
-        let old = if offsets.is_empty() {
-            self.offsets.remove(id)
-        } else {
-            self.offsets.insert(id.clone(), offsets)
-        };
-        self.offset_count -= old.map_or(0, |replaced| replaced.len());
-    }
-
     /// Checks that a group has a member at this epoch. Returns the member, if it may commit only what it owns.
     fn committing_member(
         &self,

@@ -17,6 +17,7 @@ use crate::command::{AddPartitions, AlterTopic, CreateTopic, Outcome};
 use crate::election::Unclean;
 use crate::event::{EventKind, EventSubject};
 use crate::features::MOVES_LEVEL;
+use crate::ledger::owner_after_use;
 use crate::partition::Registration;
 use crate::placement::{Candidates, check_assignment, place_replicas};
 use crate::producers::CLOSED;
@@ -71,21 +72,29 @@ impl PendingImage<'_> {
             };
             return Outcome::refused(ErrorCode::InvalidReplicationFactor, message);
         }
-        let placed = if is_chosen {
-            create.assignment.clone()
-        } else {
-            place_replicas(&brokers, create.partitions, factor, create.seed, None)
-        };
+
         let topic = Topic {
             id: create.topic_id,
             name: create.name.clone(),
             partitions: create.partitions,
             created: self.at.index,
+            tenant: create.tenant.clone(),
+            replicas: u64::from(create.partitions) * u64::from(create.replication_factor),
+            changes: 1,
             settings: settings.clone(),
             config: Arc::new(create.config.clone()),
         };
+        if let Err(refused) = self.image.check_topic_limits(&topic, &create.tenant) {
+            return refused;
+        }
+
+        let placed = if is_chosen {
+            create.assignment.clone()
+        } else {
+            place_replicas(&brokers, create.partitions, factor, create.seed, None)
+        };
         self.image.topic_ids.insert(topic.name.clone(), topic.id);
-        self.image.topics.insert(topic.id, topic);
+        self.image.store_topic(topic);
         let subject = EventSubject::Topic(create.topic_id, create.name.clone());
         let created = EventKind::TopicCreated(create.partitions);
         self.emit(subject, created, self.request.clone());
@@ -195,15 +204,23 @@ impl PendingImage<'_> {
             );
             return Outcome::refused(ErrorCode::InvalidReplicationFactor, message);
         }
+
+        topic.partitions = add.partitions;
+        topic.tenant = owner_after_use(&topic.tenant, &add.tenant);
+        topic.replicas += u64::from(count) * u64::from(factor);
+        topic.changes += 1;
+        if let Err(refused) = self.image.check_topic_limits(&topic, &add.tenant) {
+            return refused;
+        }
+
         let leader = last.first().copied();
         let placed = if is_chosen {
             add.assignment.clone()
         } else {
             place_replicas(&brokers, count, last.len(), add.seed, leader)
         };
-        topic.partitions = add.partitions;
         let settings = topic.settings.clone();
-        self.image.topics.insert(topic.id, topic);
+        self.image.store_topic(topic);
         let altered = EventKind::TopicAltered(format!("partitions={}", add.partitions).into());
         let subject = EventSubject::Topic(add.topic_id, name);
         self.emit(subject, altered, self.request.clone());
@@ -274,6 +291,13 @@ impl PendingImage<'_> {
         if topic == *old {
             return Outcome::Done;
         }
+
+        topic.tenant = owner_after_use(&topic.tenant, &alter.tenant);
+        topic.changes += 1;
+        if let Err(refused) = self.image.check_topic_limits(&topic, &alter.tenant) {
+            return refused;
+        }
+
         let settings = describe_settings(&alter.set, &alter.unset);
         let new_settings = topic.settings.clone();
         // The leader's proposals for `fsync_established` (R17) and the tombstone horizon (R20) depend on these.
@@ -283,7 +307,7 @@ impl PendingImage<'_> {
         let subject = EventSubject::Topic(topic.id, topic.name.clone());
         let partitions = (0..topic.partitions).map(PartitionId::new);
         let ids = partitions.map(|number| TopicPartition::new(alter.topic_id, number));
-        self.image.topics.insert(topic.id, topic);
+        self.image.store_topic(topic);
         self.emit(subject, altered, self.request.clone());
         for id in ids {
             let Some(old) = self.image.partitions.get(&id).cloned() else {
@@ -315,6 +339,7 @@ impl PendingImage<'_> {
             return Outcome::refused(ErrorCode::UnknownTopicId, message);
         };
         self.image.topic_ids.remove(&topic.name);
+        self.image.topic_accounts.replace(Some(&topic), None);
         for partition in 0..topic.partitions {
             let id = TopicPartition::new(topic_id, PartitionId::new(partition));
             self.image.partitions.remove(&id);

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use quorate_auth::Tenant;
 use quorate_types::{
     ErrorCode, Fault, GroupId, NodeId, ProducerEpoch, ProducerId, RaftIndex, TopicPartition,
     TransactionKey, TransactionalId,
@@ -11,26 +12,24 @@ use quorate_types::{
 use crate::apply::PendingImage;
 use crate::broker::BrokerState;
 use crate::command::Outcome;
-use crate::features::{MOVES_LEVEL, TRANSACTIONS_LEVEL};
+use crate::features::TRANSACTIONS_LEVEL;
 use crate::group::{group_shard, shard_of};
 use crate::image::MetadataImage;
+use crate::ledger::is_privileged;
 use crate::staged_offsets::StagedOffsets;
+use crate::stored_size::{MAX_NEW_PRODUCER_BYTES, MAX_PRODUCER_BYTES, MAX_STAGED_BYTES};
 use crate::transaction_command::{
     EndTransaction, InitTransactions, TransactionChange, TransactionOffsets, TransactionResult,
 };
 use crate::transactions::{
     AbortedRange, BegunTransaction, EndedBy, LastEnd, OffsetRoute, TransactionStatus,
-    TransactionalProducer, Transactions,
+    TransactionalProducer, Transactions, producer_bytes, staged_bytes,
 };
 
-/// The most transactional ids. Beyond that, one id of the largest family expires for each new one.
-const MAX_PRODUCERS: usize = 100_000;
-/// The most aborts that the image remembers. Beyond that, clients cannot abort or start until leaders have settled some.
-const MAX_ABORTS: usize = 1_000_000;
+/// The most transactional ids that have not expired.
+pub(crate) const MAX_PRODUCERS: u64 = 100_000;
 /// The most offsets in one transaction.
 const MAX_OFFSETS: usize = 10_000;
-/// The most memory for the offsets of all open transactions, from [`MOVES_LEVEL`] on. Beyond that, clients wait for others.
-const MAX_STAGED_BYTES: usize = 64 << 20;
 
 type Judged = Result<TransactionResult, ErrorCode>;
 
@@ -77,6 +76,7 @@ impl PendingImage<'_> {
             timeout_ms: 0,
             client: String::new(),
             node: None,
+            tenant: Tenant::Privileged,
             written: 0,
             offsets: Vec::new(),
             begun: None,
@@ -89,8 +89,8 @@ impl PendingImage<'_> {
         }
     }
 
-    fn check_room_for_abort(&self) -> Result<(), ErrorCode> {
-        if self.image.transactions.aborts() < MAX_ABORTS {
+    fn check_room_for_abort(&self, tenant: &Tenant) -> Result<(), ErrorCode> {
+        if self.image.transactions.has_room_for_abort(tenant) {
             Ok(())
         } else {
             Err(ErrorCode::CoordinatorLoadInProgress)
@@ -101,10 +101,11 @@ impl PendingImage<'_> {
     fn decide(&mut self, producer: &mut TransactionalProducer, last: TransactionKey, by: EndedBy) {
         if by != EndedBy::Commit {
             let (first, at) = (producer.open, self.at.index);
-            self.image
-                .transactions
-                .aborted
-                .insert(last, AbortedRange { first, at });
+            self.image.transactions.insert_abort(
+                last,
+                AbortedRange { first, at },
+                &producer.tenant,
+            );
         }
         let (key, named) = (producer.open, producer.named);
         producer.last = Some(LastEnd { key, named, by });
@@ -120,10 +121,11 @@ impl PendingImage<'_> {
     }
 
     fn init_transactions(&mut self, init: &InitTransactions) -> Judged {
-        self.check_room_for_abort()?;
+        self.check_room_for_abort(&init.tenant)?;
         let known = self.image.transactions.by_name(&init.name).cloned();
         let mut producer = match known.map(Arc::unwrap_or_clone) {
             Some(mut running) => {
+                running.tenant = init.tenant.clone();
                 let before = running.last.filter(|last| Some(last.named) == init.from);
                 match (init.from, before.map(|last| last.by)) {
                     (None, _) => self.fence_producer(&mut running),
@@ -138,8 +140,11 @@ impl PendingImage<'_> {
                 running
             }
             None => {
-                self.make_room_for_producer();
-                self.new_producer(self.image.transactions.next_number)
+                self.make_room_for_producer(&init.tenant)?;
+                TransactionalProducer {
+                    tenant: init.tenant.clone(),
+                    ..self.new_producer(self.image.transactions.next_number)
+                }
             }
         };
         (producer.name, producer.client) = (Some(init.name.clone()), init.client.clone());
@@ -207,10 +212,14 @@ impl PendingImage<'_> {
             return Err(ErrorCode::ProducerFenced);
         }
         let new = self.accept_offsets(commit)?;
-        let of_others = self.image.transactions.staged_bytes - producer.staged_bytes();
-        if of_others > MAX_STAGED_BYTES && self.image.feature_level >= MOVES_LEVEL {
-            return Err(ErrorCode::CoordinatorLoadInProgress);
+        if let Some(claim) = &commit.claim
+            && self.image.group(&commit.group).is_none()
+            && !self.image.has_room_for_group(claim)
+        {
+            return Err(ErrorCode::PolicyViolation);
         }
+        let old_staged_bytes = staged_bytes(&producer);
+        let old_bytes = producer_bytes(&producer);
 
         for staged in &mut producer.offsets {
             if staged.commit.group == commit.group {
@@ -239,6 +248,20 @@ impl PendingImage<'_> {
             let at = self.at.index;
             producer.offset_routes.retain(|route| route.shard != shard);
             producer.offset_routes.push(OffsetRoute { shard, node, at });
+        }
+
+        let all = &self.image.transactions;
+        let headroom = all
+            .staged_bytes
+            .headroom(&producer.tenant, MAX_STAGED_BYTES);
+        if staged_bytes(&producer) > old_staged_bytes + headroom {
+            return Err(ErrorCode::CoordinatorLoadInProgress);
+        }
+        let headroom = all
+            .producer_bytes
+            .headroom(&producer.tenant, MAX_PRODUCER_BYTES);
+        if producer_bytes(&producer) > old_bytes + headroom {
+            return Err(ErrorCode::PolicyViolation);
         }
         Ok(TransactionResult::Done(self.store_used(producer)))
     }
@@ -308,7 +331,7 @@ impl PendingImage<'_> {
             && self.fault != Some(Fault::AnyNumber);
         let commits = end.commits && !is_repeat;
         if !commits {
-            self.check_room_for_abort()?;
+            self.check_room_for_abort(&producer.tenant)?;
         }
         let refusal = if commits || self.fault == Some(Fault::StagedOffsetsCount) {
             self.commit_transaction_offsets(&producer, end).err()
@@ -363,8 +386,7 @@ impl PendingImage<'_> {
             let (first, at) = (key, self.at.index);
             self.image
                 .transactions
-                .aborted
-                .insert(key, AbortedRange { first, at });
+                .insert_abort(key, AbortedRange { first, at }, &producer.tenant);
         }
         Ok(TransactionResult::Done(key))
     }
@@ -399,11 +421,23 @@ impl PendingImage<'_> {
         self.image.transactions.insert(producer);
     }
 
-    fn make_room_for_producer(&mut self) {
-        while self.image.transactions.count() >= MAX_PRODUCERS
-            && let Some(producer) = self.image.transactions.eviction_candidate()
-        {
-            self.expire_producer(TransactionalProducer::clone(producer));
+    /// Checks that a tenant may have another transactional id (TX-1). An id of a principal never expires early: its writer
+    /// would lose the number that protects it from repeats, and the image does not show every open transaction.
+    fn make_room_for_producer(&mut self, tenant: &Tenant) -> Result<(), ErrorCode> {
+        let all = &self.image.transactions;
+        if all.producer_bytes.headroom(tenant, MAX_PRODUCER_BYTES) < MAX_NEW_PRODUCER_BYTES {
+            return Err(ErrorCode::PolicyViolation);
+        }
+        if all.id_counts.headroom(tenant, MAX_PRODUCERS) > 0 {
+            return Ok(());
+        }
+
+        match all.eviction_candidate() {
+            Some(producer) if is_privileged(tenant) => {
+                self.expire_producer(TransactionalProducer::clone(producer));
+                Ok(())
+            }
+            _ => Err(ErrorCode::PolicyViolation),
         }
     }
 

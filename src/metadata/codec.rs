@@ -11,7 +11,7 @@ use crate::features::{UnknownLevel, check_level};
 use crate::image::MetadataImage;
 use crate::stored_image::StoredImage;
 
-pub(crate) const VERSION: u8 = 2;
+pub(crate) const VERSION: u8 = 3;
 
 /// The reason why an envelope or an outcome cannot be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

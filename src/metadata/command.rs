@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_auth::SecurityChange;
+use quorate_auth::{SecurityChange, Tenant};
 use quorate_types::{
     BootId, BrokerEpoch, ClusterId, DirectoryId, Endpoint, ErrorCode, Incarnation, LeaderEpoch,
     NodeId, Offset, PartitionEpoch, ProducerEpoch, ProducerId, RaftIndex, Term, Timestamp, TopicId,
@@ -15,6 +15,7 @@ use crate::broker::{BrokerMark, DiskState};
 use crate::code_by_name;
 use crate::features::{first_level, is_first_level};
 use crate::group_command::{AlterGroup, OffsetCommit, RefusedItem};
+use crate::ledger::is_privileged;
 use crate::moves::ReplicaChange;
 use crate::partition::is_log_start;
 use crate::transaction_command::{TransactionChange, TransactionResult};
@@ -164,6 +165,9 @@ pub struct CreateTopic {
     /// [`Self::ASSIGNMENT_LEVEL`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub assignment: Vec<Vec<NodeId>>,
+    /// The tenant that sent the request (SEC-36).
+    #[serde(default, skip_serializing_if = "is_privileged")]
+    pub tenant: Tenant,
 }
 
 impl CreateTopic {
@@ -188,6 +192,9 @@ pub struct AddPartitions {
     /// The replicas of each new partition, as in [`CreateTopic::assignment`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub assignment: Vec<Vec<NodeId>>,
+    /// The tenant that sent the request (SEC-36).
+    #[serde(default, skip_serializing_if = "is_privileged")]
+    pub tenant: Tenant,
 }
 
 impl AddPartitions {
@@ -205,6 +212,9 @@ pub struct AlterTopic {
     pub set: BTreeMap<String, String>,
     /// The settings to reset to their defaults.
     pub unset: Vec<String>,
+    /// The tenant that sent the request (SEC-36).
+    #[serde(default, skip_serializing_if = "is_privileged")]
+    pub tenant: Tenant,
 }
 
 /// A leader's proposal of a new ISR (R5, KIP-497, KIP-903).

@@ -71,6 +71,6 @@ fn unknown_fields_and_formats_are_refused() {
         Envelope::decode(&changed)
             .unwrap_err()
             .to_string()
-            .contains("format 3")
+            .contains("format 4")
     );
 }

@@ -7,6 +7,7 @@ mod transactions;
 
 use std::collections::BTreeMap;
 
+use quorate_auth::Tenant;
 use quorate_types::{
     BrokerEpoch, ClusterId, CoordinatorEpoch, Endpoint, GroupId, LeaderEpoch, NodeId, Offset,
     PartitionId, ProducerEpoch, ProducerId, RaftIndex, Term, Timestamp, TopicId, TopicPartition,
@@ -435,6 +436,7 @@ fn level_two(life: &mut Life) {
             partitions,
             seed: 7,
             assignment: Vec::new(),
+            tenant: Tenant::Privileged,
         }));
     }
 }
@@ -467,6 +469,7 @@ fn level_four(life: &mut Life) {
             topic_id: TOPIC,
             set,
             unset: unset.iter().map(|name| (*name).to_owned()).collect(),
+            tenant: Tenant::Privileged,
         })
     };
     // Refused at level 3.

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use imbl::OrdMap;
+use quorate_auth::Tenant;
 use quorate_types::{
     Assignor, CommitSeq, CoordinatorEpoch, ErrorCode, GroupEpoch, GroupId, GroupShard, InstanceId,
     LeaderEpoch, MemberId, NodeId, RaftIndex, Timestamp, TopicId, TopicName, TopicPartition,
@@ -18,6 +19,8 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use crate::classic_members::{ClassicMembers, StoredClassicMembers};
 use crate::cluster_uptime::ClusterUptime;
 use crate::committed_position::CommittedPosition;
+use crate::ledger::is_privileged;
+use crate::offset_metadata;
 use crate::topic::Topic;
 
 /// The number of shards. It must never change, because every node derives a group's shard from it.
@@ -138,6 +141,10 @@ pub struct Group {
     /// The cluster's uptime when the group last lost its last member or got an offset from outside.
     /// `None` if it has members.
     pub empty_since: Option<ClusterUptime>,
+    /// The last entry that changed the group, or that committed an offset from outside.
+    pub used_at: RaftIndex,
+    /// The tenant that is charged for the group (SEC-36).
+    pub tenant: Tenant,
     /// The members.
     pub members: GroupMembers,
 }
@@ -226,7 +233,11 @@ pub struct CommittedOffset {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader_epoch: Option<LeaderEpoch>,
     /// A text that the client stores with the offset.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[serde(
+        default,
+        skip_serializing_if = "String::is_empty",
+        with = "offset_metadata"
+    )]
     pub metadata: String,
     /// The time of the commit on the proposer's clock. It is only shown: no decision depends on it.
     pub time: Timestamp,
@@ -309,6 +320,9 @@ pub(crate) struct StoredGroup {
     epoch: GroupEpoch,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     empty_since: Option<ClusterUptime>,
+    used_at: RaftIndex,
+    #[serde(default, skip_serializing_if = "is_privileged")]
+    tenant: Tenant,
     members: Vec<StoredMember>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     classic: Option<StoredClassicMembers>,
@@ -339,6 +353,8 @@ pub(crate) fn store_groups(groups: &OrdMap<GroupId, Arc<Group>>) -> Vec<StoredGr
             born: group.born,
             epoch: group.epoch,
             empty_since: group.empty_since,
+            used_at: group.used_at,
+            tenant: group.tenant.clone(),
             members: members.map_or_else(Vec::new, |consumer| {
                 consumer.members.iter().map(member).collect()
             }),
@@ -367,6 +383,8 @@ pub(crate) fn load_groups(stored: Vec<StoredGroup>) -> OrdMap<GroupId, Arc<Group
             born: stored.born,
             epoch: stored.epoch,
             empty_since: stored.empty_since,
+            used_at: stored.used_at,
+            tenant: stored.tenant,
             members: match stored.classic {
                 Some(classic) => GroupMembers::Classic(classic.into()),
                 None => GroupMembers::Consumer(members),

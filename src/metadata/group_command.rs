@@ -1,6 +1,7 @@
 //! Changes of groups and commits of offsets. A node proposes many of them in one command. Each is
 //! checked on its own, and the outcome lists the refused ones.
 
+use quorate_auth::Tenant;
 use quorate_types::{
     CommitSeq, CoordinatorEpoch, ErrorCode, GroupEpoch, GroupId, LeaderEpoch, MemberId,
     TopicPartition,
@@ -11,6 +12,20 @@ use crate::classic_members::ClassicChange;
 use crate::code_by_name;
 use crate::committed_position::CommittedPosition;
 use crate::group::{GroupVersion, MemberProfile};
+use crate::ledger::is_privileged;
+use crate::offset_metadata;
+
+/// On whose behalf a command uses a group, and the limit that applies if it creates the group (M26). A command without a
+/// claim leaves a group with its tenant.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct GroupClaim {
+    /// The tenant that sent the request.
+    #[serde(default, skip_serializing_if = "is_privileged")]
+    pub tenant: Tenant,
+    /// The proposer's setting `max-groups`.
+    pub max_groups: u64,
+}
 
 /// A change of one member, or a new member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,8 +60,7 @@ impl MemberChange {
     }
 }
 
-/// A change of one group. Only its coordinator may propose it, except a deletion that makes room for
-/// another group. It is applied as a whole or not at all.
+/// A change of one group. Only its coordinator may propose it. It is applied as a whole or not at all.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AlterGroup {
@@ -68,6 +82,9 @@ pub struct AlterGroup {
     /// Deletes the group with its offsets. Refused if a member is left.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub delete: bool,
+    /// The tenant that is charged for the group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub claim: Option<GroupClaim>,
 }
 
 impl AlterGroup {
@@ -88,6 +105,7 @@ impl AlterGroup {
             members: Vec::new(),
             classic: None,
             delete: false,
+            claim: None,
         }
     }
 }
@@ -104,7 +122,11 @@ pub struct OffsetToCommit {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader_epoch: Option<LeaderEpoch>,
     /// A text that the client stores with the offset.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[serde(
+        default,
+        skip_serializing_if = "String::is_empty",
+        with = "offset_metadata"
+    )]
     pub metadata: String,
 }
 
@@ -140,6 +162,9 @@ pub struct OffsetCommit {
     /// Needs feature level [`Self::ARRIVAL_LEVEL`]. Without it, the last proposal wins.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub arrival: Option<u64>,
+    /// The tenant that is charged for the group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub claim: Option<GroupClaim>,
 }
 
 impl OffsetCommit {

@@ -81,6 +81,7 @@ pub(crate) fn commit(
             leader_epoch: None,
             metadata: String::new(),
         }],
+        claim: None,
     }
 }
 

@@ -1,4 +1,5 @@
-//! Chooses the transactional id that expires early when the cluster has too many (TX-1).
+//! Chooses the transactional id that expires early when the cluster has too many (TX-1). This concerns only the ids of super
+//! users and of clusters that do not enforce ACLs.
 //!
 //! Some programs, such as Apache Flink, take a new id for every transaction. Their ids must not push out those of other
 //! programs. A client does not say which program it belongs to, and Java derives even its client id from the transactional

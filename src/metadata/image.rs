@@ -18,12 +18,14 @@ use crate::command::LogId;
 use crate::event::ClusterEvent;
 use crate::features::first_level;
 use crate::group::{ConsumerMembers, Group, Offsets, Shard, group_shard};
+use crate::group_accounts::GroupAccounts;
 use crate::history::BrokerRecord;
 use crate::history::History;
 use crate::origins::Origins;
 use crate::partition::Registration;
 use crate::producers::ProducerEpochs;
 use crate::topic::Topic;
+use crate::topic_accounts::TopicAccounts;
 use crate::transactions::Transactions;
 
 /// All metadata of the cluster as of one entry of the metadata log.
@@ -36,6 +38,7 @@ pub struct MetadataImage {
     pub(crate) brokers: OrdMap<NodeId, Broker>,
     pub(crate) topics: OrdMap<TopicId, Topic>,
     pub(crate) topic_ids: OrdMap<TopicName, TopicId>,
+    pub(crate) topic_accounts: TopicAccounts,
     pub(crate) partitions: OrdMap<TopicPartition, Arc<Registration>>,
     pub(crate) origins: Origins,
     pub(crate) next_producer_id: u64,
@@ -44,8 +47,7 @@ pub struct MetadataImage {
     pub(crate) shards: OrdMap<GroupShard, Shard>,
     pub(crate) groups: OrdMap<GroupId, Arc<Group>>,
     pub(crate) offsets: OrdMap<GroupId, Offsets>,
-    /// The number of offsets of all groups.
-    pub(crate) offset_count: usize,
+    pub(crate) group_accounts: GroupAccounts,
     /// The highest epoch of the deleted groups, except for groups that came near the last epoch.
     /// The epochs of a new group begin above it.
     pub(crate) highest_deleted_epoch: GroupEpoch,
@@ -77,6 +79,7 @@ impl MetadataImage {
             brokers: OrdMap::new(),
             topics: OrdMap::new(),
             topic_ids: OrdMap::new(),
+            topic_accounts: TopicAccounts::default(),
             partitions: OrdMap::new(),
             origins: OrdMap::new(),
             next_producer_id: 0,
@@ -85,7 +88,7 @@ impl MetadataImage {
             shards: OrdMap::new(),
             groups: OrdMap::new(),
             offsets: OrdMap::new(),
-            offset_count: 0,
+            group_accounts: GroupAccounts::default(),
             highest_deleted_epoch: GroupEpoch::ZERO,
             cluster_uptime: ClusterUptime::default(),
             security: Arc::default(),

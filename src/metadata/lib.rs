@@ -45,7 +45,9 @@ mod golden_script;
 #[cfg(test)]
 mod golden_tests;
 mod group;
+mod group_accounts;
 mod group_command;
+mod group_storage;
 #[cfg(test)]
 mod group_tests;
 mod history;
@@ -53,9 +55,13 @@ mod history;
 mod history_tests;
 mod id_families;
 mod image;
+mod ledger;
+#[cfg(test)]
+mod limit_tests;
 #[cfg(test)]
 mod move_tests;
 mod moves;
+mod offset_metadata;
 mod offset_stability;
 mod origins;
 mod partition;
@@ -66,9 +72,12 @@ mod random_tests;
 mod shared_address;
 mod staged_offsets;
 mod stored_image;
+mod stored_size;
 #[cfg(test)]
 mod test_cluster;
 mod topic;
+mod topic_accounts;
+mod topic_storage;
 #[cfg(test)]
 mod topic_tests;
 mod transaction_command;
@@ -100,15 +109,18 @@ pub use group::{
     MemberProfile, Offsets, Owned, Shard, group_shard, shard_of,
 };
 pub use group_command::{
-    AlterGroup, Committer, MemberChange, OffsetCommit, OffsetToCommit, RefusedItem,
+    AlterGroup, Committer, GroupClaim, MemberChange, OffsetCommit, OffsetToCommit, RefusedItem,
 };
 pub use history::BrokerRecord;
 pub use image::MetadataImage;
+pub use ledger::Ledger;
 pub use moves::{Move, MoveReason, ReplicaChange};
 pub use offset_stability::OffsetStability;
 pub use partition::{AbsentReplica, DataLoss, Registration, ReplicaAssignment};
+pub use quorate_auth::Tenant;
 pub use shared_address::SharedAddress;
 pub use staged_offsets::StagedOffsets;
+pub use stored_size::{MAX_SNAPSHOT_BYTES, offset_bytes};
 pub use topic::Topic;
 pub use transaction_command::{
     EndTransaction, InitTransactions, TransactionChange, TransactionOffsets, TransactionResult,

@@ -1,5 +1,6 @@
 //! Moves, copies and marks (OPS-5 to OPS-8, OPS-12, OPS-43).
 
+use quorate_auth::Tenant;
 use quorate_types::{ErrorCode, NodeId};
 
 use crate::test_cluster::{Cluster, P0, TOPIC, code, create, node, register, settings};
@@ -125,6 +126,7 @@ fn copies_count_neither_for_the_minimum_nor_for_new_partitions() {
         partitions: 2,
         seed: 0,
         assignment: Vec::new(),
+        tenant: Tenant::Privileged,
     }));
     let added = cluster.image.partitions().get_max().unwrap();
     assert_eq!(added.1.replicas.len(), 1);

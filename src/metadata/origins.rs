@@ -1,7 +1,7 @@
 //! The last proposals of each origin, with their outcomes. A proposal that arrives again gets its
 //! first outcomes and is not applied again.
 
-use imbl::OrdMap;
+use imbl::{OrdMap, OrdSet};
 use quorate_types::{DirectoryId, Incarnation, NodeId, RaftIndex};
 use serde::{Deserialize, Serialize};
 
@@ -9,6 +9,11 @@ use crate::command::{Origin, Outcome};
 
 /// The number of proposals that are kept for each origin.
 const WINDOW: usize = 1_024;
+/// Outcomes with more items than this are large.
+const LARGE_ITEMS: usize = 32;
+/// The number of large outcomes that are kept for each origin. Clients decide how many items a proposal has, and a whole
+/// window of them would take 200 MiB in a snapshot.
+const LARGE_WINDOW: usize = 64;
 /// The number of data directories of one node whose proposals are kept.
 const DIRECTORIES: usize = 4;
 
@@ -40,7 +45,19 @@ pub(crate) struct OriginWindow {
     used: RaftIndex,
     /// The outcomes of sequences up to this one were dropped.
     floor: u64,
-    outcomes: OrdMap<u64, Vec<Outcome>>,
+    /// `None` for large outcomes that were dropped early.
+    outcomes: OrdMap<u64, Option<Vec<Outcome>>>,
+    /// The sequences in `outcomes` whose outcomes are large.
+    large: OrdSet<u64>,
+}
+
+fn is_large(outcomes: &[Outcome]) -> bool {
+    let items = outcomes.iter().map(|outcome| match outcome {
+        Outcome::Judged { refused } => refused.len(),
+        Outcome::Transactions { results } => results.len(),
+        _ => 1,
+    });
+    items.sum::<usize>() > LARGE_ITEMS
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -49,7 +66,7 @@ struct StoredWindow {
     incarnation: Incarnation,
     used: RaftIndex,
     floor: u64,
-    outcomes: Vec<(u64, Vec<Outcome>)>,
+    outcomes: Vec<(u64, Option<Vec<Outcome>>)>,
 }
 
 impl From<StoredWindow> for OriginWindow {
@@ -60,7 +77,11 @@ impl From<StoredWindow> for OriginWindow {
             floor,
             outcomes,
         } = stored;
+        let large = outcomes
+            .iter()
+            .filter(|(_, it)| it.as_deref().is_some_and(is_large));
         Self {
+            large: large.map(|(sequence, _)| *sequence).collect(),
             incarnation,
             used,
             floor,
@@ -76,6 +97,7 @@ impl From<OriginWindow> for StoredWindow {
             used,
             floor,
             outcomes,
+            large: _,
         } = window;
         Self {
             incarnation,
@@ -93,7 +115,7 @@ pub(crate) enum SequenceStatus {
     New,
     /// It was applied, with these outcomes.
     Repeat(Vec<Outcome>),
-    /// It is older than all that are kept, so it may have been applied.
+    /// Its outcomes are no longer kept, so it may have been applied.
     Forgotten,
 }
 
@@ -104,12 +126,14 @@ impl OriginWindow {
             used: RaftIndex::ZERO,
             floor: 0,
             outcomes: OrdMap::new(),
+            large: OrdSet::new(),
         }
     }
 
     pub(crate) fn look_up(&self, sequence: u64) -> SequenceStatus {
         match self.outcomes.get(&sequence) {
-            Some(outcomes) => SequenceStatus::Repeat(outcomes.clone()),
+            Some(Some(outcomes)) => SequenceStatus::Repeat(outcomes.clone()),
+            Some(None) => SequenceStatus::Forgotten,
             None if sequence <= self.floor => SequenceStatus::Forgotten,
             None => SequenceStatus::New,
         }
@@ -117,12 +141,22 @@ impl OriginWindow {
 
     pub(crate) fn record(&mut self, at: RaftIndex, sequence: u64, outcomes: Vec<Outcome>) {
         self.used = at;
-        self.outcomes.insert(sequence, outcomes);
+        if is_large(&outcomes) {
+            self.large.insert(sequence);
+        }
+        self.outcomes.insert(sequence, Some(outcomes));
+
+        if self.large.len() > LARGE_WINDOW
+            && let Some(oldest) = self.large.remove_min()
+        {
+            self.outcomes.insert(oldest, None);
+        }
         while self.outcomes.len() > WINDOW {
             let Some(oldest) = self.outcomes.get_min().map(|(sequence, _)| *sequence) else {
                 break;
             };
             self.outcomes.remove(&oldest);
+            self.large.remove(&oldest);
             self.floor = oldest;
         }
     }

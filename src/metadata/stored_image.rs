@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use imbl::OrdMap;
-use quorate_auth::Security;
+use quorate_auth::{Security, Tenant};
 use quorate_config::{ClusterSettings, TopicSettings};
 use quorate_types::{
     ClusterId, DirectoryId, GroupEpoch, GroupShard, NodeId, RaftIndex, TopicId, TopicName,
@@ -19,12 +19,15 @@ use crate::features::{first_level, is_first_level};
 use crate::group::{
     Shard, StoredGroup, StoredOffsets, load_groups, load_offsets, store_groups, store_offsets,
 };
+use crate::group_accounts::GroupAccounts;
 use crate::history::StoredHistory;
 use crate::image::MetadataImage;
+use crate::ledger::is_privileged;
 use crate::origins::OriginWindow;
 use crate::partition::Registration;
 use crate::producers::StoredProducerEpochs;
 use crate::topic::Topic;
+use crate::topic_accounts::TopicAccounts;
 use crate::transactions::StoredTransactions;
 
 #[derive(Serialize, Deserialize)]
@@ -79,6 +82,10 @@ struct StoredTopic {
     name: TopicName,
     partitions: u32,
     created: RaftIndex,
+    #[serde(default, skip_serializing_if = "is_privileged")]
+    tenant: Tenant,
+    replicas: u64,
+    changes: u64,
     config: BTreeMap<String, String>,
 }
 
@@ -89,6 +96,9 @@ impl StoredTopic {
             name: self.name,
             partitions: self.partitions,
             created: self.created,
+            tenant: self.tenant,
+            replicas: self.replicas,
+            changes: self.changes,
             // Never invalid: settings are checked before the image takes them.
             settings: TopicSettings::parse(&self.config, level).unwrap_or_default(),
             config: Arc::new(self.config),
@@ -112,6 +122,9 @@ impl MetadataImage {
                     name: topic.name.clone(),
                     partitions: topic.partitions,
                     created: topic.created,
+                    tenant: topic.tenant.clone(),
+                    replicas: topic.replicas,
+                    changes: topic.changes,
                     config: BTreeMap::clone(&topic.config),
                 })
                 .collect(),
@@ -150,6 +163,9 @@ impl MetadataImage {
         let topics: OrdMap<TopicId, Topic> = each.map(|it| (it.id, it.load(level))).collect();
         let moving = stored.partitions.iter().filter(|it| it.1.moving.is_some());
         let moves = moving.map(|(id, _)| *id).collect();
+        let groups = load_groups(stored.groups);
+        let offsets = load_offsets(stored.offsets);
+
         Self {
             applied: stored.applied,
             hash: stored.hash,
@@ -164,6 +180,7 @@ impl MetadataImage {
                 .values()
                 .map(|topic| (topic.name.clone(), topic.id))
                 .collect(),
+            topic_accounts: TopicAccounts::of(topics.values()),
             topics,
             partitions: stored
                 .partitions
@@ -175,13 +192,9 @@ impl MetadataImage {
             producer_epochs: stored.producer_epochs.into(),
             history: stored.history.into(),
             shards: stored.shards.into_iter().collect(),
-            groups: load_groups(stored.groups),
-            offset_count: stored
-                .offsets
-                .iter()
-                .map(|(_, of_group)| of_group.len())
-                .sum(),
-            offsets: load_offsets(stored.offsets),
+            group_accounts: GroupAccounts::of(&groups, &offsets),
+            groups,
+            offsets,
             highest_deleted_epoch: stored.former_epochs,
             cluster_uptime: stored.uptime,
             security: stored.security,

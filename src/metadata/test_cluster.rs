@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use quorate_auth::Tenant;
 use quorate_types::{
     BootId, BrokerEpoch, DirectoryId, Endpoint, ErrorCode, Incarnation, NodeId, Offset,
     PartitionId, RaftIndex, Term, Timestamp, TopicId, TopicName, TopicPartition,
@@ -147,6 +148,7 @@ pub(crate) fn create(name: &str, topic_id: TopicId, partitions: u32, factor: u32
         seed: 0,
         config: BTreeMap::new(),
         assignment: Vec::new(),
+        tenant: Tenant::Privileged,
     })
 }
 
@@ -156,6 +158,7 @@ pub(crate) fn settings(set: &[(&str, &str)], unset: &[&str]) -> Command {
         topic_id: TOPIC,
         set: set.iter().map(owned).collect(),
         unset: unset.iter().map(|key| (*key).to_owned()).collect(),
+        tenant: Tenant::Privileged,
     })
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use quorate_auth::Tenant;
 use quorate_config::TopicSettings;
 use quorate_types::{RaftIndex, TopicId, TopicName};
 
@@ -17,6 +18,12 @@ pub struct Topic {
     pub partitions: u32,
     /// The log index of the entry that created the topic.
     pub created: RaftIndex,
+    /// The tenant that is charged for the topic (SEC-36).
+    pub(crate) tenant: Tenant,
+    /// The number of replicas with which its partitions were created.
+    pub(crate) replicas: u64,
+    /// How many commands have created or changed it. Each adds an event to its history.
+    pub(crate) changes: u64,
     /// The settings, including defaults.
     pub settings: TopicSettings,
     /// The settings that clients have set, by Kafka's names. They are shared, because a request clones the topic for each

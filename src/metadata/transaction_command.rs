@@ -1,10 +1,12 @@
 //! Changes of transactions. A node proposes many of them in one command, and each has a result of its own.
 
+use quorate_auth::Tenant;
 use quorate_types::{ErrorCode, GroupId, NodeId, TransactionKey, TransactionalId};
 use serde::{Deserialize, Serialize};
 
 use crate::code_by_name;
-use crate::group_command::{Committer, OffsetToCommit};
+use crate::group_command::{Committer, GroupClaim, OffsetToCommit};
+use crate::ledger::is_privileged;
 
 /// Offsets of one group that count if their transaction commits (TX-2).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,6 +22,9 @@ pub struct TransactionOffsets {
     pub via: Option<NodeId>,
     /// The offsets, at most one for each partition.
     pub offsets: Vec<OffsetToCommit>,
+    /// The tenant that is charged for the group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub claim: Option<GroupClaim>,
 }
 
 /// Starts a new instance of a transactional producer, and aborts the open transaction of the one before (TX-3).
@@ -38,6 +43,9 @@ pub struct InitTransactions {
     /// The node that is the producer, for its clients (TX-14).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<NodeId>,
+    /// The tenant that is charged for the producer from now on (SEC-36).
+    #[serde(default, skip_serializing_if = "is_privileged")]
+    pub tenant: Tenant,
 }
 
 /// Commits or aborts a transaction (TX-1).

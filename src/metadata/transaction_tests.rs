@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use quorate_auth::Tenant;
 use quorate_types::{ErrorCode, MemberId, Offset, TransactionKey, TransactionalId};
 
 use crate::TransactionChange::{Abort, Begin, End, Init, Stage};
@@ -26,6 +27,7 @@ pub(crate) fn init(id: &str) -> InitTransactions {
         client: "c (h)".to_owned(),
         from: None,
         node: None,
+        tenant: Tenant::Privileged,
     }
 }
 
@@ -42,10 +44,11 @@ pub(crate) fn offsets(by: Option<(&str, u32)>, offset: u64) -> TransactionOffset
         by: plain.by,
         via: None,
         offsets: plain.offsets,
+        claim: None,
     }
 }
 
-fn cluster() -> Cluster {
+pub(crate) fn cluster() -> Cluster {
     let mut cluster = Cluster::of_three();
     for id in 1..=3 {
         cluster.run(Command::RegisterBroker(RegisterBroker {
@@ -60,7 +63,7 @@ fn cluster() -> Cluster {
 }
 
 impl Cluster {
-    fn change(&mut self, change: TransactionChange) -> TransactionResult {
+    pub(crate) fn change(&mut self, change: TransactionChange) -> TransactionResult {
         match self.run(Command::AlterTransactions {
             changes: vec![change],
         }) {
@@ -69,7 +72,7 @@ impl Cluster {
         }
     }
 
-    fn begin(&mut self, init: InitTransactions) -> TransactionKey {
+    pub(crate) fn begin(&mut self, init: InitTransactions) -> TransactionKey {
         match self.change(Init(init)) {
             Done(key) => key,
             other => panic!("{other:?}"),
@@ -134,7 +137,7 @@ fn offsets_wait_while_others_have_staged_too_many() {
     let mut cluster = cluster();
     let (large, small) = (cluster.begin(init("a")), cluster.begin(init("b")));
     let mut many = offsets(None, 1);
-    many.offsets[0].metadata = "m".repeat(64 << 20);
+    many.offsets[0].metadata = "m".repeat((64 << 20) - 1_000);
     assert_eq!(cluster.change(Stage(large, many)), Done(large));
     let busy = Refused(ErrorCode::CoordinatorLoadInProgress);
     assert_eq!(cluster.change(Stage(small, offsets(None, 2))), busy);
@@ -259,8 +262,15 @@ fn a_full_image_takes_offsets_only_where_it_has_some() {
     let mut cluster = cluster();
     let mut key = cluster.begin(init("a"));
     let refused = OffsetsRefused(ErrorCode::GroupMaxSizeReached);
-    for (count, is_taken) in [(5_000_000, false), (4_999_999, true), (5_000_000, true)] {
-        cluster.image.offset_count = count;
+    let others = Tenant::Principal(quorate_auth::Principal::anonymous());
+    for (is_full, is_taken) in [(true, false), (false, true), (true, true)] {
+        let bytes = &mut cluster.image.group_accounts.bytes;
+        bytes.replace(Some((&others, bytes.held_by(&others))), None);
+        if is_full {
+            let free = crate::stored_size::MAX_GROUP_BYTES - bytes.total();
+            bytes.replace(None, Some((&others, free)));
+        }
+
         let end = EndTransaction {
             offsets: Some(offsets(None, 1)),
             ..EndTransaction::new(key, true)
@@ -270,7 +280,7 @@ fn a_full_image_takes_offsets_only_where_it_has_some() {
             cluster.change(End(end)),
             if is_taken { Done(key) } else { refused }
         );
-        assert_eq!(cluster.image.offset_count, 5_000_000);
+        assert_eq!(cluster.offset().is_some(), is_taken);
     }
 }
 
@@ -468,7 +478,7 @@ fn a_program_with_many_ids_pushes_out_only_its_own() {
         changes: changes.collect(),
     });
 
-    assert_eq!(cluster.image.transactions().count(), 100_000);
+    assert_eq!(cluster.image.transactions().iter().count(), 100_000);
     assert_eq!(cluster.status(oldest), Aborted);
     for key in [idle, ongoing, used_again.next()] {
         assert_eq!(cluster.status(key), Open);

@@ -3,11 +3,13 @@
 //! The transactions of a producer are numbered by rising keys. Those from `open` on are undecided, and earlier ones were
 //! committed unless they are listed as aborted. So a commit needs no memory.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
+use quorate_auth::Tenant;
 use quorate_types::{
     GroupId, GroupShard, NodeId, ProducerId, RaftIndex, TopicPartition, TransactionKey,
     TransactionalId,
@@ -16,7 +18,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster_uptime::ClusterUptime;
 use crate::id_families::{IdFamilies, IdUse};
+use crate::ledger::{Ledger, is_privileged};
 use crate::staged_offsets::StagedOffsets;
+use crate::stored_size::{
+    MAX_ABORTS, OFFSET_ROUTE_BYTES, PRODUCER_BYTES, STAGED_COMMIT_BYTES, offset_bytes,
+    string_bytes, tenant_bytes,
+};
 
 /// A producer with a transactional id.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,6 +41,9 @@ pub struct TransactionalProducer {
     pub client: String,
     /// The node that makes the transactions for its clients (TX-14).
     pub node: Option<NodeId>,
+    /// The tenant that last initialized it, and is charged for it (SEC-36).
+    #[serde(default, skip_serializing_if = "is_privileged")]
+    pub tenant: Tenant,
     /// The highest number of a committed transaction of a writer (TX-14).
     pub written: u64,
     /// The offsets that count if the open transaction commits (TX-2).
@@ -79,20 +89,6 @@ pub struct OffsetRoute {
 }
 
 impl TransactionalProducer {
-    /// About the memory that its staged offsets take.
-    pub(crate) fn staged_bytes(&self) -> usize {
-        const OFFSET_BYTES: usize = 144;
-        let commits = self.offsets.iter().map(|staged| &staged.commit);
-        let sizes = commits.map(|commit| {
-            let offsets = commit.offsets.iter();
-            let bytes: usize = offsets
-                .map(|offset| OFFSET_BYTES + offset.metadata.len())
-                .sum();
-            bytes + commit.group.as_str().len()
-        });
-        sizes.sum()
-    }
-
     /// Whether the image shows that the open transaction is in use. One that has only records, from a client with an epoch
     /// for each transaction, is known only to the leaders of their partitions.
     pub fn is_ongoing(&self) -> bool {
@@ -179,22 +175,27 @@ pub enum TransactionStatus {
 pub struct Transactions {
     /// By [`ProducerId::first`].
     producers: OrdMap<ProducerId, Arc<TransactionalProducer>>,
-    pub(crate) aborted: OrdMap<TransactionKey, AbortedRange>,
+    /// With the tenant that is charged for each.
+    aborted: OrdMap<TransactionKey, (AbortedRange, Tenant)>,
     /// The number of the next new producer.
     pub(crate) next_number: u64,
     /// The last entry that changed a partition's leader epoch.
     pub(crate) last_election: RaftIndex,
     /// For each broker, the entry up to which the logs that it leads need no outcome (TX-11).
     pub(crate) settled: OrdMap<NodeId, RaftIndex>,
-    // The rest follows from `producers`.
+    // The rest follows from `producers` and `aborted`.
     by_name: OrdMap<TransactionalId, ProducerId>,
     by_use: OrdSet<(ClusterUptime, ProducerId)>,
     by_node: OrdSet<(NodeId, ProducerId)>,
+    /// Only the ids of [`Tenant::Privileged`]. No other id expires early.
     families: IdFamilies,
     ongoing: OrdSet<ProducerId>,
     staged: OrdSet<(TopicPartition, GroupId, ProducerId)>,
-    /// See [`TransactionalProducer::staged_bytes`].
-    pub(crate) staged_bytes: usize,
+    pub(crate) abort_counts: Ledger,
+    /// The transactional ids that have not expired.
+    pub(crate) id_counts: Ledger,
+    pub(crate) producer_bytes: Ledger,
+    pub(crate) staged_bytes: Ledger,
 }
 
 impl Transactions {
@@ -223,7 +224,7 @@ impl Transactions {
             return TransactionStatus::Unknown;
         };
         let next = self.aborted.get_next(&key);
-        if next.is_some_and(|(_, range)| range.first <= key) {
+        if next.is_some_and(|(_, (range, _))| range.first <= key) {
             TransactionStatus::Aborted
         } else if key == producer.open && producer.name.is_some() {
             TransactionStatus::Open
@@ -237,6 +238,32 @@ impl Transactions {
     /// The number of aborts that the image remembers.
     pub fn aborts(&self) -> usize {
         self.aborted.len()
+    }
+
+    /// Whether the image can remember another abort for this tenant (TX-11).
+    pub fn has_room_for_abort(&self, tenant: &Tenant) -> bool {
+        self.abort_counts.headroom(tenant, MAX_ABORTS) > 0
+    }
+
+    /// Whether a producer must wait until aborts of its tenant are forgotten. The cluster cannot refuse to abort a
+    /// transaction that has timed out, so it does not serve the next one.
+    pub fn must_wait(&self, producer: &TransactionalProducer) -> bool {
+        let was_aborted = producer
+            .last
+            .is_some_and(|last| last.by == EndedBy::Cluster);
+        was_aborted && !self.has_room_for_abort(&producer.tenant)
+    }
+
+    /// Remembers aborted transactions, of which `last` is the last.
+    pub(crate) fn insert_abort(
+        &mut self,
+        last: TransactionKey,
+        range: AbortedRange,
+        tenant: &Tenant,
+    ) {
+        let old = self.aborted.insert(last, (range, tenant.clone()));
+        let old = old.as_ref().map(|(_, tenant)| (tenant, 1));
+        self.abort_counts.replace(old, Some((tenant, 1)));
     }
 
     /// The first ids of the producers that differ from those in an older image. Takes time in proportion to their number.
@@ -262,18 +289,15 @@ impl Transactions {
         self.next_number > 0
     }
 
-    pub(crate) fn count(&self) -> usize {
-        self.by_name.len()
-    }
-
     /// The producer that was not used for the longest time.
     pub(crate) fn idlest(&self) -> Option<&Arc<TransactionalProducer>> {
         self.producer(self.by_use.get_min()?.1)
     }
 
-    /// The producer to expire when there are too many (TX-1).
+    /// The producer that makes room for a new id of [`Tenant::Privileged`] (TX-1).
     pub(crate) fn eviction_candidate(&self) -> Option<&Arc<TransactionalProducer>> {
-        self.producer(self.families.eviction_candidate()?)
+        let producer = self.producer(self.families.eviction_candidate()?)?;
+        (!producer.is_ongoing()).then_some(producer)
     }
 
     /// The producers for which [`TransactionalProducer::is_ongoing`] holds. Takes time in proportion to their number.
@@ -308,14 +332,13 @@ impl Transactions {
         let id = producer.open.producer();
         let new = Arc::new(producer);
         let old = self.producers.insert(id, Arc::clone(&new));
+        self.update_accounts(old.as_deref(), Some(&new));
 
         if let Some(old) = &old {
-            self.staged_bytes -= old.staged_bytes();
             for staged in old.staged_partitions() {
                 self.staged.remove(&staged);
             }
         }
-        self.staged_bytes += new.staged_bytes();
         self.staged.extend(new.staged_partitions());
 
         if new.is_ongoing() {
@@ -328,14 +351,19 @@ impl Transactions {
             // Most changes leave the name alone, and most of the indexes with it.
             if let Some(name) = &new.name
                 && (&old.name, old.used, old.node) == (&new.name, new.used, new.node)
+                && old.tenant == new.tenant
             {
-                self.families.update(name, old.id_use(), new.id_use());
+                if is_privileged(&new.tenant) {
+                    self.families.update(name, old.id_use(), new.id_use());
+                }
                 return;
             }
             if let Some(name) = &old.name {
                 self.by_name.remove(name);
                 self.by_use.remove(&(old.used, id));
-                self.families.remove(name, old.id_use());
+                if is_privileged(&old.tenant) {
+                    self.families.remove(name, old.id_use());
+                }
             }
             if let Some(node) = old.node {
                 self.by_node.remove(&(node, id));
@@ -345,15 +373,38 @@ impl Transactions {
             self.by_name.insert(name.clone(), id);
             self.by_use.insert((new.used, id));
             self.by_node.extend(new.node.map(|node| (node, id)));
-            self.families.insert(name, new.id_use());
+            if is_privileged(&new.tenant) {
+                self.families.insert(name, new.id_use());
+            }
         }
+    }
+
+    fn update_accounts(
+        &mut self,
+        old: Option<&TransactionalProducer>,
+        new: Option<&TransactionalProducer>,
+    ) {
+        let update = |ledger: &mut Ledger, units: fn(&TransactionalProducer) -> u64| {
+            ledger.replace(
+                old.map(|old| (&old.tenant, units(old))),
+                new.map(|new| (&new.tenant, units(new))),
+            );
+        };
+        update(&mut self.id_counts, |it| it.name.is_some().into());
+        update(&mut self.producer_bytes, producer_bytes);
+        update(&mut self.staged_bytes, staged_bytes);
     }
 
     /// Forgets the aborts up to an entry, and expired producers that have no others.
     pub(crate) fn forget(&mut self, settled: RaftIndex) {
-        let old = self.aborted.iter().filter(|(_, range)| range.at <= settled);
+        let old = self
+            .aborted
+            .iter()
+            .filter(|(_, (range, _))| range.at <= settled);
         for key in old.map(|(key, _)| *key).collect::<Vec<_>>() {
-            self.aborted.remove(&key);
+            if let Some((_, tenant)) = self.aborted.remove(&key) {
+                self.abort_counts.replace(Some((&tenant, 1)), None);
+            }
             let id = key.producer();
             let has_more = self
                 .aborted
@@ -363,7 +414,10 @@ impl Transactions {
                 Some(producer) if is_needed || producer.name.is_some() => {
                     Arc::make_mut(producer).known_from = producer.known_from.max(key.next());
                 }
-                _ => drop(self.producers.remove(&id)),
+                _ => {
+                    let old = self.producers.remove(&id);
+                    self.update_accounts(old.as_deref(), None);
+                }
             }
         }
     }
@@ -374,7 +428,7 @@ impl Transactions {
 #[serde(deny_unknown_fields)]
 pub(crate) struct StoredTransactions {
     producers: Vec<Arc<TransactionalProducer>>,
-    aborted: Vec<(TransactionKey, AbortedRange)>,
+    aborted: Vec<(Tenant, Vec<(TransactionKey, AbortedRange)>)>,
     next_number: u64,
     last_election: RaftIndex,
     settled: Vec<(NodeId, RaftIndex)>,
@@ -388,9 +442,15 @@ impl StoredTransactions {
 
 impl From<&Transactions> for StoredTransactions {
     fn from(all: &Transactions) -> Self {
+        let mut aborted: BTreeMap<Tenant, Vec<_>> = BTreeMap::new();
+        for (key, (range, tenant)) in &all.aborted {
+            let of_tenant = aborted.entry(tenant.clone()).or_default();
+            of_tenant.push((*key, *range));
+        }
+
         Self {
             producers: all.producers.values().cloned().collect(),
-            aborted: all.aborted.clone().into_iter().collect(),
+            aborted: aborted.into_iter().collect(),
             next_number: all.next_number,
             last_election: all.last_election,
             settled: all.settled.clone().into_iter().collect(),
@@ -401,15 +461,45 @@ impl From<&Transactions> for StoredTransactions {
 impl From<StoredTransactions> for Transactions {
     fn from(stored: StoredTransactions) -> Self {
         let mut all = Self {
-            aborted: stored.aborted.into_iter().collect(),
             next_number: stored.next_number,
             last_election: stored.last_election,
             settled: stored.settled.into_iter().collect(),
             ..Self::default()
         };
+        for (tenant, aborted) in stored.aborted {
+            for (key, range) in aborted {
+                all.insert_abort(key, range, &tenant);
+            }
+        }
         for producer in stored.producers {
             all.insert(Arc::unwrap_or_clone(producer));
         }
         all
     }
+}
+
+/// The bytes that a producer takes in a snapshot, without its staged offsets.
+pub(crate) fn producer_bytes(producer: &TransactionalProducer) -> u64 {
+    let name = producer.name.as_ref().map_or("", |name| name.as_str());
+    PRODUCER_BYTES
+        + string_bytes(name)
+        + tenant_bytes(&producer.tenant)
+        + producer.offset_routes.len() as u64 * OFFSET_ROUTE_BYTES
+}
+
+/// The bytes that a producer's staged offsets take in a snapshot.
+pub(crate) fn staged_bytes(producer: &TransactionalProducer) -> u64 {
+    let bytes = |staged: &StagedOffsets| {
+        let commit = &staged.commit;
+        let member = commit.by.as_ref().map_or("", |by| by.member.as_str());
+        let claim = commit.claim.as_ref();
+        let offsets = commit.offsets.iter();
+
+        STAGED_COMMIT_BYTES
+            + string_bytes(commit.group.as_str())
+            + string_bytes(member)
+            + claim.map_or(0, |claim| tenant_bytes(&claim.tenant))
+            + offsets.map(|it| offset_bytes(&it.metadata)).sum::<u64>()
+    };
+    producer.offsets.iter().map(bytes).sum()
 }

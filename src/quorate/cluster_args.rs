@@ -30,7 +30,7 @@ pub enum ClusterCommand {
         quorate cluster set replace-after=30m move-bytes=200MiB\n  \
         quorate cluster set --unset move-bytes")]
     Set {
-        /// Settings to change: balance, move-bytes or replace-after
+        /// Settings to change: balance, max-partitions, move-bytes or replace-after
         #[arg(value_parser = setting_pair, value_name = "KEY=VALUE")]
         settings: Vec<(String, String)>,
         /// Reset a setting to its default; can be repeated

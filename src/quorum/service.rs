@@ -10,6 +10,7 @@ use bytes::{Bytes, BytesMut};
 use futures::stream::BoxStream;
 use openraft::errors::RaftError;
 use openraft::{ChangeMembers, Snapshot};
+use quorate_metadata::MAX_SNAPSHOT_BYTES;
 use quorate_proto::internal as proto;
 use quorate_proto::internal::check_in_reply::Objection;
 use quorate_proto::internal::propose_reply;
@@ -30,9 +31,6 @@ use crate::other_clusters::Expectation;
 use crate::peers::{MESSAGE_BYTES, cluster_id, raft_id, to_proto};
 use crate::pulse_exchange;
 use crate::removal::refuse_removed;
-
-/// A snapshot is received into memory. No real one is this large.
-const MAX_SNAPSHOT_BYTES: u64 = 1 << 30;
 
 /// Serves `quorate.internal.v1.Raft`.
 #[derive(Clone)]

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_config::Throttle;
-use quorate_metadata::{AddPartitions, Command, DiskReport, DiskState, ReplicaChange};
+use quorate_metadata::{AddPartitions, Command, DiskReport, DiskState, ReplicaChange, Tenant};
 use quorate_record::{BatchBuilder, Compression};
 use quorate_types::{Acks, Offset, PartitionId, Timestamp, TopicPartition};
 
@@ -269,6 +269,7 @@ fn a_node_copies_one_partition_at_a_time_from_each_leader_and_deletes_what_leave
         partitions: 4,
         seed: 0,
         assignment: [1, 1, 2].map(|id| vec![node(id)]).into(),
+        tenant: Tenant::Privileged,
     }));
     let ids = [0, 1, 2, 3].map(|number| TopicPartition::new(ID.topic_id, PartitionId::new(number)));
     let mut hosting = Hosting::new(node(3), SECOND);

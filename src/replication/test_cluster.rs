@@ -14,7 +14,7 @@ use quorate_log::{
 };
 use quorate_metadata::{
     AlterTopic, Command, CreateTopic, DataLoss, Envelope, LogId, MAX_LEVEL, MetadataImage, Origin,
-    Outcome, RegisterBroker, Registration,
+    Outcome, RegisterBroker, Registration, Tenant,
 };
 use quorate_record::{Batch, BatchBuilder, Compression, ProducerTag};
 use quorate_types::{
@@ -186,6 +186,7 @@ impl Cluster {
             seed: 0,
             config: BTreeMap::new(),
             assignment: Vec::new(),
+            tenant: Tenant::Privileged,
         }));
         cluster.run();
         cluster
@@ -362,6 +363,7 @@ impl Cluster {
             topic_id: TOPIC,
             set: [(key.to_owned(), value.to_owned())].into(),
             unset: Vec::new(),
+            tenant: Tenant::Privileged,
         }));
         self.run();
     }

@@ -23,7 +23,7 @@ pub enum InvalidName {
 
 /// The longest name, in bytes of UTF-8.
 const MAX_LEN: usize = 249;
-/// The longest group id: longer ones could push a snapshot with `max-groups` groups beyond what a node accepts.
+/// The longest group id, in bytes. Every commit carries it through the metadata log.
 const MAX_GROUP_ID_LEN: usize = 4_096;
 
 /// Declares a name. `$load` is the constructor for names that were stored.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_log::LogOptions;
-use quorate_metadata::{AlterTopic, Command, Outcome, Registration};
+use quorate_metadata::{AlterTopic, Command, Outcome, Registration, Tenant};
 use quorate_record::Batch;
 use quorate_replication::{PartitionView, log_options};
 use quorate_types::{NodeId, Timestamp, TopicId, TopicPartition};
@@ -125,6 +125,7 @@ impl World {
             topic_id,
             set,
             unset,
+            tenant: Tenant::Privileged,
         }));
         assert_eq!(outcome, Outcome::Done, "the settings are valid");
     }

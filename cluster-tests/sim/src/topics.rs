@@ -1,7 +1,7 @@
 //! The operator: creates topics, changes their settings, deletes them and recreates them under the same
 //! name.
 
-use quorate_metadata::{AlterTopic, Command, CreateTopic, Outcome};
+use quorate_metadata::{AlterTopic, Command, CreateTopic, Outcome, Tenant};
 use quorate_types::{TopicId, TopicName, TopicPartition};
 use rand::Rng;
 use rand::seq::IndexedRandom;
@@ -29,6 +29,7 @@ impl World {
             seed,
             config: config.map(|(key, value)| (key.to_owned(), value)).into(),
             assignment: Vec::new(),
+            tenant: Tenant::Privileged,
         }));
         if matches!(outcome, Outcome::Refused(_)) {
             note!(self, None, "no topic {name}: {outcome:?}");
@@ -90,6 +91,7 @@ impl World {
                 .map(|(key, value)| (key.to_owned(), value))
                 .collect(),
             unset: Vec::new(),
+            tenant: Tenant::Privileged,
         });
         self.propose_from_outside(command, false);
     }

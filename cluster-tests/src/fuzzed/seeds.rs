@@ -8,6 +8,7 @@ use prost::Message;
 use quorate_log::{PartitionLog, RecoveryContext};
 use quorate_metadata::{
     AlterPartition, Command, CreateTopic, Envelope, LogId, MetadataImage, Origin, RegisterBroker,
+    Tenant,
 };
 use quorate_proto::{internal, v1};
 use quorate_record::{BatchBuilder, Compression, ProducerTag, RecordHeader, to_message_set};
@@ -250,6 +251,7 @@ fn of_metadata() -> Vec<Vec<u8>> {
         seed: 5,
         config: [("min.insync.replicas".to_owned(), "1".to_owned())].into(),
         assignment: Vec::new(),
+        tenant: Tenant::Privileged,
     });
     let partition = TopicPartition::new(TOPIC, PartitionId::new(0));
     let alter = Command::AlterPartition(AlterPartition {

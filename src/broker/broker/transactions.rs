@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use quorate_macros::boxed;
-use quorate_metadata::{TransactionChange, TransactionResult};
+use quorate_metadata::{Tenant, TransactionChange, TransactionResult};
 use quorate_record::ProducerState;
 use quorate_types::TopicPartition;
 use tokio::sync::oneshot;
@@ -20,8 +20,12 @@ impl Broker {
     /// Proposes a change of a transaction. When it has a result, this node's image shows it. `None` if the quorum has not
     /// decided in 10 s; it may still do so.
     #[boxed]
-    pub async fn change_transaction(&self, change: TransactionChange) -> Option<TransactionResult> {
-        self.inner.transaction_changes.propose(change).await
+    pub async fn change_transaction(
+        &self,
+        change: TransactionChange,
+        tenant: &Tenant,
+    ) -> Option<TransactionResult> {
+        self.inner.transaction_changes.propose(change, tenant).await
     }
 
     /// Lets the plane answer a question. `None` if it is blocked or has stopped.

@@ -91,6 +91,7 @@ impl ClassicState {
         let mut seat = Seat::joining(&join, at.now);
         seat.join = Some(PendingJoin {
             request,
+            memory: join.memory(),
             join,
             is_proposed: false,
         });

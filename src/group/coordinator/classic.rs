@@ -59,8 +59,10 @@ impl Coordinator {
         self.check(cx, &id)?;
         let image = Arc::clone(&self.image);
         let group = image.group(&id).map(|group| &**group);
-        if matches!(event, ClassicRequest::Join(_)) {
-            self.check_joinable(&id, group, |members| members.classic().is_some())?;
+        if let ClassicRequest::Join(join) = &event {
+            self.check_joinable(&join.tenant, group, |members| members.classic().is_some())?;
+            self.check_memory(&join.tenant, join.memory())?;
+            self.set_client(&id, &join.tenant);
         }
         let at = Surroundings {
             now: cx.now,
@@ -139,19 +141,12 @@ impl Coordinator {
         if until.is_none() {
             self.classic.remove(id);
         }
-        if self.classic.get(id).is_some_and(ClassicState::is_new) {
-            self.new_classic.insert(id.clone())
-        } else {
-            self.new_classic.remove(id)
-        };
+        self.update_memory(id);
         self.classic_deadlines.set(id, until.flatten());
     }
 
     fn propose_classic(&mut self, id: &GroupId, classic: ClassicChange, out: &mut Vec<Action>) {
         let version = self.image.group(id).map(|group| group.version());
-        if version.is_none() {
-            self.make_room(out);
-        }
         let proposal = self.new_proposal_id();
         self.proposals.insert(proposal, id.clone());
         if let Some(state) = self.classic.get_mut(id) {
@@ -160,6 +155,7 @@ impl Coordinator {
         let coordinator_epoch = self.image.coordinator(id).epoch;
         let change = AlterGroup {
             classic: Some(classic),
+            claim: self.claim_for(id),
             ..AlterGroup::of(id.clone(), coordinator_epoch, version)
         };
         out.push(Action::Propose {
@@ -171,7 +167,6 @@ impl Coordinator {
     /// Ends the requests of a group that another node coordinates now.
     pub(super) fn drop_classic(&mut self, id: &GroupId, out: &mut Vec<Action>) {
         self.classic_deadlines.set(id, None);
-        self.new_classic.remove(id);
         if let Some(state) = self.classic.remove(id) {
             state.give_up(&self.not_coordinator(id), out);
         }

@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
-use quorate_metadata::Committer;
+use quorate_metadata::{Committer, GroupClaim, Tenant};
 use quorate_types::{CoordinatorEpoch, GroupId};
 
 use super::Coordinator;
-use crate::events::{Action, Context, GroupError};
+use crate::events::{Context, GroupError};
 
 impl Coordinator {
-    /// Refuses a commit early if its proposal would fail anyway; returns the coordinator epoch for the proposal. The
-    /// image already has every member whose join was acknowledged. All other checks are made when the commit is applied.
+    /// Refuses a commit early if its proposal would fail anyway; returns the coordinator epoch and the claim for the
+    /// proposal. The image already has every member whose join was acknowledged. All other checks are made when the commit is applied.
     /// A member of a classic group that commits needs no heartbeat, as in Kafka.
     ///
     /// # Errors
@@ -20,18 +20,15 @@ impl Coordinator {
         cx: &Context<'_>,
         id: &GroupId,
         committer: Option<&Committer>,
-        out: &mut Vec<Action>,
-    ) -> Result<CoordinatorEpoch, GroupError> {
+        tenant: &Tenant,
+    ) -> Result<(CoordinatorEpoch, Option<GroupClaim>), GroupError> {
         self.detect_pause(cx);
         let epoch = self.check(cx, id)?;
         let image = Arc::clone(&self.image);
         let known = image.group(id);
         match (committer, known) {
             // Committing offsets creates the group.
-            (None, None) => {
-                self.check_room(id)?;
-                self.make_room(out);
-            }
+            (None, None) => self.check_room(tenant)?,
             (None, Some(group)) if !group.members.is_empty() => return Err(GroupError::NonEmpty),
             (None, Some(_)) => {}
             (Some(by), Some(group)) if group.members.contains(&by.member) => {
@@ -43,6 +40,9 @@ impl Coordinator {
             }
             (Some(by), _) => return Err(GroupError::UnknownMember(by.member.clone())),
         }
-        Ok(epoch)
+
+        // A member's commit cannot create the group, so it needs a claim only to take the group over.
+        let is_claimed = committer.is_some() && known.is_some_and(|group| group.tenant == *tenant);
+        Ok((epoch, (!is_claimed).then(|| self.timing.claim_of(tenant))))
     }
 }

@@ -41,6 +41,16 @@ impl Coordinator {
         }
     }
 
+    /// Notes since when a group has had no members.
+    pub(super) fn update_idle(&mut self, id: &GroupId, group: Option<&Arc<Group>>) {
+        // Every program that reads a topic once leaves such a group behind.
+        let is_leftover = group.is_some_and(|group| group.members.classic().is_some())
+            && self.image.offsets(id).is_empty();
+        let empty_since = group.and_then(|group| group.empty_since);
+        self.idle
+            .set(id, empty_since.map(|since| (!is_leftover).then_some(since)));
+    }
+
     /// Deletes groups that have had no members for `offsets-retention`, with their offsets, and
     /// classic groups without members and offsets. Runs at each step of the cluster's uptime, which also
     /// repeats a deletion that has failed.
@@ -49,10 +59,10 @@ impl Coordinator {
         let image = Arc::clone(&self.image);
         let idle = self.idle.iter();
         let expired: Vec<GroupId> = idle
-            .take_while(|((since, _), _)| {
+            .take_while(|(since, _)| {
                 since.is_none_or(|since| image.cluster_uptime().since(since) >= keep)
             })
-            .filter(|((since, _), id)| since.is_some() || image.offsets(id).is_empty())
+            .filter(|(since, id)| since.is_some() || image.offsets(id).is_empty())
             .map(|(_, id)| id.clone())
             .collect();
         for id in expired {
@@ -67,11 +77,7 @@ impl Coordinator {
     }
 }
 
-pub(super) fn deletion(
-    id: &GroupId,
-    coordinator_epoch: CoordinatorEpoch,
-    group: &Group,
-) -> AlterGroup {
+fn deletion(id: &GroupId, coordinator_epoch: CoordinatorEpoch, group: &Group) -> AlterGroup {
     AlterGroup {
         delete: true,
         ..AlterGroup::of(id.clone(), coordinator_epoch, Some(group.version()))

@@ -8,7 +8,7 @@ use quorate_types::{Fault, GroupEpoch, InstanceId, MemberId};
 
 use super::Coordinator;
 use crate::events::{Action, Context, GroupError, Heartbeat, Leave, RequestId};
-use crate::sessions::{Session, WaitingHeartbeat};
+use crate::sessions::{Session, WaitingHeartbeat, profile_memory};
 use crate::timing::session_timeout;
 
 /// How long a member that joins or leaves waits for the quorum's decision.
@@ -54,6 +54,14 @@ impl Coordinator {
             let current = member.epoch;
             return Err(GroupError::FencedEpoch { current });
         }
+        if let Some(profile) = &beat.profile
+            && profile.topics != member.profile.topics
+            && beat.leave == Leave::No
+        {
+            self.check_memory(&beat.tenant, profile_memory(profile))?;
+            self.set_client(&beat.group, &beat.tenant);
+        }
+
         let will_return = beat.leave == Leave::ForNow && member.profile.instance.is_some();
         let leaves = beat.leave != Leave::No && !will_return;
         let state = self.groups.entry(beat.group.clone()).or_default();
@@ -122,7 +130,9 @@ impl Coordinator {
                 "a joining member must specify the topics that it subscribes to".to_owned();
             return Err(GroupError::Invalid(message));
         };
-        self.check_joinable(&beat.group, group, |members| members.consumer().is_some())?;
+        self.check_joinable(&beat.tenant, group, |members| members.consumer().is_some())?;
+        self.check_memory(&beat.tenant, profile_memory(&profile))?;
+
         let members = group.and_then(|known| known.members.consumer());
         let state = self.groups.entry(beat.group.clone()).or_default();
         let joining = state
@@ -168,6 +178,7 @@ impl Coordinator {
         }
         state.pending.profiles.insert(beat.member, profile);
         state.dirty = true;
+        self.set_client(&beat.group, &beat.tenant);
         Ok(())
     }
 }

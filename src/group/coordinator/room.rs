@@ -1,69 +1,80 @@
-//! Keeps the number of groups within `max-groups`. The group that has been without members for longest makes room for a
-//! new one, so a service that restarts is the last to lose its offsets. The group's coordinator may be another node: the
-//! deletion names that coordinator's epoch and the group's version, so it changes nothing if the group was used meanwhile.
+//! The limits that tenants share at a coordinator (SEC-31): its memory, and the number of groups. The quorum enforces the
+//! latter when it creates a group (M26). The coordinator only refuses early what would fail there.
 
-use std::sync::Arc;
-
-use quorate_metadata::Group;
-use quorate_types::GroupId;
+use quorate_metadata::{GroupClaim, Tenant};
+use quorate_types::{ErrorCode, GroupId};
 
 use super::Coordinator;
-use super::deletions::deletion;
-use crate::events::{Action, GroupError};
-
-/// The most groups that are deleted for a new one. More than one, so that their number falls after the limit was lowered.
-const EVICTED_AT_ONCE: usize = 2;
+use crate::classic::ClassicState;
+use crate::events::GroupError;
+use crate::sessions::GroupSessions;
 
 impl Coordinator {
-    /// Notes whether a group has members, and when it was used.
-    pub(super) fn update_idle(&mut self, id: &GroupId, group: Option<&Arc<Group>>) {
-        // Every program that reads a topic once leaves such a group behind. It must not push out groups with offsets.
-        let is_leftover = group.is_some_and(|group| group.members.classic().is_some())
-            && self.image.offsets(id).is_empty();
-        let empty_since = group.and_then(|known| known.empty_since);
-        let empty_since = empty_since.map(|since| (!is_leftover).then_some(since));
-        let seen = self.image.applied().index;
-        self.idle.set(id, empty_since.map(|since| (since, seen)));
-        self.evicted.remove(id);
+    /// The claim for a change of a group's members.
+    pub(super) fn claim_for(&self, id: &GroupId) -> Option<GroupClaim> {
+        let client = self.clients.get(id)?;
+        Some(self.timing.claim_of(&client.tenant))
     }
 
-    /// Checks that a new group is allowed: others are idle, or the limit is not reached.
+    /// Checks that `tenant` may create a group.
     ///
     /// # Errors
     /// [`GroupError::TooManyGroups`].
-    pub(super) fn check_room(&self, new: &GroupId) -> Result<(), GroupError> {
-        let limit = self.timing.max_groups;
-        let in_use = self.image.groups().len() - self.idle.len() + self.new_classic.len();
-        if in_use < limit || self.new_classic.contains(new) {
+    pub(super) fn check_room(&self, tenant: &Tenant) -> Result<(), GroupError> {
+        if self.image.has_room_for_group(&self.timing.claim_of(tenant)) {
             Ok(())
         } else {
-            Err(GroupError::TooManyGroups(limit))
+            Err(GroupError::TooManyGroups(self.timing.max_groups))
         }
     }
 
-    /// Deletes an idle group if one more group would exceed the limit.
-    pub(super) fn make_room(&mut self, out: &mut Vec<Action>) {
-        let groups = self.image.groups().len() - self.evicted.len() + 1;
-        let excess = groups.saturating_sub(self.timing.max_groups);
-        let is_free = |id: &&GroupId| {
-            let is_joined = self.groups.contains_key(*id) || self.classic.contains_key(*id);
-            !is_joined && !self.evicted.contains(*id)
+    /// The error for members if the quorum has refused their change with `code` because of a shared limit.
+    pub(super) fn limit_error(&self, code: ErrorCode) -> Option<GroupError> {
+        match code {
+            ErrorCode::PolicyViolation => Some(GroupError::TooManyGroups(self.timing.max_groups)),
+            ErrorCode::GroupMaxSizeReached => Some(GroupError::MetadataFull),
+            _ => None,
+        }
+    }
+
+    /// Checks that this coordinator may keep `bytes` more for `tenant`.
+    ///
+    /// # Errors
+    /// [`GroupError::Overloaded`].
+    pub(super) fn check_memory(&self, tenant: &Tenant, bytes: usize) -> Result<(), GroupError> {
+        if bytes as u64 <= self.memory.headroom(tenant, self.timing.max_memory) {
+            Ok(())
+        } else {
+            Err(GroupError::Overloaded)
+        }
+    }
+
+    /// Charges a group's memory and its next changes to `tenant`. Call [`Self::update_memory`] afterwards.
+    pub(super) fn set_client(&mut self, id: &GroupId, tenant: &Tenant) {
+        let client = self.clients.entry(id.clone()).or_default();
+        self.memory.replace(
+            Some((&client.tenant, client.bytes)),
+            Some((tenant, client.bytes)),
+        );
+        client.tenant.clone_from(tenant);
+    }
+
+    /// Measures what this coordinator keeps for a group beyond the image.
+    pub(super) fn update_memory(&mut self, id: &GroupId) {
+        let Some(client) = self.clients.get_mut(id) else {
+            return;
         };
-        let free = self.idle.iter().map(|(_, id)| id).filter(is_free);
-        let idle: Vec<GroupId> = free.take(excess.min(EVICTED_AT_ONCE)).cloned().collect();
-        let image = Arc::clone(&self.image);
-        for id in idle {
-            let Some(group) = image.group(&id) else {
-                continue;
-            };
-            let change = deletion(&id, image.coordinator(&id).epoch, group);
-            let proposal = self.new_proposal_id();
-            self.proposals.insert(proposal, id.clone());
-            self.evicted.insert(id);
-            out.push(Action::Propose {
-                id: proposal,
-                change,
-            });
+        let sessions = self.groups.get(id).map(GroupSessions::memory);
+        let classic = self.classic.get(id).map(ClassicState::memory);
+        let bytes = (sessions.unwrap_or(0) + classic.unwrap_or(0)) as u64;
+
+        self.memory.replace(
+            Some((&client.tenant, client.bytes)),
+            Some((&client.tenant, bytes)),
+        );
+        client.bytes = bytes;
+        if sessions.is_none() && classic.is_none() {
+            self.clients.remove(id);
         }
     }
 }

@@ -124,6 +124,7 @@ impl JoinRequest<'_> {
             })?,
             joins_twice: version >= 4,
             can_skip_assignment: version >= 9,
+            tenant: session.caller.tenant(),
             protocol_type: self.protocol_type.to_owned(),
             protocols: protocols
                 .map(|(name, says)| ((*name).to_owned(), Arc::from(*says)))

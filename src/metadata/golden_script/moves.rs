@@ -1,5 +1,6 @@
 //! What came with feature level 9: moves, copies, marks, and the settings of the cluster.
 
+use quorate_auth::Tenant;
 use quorate_types::{Offset, PartitionId, TopicId, TopicName, TopicPartition};
 
 use super::Life;
@@ -47,6 +48,7 @@ pub(super) fn level_nine(life: &mut Life) {
         seed: 0,
         config: [("unclean.leader.election.enable".into(), "true".into())].into(),
         assignment: vec![nodes(&[4, 1])],
+        tenant: Tenant::Privileged,
     }));
     moves(life);
     copies(life);

@@ -86,6 +86,7 @@ pub(super) fn level_seven(life: &mut Life) {
         topic_id: TOPIC,
         set,
         unset: Vec::new(),
+        tenant: crate::Tenant::Privileged,
     });
     life.all(vec![
         Command::RequestedBy { who },

@@ -1,5 +1,6 @@
 //! What came with feature level 8: transactions.
 
+use quorate_auth::{Principal, Tenant};
 use quorate_types::{RaftIndex, TransactionKey};
 
 use super::Life;
@@ -27,6 +28,7 @@ pub(super) fn level_eight(life: &mut Life) {
     life.run(Command::SetFeature { level: 8 });
     let of_node = InitTransactions {
         node: Some(node(2)),
+        tenant: Tenant::Principal(Principal::new("alice").expect("a legal name")),
         ..init("b")
     };
     life.run(alter(vec![Init(init("a")), Init(of_node)]));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_metadata::{Command, CreateTopic, MetadataImage, Outcome};
+use quorate_metadata::{Command, CreateTopic, MetadataImage, Outcome, Tenant};
 use quorate_types::{BrokerEpoch, DirectoryId, Endpoint, Incarnation, NodeId, TopicId, TopicName};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -57,6 +57,7 @@ fn create(number: u64) -> Command {
         seed: number,
         config: BTreeMap::new(),
         assignment: Vec::new(),
+        tenant: Tenant::Privileged,
     })
 }
 

@@ -141,6 +141,7 @@ fn parse_heartbeat(
         profile: profile.transpose()?,
         leave: parse_leave(request.leave)?,
         wait: Duration::from_millis(request.max_wait_ms.into()),
+        tenant: caller.tenant(),
     })
 }
 

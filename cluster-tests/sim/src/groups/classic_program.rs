@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_group::{ClassicCaller, ClassicRequest, Join};
-use quorate_metadata::{Assignment, ClassicMember, MemberProfile};
+use quorate_metadata::{Assignment, ClassicMember, MemberProfile, Tenant};
 use quorate_types::{GroupEpoch, MemberId};
 
 use super::CallId;
@@ -53,6 +53,7 @@ impl ClassicProgram {
                     metadata: Arc::default(),
                     assignment: Arc::default(),
                 },
+                tenant: Tenant::Privileged,
             }));
         }
         if self.has_assignment {

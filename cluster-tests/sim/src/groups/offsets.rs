@@ -2,7 +2,7 @@
 //! fetch waits until the node's image has reached the quorum's index at the time of the request.
 
 use quorate_group::GroupError;
-use quorate_metadata::{Committer, OffsetCommit, OffsetToCommit, Outcome};
+use quorate_metadata::{Committer, OffsetCommit, OffsetToCommit, Outcome, Tenant};
 use quorate_types::NodeId;
 
 use super::calls::CallBody;
@@ -26,17 +26,17 @@ impl World {
             return;
         };
         let mut checked = None;
-        self.with_coordinator(node, |coordinator, cx, out| {
-            checked = Some(coordinator.commit(cx, &id, by.as_ref(), out));
+        self.with_coordinator(node, |coordinator, cx, _out| {
+            checked = Some(coordinator.commit(cx, &id, by.as_ref(), &Tenant::Privileged));
         });
-        let coordinator_epoch = match checked {
+        let (coordinator_epoch, claim) = match checked {
             None => return,
             Some(Err(GroupError::NotCoordinator { coordinator })) => {
                 return self.reply(call, Reply::Elsewhere(coordinator));
             }
             Some(Err(GroupError::CutOff)) => return self.reply(call, Reply::Elsewhere(None)),
             Some(Err(_refused)) => return self.reply(call, Reply::Commit),
-            Some(Ok(epoch)) => epoch,
+            Some(Ok(accepted)) => accepted,
         };
         let is_unnumbered = by.as_ref().is_some_and(|committer| committer.seq.is_none());
         let commit = OffsetCommit {
@@ -45,6 +45,7 @@ impl World {
             coordinator_epoch,
             by,
             offsets,
+            claim,
         };
         if let Some(host) = self.host(node) {
             host.commits.push_back((call, commit));

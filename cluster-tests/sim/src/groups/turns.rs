@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_group::{Heartbeat, Leave, PartitionState};
-use quorate_metadata::{CommittedPosition, Committer, OffsetToCommit};
+use quorate_metadata::{CommittedPosition, Committer, OffsetToCommit, Tenant};
 use quorate_types::{NodeId, TopicName, TopicPartition};
 use rand::Rng;
 
@@ -178,6 +178,7 @@ impl World {
             profile: Some(member.profile.clone()),
             leave,
             wait,
+            tenant: Tenant::Privileged,
         };
         self.call_coordinator(seat, CallBody::Beat(beat));
     }

@@ -65,6 +65,10 @@ impl CommittedOffsets {
             let why = format!("{NAME}: {offset} is acknowledged, committed is {committed:?}");
             return Err((Some(item.partition), why));
         }
+        // The same entry has evicted the group and created it again.
+        if committed.is_none() {
+            return Ok(());
+        }
         let known = self.acknowledged.entry(place).or_default();
         *known = (*known).max(offset);
         Ok(())
@@ -73,7 +77,7 @@ impl CommittedOffsets {
     /// # Errors
     /// An offset that fell without a reset or a deletion.
     pub(crate) fn check_entry(&mut self, entry: &AppliedEntry<'_>) -> Result<(), Violation> {
-        let concerned = match &entry.envelope.commands[..] {
+        let mut concerned = match &entry.envelope.commands[..] {
             [Command::AlterGroups { changes }] => {
                 changes.iter().map(|change| &change.group).collect()
             }
@@ -91,6 +95,9 @@ impl CommittedOffsets {
         if let [Command::CommitOffsets { commits }] = &entry.envelope.commands[..] {
             self.set_twice(commits);
         }
+        // A new group may have replaced an idle one, which the command does not name.
+        let groups = entry.before.groups().keys();
+        concerned.extend(groups.filter(|id| is_deleted(entry, id)));
         for id in concerned {
             let (before, after) = (entry.before.offsets(id), entry.after.offsets(id));
             self.check_offsets(entry, id, &before, &after)?;
@@ -119,7 +126,7 @@ impl CommittedOffsets {
         before: &Offsets,
         after: &Offsets,
     ) -> Result<(), Violation> {
-        let deleted = entry.after.group(id).is_none();
+        let deleted = is_deleted(entry, id);
         let had_members = entry
             .before
             .group(id)
@@ -161,6 +168,12 @@ impl CommittedOffsets {
             (*id, why)
         })
     }
+}
+
+/// Whether the entry has deleted a group. It may have created another one of that name.
+fn is_deleted(entry: &AppliedEntry<'_>, id: &GroupId) -> bool {
+    let group = entry.after.group(id);
+    group.is_none_or(|group| group.born == entry.at.index)
 }
 
 fn is_reset(entry: &AppliedEntry<'_>, id: &GroupId, partition: &TopicPartition) -> bool {

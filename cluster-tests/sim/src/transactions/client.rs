@@ -79,6 +79,7 @@ impl World {
                 group: group(),
                 by,
                 offsets: vec![offset],
+                claim: None,
             };
             client
                 .calls

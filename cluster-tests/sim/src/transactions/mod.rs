@@ -9,7 +9,7 @@ mod shell;
 
 use std::collections::BTreeMap;
 
-use quorate_metadata::{EndTransaction, InitTransactions, TransactionChange};
+use quorate_metadata::{EndTransaction, InitTransactions, Tenant, TransactionChange};
 use quorate_record::Batch;
 use quorate_replication::{ClientConnection, RequestId};
 use quorate_types::{MemberId, NodeId, Offset, TopicPartition, TransactionKey, TransactionalId};
@@ -71,6 +71,7 @@ fn init_of(name: &TransactionalId, from: Option<TransactionKey>) -> TransactionC
         client,
         from,
         node: None,
+        tenant: Tenant::Privileged,
     })
 }
 

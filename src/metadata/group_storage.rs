@@ -1,0 +1,179 @@
+//! Stores and removes groups and their offsets (M26, SEC-36, SEC-37).
+//!
+//! Every change of a group or of its offsets goes through this module, which enforces the limits and updates the accounts.
+
+use std::sync::Arc;
+
+use quorate_types::{ErrorCode, GroupEpoch, GroupId, TopicPartition};
+
+use crate::group::{CommittedOffset, Group, Offsets};
+use crate::group_accounts::Account;
+use crate::group_command::GroupClaim;
+use crate::image::MetadataImage;
+use crate::stored_size::{MAX_GROUP_BYTES, offset_bytes};
+
+/// New groups start above the epochs of deleted groups. A deleted group whose epoch has reached
+/// this limit, half of all epochs, does not count, or it would leave too few epochs to new groups.
+const INHERITED_EPOCH_LIMIT: GroupEpoch = GroupEpoch::new(1 << 31);
+
+/// The offsets of a group while they are being changed. [`MetadataImage::store_offsets`] stores them.
+pub(crate) struct OffsetsEdit {
+    offsets: Offsets,
+    bytes: u64,
+    /// What the group's tenant can afford.
+    max_bytes: u64,
+}
+
+impl OffsetsEdit {
+    pub(crate) fn get(&self, partition: &TopicPartition) -> Option<&CommittedOffset> {
+        self.offsets.get(partition)
+    }
+
+    /// Whether this many more offsets without metadata fit.
+    pub(crate) fn has_room_for(&self, count: usize) -> bool {
+        self.bytes + count as u64 * offset_bytes("") <= self.max_bytes
+    }
+
+    /// An offset that is no larger than the one that it replaces is always accepted.
+    ///
+    /// # Errors
+    /// `GROUP_MAX_SIZE_REACHED`.
+    pub(crate) fn insert(
+        &mut self,
+        partition: TopicPartition,
+        offset: CommittedOffset,
+    ) -> Result<(), ErrorCode> {
+        let old = self.get(&partition);
+        let old_bytes = old.map_or(0, |old| offset_bytes(&old.metadata));
+        let bytes = self.bytes - old_bytes + offset_bytes(&offset.metadata);
+        if bytes > self.max_bytes {
+            return Err(ErrorCode::GroupMaxSizeReached);
+        }
+
+        self.bytes = bytes;
+        self.offsets.insert(partition, offset);
+        Ok(())
+    }
+
+    pub(crate) fn remove(&mut self, partition: &TopicPartition) {
+        if let Some(old) = self.offsets.remove(partition) {
+            self.bytes -= offset_bytes(&old.metadata);
+        }
+    }
+}
+
+impl MetadataImage {
+    /// Whether `max-groups` allows a new group, if necessary in place of an idle one.
+    pub fn has_room_for_group(&self, claim: &GroupClaim) -> bool {
+        let accounts = &self.group_accounts;
+        accounts.has_free_slot(claim) || accounts.eviction_candidate(&claim.tenant).is_some()
+    }
+
+    /// Stores a new or changed group, or changes nothing. A new group may replace idle ones.
+    ///
+    /// # Errors
+    /// `POLICY_VIOLATION` if there are too many groups; `GROUP_MAX_SIZE_REACHED` if the group would grow beyond its
+    /// tenant's share of the bytes.
+    pub(crate) fn store_group(
+        &mut self,
+        id: &GroupId,
+        group: Group,
+        claim: Option<&GroupClaim>,
+    ) -> Result<(), ErrorCode> {
+        let Some(claim) = claim.filter(|_| !self.groups.contains_key(id)) else {
+            return self.charge_group(id, group);
+        };
+
+        let mut image = self.clone();
+        image.make_room_for_group(claim)?;
+        image.charge_group(id, group)?;
+        *self = image;
+        Ok(())
+    }
+
+    fn make_room_for_group(&mut self, claim: &GroupClaim) -> Result<(), ErrorCode> {
+        let tenant = &claim.tenant;
+        if !self.group_accounts.has_free_slot(claim) {
+            let id = self.group_accounts.eviction_candidate(tenant);
+            self.remove_group(&id.ok_or(ErrorCode::PolicyViolation)?);
+        }
+
+        // One more, so that the number falls after the limit was lowered.
+        if self.group_accounts.counts.total() >= claim.max_groups
+            && let Some(id) = self.group_accounts.eviction_candidate(tenant)
+        {
+            self.remove_group(&id);
+        }
+
+        // Two, so that the free bytes grow even if each new group takes as many as an old one.
+        for _ in 0..2 {
+            if self.group_accounts.lacks_bytes(tenant)
+                && let Some(id) = self.group_accounts.idlest(tenant)
+            {
+                self.remove_group(&id);
+            }
+        }
+        Ok(())
+    }
+
+    fn charge_group(&mut self, id: &GroupId, group: Group) -> Result<(), ErrorCode> {
+        let accounts = &self.group_accounts;
+        let old = self.groups.get(id).map(Arc::as_ref);
+        let account = accounts.account_after(id, old, &group);
+
+        let old_bytes = accounts.accounts.get(id).map_or(0, Account::bytes);
+        let headroom = accounts.bytes.headroom(&group.tenant, MAX_GROUP_BYTES);
+        if account.bytes() > old_bytes + headroom {
+            return Err(ErrorCode::GroupMaxSizeReached);
+        }
+
+        self.group_accounts.set(id, Some(account));
+        self.groups.insert(id.clone(), Arc::new(group));
+        Ok(())
+    }
+
+    /// Deletes a group with its offsets.
+    pub(crate) fn remove_group(&mut self, id: &GroupId) {
+        self.group_accounts.set(id, None);
+        self.offsets.remove(id);
+
+        if let Some(group) = self.groups.remove(id)
+            && group.epoch < INHERITED_EPOCH_LIMIT
+        {
+            self.highest_deleted_epoch = group.epoch.max(self.highest_deleted_epoch);
+        }
+    }
+
+    /// Begins a change of a group's offsets. A group that does not exist cannot get any.
+    pub(crate) fn edit_offsets(&self, id: &GroupId) -> OffsetsEdit {
+        let accounts = &self.group_accounts;
+        let account = accounts.accounts.get(id);
+        let bytes = account.map_or(0, |account| account.offset_bytes);
+        let headroom = account.map_or(0, |account| {
+            accounts.bytes.headroom(&account.tenant, MAX_GROUP_BYTES)
+        });
+
+        OffsetsEdit {
+            offsets: self.offsets(id),
+            bytes,
+            max_bytes: bytes + headroom,
+        }
+    }
+
+    /// Replaces the committed offsets of a group.
+    pub(crate) fn store_offsets(&mut self, id: &GroupId, edit: OffsetsEdit) {
+        if let Some(account) = self.group_accounts.accounts.get(id)
+            && account.offset_bytes != edit.bytes
+        {
+            let mut account = account.clone();
+            account.offset_bytes = edit.bytes;
+            self.group_accounts.set(id, Some(account));
+        }
+
+        if edit.offsets.is_empty() {
+            self.offsets.remove(id);
+        } else {
+            self.offsets.insert(id.clone(), edit.offsets);
+        }
+    }
+}
