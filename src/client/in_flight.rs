@@ -23,6 +23,8 @@ pub(crate) struct InFlightBatch {
     pub(crate) sent_at: Option<Instant>,
     /// Whether it was sent on an earlier stream: then it may already be in the log.
     pub(crate) maybe_appended: bool,
+    /// How many later batches have been acknowledged before this one.
+    pub(crate) overtaken_by: usize,
     /// A final refusal. The batch fails with it as soon as it is the oldest.
     pub(crate) refused: Option<ErrorInfo>,
 }
@@ -42,6 +44,7 @@ impl InFlightBatch {
             request_id: 0,
             sent_at: None,
             maybe_appended: false,
+            overtaken_by: 0,
             refused: None,
         }
     }
@@ -89,6 +92,7 @@ pub(crate) fn split_in_half(
         };
         InFlightBatch {
             maybe_appended: entry.maybe_appended,
+            overtaken_by: entry.overtaken_by,
             ..InFlightBatch::new(sealed, tag)
         }
     };

@@ -149,7 +149,7 @@ impl PartitionSender {
     /// Takes complete batches from the accumulator, up to the limit in flight, and assigns their
     /// sequence numbers.
     async fn fill_in_flight(&mut self) {
-        while self.in_flight.len() < self.options.in_flight {
+        while self.in_flight.len() < self.window() {
             let Some(sealed) = self.accumulator.next_batch() else {
                 return;
             };
@@ -168,6 +168,14 @@ impl PartitionSender {
             }
             self.in_flight.push_back(InFlightBatch::new(sealed, tag));
         }
+    }
+
+    /// How many unacknowledged batches may be in flight; at least one. Responses can arrive in any order, but a leader
+    /// recognizes a retry only among the producer's last five batches (R11). So a batch that was acknowledged ahead of the
+    /// oldest one keeps its place until that one is done.
+    fn window(&self) -> usize {
+        let overtaken_by = self.in_flight.front().map_or(0, |entry| entry.overtaken_by);
+        self.options.in_flight.saturating_sub(overtaken_by).max(1)
     }
 
     /// Takes the sequence numbers of a batch with this many records.
@@ -277,7 +285,7 @@ impl PartitionSender {
         let deadline = give_up.map_or(expiry, |end| end.min(expiry));
         let unexplained = oldest.filter(|_| !self.wait_reason.is_set());
         let slow = unexplained.map(|sent_at| sent_at + SLOW);
-        let has_room = self.in_flight.len() < self.options.in_flight;
+        let has_room = self.in_flight.len() < self.window();
         let linger_end = self.accumulator.linger_end().filter(|_| has_room);
         let is_replaced = async {
             sleep_until(oldest.unwrap_or(deadline) + PATIENCE).await;
@@ -332,7 +340,7 @@ impl PartitionSender {
         let mut sendable = self
             .in_flight
             .iter()
-            .take(self.options.in_flight)
+            .take(self.window())
             .take_while(|entry| entry.refused.is_none());
         sendable.position(|entry| entry.sent_at.is_none())
     }
@@ -378,6 +386,9 @@ impl PartitionSender {
                 self.backoff = RETRY.0;
                 self.last_error = None;
                 self.wait_reason.clear();
+                for earlier in self.in_flight.range_mut(..at) {
+                    earlier.overtaken_by += 1;
+                }
                 if let Some(entry) = self.in_flight.remove(at) {
                     entry.promise.resolve(Ok(Acked {
                         partition: self.partition,

@@ -40,6 +40,35 @@ async fn a_batch_that_may_be_in_the_log_keeps_its_sequence_numbers() {
 }
 
 #[tokio::test]
+async fn a_retry_stays_among_the_last_five_batches_although_later_ones_were_acknowledged() {
+    // Only the response to the first attempt of the first batch is lost.
+    let script: Script = Box::new(|number, _| (number > 0).then_some(Ok(9)));
+    let (fake, client) = serve(script).await;
+    let producer = client.producer(ProducerOptions {
+        request_timeout: Duration::from_millis(50),
+        ..options(Duration::from_secs(20))
+    });
+
+    let mut deliveries = Vec::new();
+    for value in ["a", "b", "c", "d", "e", "f", "g"] {
+        deliveries.push(send(&producer, value).await);
+    }
+    for delivery in deliveries {
+        delivery.wait().await.unwrap();
+    }
+
+    let received = fake.received.lock().clone();
+    let sequences: Vec<_> = received.iter().map(|batch| batch.sequence).collect();
+    let retry = sequences
+        .iter()
+        .rposition(|sequence| *sequence == 0)
+        .unwrap();
+    assert!(retry > 0, "{sequences:?}");
+    let newest = sequences[..retry].iter().max();
+    assert!(newest <= Some(&4), "{sequences:?}");
+}
+
+#[tokio::test]
 async fn a_producer_that_the_leader_has_forgotten_starts_a_new_epoch() {
     let script: Script = Box::new(|_, received| {
         Some(match (received.epoch, received.sequence) {
