@@ -302,9 +302,15 @@ impl PendingImage<'_> {
         }
 
         let before = self.image.clone();
-        let result = commits
+        let mut result = commits
             .iter()
             .try_for_each(|commit| self.commit_in_transaction(commit));
+
+        // At the limit, a group that the transaction creates can replace another of its groups.
+        let is_evicted = |staged: &&StagedOffsets| self.image.group(&staged.commit.group).is_none();
+        if result.is_ok() && commits.iter().any(is_evicted) {
+            result = Err(ErrorCode::PolicyViolation);
+        }
         if result.is_err() {
             *self.image = before;
         }

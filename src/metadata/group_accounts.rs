@@ -11,7 +11,7 @@ use quorate_types::{GroupId, RaftIndex};
 
 use crate::group::{Group, GroupMembers, Offsets};
 use crate::group_command::GroupClaim;
-use crate::ledger::Ledger;
+use crate::ledger::{Ledger, is_privileged};
 use crate::stored_size::{MAX_GROUP_BYTES, classic_bytes, group_bytes, member_bytes, offset_bytes};
 
 /// The bytes that a new group should find free: enough to read a topic of 10,000 partitions.
@@ -21,7 +21,7 @@ const NEW_GROUP_BYTES: u64 = 4 << 20;
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Account {
     pub(crate) tenant: Tenant,
-    group_bytes: u64,
+    pub(crate) group_bytes: u64,
     member_bytes: u64,
     pub(crate) offset_bytes: u64,
     is_classic: bool,
@@ -146,11 +146,15 @@ impl GroupAccounts {
         Some(self.idle.get(tenant)?.get_min()?.id.clone())
     }
 
-    /// The group that a new one of `tenant` replaces: one of the tenant that has the most, unless that would leave it with
-    /// fewer than `tenant`, and otherwise one of its own.
-    pub(crate) fn eviction_candidate(&self, tenant: &Tenant) -> Option<GroupId> {
+    /// The group that a new one replaces. That is one of the creator's own, unless the cluster is so full that a tenant without
+    /// groups would get no share. Then it is one of the tenant that has the most, if that has at least two more.
+    pub(crate) fn eviction_candidate(&self, claim: &GroupClaim) -> Option<GroupId> {
+        let tenant = &claim.tenant;
+        let is_full = tenant.share(claim.max_groups, self.counts.total()) == 0;
+
         let (largest, groups) = self.counts.largest()?;
-        if groups > self.counts.held_by(tenant) + 1
+        if is_full
+            && groups > self.counts.held_by(tenant) + 1
             && let Some(id) = self.idlest(largest)
         {
             return Some(id);
@@ -162,9 +166,11 @@ impl GroupAccounts {
         self.counts.headroom(&claim.tenant, claim.max_groups) > 0
     }
 
-    /// Whether `tenant` holds the most bytes, and has too few left for another group.
+    /// Whether `tenant` is the principal that holds the most bytes, and has too few left for another group. Privileged clients
+    /// never lose groups for that reason, because in an open cluster they are unrelated applications.
     pub(crate) fn lacks_bytes(&self, tenant: &Tenant) -> bool {
-        self.bytes.headroom(tenant, MAX_GROUP_BYTES) < NEW_GROUP_BYTES
+        !is_privileged(tenant)
+            && self.bytes.headroom(tenant, MAX_GROUP_BYTES) < NEW_GROUP_BYTES
             && self.bytes.largest().is_some_and(|it| it.0 == tenant)
     }
 }

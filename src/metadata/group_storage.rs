@@ -7,7 +7,6 @@ use std::sync::Arc;
 use quorate_types::{ErrorCode, GroupEpoch, GroupId, TopicPartition};
 
 use crate::group::{CommittedOffset, Group, Offsets};
-use crate::group_accounts::Account;
 use crate::group_command::GroupClaim;
 use crate::image::MetadataImage;
 use crate::stored_size::{MAX_GROUP_BYTES, offset_bytes};
@@ -66,7 +65,7 @@ impl MetadataImage {
     /// Whether `max-groups` allows a new group, if necessary in place of an idle one.
     pub fn has_room_for_group(&self, claim: &GroupClaim) -> bool {
         let accounts = &self.group_accounts;
-        accounts.has_free_slot(claim) || accounts.eviction_candidate(&claim.tenant).is_some()
+        accounts.has_free_slot(claim) || accounts.eviction_candidate(claim).is_some()
     }
 
     /// Stores a new or changed group, or changes nothing. A new group may replace idle ones.
@@ -94,13 +93,13 @@ impl MetadataImage {
     fn make_room_for_group(&mut self, claim: &GroupClaim) -> Result<(), ErrorCode> {
         let tenant = &claim.tenant;
         if !self.group_accounts.has_free_slot(claim) {
-            let id = self.group_accounts.eviction_candidate(tenant);
+            let id = self.group_accounts.eviction_candidate(claim);
             self.remove_group(&id.ok_or(ErrorCode::PolicyViolation)?);
         }
 
         // One more, so that the number falls after the limit was lowered.
         if self.group_accounts.counts.total() >= claim.max_groups
-            && let Some(id) = self.group_accounts.eviction_candidate(tenant)
+            && let Some(id) = self.group_accounts.eviction_candidate(claim)
         {
             self.remove_group(&id);
         }
@@ -121,7 +120,10 @@ impl MetadataImage {
         let old = self.groups.get(id).map(Arc::as_ref);
         let account = accounts.account_after(id, old, &group);
 
-        let old_bytes = accounts.accounts.get(id).map_or(0, Account::bytes);
+        // The name of a tenant that takes a group over does not count as growth.
+        let old_account = accounts.accounts.get(id);
+        let old_bytes =
+            old_account.map_or(0, |old| old.bytes() - old.group_bytes + account.group_bytes);
         let headroom = accounts.bytes.headroom(&group.tenant, MAX_GROUP_BYTES);
         if account.bytes() > old_bytes + headroom {
             return Err(ErrorCode::GroupMaxSizeReached);

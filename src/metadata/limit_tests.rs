@@ -154,6 +154,92 @@ fn the_tenant_with_the_most_groups_makes_room_for_a_smaller_one() {
 }
 
 #[test]
+fn the_largest_tenant_keeps_its_groups_until_the_cluster_is_full() {
+    let mut cluster = cluster();
+    for (name, groups) in [("bob", 8), ("eve", 20)] {
+        for number in 0..groups {
+            let id = format!("{name}{number}");
+            assert_eq!(cluster.commit_as(name, &id, ""), None);
+        }
+    }
+
+    assert_eq!(cluster.groups_of("bob"), 8);
+}
+
+#[test]
+fn a_transaction_does_not_evict_a_group_that_it_commits_to() {
+    let mut cluster = cluster();
+    cluster.commit_as("eve", group().as_str(), "");
+    for number in 0..11 {
+        assert_eq!(cluster.join_as("eve", &format!("e{number}")), None);
+    }
+    let key = cluster.begin(init_as("eve", "x"));
+    let old_group = TransactionOffsets {
+        claim: claim("eve"),
+        ..offsets(None, 2)
+    };
+    assert_eq!(cluster.change(Stage(key, old_group.clone())), Done(key));
+
+    let new_group = TransactionOffsets {
+        group: GroupId::new("new").unwrap(),
+        ..old_group
+    };
+    let ended = cluster.change(End(EndTransaction {
+        offsets: Some(new_group),
+        ..EndTransaction::new(key, true)
+    }));
+
+    assert_eq!(ended, OffsetsRefused(ErrorCode::PolicyViolation));
+    assert!(cluster.image.group(&group()).is_some());
+}
+
+#[test]
+fn a_tenant_without_free_bytes_can_still_take_a_group_over() {
+    let mut cluster = cluster();
+    let commits = vec![commit(&cluster.image, None, P0, 1)];
+    cluster.run(Command::CommitOffsets { commits });
+    fill(
+        &mut cluster.image.group_accounts.bytes,
+        "eve",
+        MAX_GROUP_BYTES,
+    );
+
+    assert_eq!(cluster.commit_as("eve", group().as_str(), ""), None);
+    assert_eq!(cluster.groups_of("eve"), 1);
+}
+
+#[test]
+fn an_open_cluster_without_free_bytes_refuses_a_new_group_and_deletes_none() {
+    let mut cluster = cluster();
+    let old_group = commit(&cluster.image, None, P0, 1);
+    let id = GroupId::new("new").unwrap();
+    let new_group = OffsetCommit {
+        coordinator_epoch: cluster.image.coordinator(&id).epoch,
+        group: id,
+        claim: Some(GroupClaim {
+            tenant: Tenant::Privileged,
+            max_groups: MAX_GROUPS,
+        }),
+        ..old_group.clone()
+    };
+    cluster.run(Command::CommitOffsets {
+        commits: vec![old_group],
+    });
+    let bytes = &mut cluster.image.group_accounts.bytes;
+    bytes.replace(
+        None,
+        Some((&Tenant::Privileged, MAX_GROUP_BYTES - bytes.total())),
+    );
+
+    let outcome = cluster.run(Command::CommitOffsets {
+        commits: vec![new_group],
+    });
+
+    assert_eq!(first_refusal(outcome), Some(ErrorCode::GroupMaxSizeReached));
+    assert!(cluster.image.group(&group()).is_some());
+}
+
+#[test]
 fn groups_with_members_lock_out_only_their_tenant_even_in_a_transaction() {
     let mut cluster = cluster();
     cluster.commit_as("bob", "billing", "");
