@@ -28,6 +28,11 @@ const MISSING: &str = "rights-missing";
 /// Their answers quote the refusals of other calls.
 const REPORTS: [&str; 2] = ["Cluster/DescribeNode", "Security/Describe"];
 
+/// A node denies a call only after the quorum has confirmed its ACLs. If the quorum is slow, the call is neither served
+/// nor denied, and the client must send it again.
+const UNDECIDED: &str = "cannot verify users and permissions";
+
+#[derive(Clone)]
 struct Row {
     method: &'static str,
     message: Vec<u8>,
@@ -188,19 +193,30 @@ async fn first_answer(channel: &Channel, row: Row) -> Result<Vec<u8>, Status> {
 async fn try_all(connect: impl AsyncFn() -> Channel, actor: &Actor) -> Vec<String> {
     let (mut wrong, mut channel) = (Vec::new(), connect().await);
     for row in rows(actor) {
-        // SEC-20: a connection of a caller without any right ends after 10 s, and all rows may take longer.
-        if actor.rights.is_empty() {
-            channel = connect().await;
-        }
-        let (method, is_allowed, item) = (row.method, row.is_allowed, row.item.clone());
-        let answer = timeout(PATIENCE, first_answer(&channel, row))
-            .await
-            .expect(method);
-        let is_report = answer.is_ok() && REPORTS.contains(&method);
-        let text = answer.map_or_else(
-            |status| status.to_string(),
-            |bytes| String::from_utf8_lossy(&bytes).into_owned(),
-        );
+        let Row {
+            method,
+            is_allowed,
+            item,
+            ..
+        } = row.clone();
+        let decided = async {
+            loop {
+                // SEC-20: a connection of a caller without any right ends after 10 s, and all rows may take longer.
+                if actor.rights.is_empty() {
+                    channel = connect().await;
+                }
+                let answer = first_answer(&channel, row.clone()).await;
+                let is_report = answer.is_ok() && REPORTS.contains(&method);
+                let text = answer.map_or_else(
+                    |status| status.to_string(),
+                    |bytes| String::from_utf8_lossy(&bytes).into_owned(),
+                );
+                if is_report || !text.contains(UNDECIDED) {
+                    return (is_report, text);
+                }
+            }
+        };
+        let (is_report, text) = timeout(PATIENCE, decided).await.expect(method);
         let is_refused = text.contains(" may not ") || text.contains("AUTHORIZATION_FAILED");
         let is_served = (is_report || !is_refused) && item.is_none_or(|name| text.contains(&name));
         wrong.extend(actor.judge(method, (is_allowed, is_served), &text));
