@@ -8,8 +8,7 @@ use quorate_client::{Client, ClientError, ClientOptions, Credentials};
 use quorate_config::ConsoleMode;
 use quorate_gateway::{Caller, Gateway};
 use quorate_insight::Insight;
-use quorate_net::web_address;
-use tokio::sync::Semaphore;
+use quorate_net::{SharedLimit, SharedPermit, web_address};
 
 use crate::failover::FailoverWatch;
 use crate::search::Searches;
@@ -35,8 +34,8 @@ pub struct ConsoleConfig {
 struct ConsoleState {
     insight: Insight,
     config: ConsoleConfig,
-    streams: Arc<Semaphore>,
-    requests: Semaphore,
+    streams: SharedLimit,
+    requests: SharedLimit,
     failover: FailoverWatch,
     searches: Searches,
 }
@@ -57,8 +56,8 @@ impl Console {
                 failover: FailoverWatch::new(config.dev_socket.clone()),
                 insight,
                 config,
-                streams: Arc::new(Semaphore::new(MAX_STREAMS)),
-                requests: Semaphore::new(MAX_REQUESTS),
+                streams: SharedLimit::new(MAX_STREAMS),
+                requests: SharedLimit::new(MAX_REQUESTS),
                 searches: Searches::default(),
             }),
         }
@@ -104,14 +103,14 @@ impl Console {
         Client::with_credentials(addresses, ClientOptions::default(), credentials)
     }
 
-    /// Permits for live streams.
-    pub(crate) fn streams(&self) -> &Arc<Semaphore> {
-        &self.state.streams
+    /// A permit for a live stream, or `None` if the caller has used its share (SEC-31).
+    pub(crate) fn admit_stream(&self) -> Option<SharedPermit> {
+        self.state.streams.try_acquire(&self.caller.tenant(), 1)
     }
 
-    /// Permits for requests.
-    pub(crate) fn requests(&self) -> &Semaphore {
-        &self.state.requests
+    /// A permit for a request, or `None` if the caller has used its share (SEC-31).
+    pub(crate) fn admit_request(&self) -> Option<SharedPermit> {
+        self.state.requests.try_acquire(&self.caller.tenant(), 1)
     }
 
     pub(crate) fn searches(&self) -> &Searches {

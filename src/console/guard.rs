@@ -20,6 +20,7 @@ use quorate_net::Peer;
 use crate::console::Console;
 use crate::format::error_sentence;
 use crate::login::{LOGIN_PAGE, identify, login_page, refuse_program};
+use crate::quotas::within_quota;
 
 /// One week. Browsers apply it to every port of the host, so a mistake should not last long.
 const HSTS: &str = "max-age=604800";
@@ -157,6 +158,22 @@ async fn admit(
     Ok((console.for_caller(caller), Request::from_parts(head, body)))
 }
 
+/// Handles an admitted request within its sender's share of the requests (SEC-31) and its quota (SEC-30).
+async fn handle(console: &Console, mut request: Request, next: Next) -> Response {
+    request.extensions_mut().insert(console.clone());
+    // The login page may wait for its turn, and must not keep others out meanwhile.
+    if is_for_everybody(&request) {
+        return next.run(request).await;
+    }
+
+    let Some(_permit) = console.admit_request() else {
+        let why = "too many concurrent requests; try again later\n";
+        return (StatusCode::SERVICE_UNAVAILABLE, why).into_response();
+    };
+    let response = within_quota(console.caller(), next.run(request)).await;
+    response.unwrap_or_else(|error| refuse_program(None, &error))
+}
+
 /// Handles a request only if it comes from the console's own pages and its sender may see them, and adds the headers of
 /// every response.
 pub(crate) async fn guard(
@@ -171,15 +188,9 @@ pub(crate) async fn guard(
         && !is_localhost(&host_name(&requested_host(&request)));
 
     let (mut response, nodes) = match admit(&console, &peer, request).await {
-        Ok((own, mut admitted)) => {
-            // The login page may wait for its turn, and must not keep others out meanwhile.
-            let permit = (!is_for_everybody(&admitted)).then(|| console.requests().try_acquire());
-            if matches!(permit, Some(Err(_))) {
-                let why = "too many concurrent requests; try again later\n";
-                return (StatusCode::SERVICE_UNAVAILABLE, why).into_response();
-            }
-            admitted.extensions_mut().insert(own.clone());
-            (next.run(admitted).await, own.other_nodes().join(" "))
+        Ok((own, admitted)) => {
+            let response = handle(&own, admitted, next).await;
+            (response, own.other_nodes().join(" "))
         }
         Err(refusal) => (refusal, String::new()),
     };

@@ -16,6 +16,7 @@ mod login;
 mod metrics;
 mod pages;
 mod places;
+mod quotas;
 mod records;
 mod search;
 
@@ -32,12 +33,11 @@ use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use futures::stream;
-use quorate_auth::{Operation, Resource};
+use quorate_auth::{Operation, Resource, Tenant};
 use quorate_gateway::Gateway;
 use quorate_insight::Insight;
-use quorate_net::Peer;
+use quorate_net::{Peer, SharedLimit, SharedPermit};
 use serde_json::{Value, json};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::address::PageAddress;
 use crate::console::Console;
@@ -57,7 +57,7 @@ pub type ComputedMetrics = Arc<dyn Fn() -> String + Send + Sync>;
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Requests for `/metrics` that may be in progress at a time, because the responses are large.
-/// Further ones are refused. The health endpoints always answer.
+/// Those beyond a principal's share (SEC-31) are refused. The health endpoints always answer.
 const MAX_SCRAPES: usize = 4;
 /// A response to `/metrics` is handed to the connection in chunks of this many bytes.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -128,7 +128,7 @@ pub fn router(
     let Some((recorded, computed)) = metrics else {
         return router;
     };
-    let permits = Arc::new(Semaphore::new(MAX_SCRAPES));
+    let permits = SharedLimit::new(MAX_SCRAPES);
     let render = move |Extension(peer): Extension<Peer>, headers: HeaderMap| async move {
         let caller = match login::identify(&gateway, &peer, &headers).await {
             Ok(caller) => caller,
@@ -143,13 +143,20 @@ pub fn router(
         if let Err(error) = caller.on(&peer).arrive() {
             return login::refuse_program(Some(&caller), &error);
         }
-        scrape(&permits, || recorded.render() + &computed())
+        // A delayed scrape would time out, and look like a node that is down.
+        if let Err(error) = caller.quotas().throttle_urgent().await {
+            return login::refuse_program(Some(&caller), &error);
+        }
+
+        let tenant = caller.tenant();
+        let response = async { scrape(&permits, &tenant, || recorded.render() + &computed()) };
+        caller.quotas().metered(response).await
     };
     router.route("/metrics", get(render))
 }
 
-fn scrape(permits: &Arc<Semaphore>, text: impl FnOnce() -> String) -> Response {
-    let Ok(permit) = Arc::clone(permits).try_acquire_owned() else {
+fn scrape(permits: &SharedLimit, tenant: &Tenant, text: impl FnOnce() -> String) -> Response {
+    let Some(permit) = permits.try_acquire(tenant, 1) else {
         let why = "too many concurrent requests for /metrics; try again later\n";
         return (StatusCode::SERVICE_UNAVAILABLE, why).into_response();
     };
@@ -161,7 +168,7 @@ fn scrape(permits: &Arc<Semaphore>, text: impl FnOnce() -> String) -> Response {
 }
 
 /// A body that holds its permit until the connection has taken its last chunk.
-fn body_with_permit(text: Bytes, permit: OwnedSemaphorePermit) -> Body {
+fn body_with_permit(text: Bytes, permit: SharedPermit) -> Body {
     let chunks = stream::unfold((text, permit), |(mut rest, held)| async move {
         let chunk = rest.split_to(rest.len().min(CHUNK_BYTES));
         (!chunk.is_empty()).then_some((Ok::<_, Infallible>(chunk), (rest, held)))
@@ -181,6 +188,8 @@ fn health(state: Result<(), String>) -> (StatusCode, Json<Value>) {
 
 #[cfg(test)]
 mod tests {
+    use quorate_auth::Principal;
+
     use super::*;
 
     #[test]
@@ -193,15 +202,32 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_few_metrics_requests_are_answered_at_a_time() {
-        let permits = Arc::new(Semaphore::new(MAX_SCRAPES));
+        let permits = SharedLimit::new(MAX_SCRAPES);
+        let admin = Tenant::Privileged;
         let text = || "figures ".repeat(CHUNK_BYTES);
-        let mut unread: Vec<_> = (0..MAX_SCRAPES).map(|_| scrape(&permits, text)).collect();
-        let refused = scrape(&permits, || panic!("nothing is looked up"));
+        let mut unread: Vec<_> = (0..MAX_SCRAPES)
+            .map(|_| scrape(&permits, &admin, text))
+            .collect();
+        let refused = scrape(&permits, &admin, || panic!("nothing is looked up"));
         assert_eq!(refused.status(), StatusCode::SERVICE_UNAVAILABLE);
         let first = unread.remove(0);
         assert_eq!(first.status(), StatusCode::OK);
         let read = axum::body::to_bytes(first.into_body(), usize::MAX).await;
         assert_eq!(read.unwrap(), text());
-        assert_eq!(scrape(&permits, text).status(), StatusCode::OK);
+        assert_eq!(scrape(&permits, &admin, text).status(), StatusCode::OK);
+    }
+
+    #[test]
+    fn unread_metrics_of_one_tenant_do_not_keep_another_out() {
+        let permits = SharedLimit::new(MAX_SCRAPES);
+        let scrape_as = |name: &str| {
+            let tenant = Tenant::Principal(Principal::new(name).unwrap());
+            scrape(&permits, &tenant, || "figures".to_owned())
+        };
+
+        let _unread: Vec<_> = (0..MAX_SCRAPES).map(|_| scrape_as("eve")).collect();
+
+        assert_eq!(scrape_as("eve").status(), StatusCode::SERVICE_UNAVAILABLE);
+        assert_eq!(scrape_as("bob").status(), StatusCode::OK);
     }
 }

@@ -21,6 +21,7 @@ use crate::address::PageAddress;
 use crate::assets::VERSION;
 use crate::console::Console;
 use crate::pages::{self, Visit};
+use crate::quotas::within_quota;
 
 /// Time between two signs of life. The browser looks for another node after 3 s without one (console T7).
 const BEAT: Duration = Duration::from_secs(1);
@@ -42,7 +43,12 @@ async fn send_beats(events: &Sender<Bytes>) {
 /// Sends the regions of a page that have changed, until the page is gone. A page without regions never changes.
 async fn send_regions(console: &Console, address: &PageAddress, events: &Sender<Bytes>) {
     let mut sent: BTreeMap<&'static str, String> = BTreeMap::new();
-    while let Ok(page) = pages::render(console, address, Visit::Live).await {
+    loop {
+        let rendering = pages::render(console, address, Visit::Live);
+        let Ok(Ok(page)) = within_quota(console.caller(), rendering).await else {
+            return;
+        };
+
         if page.regions.0.is_empty() {
             std::future::pending().await
         }
@@ -69,7 +75,7 @@ pub(crate) async fn live(
     Extension(peer): Extension<Peer>,
     RawQuery(query): RawQuery,
 ) -> Response {
-    let Ok(permit) = console.streams().clone().try_acquire_owned() else {
+    let Some(permit) = console.admit_stream() else {
         return StatusCode::SERVICE_UNAVAILABLE.into_response();
     };
     let own = PageAddress::parse(&format!("?{}", query.unwrap_or_default()));

@@ -1,21 +1,24 @@
 //! Reads records from the leaders of partitions, for pages.
 
 use std::collections::BTreeSet;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use quorate_broker::{FetchLimits, FetchPosition, Holder};
 use quorate_gateway::{Caller, PartitionMetadata};
+use quorate_net::WorkQueue;
 use quorate_record::{Batch, Record};
 use quorate_types::{Isolation, Offset};
-use tokio::sync::Semaphore;
+
+use crate::quotas::within_quota;
 
 /// Bytes of one fetch.
 const FETCH_BYTES: usize = 1 << 20;
 /// Bytes of a decompressed batch.
 pub(crate) const MAX_DECOMPRESSED: usize = 64 << 20;
 
-/// Permits to decompress a batch for a page or a download.
-static PICKS: Semaphore = Semaphore::const_new(2);
+/// The turns of searches, pages and downloads to decompress. With fewer than four, one principal's share would be all of them.
+static DECOMPRESSIONS: LazyLock<WorkQueue> = LazyLock::new(|| WorkQueue::new(4));
 
 /// Batches, each with whether its transaction was aborted.
 pub(crate) type Batches = Vec<(Batch, bool)>;
@@ -69,7 +72,8 @@ async fn fetch_as(
     };
     let logs = caller.logs();
     let call = logs.fetch(partition, position, limits, Holder::Response);
-    let (fetched, _memory) = call.await.map_err(|error| error.message)?;
+    let outcome = within_quota(caller, call).await.and_then(|result| result);
+    let (fetched, _memory) = outcome.map_err(|error| error.message)?;
     let batches = Batch::split(fetched.bytes).map_err(|error| error.to_string())?;
     Ok((batches, fetched.next))
 }
@@ -84,12 +88,27 @@ pub(crate) async fn read_batch(
     (batch.base_offset() <= offset).then_some(batch)
 }
 
-/// The records of a batch at some offsets. Decompression takes long, so a thread of its own does it.
-pub(crate) async fn pick(batch: Batch, offsets: BTreeSet<Offset>) -> Option<Vec<Record>> {
-    // It never closes. The thread holds the permit, because it continues if the request is canceled.
-    let permit = PICKS.acquire().await.ok()?;
-    let picking = tokio::task::spawn_blocking(move || {
-        let _permit = permit;
+/// Runs `work`, which may decompress one batch at a time, on a thread for blocking work. It waits for the caller's turn
+/// (SEC-31) and is charged to the caller's quota (SEC-30).
+///
+/// # Errors
+/// The caller is more than a minute over its quota, or `work` has panicked.
+pub(crate) async fn decompress<T: Send + 'static>(
+    caller: &Caller,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, String> {
+    let outcome = within_quota(caller, DECOMPRESSIONS.run(work)).await;
+    let joined = outcome.map_err(|error| error.message)?;
+    joined.map_err(|panicked| panicked.to_string())
+}
+
+/// The records of a batch at some offsets.
+pub(crate) async fn pick(
+    caller: &Caller,
+    batch: Batch,
+    offsets: BTreeSet<Offset>,
+) -> Option<Vec<Record>> {
+    let picking = decompress(caller, move || {
         let all = batch.iter(MAX_DECOMPRESSED).ok()?;
         let records = all.filter_map(Result::ok);
         Some(

@@ -9,21 +9,22 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use std::vec::IntoIter;
 
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
+use quorate_auth::Tenant;
 use quorate_gateway::{Caller, PartitionMetadata};
 use quorate_metadata::Topic;
-use quorate_record::Filter;
-use quorate_record::Record;
+use quorate_net::{SharedLimit, SharedPermit};
+use quorate_record::{Batch, Filter, Record};
 use quorate_types::{Offset, PartitionId, Timestamp};
-use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
-use crate::records::{Batches, MAX_DECOMPRESSED, fetch};
+use crate::records::{Batches, MAX_DECOMPRESSED, decompress, fetch};
 
-/// Searches that run at a time, and pages that follow a topic.
-const MAX_RUNNING: usize = 2;
+/// Searches that run at a time, and pages that follow a topic. Each principal gets a share of them (SEC-31).
+const MAX_RUNNING: usize = 4;
 const MAX_FOLLOWING: usize = 16;
 /// Results after which a search ends, with a filter and without one.
 const MAX_FOUND: usize = 500;
@@ -40,6 +41,9 @@ const MAX_LOOKUPS: usize = 16;
 const MAX_DOWNLOADS: usize = 4;
 /// A search ends when nobody has looked at it for this long.
 const FORGOTTEN: Duration = Duration::from_secs(3);
+/// A scan gives up its thread after the batch that exceeds this time. One fetch can have thousands of batches that each
+/// decompress to the limit.
+const TURN: Duration = Duration::from_millis(100);
 /// Characters of a key and of a value in the list.
 const MAX_KEY: usize = 80;
 const MAX_VALUE: usize = 240;
@@ -155,23 +159,30 @@ impl Running {
     fn must_end(&self) -> bool {
         self.stopped.load(Ordering::Relaxed) || self.is_forgotten()
     }
+
+    /// Returns within [`FORGOTTEN`] once the search must end.
+    async fn wait_for_end(&self) {
+        while !self.must_end() {
+            sleep(FORGOTTEN).await;
+        }
+    }
 }
 
-/// All searches of this node.
+/// All searches of this node. A tenant sees and stops only its own.
 pub(crate) struct Searches {
-    running: Mutex<BTreeMap<Wanted, Arc<Running>>>,
-    permits: Arc<Semaphore>,
-    following: Arc<Semaphore>,
-    downloads: Arc<Semaphore>,
+    running: Mutex<BTreeMap<(Tenant, Wanted), Arc<Running>>>,
+    permits: SharedLimit,
+    following: SharedLimit,
+    downloads: SharedLimit,
 }
 
 impl Default for Searches {
     fn default() -> Self {
         Self {
             running: Mutex::default(),
-            permits: Arc::new(Semaphore::new(MAX_RUNNING)),
-            following: Arc::new(Semaphore::new(MAX_FOLLOWING)),
-            downloads: Arc::new(Semaphore::new(MAX_DOWNLOADS)),
+            permits: SharedLimit::new(MAX_RUNNING),
+            following: SharedLimit::new(MAX_FOLLOWING),
+            downloads: SharedLimit::new(MAX_DOWNLOADS),
         }
     }
 }
@@ -187,10 +198,11 @@ impl Searches {
             looked: Mutex::new(Instant::now()),
             stopped: AtomicBool::new(false),
         });
+        let tenant = caller.tenant();
         let mut all = self.running.lock();
         // Old results are for nobody.
         all.retain(|_, known| !known.is_forgotten());
-        if let Some(before) = all.insert(wanted.clone(), Arc::clone(&running)) {
+        if let Some(before) = all.insert((tenant.clone(), wanted.clone()), Arc::clone(&running)) {
             before.stopped.store(true, Ordering::Relaxed);
         }
         drop(all);
@@ -204,20 +216,32 @@ impl Searches {
             running,
         };
         let permits = match wanted.from {
-            From::Now => Arc::clone(&self.following),
-            _ => Arc::clone(&self.permits),
+            From::Now => self.following.clone(),
+            _ => self.permits.clone(),
         };
         tokio::spawn(async move {
-            // It never closes.
-            let _permit = permits.acquire_owned().await;
+            // A search that ends while it waits must leave the queue, which has no other bound.
+            let permit = tokio::select! {
+                permit = permits.acquire(&tenant, 1) => Some(permit),
+                () = search.running.wait_for_end() => None,
+            };
             search.running.progress.lock().is_waiting = false;
-            search.run().await;
+
+            match permit {
+                Some(_permit) => search.run().await,
+                None => search.running.progress.lock().is_done = true,
+            }
         });
     }
 
+    fn find(&self, caller: &Caller, wanted: &Wanted) -> Option<Arc<Running>> {
+        let key = (caller.tenant(), wanted.clone());
+        self.running.lock().get(&key).cloned()
+    }
+
     /// How far a search has come; `None` if there is no such search, or if it has ended because nobody looked.
-    pub(crate) fn look(&self, wanted: &Wanted) -> Option<Progress> {
-        let running = self.running.lock().get(wanted).cloned()?;
+    pub(crate) fn look(&self, caller: &Caller, wanted: &Wanted) -> Option<Progress> {
+        let running = self.find(caller, wanted)?;
         if running.is_forgotten() {
             return None;
         }
@@ -226,22 +250,26 @@ impl Searches {
         Some(progress)
     }
 
-    /// Permits for downloads.
-    pub(crate) fn downloads(&self) -> &Arc<Semaphore> {
-        &self.downloads
+    /// A permit for a download, or `None` if the caller has used its share (SEC-31).
+    pub(crate) fn admit_download(&self, caller: &Caller) -> Option<SharedPermit> {
+        self.downloads.try_acquire(&caller.tenant(), 1)
     }
 
     /// Where the records are that a search has found, even if nobody has looked at it for a while.
-    pub(crate) fn places(&self, wanted: &Wanted) -> Option<Vec<(PartitionId, Offset)>> {
-        let running = self.running.lock().get(wanted).cloned()?;
+    pub(crate) fn places(
+        &self,
+        caller: &Caller,
+        wanted: &Wanted,
+    ) -> Option<Vec<(PartitionId, Offset)>> {
+        let running = self.find(caller, wanted)?;
         let progress = running.progress.lock();
         let places = progress.found.iter().map(|at| (at.partition, at.offset));
         Some(places.collect())
     }
 
     /// Ends a search. Its results stay.
-    pub(crate) fn stop(&self, wanted: &Wanted) {
-        if let Some(running) = self.running.lock().get(wanted) {
+    pub(crate) fn stop(&self, caller: &Caller, wanted: &Wanted) {
+        if let Some(running) = self.find(caller, wanted) {
             running.stopped.store(true, Ordering::Relaxed);
         }
     }
@@ -289,6 +317,59 @@ impl Found {
     }
 }
 
+/// Filters the batches of one fetch. Decompression and regular expressions take long, so it runs on threads for blocking work.
+struct Scanner {
+    batches: IntoIter<(Batch, bool)>,
+    partition: PartitionId,
+    offsets: Range<Offset>,
+    filter: Arc<Filter>,
+    columns: Arc<[String]>,
+    wanted: Wanted,
+    scanned: Scanned,
+}
+
+impl Scanner {
+    /// Scans at least one of the remaining batches, and further ones for up to [`TURN`].
+    fn take_turn(mut self) -> Result<Self, String> {
+        let start = Instant::now();
+        while let Some((batch, is_aborted)) = self.batches.next() {
+            self.scan_batch(&batch, is_aborted)?;
+            if start.elapsed() >= TURN {
+                break;
+            }
+        }
+        Ok(self)
+    }
+
+    fn scan_batch(&mut self, batch: &Batch, is_aborted: bool) -> Result<(), String> {
+        let scanned = &mut self.scanned;
+        let records = batch
+            .iter(MAX_DECOMPRESSED)
+            .map_err(|error| error.to_string())?;
+
+        for result in records {
+            let record = result.map_err(|error| error.to_string())?;
+            if !self.offsets.contains(&record.offset) {
+                continue;
+            }
+
+            scanned.read += 1;
+            scanned.first.get_or_insert(record.timestamp);
+            scanned.last = Some(record.timestamp);
+            if self.filter.matches(self.partition, &record) {
+                let found = Found::new(self.partition, &record, &self.columns, is_aborted);
+                scanned.found.push(found);
+            }
+
+            // A batch can have millions of records (SEC-35).
+            if scanned.found.len() >= 2 * MAX_FOUND {
+                scanned.left_out += self.wanted.keep_first(&mut scanned.found);
+            }
+        }
+        Ok(())
+    }
+}
+
 /// The offsets of one partition that are not read yet.
 struct Remaining {
     partition: PartitionMetadata,
@@ -310,7 +391,8 @@ struct Search {
 
 impl Search {
     async fn run(self) {
-        let remaining = self.partitions().await;
+        let lookup = Box::pin(self.partitions());
+        let remaining = self.caller.quotas().metered(lookup).await;
         match self.wanted.from {
             From::Now => self.follow(remaining).await,
             _ => self.search(remaining).await,
@@ -481,49 +563,27 @@ impl Search {
         })
     }
 
-    /// Filters the records of batches, one batch after the other. Decompression and regular expressions take long, so a
-    /// thread of its own does it.
+    /// Filters the records of batches, one batch after the other.
     async fn scan(
         &self,
         batches: Batches,
         partition: PartitionId,
         offsets: Range<Offset>,
     ) -> Result<Scanned, String> {
-        let (filter, columns) = (Arc::clone(&self.filter), Arc::clone(&self.columns));
-        let wanted = self.wanted.clone();
-        let running = Arc::clone(&self.running);
-        let scanning = tokio::task::spawn_blocking(move || {
-            let mut scanned = Scanned::default();
-            for (batch, is_aborted) in batches {
-                // One fetch can have thousands of batches that each decompress to the limit.
-                if running.must_end() {
-                    break;
-                }
-                let records = batch
-                    .iter(MAX_DECOMPRESSED)
-                    .map_err(|error| error.to_string())?;
-                for result in records {
-                    let record = result.map_err(|error| error.to_string())?;
-                    if !offsets.contains(&record.offset) {
-                        continue;
-                    }
-                    scanned.read += 1;
-                    scanned.first.get_or_insert(record.timestamp);
-                    scanned.last = Some(record.timestamp);
-                    if filter.matches(partition, &record) {
-                        scanned
-                            .found
-                            .push(Found::new(partition, &record, &columns, is_aborted));
-                    }
-                    // A batch can have millions of records (SEC-35).
-                    if scanned.found.len() >= 2 * MAX_FOUND {
-                        scanned.left_out += wanted.keep_first(&mut scanned.found);
-                    }
-                }
-            }
-            Ok(scanned)
-        });
-        scanning.await.map_err(|panicked| panicked.to_string())?
+        let mut scanner = Scanner {
+            batches: batches.into_iter(),
+            partition,
+            offsets,
+            filter: Arc::clone(&self.filter),
+            columns: Arc::clone(&self.columns),
+            wanted: self.wanted.clone(),
+            scanned: Scanned::default(),
+        };
+
+        while !scanner.batches.as_slice().is_empty() && !self.running.must_end() {
+            scanner = decompress(&self.caller, move || scanner.take_turn()).await??;
+        }
+        Ok(scanner.scanned)
     }
 
     fn add(&self, scanned: Scanned) {

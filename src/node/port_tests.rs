@@ -1,5 +1,7 @@
 //! What the ports of a node with security on admit, and how connections end with their login (SEC-32, SEC-33).
 
+use std::time::Duration;
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use quorate_auth::{Acl, Operation, Principal, Resource};
@@ -25,6 +27,24 @@ async fn create_tenant(node: &SecureNode, name: &str) -> String {
     format!("Basic {}", STANDARD.encode(format!("{name}:{name}")))
 }
 
+/// Sends a request to the console without waiting for the response.
+async fn request_page(node: &SecureNode, authorization: &str, path: &str) -> TcpStream {
+    let mut browser = TcpStream::connect(node.grpc.to_string()).await.unwrap();
+    let head =
+        format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nAuthorization: {authorization}\r\n\r\n");
+    browser.write_all(head.as_bytes()).await.unwrap();
+    browser
+}
+
+async fn read_status(browser: &mut TcpStream) -> u16 {
+    let mut start = [0; "HTTP/1.1 200".len()];
+    let read = timeout(DEADLINE, browser.read_exact(&mut start)).await;
+    read.unwrap().unwrap();
+
+    let (_, status) = str::from_utf8(&start).unwrap().split_once(' ').unwrap();
+    status.parse().unwrap()
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_connections_and_streams_end_with_their_user() {
     let node = SecureNode::start().await;
@@ -40,13 +60,8 @@ async fn idle_connections_and_streams_end_with_their_user() {
     request.metadata_mut().insert("authorization", header);
     let mut stream = producer.produce_stream(request).await.unwrap().into_inner();
 
-    let mut browser = TcpStream::connect(node.grpc.to_string()).await.unwrap();
-    let head =
-        format!("GET /live HTTP/1.1\r\nHost: localhost\r\nAuthorization: {authorization}\r\n\r\n");
-    browser.write_all(head.as_bytes()).await.unwrap();
-    let mut status = [0; 12];
-    browser.read_exact(&mut status).await.unwrap();
-    assert_eq!(&status, b"HTTP/1.1 200");
+    let mut browser = request_page(&node, &authorization, "/live").await;
+    assert_eq!(read_status(&mut browser).await, 200);
 
     let delete = Change::DeleteUser("eve".to_owned());
     node.admin.alter_security([delete], false).await.unwrap();
@@ -82,6 +97,61 @@ async fn a_user_without_any_permission_cannot_send_a_large_request() {
     let mut guest = node.connect_as("guest").await;
     guest.stream.write_all(&frame[..4]).await.unwrap();
     assert!(is_closed(&guest).await);
+
+    stop(node.running).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_tenant_cannot_take_all_streams_of_the_console() {
+    const PATH: &str = "/live?page=/find";
+    let node = SecureNode::start().await;
+    let eve = create_tenant(&node, "eve").await;
+    let bob = create_tenant(&node, "bob").await;
+
+    let mut streams = Vec::new();
+    loop {
+        let mut browser = request_page(&node, &eve, PATH).await;
+        if read_status(&mut browser).await == 503 {
+            break;
+        }
+        streams.push(browser);
+        assert!(streams.len() < 64, "eve has all streams");
+    }
+
+    let mut browser = request_page(&node, &bob, PATH).await;
+    assert_eq!(read_status(&mut browser).await, 200);
+
+    drop(browser);
+    drop(streams);
+    stop(node.running).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pages_of_the_console_count_toward_the_request_quota() {
+    let node = SecureNode::start().await;
+    let eve = create_tenant(&node, "eve").await;
+    let set_quota = |value| {
+        Change::SetQuota(v1::Quota {
+            user: Some("eve".to_owned()),
+            name: "request_percentage".to_owned(),
+            value,
+            ..v1::Quota::default()
+        })
+    };
+
+    // At this rate, any page causes hours of debt.
+    let change = set_quota(Some(1e-9));
+    node.admin.alter_security([change], false).await.unwrap();
+    let mut first = request_page(&node, &eve, "/find").await;
+    assert_eq!(read_status(&mut first).await, 200);
+
+    let mut second = request_page(&node, &eve, "/find").await;
+    let early = timeout(Duration::from_millis(500), second.peek(&mut [0])).await;
+    assert!(early.is_err(), "the second page was not delayed");
+
+    let change = set_quota(None);
+    node.admin.alter_security([change], false).await.unwrap();
+    assert_eq!(read_status(&mut second).await, 200);
 
     stop(node.running).await;
 }

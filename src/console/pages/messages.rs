@@ -46,7 +46,8 @@ pub(crate) fn stop(console: &Console, address: &PageAddress) {
         .to(Operation::Read)
         .known(TopicKey::Name(name))
     {
-        console.searches().stop(&wanted(&topic, address));
+        let wanted = wanted(&topic, address);
+        console.searches().stop(console.caller(), &wanted);
     }
 }
 
@@ -59,14 +60,17 @@ async fn progress(
     visit: Visit,
 ) -> Progress {
     let searches = console.searches();
-    let known = searches.look(wanted).filter(|_| visit == Visit::Live);
+    let caller = console.caller();
+    let known = searches
+        .look(caller, wanted)
+        .filter(|_| visit == Visit::Live);
     if let Some(progress) = known {
         return progress;
     }
-    searches.start(console.caller(), topic, filter, wanted);
+    searches.start(caller, topic, filter, wanted);
     let begun = Instant::now();
     loop {
-        let progress = searches.look(wanted).unwrap_or_default();
+        let progress = searches.look(caller, wanted).unwrap_or_default();
         if progress.is_done || begun.elapsed() > FIRST_RESULTS {
             return progress;
         }

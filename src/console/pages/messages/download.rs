@@ -21,6 +21,7 @@ use super::wanted::wanted;
 use crate::address::PageAddress;
 use crate::console::Console;
 use crate::format::error_sentence;
+use crate::quotas::within_quota;
 use crate::records::{pick, read_batch};
 
 /// The most headers in the downloaded records of one batch. As JSON, each takes about 700 bytes of memory (SEC-35).
@@ -53,17 +54,25 @@ async fn next_lines(
             offsets.insert(offset);
         }
         let count = offsets.len();
-        pick(batch, offsets).await.filter(|records| {
+        pick(caller, batch, offsets).await.filter(|records| {
             let headers: usize = records.iter().map(|record| record.headers.len()).sum();
             records.len() == count && headers <= MAX_HEADERS
         })
     };
-    let lines = read.await.map(|records| {
-        let name = topic.name.as_str();
-        let each = records.iter();
-        let lines = each.map(|record| format!("{}\n", record_as_json(name, number.get(), record)));
-        lines.collect::<String>()
-    });
+    let formatted = async {
+        read.await.map(|records| {
+            let name = topic.name.as_str();
+            let each = records.iter();
+            let lines =
+                each.map(|record| format!("{}\n", record_as_json(name, number.get(), record)));
+            lines.collect::<String>()
+        })
+    };
+    let lines = match within_quota(caller, formatted).await {
+        Ok(lines) => lines,
+        Err(error) => return Some(Err(io::Error::other(error.message))),
+    };
+
     let gone = || io::Error::other(format!("{}-{number} cannot be read at {first}", topic.name));
     Some(lines.ok_or_else(gone))
 }
@@ -89,13 +98,14 @@ pub(crate) async fn download(Extension(console): Extension<Console>, uri: Uri) -
             );
         }
     };
-    let Some(mut places) = console.searches().places(&wanted(&topic, &address)) else {
+    let searches = console.searches();
+    let Some(mut places) = searches.places(console.caller(), &wanted(&topic, &address)) else {
         return refuse(
             StatusCode::NOT_FOUND,
             "The search results have expired. Reload the page to search again.",
         );
     };
-    let Ok(permit) = console.searches().downloads().clone().try_acquire_owned() else {
+    let Some(permit) = searches.admit_download(console.caller()) else {
         let why = "Too many downloads are in progress. Try again later.";
         return refuse(StatusCode::SERVICE_UNAVAILABLE, why);
     };

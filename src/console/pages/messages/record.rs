@@ -41,7 +41,7 @@ pub(crate) async fn read(
         .known_partition(topic.clone(), number)
         .ok()?;
     let batch = read_batch(caller, &partition, offset).await?;
-    pick(batch, BTreeSet::from([offset])).await?.pop()
+    pick(caller, batch, BTreeSet::from([offset])).await?.pop()
 }
 
 /// Breaks a JSON text into lines, and keeps everything else as it is.
