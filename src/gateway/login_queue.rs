@@ -10,8 +10,10 @@ use quorate_auth::{Principal, network_of};
 
 /// Networks are spread over this many shards, so that one network cannot take all places.
 const SHARDS: usize = 16;
-/// Attempts in one shard.
+/// Attempts in one shard, besides those in reserved places.
 const MAX_ATTEMPTS: usize = 128;
+/// Further places in a shard, for addresses that have none. They are enough for every address of an IPv4 network.
+const RESERVED_PLACES: usize = 256;
 /// Attempts from one address.
 const MAX_PER_ADDRESS: usize = 96;
 
@@ -64,7 +66,11 @@ impl LoginQueue {
             return Err(QueueFull::ForUser);
         }
         let of_host = attempts.iter().filter(|other| other.host == host).count();
-        if of_host >= MAX_PER_ADDRESS || attempts.len() >= MAX_ATTEMPTS {
+        let capacity = match of_host {
+            0 => MAX_ATTEMPTS + RESERVED_PLACES,
+            _ => MAX_ATTEMPTS,
+        };
+        if of_host >= MAX_PER_ADDRESS || attempts.len() >= capacity {
             return Err(QueueFull::ForHost);
         }
 
@@ -109,5 +115,21 @@ mod tests {
         assert_eq!(one_address.len(), MAX_PER_ADDRESS);
         assert_eq!(enter(1, "alice").err(), Some(QueueFull::ForHost));
         assert!(enter(2, "alice").is_ok());
+    }
+
+    #[test]
+    fn guesses_from_all_other_addresses_of_a_network_leave_a_place() {
+        let queue = LoginQueue::new(2);
+        let enter = |host: u8, user: &str| {
+            queue.enter([10, 0, 0, host].into(), &Principal::new(user).unwrap())
+        };
+
+        let mut guesses = Vec::new();
+        for host in 1..=255 {
+            guesses.extend((0..100).map_while(|user| enter(host, &format!("{host}-{user}")).ok()));
+        }
+
+        assert!(guesses.len() < MAX_ATTEMPTS + RESERVED_PLACES);
+        assert!(enter(0, "alice").is_ok());
     }
 }
