@@ -18,6 +18,7 @@ use tokio::sync::Semaphore;
 
 use crate::Disk;
 use crate::clock::{Clock, ControllerContact};
+use crate::compaction_turns::{CompactionOwner, CompactionTurns};
 use crate::follower_queue::ReadShare;
 use crate::mailbox::{DiskWorkDone, Mail, Mailbox};
 use crate::repairs::Repairer;
@@ -29,6 +30,9 @@ const WRITERS: usize = 8;
 /// Threads that read for followers.
 const READERS: usize = 4;
 
+/// Passes of compaction that run at a time, each for a different owner.
+const COMPACTORS: usize = 4;
+
 /// Keys that a pass of compaction can compare, in about 20 bytes each.
 const COMPACTED_KEYS: usize = 1_800_000;
 
@@ -36,11 +40,28 @@ const COMPACTED_KEYS: usize = 1_800_000;
 /// of a processor, and less of a busy disk. At a fixed rate, it made the slowest produces take 1.6 times as long.
 const REST: u32 = 4;
 
+/// A pass also rests after its last block if that took longer than this.
+const SLOW_BLOCK: Duration = Duration::from_secs(1);
+
 /// How often a rest is interrupted to find out whether the node stops.
 const NAP: Duration = Duration::from_millis(250);
 
 /// How much a thread of compaction stands back, as in `nice`: it gets about a quarter of a busy processor.
 const NICE: i32 = 5;
+
+/// How long one of `passes` concurrent passes rests after `work`, so that together they take no more than one pass would.
+fn rest_time(work: Duration, passes: usize) -> Duration {
+    work * ((REST + 1) * passes as u32).saturating_sub(1)
+}
+
+/// Sleeps for `time`, or until the node stops.
+fn rest(mut time: Duration, has_stopped: &AtomicBool) {
+    while !time.is_zero() && !has_stopped.load(Ordering::Acquire) {
+        let nap = time.min(NAP);
+        thread::sleep(nap);
+        time -= nap;
+    }
+}
 
 /// Runs long work on a thread that leaves processors to requests.
 ///
@@ -65,8 +86,8 @@ pub(crate) struct DiskWork {
     mailbox: Mailbox,
     writers: Arc<Semaphore>,
     readers: Arc<Semaphore>,
-    /// One log is compacted at a time.
-    compactor: Arc<Semaphore>,
+    compactors: Arc<Semaphore>,
+    compaction_turns: CompactionTurns,
     /// One segment is repaired at a time.
     repairs: Arc<Semaphore>,
     repairer: Repairer,
@@ -84,7 +105,8 @@ impl DiskWork {
             mailbox,
             writers: Arc::new(Semaphore::new(WRITERS)),
             readers: Arc::new(Semaphore::new(READERS)),
-            compactor: Arc::new(Semaphore::new(1)),
+            compactors: Arc::new(Semaphore::new(COMPACTORS)),
+            compaction_turns: CompactionTurns::default(),
             repairs: Arc::new(Semaphore::new(1)),
             repairer,
             has_stopped: Arc::default(),
@@ -137,24 +159,38 @@ impl DiskWork {
         });
     }
 
-    /// Runs a pass of compaction when no other one runs.
-    pub(crate) fn compact(&self, partition: TopicPartition, ticket: CompactionTicket<Disk>) {
+    /// Runs a pass of compaction when no other pass of its owner runs and a thread is free.
+    pub(crate) fn compact(
+        &self,
+        partition: TopicPartition,
+        owner: CompactionOwner,
+        ticket: CompactionTicket<Disk>,
+    ) {
         let has_stopped = Arc::clone(&self.has_stopped);
-        self.run(&self.compactor, ready(()), move |()| {
+        let compactors = Arc::clone(&self.compactors);
+        let turn = self.compaction_turns.clone().wait(owner);
+
+        self.run(&self.compactors, turn, move |_turn| {
+            let rest_after = |work: Duration| {
+                let passes = COMPACTORS - compactors.available_permits();
+                rest(rest_time(work, passes), &has_stopped);
+            };
             let mut begun = Instant::now();
-            let goes_on = move || {
-                let mut rest = begun.elapsed() * REST;
-                while !rest.is_zero() && !has_stopped.load(Ordering::Acquire) {
-                    let nap = rest.min(NAP);
-                    thread::sleep(nap);
-                    rest -= nap;
-                }
+            let goes_on = || {
+                rest_after(begun.elapsed());
                 begun = Instant::now();
                 !has_stopped.load(Ordering::Acquire)
             };
+
             let pass = || ticket.run(OffsetMap::new(COMPACTED_KEYS), goes_on);
             let done = with_low_priority(pass)
                 .unwrap_or_else(|error| Err(LogError::Failed(error.to_string())));
+
+            let last_block = begun.elapsed();
+            if last_block > SLOW_BLOCK {
+                rest_after(last_block);
+            }
+
             if let Ok(Some(compacted)) = &done {
                 counter!("quorate_compacted_bytes_total").increment(compacted.removed_bytes);
             }
@@ -177,7 +213,7 @@ impl DiskWork {
         });
     }
 
-    /// Ends the pass of compaction and the repair that run, and begins no others.
+    /// Ends the passes of compaction and the repair that run, and begins no others.
     pub(crate) fn stop_compaction(&self) {
         self.has_stopped.store(true, Ordering::Release);
     }
@@ -209,5 +245,19 @@ impl DiskWork {
             let returned = Box::new(ReturnedReplica { slot, actions });
             Mail::DiskWorkDone(DiskWorkDone::Step(partition, returned))
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn concurrent_passes_together_work_a_fifth_of_the_time() {
+        let work = Duration::from_secs(1);
+        for passes in 1..=COMPACTORS {
+            let cycle = work + rest_time(work, passes);
+            assert_eq!(work * passes as u32, cycle / 5);
+        }
     }
 }

@@ -14,6 +14,7 @@ mod catch_up;
 mod changes;
 mod clock;
 mod closing;
+mod compaction_turns;
 mod disk_pressure;
 mod disk_reports;
 mod disk_work;

@@ -28,6 +28,7 @@ use tokio::time::Instant;
 use crate::Disk;
 use crate::calls::ProduceCall;
 use crate::clock::{Clock, ControllerContact};
+use crate::compaction_turns::CompactionOwner;
 use crate::disk_work::DiskWork;
 use crate::error::BrokerError;
 use crate::hosted::HostedReplicas;
@@ -497,7 +498,10 @@ impl Plane {
                 }
             }
             Action::FileWork(work) => self.saver.submit(work),
-            Action::Compact(ticket) => self.disk_work.compact(partition, ticket),
+            Action::Compact(ticket) => {
+                let owner = CompactionOwner::of(self.hosting.image(), partition.topic_id);
+                self.disk_work.compact(partition, owner, ticket);
+            }
             Action::Repair { ticket, sources } => {
                 self.disk_work.repair(partition, ticket, sources);
             }

@@ -19,7 +19,7 @@ pub struct Topic {
     /// The log index of the entry that created the topic.
     pub created: RaftIndex,
     /// The tenant that is charged for the topic (SEC-36).
-    pub(crate) tenant: Tenant,
+    pub tenant: Tenant,
     /// The number of replicas with which its partitions were created.
     pub(crate) replicas: u64,
     /// How many commands have created or changed it. Each adds an event to its history.
