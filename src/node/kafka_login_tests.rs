@@ -23,7 +23,7 @@ use quorate_auth::{
 };
 use quorate_client::{Client, ClientOptions, Credentials};
 use quorate_net::tls::{
-    Authority, CA_FILE, CERTIFICATE_FILE, CertificateRequest, KEY_FILE, NodeTls,
+    Authority, CA_FILE, CERTIFICATE_FILE, Certificate, CertificateRequest, KEY_FILE, NodeTls,
 };
 use quorate_net::{ConnectionLimits, Handshakes, accept};
 use quorate_proto::v1;
@@ -499,6 +499,28 @@ async fn a_denial_for_the_subject_of_a_certificate_holds() {
             permission == Permission::Allow
         );
     }
+
+    stop(node.running).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_ca_that_nodes_would_still_trust_cannot_be_revoked() {
+    let node = SecureNode::start().await;
+    let revocation = |file: &str| {
+        let path = node.root.path().join("bob").join(file);
+        let certificate = Certificate::read_all(&path).unwrap().remove(0);
+        Change::Revoke(v1::RevokedCertificate {
+            fingerprint: certificate.fingerprint.to_string(),
+            name: certificate.name,
+        })
+    };
+
+    let refused = node.admin.alter_security([revocation(CA_FILE)], true).await;
+    let message = refused.unwrap_err().to_string();
+    assert!(message.contains("Replacing the CA"), "{message}");
+
+    let change = revocation(CERTIFICATE_FILE);
+    node.admin.alter_security([change], true).await.unwrap();
 
     stop(node.running).await;
 }

@@ -45,8 +45,8 @@ pub(crate) async fn run(global: &Global, command: CertCommand) -> Outcome {
                 .remove(0);
             if own.is_authority && !force {
                 return Err(Failure::usage(what, "it is a CA certificate").hint(
-                    "remove it from ca.crt on every node; if a client authenticates with \
-                     this same certificate, also revoke it with --force",
+                    "if it is in ca.crt, follow \"Replacing the CA\" in the security guide; \
+                     otherwise, use --force to revoke it together with all certificates that it has signed",
                 ));
             }
             let done = format!("certificate {} is revoked", own.name);

@@ -30,7 +30,7 @@ pub enum CertCommand {
     Revoke {
         /// The certificate file or its credentials directory
         path: PathBuf,
-        /// Revoke the certificate even if it is a CA certificate or a node uses it; that node then
+        /// Revoke the certificate even if it is an intermediate CA or a node uses it; that node then
         /// leaves the cluster
         #[arg(long)]
         force: bool,

@@ -162,10 +162,17 @@ impl Edge {
             .into_iter()
             .collect::<Result<(), _>>()?;
         let is_on = self.gateway().security().1 == Mode::On;
+        let tls = &self.gateway().config().tls;
         for change in &changes {
             match change {
                 SecurityChange::SetPolicy(policy) if policy.mode == Mode::On && !is_on => {
                     self.check_switch(caller, request.force).await?;
+                }
+                SecurityChange::Revoke(fingerprint, _) if tls.is_trusted_authority(fingerprint) => {
+                    let why = "this CA is in ca.crt, so nodes would still accept the certificates that it signs; \
+                         remove it from ca.crt on every node first, as described under \"Replacing the CA\" in the \
+                         security guide";
+                    return Err(RequestError::new(ErrorCode::InvalidRequest, why));
                 }
                 SecurityChange::Revoke(fingerprint, _) if !request.force => {
                     self.check_revocation(caller, &fingerprint.to_string())

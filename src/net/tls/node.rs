@@ -12,7 +12,7 @@ use quorate_types::{Endpoint, Timestamp};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use tokio::sync::watch;
 
-use crate::tls::certificate::Certificate;
+use crate::tls::certificate::{Certificate, chain_fingerprints};
 use crate::tls::folder::{CA_FILE, CERTIFICATE_FILE, Files, FolderError, KEY_FILE, PUBLIC_FILES};
 use crate::tls::trust_store::TrustStore;
 use crate::tls::verifiers::{ClusterState, PeerVerifier, describe};
@@ -55,6 +55,8 @@ pub(crate) struct NodeIdentity {
     /// What the ports for clients show.
     shown: Certificate,
     roots: RootCertStore,
+    /// The keys in `ca.crt` that may sign certificates.
+    authority_keys: Vec<Fingerprint>,
     pub(crate) for_clients: Arc<ServerConfig>,
     pub(crate) for_nodes: Arc<ServerConfig>,
     pub(crate) dialing: Arc<ClientConfig>,
@@ -182,6 +184,11 @@ impl NodeTls {
         let refused = |error| files.error(CERTIFICATE_FILE, format!("it {}", describe(&error)));
         let cluster = Arc::clone(&self.cluster);
         let trusted = TrustStore::new(files.trusted()?.unwrap_or_default());
+        let authority_keys = trusted
+            .authorities()
+            .filter_map(|der| chain_fingerprints([der]))
+            .flatten()
+            .collect();
         let nodes = PeerVerifier::for_nodes(trusted, roots.subjects(), &own.domain, cluster);
         nodes
             .check_node(&identity.cert[0], &identity.cert[1..])
@@ -208,6 +215,7 @@ impl NodeTls {
             own,
             shown,
             roots,
+            authority_keys,
         })
     }
 
@@ -218,6 +226,12 @@ impl NodeTls {
     /// The certificates in use: the one for other nodes, and the one for clients. They may be the same.
     pub fn certificates(&self) -> Option<[Certificate; 2]> {
         self.identity().map(|it| [it.own.clone(), it.shown.clone()])
+    }
+
+    /// Whether a key belongs to a CA in `ca.crt`. Revoking it would not stop it from signing certificates (SEC-11).
+    pub fn is_trusted_authority(&self, key: &Fingerprint) -> bool {
+        self.identity()
+            .is_some_and(|identity| identity.authority_keys.contains(key))
     }
 
     /// Whether the node has a usable set of files.
