@@ -27,7 +27,7 @@ pub use kafka_listener::KafkaListener;
 pub use key::{Key, Setting, SettingKind};
 pub use keys::{KEYS, MAX_GROUP_BYTES, NodeSettings, REMOVED};
 pub use layers::{ConfigError, Layers, Resolved};
-pub use node::{COMMIT_BYTES, INTERNAL_CONNECTIONS, OTHER_REQUEST_BYTES};
+pub use node::{COMMIT_BYTES, INTERNAL_CONNECTIONS, MIN_WINDOW_BYTES, OTHER_REQUEST_BYTES};
 pub use throttles::Throttle;
 pub use topic::{TOPIC_SETTINGS, TopicSettings};
 pub use topic_setting::{InvalidSetting, TopicSetting, TopicValue, list_items};

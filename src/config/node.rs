@@ -23,6 +23,9 @@ pub const OTHER_REQUEST_BYTES: usize = 16 << 20;
 /// The maximum size in bytes of all offset commits that wait for the metadata quorum.
 pub const COMMIT_BYTES: usize = 32 << 20;
 
+/// The HTTP/2 window in bytes of a client's connection when all larger windows are in use.
+pub const MIN_WINDOW_BYTES: u32 = 128 << 10;
+
 /// The ports for gRPC clients, for Kafka clients and for other nodes.
 const PORTS: u64 = 3;
 

@@ -22,6 +22,7 @@ use crate::incoming::Accepted;
 use crate::log_limit::LogLimit;
 use crate::peer::Peer;
 use crate::quota::{Displaced, OpenConnection};
+use crate::shared_limit::SharedPermit;
 
 /// The end of an HTTP/1.1 request's head. The first lines of an HTTP/2 client end in the same way.
 const HEAD_END: &[u8] = b"\r\n\r\n";
@@ -71,6 +72,7 @@ pub struct Connection {
     /// Set when another runtime is to take the connection over (S25).
     pub(crate) new_runtime: Arc<OnceLock<Handle>>,
     has_moved: bool,
+    window_permit: Option<SharedPermit>,
 }
 
 impl Connection {
@@ -90,7 +92,13 @@ impl Connection {
             displaced: Some(accepted.displaced),
             new_runtime: Arc::default(),
             has_moved: false,
+            window_permit: None,
         }
+    }
+
+    /// Keeps the permit for the connection's HTTP/2 window until the connection is closed.
+    pub fn hold_window(&mut self, permit: SharedPermit) {
+        self.window_permit = Some(permit);
     }
 
     fn follow_runtime(&mut self) -> io::Result<()> {

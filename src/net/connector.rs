@@ -18,7 +18,8 @@ pub const MESSAGE_BYTES: usize = 72 << 20;
 
 pub(crate) const FRAME_BYTES: u32 = 1 << 20;
 pub(crate) const STREAM_WINDOW: u32 = 8 << 20;
-pub(crate) const CONNECTION_WINDOW: u32 = 16 << 20;
+/// The largest HTTP/2 window of a connection: the bytes that a peer may send before they are read.
+pub const CONNECTION_WINDOW: u32 = 16 << 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -27,11 +28,14 @@ pub(crate) const SERVER_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// HTTP/2 settings of a server for clients. Large frames and windows halve the CPU time per byte. Keepalive
 /// detects a peer that is cut off much earlier than TCP does.
-pub fn tune_server(server: Server) -> Server {
+///
+/// `window` is the window of each connection in bytes, at least 128 KiB. A stream gets half of it, so that one stream that is
+/// not being read does not block the others.
+pub fn tune_server(server: Server, window: u32) -> Server {
     server
-        .max_frame_size(FRAME_BYTES)
-        .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW)
+        .max_frame_size(FRAME_BYTES.min(window / 8))
+        .initial_stream_window_size(window / 2)
+        .initial_connection_window_size(window)
         .http2_keepalive_interval(Some(SERVER_KEEPALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(SERVER_KEEPALIVE_TIMEOUT))
 }

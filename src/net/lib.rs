@@ -22,7 +22,7 @@ mod transport;
 
 pub use conn::{BYTES_BEFORE_LOGIN, Conn, Reached};
 pub use connection::{Connection, ConnectionLimits};
-pub use connector::{Connector, MESSAGE_BYTES, tune_server, web_address};
+pub use connector::{CONNECTION_WINDOW, Connector, MESSAGE_BYTES, tune_server, web_address};
 pub use handshake::Handshakes;
 pub use incoming::{Accepted, Incoming};
 pub use log_limit::LogLimit;

@@ -155,3 +155,40 @@ async fn pages_of_the_console_count_toward_the_request_quota() {
 
     stop(node.running).await;
 }
+
+/// Opens an HTTP/2 connection, and returns it with the window that the node announces for each stream.
+async fn open_http2(node: &SecureNode) -> (TcpStream, u32) {
+    const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+    const INITIAL_WINDOW_SIZE: [u8; 2] = [0, 4];
+
+    let mut stream = TcpStream::connect(node.grpc.to_string()).await.unwrap();
+    stream.write_all(PREFACE).await.unwrap();
+
+    // A server's first frame has its settings, of six bytes each.
+    let mut header = [0; 9];
+    stream.read_exact(&mut header).await.unwrap();
+    let mut settings = vec![0; header[2].into()];
+    stream.read_exact(&mut settings).await.unwrap();
+
+    let mut settings = settings.chunks(6);
+    let window = settings.find_map(|it| it.strip_prefix(&INITIAL_WINDOW_SIZE));
+    (
+        stream,
+        u32::from_be_bytes(window.unwrap().try_into().unwrap()),
+    )
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_the_first_connections_of_a_client_get_the_largest_window() {
+    let node = SecureNode::start().await;
+
+    let mut connections = Vec::new();
+    for _ in 0..9 {
+        connections.push(open_http2(&node).await);
+    }
+
+    assert_eq!(connections[0].1, 8 << 20);
+    assert_eq!(connections[8].1, 1 << 20);
+    drop(connections);
+    stop(node.running).await;
+}

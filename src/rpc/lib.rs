@@ -42,6 +42,7 @@ mod stream_responses;
 mod subscribe;
 mod subscriptions;
 mod transactions;
+mod windows;
 
 pub use control::{ControlLink, ControllerService, TcpProber};
 pub use edge::{Edge, EdgeConfig, LogControl};

@@ -1,15 +1,20 @@
 //! The two gRPC servers of a node: one on the port for clients, and one on the port for other nodes.
 
 use std::convert::Infallible;
+use std::io;
+use std::pin::pin;
 use std::time::Duration;
 
 use axum::Router;
-use futures::TryStreamExt;
+use futures::future::{try_join, try_join_all};
+use futures::{Stream, StreamExt};
+use quorate_auth::{Mode, Tenant};
 use quorate_config::{INTERNAL_CONNECTIONS, NodeSettings, OTHER_REQUEST_BYTES};
 use quorate_gateway::{Gateway, Logins};
 use quorate_macros::boxed;
 use quorate_net::{
-    Accepted, ConnectionLimits, Handshakes, MESSAGE_BYTES, Peer, accept, serve_http2, tune_server,
+    Accepted, Connection, ConnectionLimits, Handshakes, MESSAGE_BYTES, Peer, accept, serve_http2,
+    tune_server,
 };
 use quorate_proto::internal::controller_server::ControllerServer;
 use quorate_proto::v1::FILE_DESCRIPTOR_SET;
@@ -24,6 +29,7 @@ use quorate_proto::v1::transactions_server::TransactionsServer;
 use quorate_quorum::{QuorumHandle, RaftService};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::server::NamedService;
 use tonic::service::Routes;
@@ -40,6 +46,7 @@ use crate::cluster_check::with_cluster_check;
 use crate::control::ControllerService;
 use crate::edge::Edge;
 use crate::replication::ReplicationService;
+use crate::windows::{WINDOWS, WindowBudget};
 
 /// A connection is closed after this long without a byte from the client. HTTP/2 clients answer pings, so a
 /// live one sends something every few seconds.
@@ -163,12 +170,40 @@ async fn update_health(reporter: HealthReporter, is_ready: impl Fn() -> bool) ->
     }
 }
 
-/// A client certificate is a login, even if the client makes no call for a while.
-fn log_in_by_certificate(gateway: &Gateway, peer: &Peer) {
-    if peer.certificate.is_some() {
-        let caller = gateway.caller(Logins::new(gateway, peer).by_connection(), false);
-        // If the certificate's share is used up, each call gets that error, unless it has another login.
-        let _refused = caller.on(peer).claim();
+/// A client certificate is a login, even if the client makes no call for a while. Returns the tenant that the connection
+/// counts toward.
+fn log_in_by_certificate(gateway: &Gateway, peer: &Peer) -> Option<Tenant> {
+    peer.certificate.as_ref()?;
+
+    let caller = gateway.caller(Logins::new(gateway, peer).by_connection(), false);
+    // If the certificate's share is used up, each call gets that error, unless it has another login.
+    caller.on(peer).claim().ok().flatten()
+}
+
+/// Passes each new connection to the server for its HTTP/2 window. `servers` has one entry for each of [`WINDOWS`].
+async fn dispatch_connections(
+    incoming: impl Stream<Item = io::Result<Connection>>,
+    gateway: Gateway,
+    budget: WindowBudget,
+    servers: Vec<mpsc::Sender<Connection>>,
+) {
+    let mut incoming = pin!(incoming);
+    while let Some(Ok(mut connection)) = incoming.next().await {
+        let peer = connection.connect_info();
+        let tenant = log_in_by_certificate(&gateway, &peer);
+
+        let (_, mode) = gateway.security();
+        let (tier, permit) = match mode {
+            Mode::On => budget.choose(tenant, peer.address.ip()),
+            Mode::Off | Mode::Trial => (0, None),
+        };
+        if let Some(permit) = permit {
+            connection.hold_window(permit);
+        }
+
+        if servers[tier].send(connection).await.is_err() {
+            return;
+        }
     }
 }
 
@@ -208,16 +243,32 @@ pub async fn serve_clients(
         port.connections,
         handshakes,
         Some(services.kafka),
-    )
-    .inspect_ok(move |connection| log_in_by_certificate(&gateway, &connection.connect_info()));
-    let server = tune_server(Server::builder())
-        .accept_http1(true)
-        .max_concurrent_streams(port.streams_per_connection)
-        .add_routes(Routes::from(router))
-        .serve_with_incoming_shutdown(incoming, cancel.cancelled());
+    );
+
+    // All connections of a server have the same window, so there is one server for each size. They share the port's limits.
+    let mut senders = Vec::new();
+    let mut servers = Vec::new();
+    for window in WINDOWS {
+        let (sender, receiver) = mpsc::channel(1);
+        let connections = ReceiverStream::new(receiver).map(Ok::<Connection, io::Error>);
+        let server = tune_server(Server::builder(), window)
+            .accept_http1(true)
+            .max_concurrent_streams(port.streams_per_connection)
+            .add_routes(Routes::from(router.clone()))
+            .serve_with_incoming_shutdown(connections, cancel.cancelled());
+        senders.push(sender);
+        servers.push(server);
+    }
+
+    let budget = WindowBudget::new(settings.request_bytes);
+    let dispatching = async {
+        let dispatch = dispatch_connections(incoming, gateway, budget, senders);
+        cancel.run_until_cancelled(dispatch).await;
+        Ok(())
+    };
 
     tokio::select! {
-        result = server => result,
+        result = try_join(dispatching, try_join_all(servers)) => result.map(drop),
         never = update_health(reporter, services.is_ready) => match never {},
     }
 }
