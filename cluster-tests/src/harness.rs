@@ -328,11 +328,11 @@ pub fn resident(pid: u32) -> io::Result<u64> {
         .ok_or_else(|| io::Error::other(format!("process {pid} holds no memory")))
 }
 
-/// The most memory in bytes that a node with these flags of `quorate server` may use.
+/// The most memory in bytes that a node with these flags of `quorate server` may use for connections and records.
 ///
 /// # Panics
 /// If the flags are not pairs of name and value.
-pub fn memory_bound(flags: &[&str]) -> u64 {
+pub fn buffer_bound(flags: &[&str]) -> u64 {
     let required = [
         ("node-id", "1"),
         ("data-dir", "."),
@@ -348,7 +348,7 @@ pub fn memory_bound(flags: &[&str]) -> u64 {
     let layers = minimal.and_then(|layers| layers.flags(given));
     let resolved = layers.expect("values of flags").resolve();
     let settings = NodeSettings::from_resolved(&resolved, "h");
-    settings.expect("settings of a node").memory_bound()
+    settings.expect("settings of a node").buffer_bound()
 }
 
 /// The number in an environment variable, or `default` if the variable is not set.

@@ -20,7 +20,7 @@ pub use containers::Containers;
 pub use dev_cluster::DevCluster;
 pub use gaps::{GapStats, SurvivorLogs};
 pub use harness::{
-    Cluster, describe_raw, memory_bound, metric, produce_raw, raw_key, ready, resident, variable,
+    Cluster, buffer_bound, describe_raw, metric, produce_raw, raw_key, ready, resident, variable,
 };
 pub use machine::MachineLock;
 pub use member::{MemberAction, MemberProcess, MemberReport, monotonic};

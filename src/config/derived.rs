@@ -35,7 +35,7 @@ const CONNECTIONS: &str = "max-connections";
 
 /// The settings that follow from others. A test shows their values.
 static DERIVED: [Derived; 7] = [
-    // Requests are received on three ports, and produced records count twice (`NodeSettings::memory_bound`). So the
+    // Requests are received on three ports, and produced records count twice (`NodeSettings::buffer_bound`). So the
     // parts make up the whole: 2 × 1 + 3 × 2 + 2 + 1 = 11.
     part("produce-bytes", MEMORY, (1, 11)),
     part("request-bytes", MEMORY, (2, 11)),

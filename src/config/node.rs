@@ -36,6 +36,26 @@ const STREAM: u64 = 320 << 10;
 /// Memory in bytes of the fetches that wait on `FetchStream` calls (`src/rpc/edge.rs`).
 const WAITING_FETCHES: u64 = 96 << 20;
 
+/// Memory in bytes of a coordinator for joining and classic members (`src/group/timing.rs`).
+const COORDINATOR: u64 = 128 << 20;
+/// Memory in bytes of the changes of transactions that wait for the quorum (`src/broker/transaction_changes.rs`).
+const TRANSACTION_CHANGES: u64 = 16 << 20;
+/// Bytes of the one produce and the one other Kafka request that may exceed `request-bytes` (`src/kafka/frames.rs`).
+const KAFKA_OVERDRAFT: u64 = (100 + 16) << 20;
+
+/// Bytes of the largest batch that a node decompresses into memory.
+const DECOMPRESSED_BATCH: u64 = 64 << 20;
+/// The buffers of that size that can exist at a time (SEC-35). A job that rewrites a batch needs two.
+const DECOMPRESSED_BATCHES: u64 = {
+    let recompressions = 4 * 2;
+    let conversions = 4 * 2;
+    let compaction = 2;
+    let timestamp_lookups = 4;
+    let streams = 4;
+    let console = 20;
+    recompressions + conversions + compaction + timestamp_lookups + streams + console
+};
+
 /// Pairs of durations of which the first must be shorter.
 const ORDER: [(&str, &str); 3] = [
     ("group-heartbeat-interval", "group-session-timeout"),
@@ -120,16 +140,31 @@ impl NodeSettings {
         (self.broker_session_timeout / 3).clamp(Duration::from_secs(1), Duration::from_secs(3))
     }
 
-    /// The most memory, in bytes, that these settings allow for clients and cached batches. Indexes
-    /// and producer states of the partitions are not included. The limits of a port apply to each
-    /// of the three ports.
+    /// The sum of all memory budgets of a node, in bytes: [`Self::buffer_bound`], the HTTP/2 windows of clients while security
+    /// is on, decompression, and the other fixed budgets in `src/auth/README.md`.
+    ///
+    /// It does not include the cluster's metadata, the indexes and producer states of partitions, the buffers of connections
+    /// between nodes, or what a request needs beyond its own size while it is handled (SEC-34).
+    pub fn memory_bound(&self) -> u64 {
+        let windows =
+            self.request_bytes as u64 + self.max_connections as u64 * u64::from(MIN_WINDOW_BYTES);
+        self.buffer_bound()
+            + windows
+            + DECOMPRESSED_BATCHES * DECOMPRESSED_BATCH
+            + COORDINATOR
+            + TRANSACTION_CHANGES
+            + KAFKA_OVERDRAFT
+    }
+
+    /// The part of [`Self::memory_bound`] that ordinary load can fill, in bytes: the process itself, connections, streams,
+    /// records in transit and cached batches. The limits of a port apply to each of the three ports.
     ///
     /// The figure for a connection covers its buffers and the state of its idle streams; it was
     /// measured and rounded up (`cluster-tests/tests/timing/overload.rs`). The figure for a stream covers
     /// its state and four responses of 64 KiB that a slow reader has not taken
     /// (`src/rpc/consume.rs`). `produce_bytes` counts twice: once for records that wait for their
     /// acknowledgement, and once for requests that wait until there is room.
-    pub fn memory_bound(&self) -> u64 {
+    pub fn buffer_bound(&self) -> u64 {
         let bytes =
             2 * self.produce_bytes + self.fetch_bytes + self.tail_cache_bytes + COMMIT_BYTES;
         let connections = 2 * self.max_connections + INTERNAL_CONNECTIONS;
@@ -197,6 +232,22 @@ mod tests {
             settings(&advertised).unwrap().advertise.to_string(),
             "q.example:9"
         );
+    }
+
+    /// The figures are those in `deploy/install.md`.
+    #[test]
+    fn the_memory_bounds_are_as_documented() {
+        let small = [
+            ("memory", "256MiB"),
+            ("max-connections", "1000"),
+            ("max-streams", "256"),
+        ];
+
+        for (flags, expected) in [(&[][..], [5_445, 10_405]), (&small[..], [861, 4_237])] {
+            let node = settings(&[&NEEDED[..], flags].concat()).unwrap();
+            let bounds = [node.buffer_bound(), node.memory_bound()];
+            assert_eq!(bounds.map(|bytes| bytes >> 20), expected);
+        }
     }
 
     #[test]

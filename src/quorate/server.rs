@@ -201,9 +201,10 @@ pub(crate) async fn run(
     // In the background, since a name server may be slow.
     tokio::spawn(check_advertised(advertised));
     let version = env!("CARGO_PKG_VERSION");
+    let buffer_limit = format_bytes(settings.buffer_bound() >> 20 << 20);
     let memory_limit = format_bytes(settings.memory_bound() >> 20 << 20);
     let data = settings.data_dir.display();
-    info!(version, node = %settings.node_id, %data, %memory_limit, "starting; `memory_limit` is the most memory that clients can cause this node to use");
+    info!(version, node = %settings.node_id, %data, %buffer_limit, %memory_limit, "starting; `memory_limit` is the sum of all memory budgets, and `buffer_limit` is the part for connections and records; metadata, partitions and the handling of requests need additional memory");
     let metrics = quorate_console::install_metrics();
     log_writer::describe_metrics();
     let tools = NodeTools {

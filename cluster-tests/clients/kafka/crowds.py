@@ -42,7 +42,7 @@ def flood(cluster, writer, name, sent):
     for it in sockets:
         it.close()
     gap, most = writer.gap(begun), memory(cluster, 1)
-    number, unit = re.search(r"memory_limit=([\d.]+) ?([MG])iB", cluster.log(1)).groups()
+    number, unit = re.search(r"buffer_limit=([\d.]+) ?([MG])iB", cluster.log(1)).groups()
     bound = int(float(number) * 1024 ** (2 + "MG".index(unit)))
     print(f"{CONNECTIONS} connections with {name}: a writer's gap {gap:.2f} s, a new client {newcomer:.2f} s, closed after {closed:.0f} s, {most >> 20} of {bound >> 20} MiB", flush=True)
     assert max(gap, newcomer) <= LONGEST_GAP and most <= bound

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cluster_tests::{Cluster, MachineLock, memory_bound, ready, resident};
+use cluster_tests::{Cluster, MachineLock, buffer_bound, ready, resident};
 use quorate_proto::v1;
 use quorate_proto::v1::consume_request::Start;
 use quorate_proto::v1::consumer_client::ConsumerClient;
@@ -213,7 +213,7 @@ async fn more_than_a_node_can_take_leaves_it_well() {
     }
     let refused = flooding.await.unwrap();
     let taken = acknowledged.load(Ordering::Relaxed) / MIB;
-    let bound = memory_bound(&given) / MIB;
+    let bound = buffer_bound(&given) / MIB;
     println!(
         "{connections} connections, {consumers} slow consumers, {taken} MiB acknowledged, \
          {refused} requests refused; MiB a node: {start:?} at the start, {connected:?} with the \

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cluster_tests::{Cluster, MachineLock, Subscription, memory_bound, ready, resident};
+use cluster_tests::{Cluster, MachineLock, Subscription, buffer_bound, ready, resident};
 use quorate_proto::v1;
 use quorate_proto::v1::producer_client::ProducerClient;
 use quorate_proto::v1::subscribe_request::Join;
@@ -176,7 +176,7 @@ async fn subscriptions_that_nobody_reads_take_what_they_may_and_end() {
         assert!(begun.elapsed() < DEADLINE, "{read:?}, {gone:?}");
     }
     let (read_after, gone_after) = (read.unwrap(), gone.unwrap());
-    let bound = memory_bound(&given) / MIB;
+    let bound = buffer_bound(&given) / MIB;
     println!(
         "{calls} calls that nobody reads, of {} MiB: MiB a node: {start:?} before, {most:?} at most, \
          {bound} allowed; health within {slowest:?}; a member that reads had all after {:?}, the \
