@@ -103,6 +103,18 @@ impl CallerConnection<'_> {
         self.claim()
     }
 
+    /// The same caller, but `tenant` is charged for its use of the shared limits (SEC-25). Returns `None` unless the connection
+    /// is on the port for nodes, because a client must not choose who is charged.
+    pub fn charged_to(self, tenant: Tenant) -> Option<Caller> {
+        if !self.peer.is_internal {
+            return None;
+        }
+
+        let mut caller = self.caller.clone();
+        caller.charged_to = Some(tenant);
+        Some(caller)
+    }
+
     /// Watches the caller's login for a stream. The stream must end when the login does, or else the connection is closed.
     pub fn watch_login(self) -> LoginWatch {
         let logins = &self.caller.gateway.access().open_logins;

@@ -58,6 +58,13 @@ fn client_with(folder: &Path, at: &Endpoint) -> Client {
 
 impl SecureNode {
     pub(crate) async fn start() -> Self {
+        Self::start_cluster(1).await
+    }
+
+    /// Starts a cluster of `count` nodes. The addresses are those of the first node.
+    pub(crate) async fn start_cluster(count: u32) -> Self {
+        let plan = plan(count);
+        let hosts: Vec<_> = plan.iter().map(|(_, at, _)| at.host.clone()).collect();
         let root = TempDir::new().unwrap();
         let now = Timestamp::now();
         let (authority, own) = Authority::generate(now).unwrap();
@@ -65,11 +72,10 @@ impl SecureNode {
             ("node", CertificateRole::Node),
             ("bob", CertificateRole::Client),
         ] {
-            let hosts = &[HOST.to_owned()];
             let issued = authority
                 .issue(&CertificateRequest {
                     name,
-                    hosts,
+                    hosts: &hosts,
                     role,
                     domain: "x",
                     now,
@@ -82,10 +88,11 @@ impl SecureNode {
             fs::write(folder.join(KEY_FILE), issued.key.expose()).unwrap();
         }
 
-        let plan = plan(1);
         let (_, kafka) = reserve_port(HOST);
         let running = start_with(&plan, root.path(), |settings| {
-            settings.kafka_listeners = vec![listener(&kafka)];
+            if settings.node_id == plan[0].0 {
+                settings.kafka_listeners = vec![listener(&kafka)];
+            }
             settings.default_replication_factor = 1;
             settings.tls_dir = Some(root.path().join("node"));
         })

@@ -1,19 +1,23 @@
 //! What the ports of a node with security on admit, and how connections end with their login (SEC-32, SEC-33).
 
 use std::time::Duration;
+use std::collections::BTreeMap;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use quorate_auth::{Acl, Operation, Principal, Resource};
+use quorate_auth::{Acl, Operation, Principal, Resource, Tenant};
+use quorate_broker::AccountedBy;
 use quorate_proto::v1;
 use quorate_proto::v1::producer_client::ProducerClient;
 use quorate_proto::v1::security_change::Change;
+use quorate_proto::v1::transactions_client::TransactionsClient;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::kafka_login_tests::{SecureNode, is_closed, is_served};
-use crate::tests::{DEADLINE, stop};
+use crate::tests::{DEADLINE, eventually, stop, url};
+use crate::transaction_tests::write;
 
 /// Creates a user who may describe the cluster, and returns the user's header `authorization`.
 async fn create_tenant(node: &SecureNode, name: &str) -> String {
@@ -190,5 +194,74 @@ async fn only_the_first_connections_of_a_client_get_the_largest_window() {
     assert_eq!(connections[0].1, 8 << 20);
     assert_eq!(connections[8].1, 1 << 20);
     drop(connections);
+    stop(node.running).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_forwarded_transaction_is_charged_to_its_sender_at_the_leader() {
+    let node = SecureNode::start_cluster(3).await;
+    let eve = create_tenant(&node, "eve").await;
+    let bob = create_tenant(&node, "bob").await;
+    let everybody = Principal::in_acl("*").unwrap();
+    let acl = Acl::allow(everybody, Operation::Write, Resource::topic("t"));
+    let change = Change::AddAcl(quorate_wire::acl_to_proto(&acl));
+    node.admin.alter_security([change], false).await.unwrap();
+
+    // Each node leads one partition, so the first node forwards two of the three writes.
+    eventually("the topic is created", async || {
+        let created = node.admin.create_topic("t", 3, 3, BTreeMap::new()).await;
+        created.map_err(|error| error.to_string())
+    })
+    .await;
+    let client = TransactionsClient::connect(url(&node.grpc)).await.unwrap();
+    let request = |authorization: &str, timeout_ms| {
+        let mut request = tonic::Request::new(v1::ProduceTransactionRequest {
+            writes: (0..3).map(|partition| write(partition, "x")).collect(),
+            timeout_ms,
+            ..Default::default()
+        });
+        let header = authorization.parse().unwrap();
+        request.metadata_mut().insert("authorization", header);
+        request
+    };
+    let commit = async |authorization: &str| {
+        let committed = client
+            .clone()
+            .produce_transaction(request(authorization, 10_000))
+            .await;
+        committed.map(drop).map_err(|status| status.to_string())
+    };
+    eventually("eve commits", || commit(&eve)).await;
+
+    let tenant = Tenant::Principal(Principal::new("eve").unwrap());
+    let mut shares = Vec::new();
+    for other in &node.running[1..] {
+        let share = other.broker.reserve_produce_memory(
+            &tenant,
+            usize::MAX,
+            DEADLINE,
+            AccountedBy::Connection,
+        );
+        shares.push(share.await.unwrap());
+    }
+
+    let refused = client.clone().produce_transaction(request(&eve, 500)).await;
+    assert!(refused.is_err(), "eve has used up her share");
+    eventually("bob commits", || commit(&bob)).await;
+
+    let mut posing = request(&eve, 500);
+    let privileged = quorate_wire::forwarded_tenant(&Tenant::Privileged);
+    posing
+        .metadata_mut()
+        .insert_bin(quorate_wire::FORWARDED_TENANT, privileged);
+    let status = client
+        .clone()
+        .produce_transaction(posing)
+        .await
+        .unwrap_err();
+    assert!(status.message().contains("only nodes"), "{status}");
+
+    drop(shares);
+    eventually("eve commits again", || commit(&eve)).await;
     stop(node.running).await;
 }

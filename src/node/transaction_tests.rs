@@ -19,7 +19,7 @@ fn record(partition: u32, value: &str) -> ProducerRecord<'_> {
     }
 }
 
-fn write(partition: i32, text: &'static str) -> v1::ProduceRequest {
+pub(crate) fn write(partition: i32, text: &'static str) -> v1::ProduceRequest {
     let records = vec![v1::Record {
         value: Some(text.into()),
         ..v1::Record::default()

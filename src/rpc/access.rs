@@ -12,7 +12,7 @@ use quorate_auth::{Operation, QuotaKind, Resource, Tenant};
 use quorate_gateway::{Caller, Gateway, Logins};
 use quorate_net::Peer;
 use quorate_types::{ErrorCode, RequestError};
-use quorate_wire::{FORWARDED, FORWARDED_LOGIN, NO_FORWARD};
+use quorate_wire::{FORWARDED, FORWARDED_LOGIN, FORWARDED_TENANT, NO_FORWARD};
 use tonic::Status;
 
 use crate::admission::Admission;
@@ -180,7 +180,15 @@ async fn identify(
             own
         }
     };
-    let caller = gateway.caller(login, !is_forwarded && header(NO_FORWARD).is_none());
+    let mut caller = gateway.caller(login, !is_forwarded && header(NO_FORWARD).is_none());
+    if let Some(tenant) = header(FORWARDED_TENANT) {
+        let charged = caller
+            .on(peer)
+            .charged_to(quorate_wire::parse_forwarded_tenant(tenant)?);
+        let why = "only nodes may send the header `quorate-tenant-bin`";
+        caller = charged.ok_or_else(|| logins.refuse(None, why))?;
+    }
+
     caller.check_login().await?;
     let tenant = caller.on(peer).arrive_confirmed().await?;
     Ok((caller, tenant))

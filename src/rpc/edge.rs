@@ -77,7 +77,7 @@ impl Edge {
                 streamed_fetches: SharedLimit::new(MAX_STREAMED_FETCHES),
                 decompressions: WorkQueue::new(MAX_DECOMPRESSIONS),
                 subscriptions: Subscriptions::default(),
-                transaction_writes: ProduceForwarder::default(),
+                transaction_writes: ProduceForwarder::per_tenant(),
                 last_plan: LastPlan::default(),
                 config,
             }),
@@ -132,7 +132,7 @@ impl Edge {
         &self.state.decompressions
     }
 
-    /// One stream to each leader for all transactions that this node makes.
+    /// The streams to leaders for the transactions that this node makes.
     pub(crate) fn transaction_writes(&self) -> &ProduceForwarder {
         &self.state.transaction_writes
     }

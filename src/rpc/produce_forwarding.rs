@@ -12,13 +12,13 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use parking_lot::Mutex;
-use quorate_auth::Login;
+use quorate_auth::{Login, Tenant};
 use quorate_gateway::{Caller, Retry};
 use quorate_net::SharedPermit;
 use quorate_proto::v1;
 use quorate_proto::v1::producer_client::ProducerClient;
 use quorate_types::{Endpoint, ErrorCode};
-use quorate_wire::ErrorInfo;
+use quorate_wire::{ErrorInfo, FORWARDED_TENANT};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -33,6 +33,8 @@ use crate::peers::{Peers, REPLACED, forward_error, mark_forwarded};
 const QUEUE: usize = 64;
 /// How often to look for requests that have timed out.
 const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The stream of a tenant is closed after this long without a request.
+const TENANT_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) type ProduceResult = Result<v1::ProduceResponse, ErrorInfo>;
 
@@ -58,6 +60,8 @@ struct SentProduce {
 /// What the stream to a leader needs besides its connection.
 struct StreamContext {
     requested_by: Login,
+    /// The tenant that the leader charges, if the login does not name it.
+    charged_to: Option<Tenant>,
     cluster: ClusterHeader,
     /// Ends when the leader is fenced.
     fenced: BoxFuture<'static, ()>,
@@ -67,12 +71,13 @@ struct StreamContext {
 #[derive(Default)]
 pub(crate) struct ProduceForwarder {
     leaders: Mutex<LeaderForwarders>,
+    is_per_tenant: bool,
 }
 
-/// One task for each leader.
+/// One task for each leader and [`StreamContext::charged_to`].
 #[derive(Default)]
 struct LeaderForwarders {
-    queues: BTreeMap<Endpoint, mpsc::Sender<QueuedProduce>>,
+    queues: BTreeMap<(Endpoint, Option<Tenant>), mpsc::Sender<QueuedProduce>>,
     tasks: JoinSet<()>,
 }
 
@@ -87,7 +92,8 @@ impl LeaderForwarders {
         // A task that has ended has answered all of its requests, so a new one can take over.
         self.queues.retain(|_, queue| !queue.is_closed());
         while self.tasks.try_join_next().is_some() {}
-        let queue = self.queues.entry(leader).or_insert_with(|| {
+        let key = (leader, context.charged_to.clone());
+        let queue = self.queues.entry(key).or_insert_with(|| {
             let (sender, requests) = mpsc::channel(QUEUE);
             self.tasks
                 .spawn(LeaderForwarder::new(requests).run(client, context));
@@ -98,6 +104,17 @@ impl LeaderForwarders {
 }
 
 impl ProduceForwarder {
+    /// A forwarder for the writes that this node makes for many clients, with its own login. Each principal gets its own stream
+    /// to a leader, so that it is charged there and waits for memory behind its own requests only (SEC-31).
+    ///
+    /// A request that arrives just as an idle stream is closed gets no result, so the requests must be safe to repeat.
+    pub(crate) fn per_tenant() -> Self {
+        Self {
+            leaders: Mutex::default(),
+            is_per_tenant: true,
+        }
+    }
+
     /// Forwards a request after those before it. The result arrives within the given time. If the channel closes without
     /// one, the outcome is unknown.
     pub(crate) async fn send(
@@ -121,8 +138,13 @@ impl ProduceForwarder {
             result,
             memory: Arc::new(memory),
         };
+        let charged_to = match self.is_per_tenant.then(|| caller.tenant()) {
+            Some(Tenant::Privileged) => None,
+            tenant => tenant,
+        };
         let context = StreamContext {
             requested_by: caller.login().clone(),
+            charged_to,
             cluster: peers.cluster_header(),
             fenced: peers.fenced(&leader).boxed(),
         };
@@ -167,7 +189,7 @@ impl LeaderForwarder {
     /// Runs until there is nothing more to forward, or until the leader is fenced.
     async fn run(mut self, client: ProducerClient<Channel>, context: StreamContext) {
         let status = tokio::select! {
-            status = self.forward_requests(client, &context.requested_by, context.cluster) => status,
+            status = self.forward_requests(client, &context.requested_by, context.charged_to.as_ref(), context.cluster) => status,
             () = context.fenced => Status::unavailable(REPLACED),
         };
         let error = |retry| ErrorInfo::from(forward_error(&status).of_leader(retry));
@@ -188,6 +210,7 @@ impl LeaderForwarder {
         &mut self,
         mut client: ProducerClient<Channel>,
         requested_by: &Login,
+        charged_to: Option<&Tenant>,
         cluster: ClusterHeader,
     ) -> Status {
         let (outgoing, queued) = mpsc::channel::<(v1::ProduceStreamRequest, RequestMemory)>(QUEUE);
@@ -195,11 +218,17 @@ impl LeaderForwarder {
         let stream = ReceiverStream::new(queued).map(|(request, _memory)| request);
         let mut request = Request::new(stream);
         mark_forwarded(&mut request, requested_by, cluster);
+        if let Some(tenant) = charged_to {
+            let value = quorate_wire::forwarded_tenant(tenant);
+            request.metadata_mut().insert_bin(FORWARDED_TENANT, value);
+        }
+
         let mut opening = pin!(client.produce_stream(request));
         let mut responses: Option<Streaming<_>> = None;
         let mut tick = interval(TIMEOUT_CHECK_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut open = true;
+        let mut last_busy = Instant::now();
         loop {
             tokio::select! {
                 opened = &mut opening, if responses.is_none() => match opened {
@@ -223,8 +252,14 @@ impl LeaderForwarder {
                 }
                 _ = tick.tick() => self.fail_late_requests(Instant::now()),
             }
-            if !open && self.queued.is_empty() && self.in_flight.is_empty() {
+
+            if !self.queued.is_empty() || !self.in_flight.is_empty() {
+                last_busy = Instant::now();
+            } else if !open {
                 return Status::cancelled("forwarding has stopped");
+            } else if charged_to.is_some() && last_busy.elapsed() >= TENANT_IDLE_TIMEOUT {
+                // Requests that are in the channel already are still forwarded.
+                self.requests.close();
             }
         }
     }
@@ -334,6 +369,7 @@ mod tests {
             let client = ProducerClient::new(channel.clone());
             let context = StreamContext {
                 requested_by: Login::node(),
+                charged_to: None,
                 cluster: ClusterHeader::default(),
                 fenced: std::future::pending().boxed(),
             };

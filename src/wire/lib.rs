@@ -17,9 +17,9 @@ pub use groups::{
     subscription,
 };
 pub use security::{
-    acl, acl_to_proto, forwarded_login, keys_to_proto, parse_forwarded_login, policy,
-    policy_to_proto, quota_entity, security_change, security_report, security_report_to_proto,
-    security_to_proto,
+    acl, acl_to_proto, forwarded_login, forwarded_tenant, keys_to_proto, parse_forwarded_login,
+    parse_forwarded_tenant, policy, policy_to_proto, quota_entity, security_change,
+    security_report, security_report_to_proto, security_to_proto,
 };
 pub use unsent::was_not_sent;
 
@@ -34,3 +34,7 @@ pub const FORWARDED: &str = "quorate-forwarded";
 /// The gRPC metadata key with the login of the client that a node calls for, as JSON (SEC-25). Counts only on the port for
 /// nodes.
 pub const FORWARDED_LOGIN: &str = "quorate-forwarded-bin";
+
+/// The gRPC metadata key with the tenant that is charged for a call which a node makes with its own login, as JSON (SEC-25).
+/// Counts only on the port for nodes.
+pub const FORWARDED_TENANT: &str = "quorate-tenant-bin";

@@ -5,7 +5,7 @@ use base64::engine::general_purpose::STANDARD_NO_PAD;
 use quorate_auth::{
     Acl, CertificateReport, Fingerprint, Login, Mode, Operation, Pattern, Permission, Policy,
     Principal, QuotaEntity, QuotaKind, QuotaName, Rate, ResourceType, ScramKeys, ScramMechanism,
-    Secret, Security, SecurityChange, SecurityReport, SeenClient, SeenRefusal, TokenIssuer,
+    Secret, Security, SecurityChange, SecurityReport, SeenClient, SeenRefusal, Tenant, TokenIssuer,
     UserChange,
 };
 use quorate_proto::v1;
@@ -295,4 +295,19 @@ pub fn forwarded_login(login: &Login) -> BinaryMetadataValue {
 pub fn parse_forwarded_login(header: &[u8]) -> Result<Login, RequestError> {
     let json = STANDARD_NO_PAD.decode(header).unwrap_or_default();
     required(serde_json::from_slice(&json).ok(), crate::FORWARDED_LOGIN)
+}
+
+/// A tenant as the value of [`FORWARDED_TENANT`](crate::FORWARDED_TENANT).
+pub fn forwarded_tenant(tenant: &Tenant) -> BinaryMetadataValue {
+    // A call with an empty value is refused.
+    BinaryMetadataValue::from_bytes(&serde_json::to_vec(tenant).unwrap_or_default())
+}
+
+/// The reverse of [`forwarded_tenant`], from the value of the HTTP header.
+///
+/// # Errors
+/// `INVALID_REQUEST`.
+pub fn parse_forwarded_tenant(header: &[u8]) -> Result<Tenant, RequestError> {
+    let json = STANDARD_NO_PAD.decode(header).unwrap_or_default();
+    required(serde_json::from_slice(&json).ok(), crate::FORWARDED_TENANT)
 }
