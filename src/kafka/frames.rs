@@ -8,17 +8,19 @@
 //! connections are receiving have a budget, of which each tenant gets its share (SEC-31). A client that has not logged in
 //! takes nothing from it.
 
+use std::collections::HashMap;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
+use parking_lot::Mutex;
 use quorate_auth::Tenant;
 use quorate_net::{BYTES_BEFORE_LOGIN, SharedLimit, SharedPermit};
 use quorate_types::TopicId;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::reader::{MAX_ITEMS, Malformed, TOO_MANY_ITEMS};
 
@@ -34,6 +36,8 @@ const OWN_SHARE: usize = 16 << 10;
 const IDLE_BUFFER: usize = 4 << 10;
 /// After this long without a request, a connection gives back its larger buffer.
 const SHRINK_AFTER: Duration = Duration::from_secs(1);
+/// How often a request that waits for memory checks whether it still fits into its principal's share.
+const SHARE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why no more requests come from a connection.
 #[derive(Debug, thiserror::Error)]
@@ -73,6 +77,44 @@ struct BudgetPart {
     /// One connection at a time may go on without bytes from the budget. So half-received requests that have used up
     /// the budget finish one after another, instead of blocking each other.
     overdraft: Arc<Semaphore>,
+    /// One permit for each tenant that holds the overdraft or waits for it. Only the request with that permit competes for the
+    /// overdraft, so tenants take turns, however many connections they have.
+    turns: Arc<Mutex<HashMap<Tenant, Weak<Semaphore>>>>,
+}
+
+/// The permission for one request to exceed the budget.
+struct Overdraft {
+    _slot: OwnedSemaphorePermit,
+    _turn: OwnedSemaphorePermit,
+}
+
+impl BudgetPart {
+    /// Waits until a request of `length` bytes may exceed the budget. Never returns while the request fits into the share of its
+    /// principal, because then it waits only for that principal's other requests.
+    async fn acquire_overdraft(&self, tenant: &Tenant, length: usize) -> Overdraft {
+        while *tenant != Tenant::Privileged && length <= self.bytes.share(tenant) {
+            sleep(SHARE_CHECK_INTERVAL).await;
+        }
+
+        let turn = self.turn_of(tenant).acquire_owned().await;
+        let slot = Arc::clone(&self.overdraft).acquire_owned().await;
+        Overdraft {
+            _slot: slot.expect("the semaphore is never closed"),
+            _turn: turn.expect("the semaphore is never closed"),
+        }
+    }
+
+    fn turn_of(&self, tenant: &Tenant) -> Arc<Semaphore> {
+        let mut turns = self.turns.lock();
+        if let Some(turn) = turns.get(tenant).and_then(Weak::upgrade) {
+            return turn;
+        }
+
+        turns.retain(|_, turn| turn.strong_count() > 0);
+        let turn = Arc::new(Semaphore::new(1));
+        turns.insert(tenant.clone(), Arc::downgrade(&turn));
+        turn
+    }
 }
 
 impl ReceiveBudget {
@@ -80,6 +122,7 @@ impl ReceiveBudget {
         let part = |bytes| BudgetPart {
             bytes: SharedLimit::new(bytes),
             overdraft: Arc::new(Semaphore::new(1)),
+            turns: Arc::default(),
         };
         let others = bytes / 4;
         Self {
@@ -93,7 +136,7 @@ impl ReceiveBudget {
 #[derive(Default)]
 pub(crate) struct Received {
     bytes: Option<SharedPermit>,
-    overdraft: Option<OwnedSemaphorePermit>,
+    overdraft: Option<Overdraft>,
 }
 
 /// Reads the requests of one connection.
@@ -410,8 +453,8 @@ impl<R: AsyncRead + Unpin> Frames<R> {
                 let began = Instant::now();
                 let more = tokio::select! {
                     more = budget.bytes.acquire(tenant, bytes) => Some(more),
-                    slot = Arc::clone(&budget.overdraft).acquire_owned() => {
-                        self.received.overdraft = slot.ok();
+                    overdraft = budget.acquire_overdraft(tenant, self.length) => {
+                        self.received.overdraft = Some(overdraft);
                         None
                     }
                 };
@@ -527,6 +570,29 @@ mod tests {
         frames.charge_to(tenant("bob")).unwrap();
         let received = timeout(Duration::from_secs(1), frames.rest()).await;
         assert_eq!(received.unwrap().unwrap().len(), 1 << 18);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_tenant_cannot_keep_the_overdraft_from_another() {
+        // Bob's request needs the overdraft. Eve's need it only if they exceed her share. Then he waits until one has timed out.
+        const LARGE: usize = BUDGET / 4;
+        let tenant = |name| Some(Tenant::Principal(Principal::new(name).unwrap()));
+
+        for (length, seconds) in [(LARGE / 16, 1), (LARGE, 61)] {
+            let budget = ReceiveBudget::new(BUDGET);
+            for _ in 0..20 {
+                let (mut frames, client) = begin(&budget, length, length - 1).await;
+                frames.charge_to(tenant("eve")).unwrap();
+                tokio::spawn(async move { (frames.rest().await.is_ok(), client) });
+            }
+            // The paused clock advances only when all of them wait.
+            sleep(Duration::from_secs(1)).await;
+
+            let (mut frames, _client) = begin(&budget, LARGE, LARGE).await;
+            frames.charge_to(tenant("bob")).unwrap();
+            let received = timeout(Duration::from_secs(seconds), frames.rest()).await;
+            assert_eq!(received.unwrap().unwrap().len(), LARGE);
+        }
     }
 
     #[tokio::test]
