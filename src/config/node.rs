@@ -40,6 +40,8 @@ const WAITING_FETCHES: u64 = 96 << 20;
 const COORDINATOR: u64 = 128 << 20;
 /// Memory in bytes of the changes of transactions that wait for the quorum (`src/broker/transaction_changes.rs`).
 const TRANSACTION_CHANGES: u64 = 16 << 20;
+/// Memory in bytes for the keys of four concurrent passes of compaction (`src/broker/disk_work.rs`).
+const COMPACTION_KEYS: u64 = 4 * (36 << 20);
 /// Bytes of the one produce and the one other Kafka request that may exceed `request-bytes` (`src/kafka/frames.rs`).
 const KAFKA_OVERDRAFT: u64 = (100 + 16) << 20;
 
@@ -49,10 +51,10 @@ const DECOMPRESSED_BATCH: u64 = 64 << 20;
 const DECOMPRESSED_BATCHES: u64 = {
     let recompressions = 4 * 2;
     let conversions = 4 * 2;
-    let compaction = 2;
+    let compaction = 4 * 2;
     let timestamp_lookups = 4;
     let streams = 4;
-    let console = 20;
+    let console = 4;
     recompressions + conversions + compaction + timestamp_lookups + streams + console
 };
 
@@ -151,6 +153,7 @@ impl NodeSettings {
         self.buffer_bound()
             + windows
             + DECOMPRESSED_BATCHES * DECOMPRESSED_BATCH
+            + COMPACTION_KEYS
             + COORDINATOR
             + TRANSACTION_CHANGES
             + KAFKA_OVERDRAFT
@@ -243,7 +246,7 @@ mod tests {
             ("max-streams", "256"),
         ];
 
-        for (flags, expected) in [(&[][..], [5_445, 10_405]), (&small[..], [861, 4_237])] {
+        for (flags, expected) in [(&[][..], [5_445, 9_909]), (&small[..], [861, 3_741])] {
             let node = settings(&[&NEEDED[..], flags].concat()).unwrap();
             let bounds = [node.buffer_bound(), node.memory_bound()];
             assert_eq!(bounds.map(|bytes| bytes >> 20), expected);

@@ -1,7 +1,7 @@
 //! What the ports of a node with security on admit, and how connections end with their login (SEC-32, SEC-33).
 
-use std::time::Duration;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
