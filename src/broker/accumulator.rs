@@ -2,9 +2,11 @@
 //! accumulate and go out with the next one. So under load proposals grow in size, not in number.
 //!
 //! Bounded here: the proposals in flight, and the items and bytes of each. The caller bounds the waiting
-//! changes.
+//! changes. Tenants take turns, so a tenant with a long queue does not delay the others (SEC-31).
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
+
+use quorate_auth::Tenant;
 
 /// Proposals of one kind in flight, if their order does not matter.
 pub(crate) const MAX_IN_FLIGHT: usize = 4;
@@ -21,10 +23,13 @@ pub(crate) struct Size {
     pub(crate) bytes: usize,
 }
 
-/// Changes that wait for their proposal, oldest first.
+/// Changes that wait for their proposal. Those of one tenant keep their order.
 #[derive(Debug)]
 pub(crate) struct Accumulator<T> {
-    waiting: VecDeque<(T, Size)>,
+    /// No queue is empty.
+    waiting: BTreeMap<Tenant, VecDeque<(T, Size)>>,
+    /// The keys of `waiting`, in the order of their next turns.
+    turns: VecDeque<Tenant>,
     in_flight: usize,
     max_in_flight: usize,
 }
@@ -33,14 +38,25 @@ impl<T> Accumulator<T> {
     /// With `max_in_flight` = 1 the proposals are applied in order.
     pub(crate) fn new(max_in_flight: usize) -> Self {
         Self {
-            waiting: VecDeque::new(),
+            waiting: BTreeMap::new(),
+            turns: VecDeque::new(),
             in_flight: 0,
             max_in_flight,
         }
     }
 
+    /// Adds a change that the node makes on its own behalf.
     pub(crate) fn push(&mut self, change: T, size: Size) {
-        self.waiting.push_back((change, size));
+        self.push_for(Tenant::Privileged, change, size);
+    }
+
+    /// Adds a change behind the earlier ones of its tenant.
+    pub(crate) fn push_for(&mut self, tenant: Tenant, change: T, size: Size) {
+        let queue = self.waiting.entry(tenant).or_insert_with_key(|tenant| {
+            self.turns.push_back(tenant.clone());
+            VecDeque::new()
+        });
+        queue.push_back((change, size));
     }
 
     /// Takes the changes of the next proposal, or `None` if nothing waits or enough proposals are in flight.
@@ -52,18 +68,28 @@ impl<T> Accumulator<T> {
         }
         let mut batch = Vec::new();
         let mut size = Size::default();
-        while let Some((change, next)) = self.waiting.pop_front() {
-            if !is_wanted(&change) {
-                continue;
+        while let Some(tenant) = self.turns.front()
+            && let Some(queue) = self.waiting.get_mut(tenant)
+            && let Some((change, next)) = queue.pop_front()
+        {
+            if is_wanted(&change) {
+                let full =
+                    size.items + next.items > MAX_ITEMS || size.bytes + next.bytes > MAX_BYTES;
+                if full && !batch.is_empty() {
+                    queue.push_front((change, next));
+                    break;
+                }
+                size.items += next.items;
+                size.bytes += next.bytes;
+                batch.push(change);
             }
-            let full = size.items + next.items > MAX_ITEMS || size.bytes + next.bytes > MAX_BYTES;
-            if full && !batch.is_empty() {
-                self.waiting.push_front((change, next));
-                break;
+
+            if queue.is_empty() {
+                self.waiting.remove(tenant);
+                self.turns.pop_front();
+            } else {
+                self.turns.rotate_left(1);
             }
-            size.items += next.items;
-            size.bytes += next.bytes;
-            batch.push(change);
         }
         if batch.is_empty() {
             return None;
@@ -81,6 +107,8 @@ impl<T> Accumulator<T> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 mod tests {
+    use quorate_auth::Principal;
+
     use super::*;
 
     const ONE: Size = Size {
@@ -132,6 +160,23 @@ mod tests {
         assert_eq!(take(), [1]);
         assert_eq!(take(), [2]);
         assert_eq!(take(), [3, 4]);
+    }
+
+    #[test]
+    fn a_tenant_does_not_wait_behind_the_queue_of_another() {
+        let tenant = |name| Tenant::Principal(Principal::new(name).unwrap());
+        let half = Size {
+            items: 1,
+            bytes: MAX_BYTES / 2,
+        };
+        let mut accumulator = Accumulator::new(MAX_IN_FLIGHT);
+        for number in 0..10 {
+            accumulator.push_for(tenant("eve"), number, half);
+        }
+        accumulator.push_for(tenant("bob"), 100, half);
+
+        assert_eq!(accumulator.next_batch(|_| true), Some(vec![0, 100]));
+        assert_eq!(accumulator.next_batch(|_| true), Some(vec![1, 2]));
     }
 
     #[test]

@@ -16,7 +16,7 @@ use quorate_group::{
 };
 use quorate_metadata::{
     AlterGroup, ClassicChange, Command, GROUP_SHARDS, MemberChange, MemberProfile, MetadataImage,
-    OffsetCommit, Outcome, RefusedItem, Shard,
+    OffsetCommit, Outcome, RefusedItem, Shard, Tenant,
 };
 use quorate_net::aligned_interval;
 use quorate_quorum::QuorumHandle;
@@ -269,7 +269,9 @@ impl RunnerState {
                             claim,
                             arrival,
                         };
-                        self.commits(by_client || by_us).push(accepted, size);
+                        let tenant = accepted.part.memory.tenant().clone();
+                        self.commits(by_client || by_us)
+                            .push_for(tenant, accepted, size);
                     }
                     Err(error) => {
                         let _gone = part.answer.send(Err(error));
@@ -290,7 +292,11 @@ impl RunnerState {
             Action::Propose { id, change } => {
                 log_change(&change);
                 let size = change_size(&change);
-                self.changes.push((id, change), size);
+                let tenant = match &change.claim {
+                    Some(claim) => claim.tenant.clone(),
+                    None => Tenant::Privileged,
+                };
+                self.changes.push_for(tenant, (id, change), size);
             }
             Action::Answer { request, result } => {
                 if let Some(answer) = self.answers.remove(&request) {

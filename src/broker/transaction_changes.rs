@@ -111,7 +111,8 @@ impl TransactionChanges {
         }
         let reserved = self.memory.try_acquire(tenant, size.bytes);
         let memory = reserved.ok_or(ErrorCode::CoordinatorLoadInProgress)?;
-        self.waiting.lock().push(
+        self.waiting.lock().push_for(
+            tenant.clone(),
             PendingChange {
                 change,
                 answer,
