@@ -23,8 +23,10 @@ pub const OTHER_REQUEST_BYTES: usize = 16 << 20;
 /// The maximum size in bytes of all offset commits that wait for the metadata quorum.
 pub const COMMIT_BYTES: usize = 32 << 20;
 
-/// The HTTP/2 window in bytes of a client's connection when all larger windows are in use.
-pub const MIN_WINDOW_BYTES: u32 = 128 << 10;
+/// The HTTP/2 window in bytes of a client's connection when all larger windows are in use. The HTTP/2 library closes a
+/// connection that has more than one small unread frame for each 512 bytes of its window. This size allows one for each of the
+/// 1,024 calls on a connection.
+pub const MIN_WINDOW_BYTES: u32 = 512 << 10;
 
 /// The ports for gRPC clients, for Kafka clients and for other nodes.
 const PORTS: u64 = 3;
@@ -246,7 +248,7 @@ mod tests {
             ("max-streams", "256"),
         ];
 
-        for (flags, expected) in [(&[][..], [5_445, 9_909]), (&small[..], [861, 3_741])] {
+        for (flags, expected) in [(&[][..], [5_445, 14_409]), (&small[..], [861, 4_116])] {
             let node = settings(&[&NEEDED[..], flags].concat()).unwrap();
             let bounds = [node.buffer_bound(), node.memory_bound()];
             assert_eq!(bounds.map(|bytes| bytes >> 20), expected);

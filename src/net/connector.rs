@@ -29,7 +29,7 @@ pub(crate) const SERVER_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// HTTP/2 settings of a server for clients. Large frames and windows halve the CPU time per byte. Keepalive
 /// detects a peer that is cut off much earlier than TCP does.
 ///
-/// `window` is the window of each connection in bytes, at least 128 KiB. A stream gets half of it, so that one stream that is
+/// `window` is the window of each connection in bytes, at least 512 KiB. A stream gets half of it, so that one stream that is
 /// not being read does not block the others.
 pub fn tune_server(server: Server, window: u32) -> Server {
     server

@@ -11,19 +11,18 @@ use quorate_config::MIN_WINDOW_BYTES;
 use quorate_net::{CONNECTION_WINDOW, SharedLimit, SharedPermit};
 
 /// The window of each tier in bytes, the largest first. The last tier is available to any number of connections.
-pub(crate) const WINDOWS: [u32; 4] = [CONNECTION_WINDOW, 2 << 20, 512 << 10, MIN_WINDOW_BYTES];
+pub(crate) const WINDOWS: [u32; 3] = [CONNECTION_WINDOW, 2 << 20, MIN_WINDOW_BYTES];
 
 /// The connections that may have a window above the minimum.
 pub(crate) struct WindowBudget {
     /// For each tier but the last, one unit for each connection.
-    tiers: [SharedLimit; 3],
+    tiers: [SharedLimit; 2],
 }
 
 impl WindowBudget {
-    /// Gives half of `bytes` to the first tier, and a quarter to each of the next two.
+    /// Gives half of `bytes` to each of the first two tiers.
     pub(crate) fn new(bytes: usize) -> Self {
-        let parts = [bytes / 2, bytes / 4, bytes / 4];
-        let limit = |tier: usize| SharedLimit::new(parts[tier] / WINDOWS[tier] as usize);
+        let limit = |tier: usize| SharedLimit::new(bytes / 2 / WINDOWS[tier] as usize);
         Self {
             tiers: std::array::from_fn(limit),
         }
@@ -65,7 +64,7 @@ mod tests {
 
         let connections: Vec<_> = (0..1_000).map(|_| budget.choose(None, eve)).collect();
         let count = |tier| connections.iter().filter(|it| it.0 == tier).count();
-        assert_eq!([0, 1, 2, 3].map(count), [6, 23, 90, 881]);
+        assert_eq!([0, 1, 2].map(count), [6, 45, 949]);
 
         assert_eq!(budget.choose(None, bob).0, 0);
         assert_eq!(budget.choose(Some(Tenant::Privileged), eve).0, 0);
