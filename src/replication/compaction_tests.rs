@@ -8,7 +8,7 @@ use quorate_record::{BatchBuilder, Compression};
 use quorate_types::{Acks, Offset, Timestamp};
 
 use crate::Timing;
-use crate::test_cluster::{Cluster, ID};
+use crate::test_cluster::{Cluster, ID, node};
 
 /// Three replicas of a compacted topic. Each record gets a segment of its own.
 pub(crate) fn compacted(timing: Timing) -> Cluster {
@@ -136,6 +136,34 @@ fn a_replica_that_missed_a_removed_tombstone_begins_anew() {
     restart(&mut cluster, 3);
     assert_eq!(cluster.values(3), cluster.values(1));
     assert_eq!(cluster.isr(), [1, 3]);
+}
+
+#[test]
+fn the_horizon_does_not_apply_to_a_follower_with_another_history() {
+    let mut cluster = compacted(Timing::default());
+    cluster.set_topic("cleanup.policy", "delete");
+    cluster.set_topic("retention.ms", "-1");
+    end(&mut cluster, 1);
+    end(&mut cluster, 2);
+    for value in ["a", "b", "c"] {
+        write(&mut cluster, "key", Some(value));
+    }
+    cluster.pass(Duration::from_secs(2));
+    end(&mut cluster, 3);
+
+    restart(&mut cluster, 1);
+    cluster.set_topic("cleanup.policy", "compact");
+    write(&mut cluster, "key", None);
+    for value in ["1", "2", "3"] {
+        write(&mut cluster, "other", Some(value));
+    }
+    cluster.pass(Duration::from_secs(2));
+    assert!(cluster.partition().tombstone_horizon >= Offset::new(2));
+    cluster.set_topic("cleanup.policy", "delete");
+
+    cluster.cut_off.insert(node(3));
+    restart(&mut cluster, 3);
+    assert_eq!(cluster.values(3), ["a", "b", "c"]);
 }
 
 #[test]

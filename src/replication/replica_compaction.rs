@@ -34,7 +34,12 @@ impl<D: Dir> Replica<D> {
         let horizon = view.registration.tombstone_horizon;
         let is_behind = self.log.clean_end() < horizon;
         let compacts = view.settings.cleanup.compacts || is_behind;
-        if !compacts || !matches!(self.role, Role::Leader(_) | Role::Follower(_)) {
+        // The horizon refers to the leader's history. A follower's log may belong to another one until it is accepted.
+        let has_leaders_history = match &self.role {
+            Role::Follower(follower) => follower.accepted().is_some(),
+            role => matches!(role, Role::Leader(_)),
+        };
+        if !compacts || !has_leaders_history {
             return self.compaction.reset();
         }
 
