@@ -1,6 +1,7 @@
 //! gRPC over HTTP/2: the settings of both ends, and the connections to other nodes.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
@@ -97,7 +98,17 @@ impl Connector {
             (self.transport.clone(), to.clone(), self.connect_timeout);
         BoxService::new(tower::service_fn(move |_uri| {
             let (way, node) = (transport.clone(), address.clone());
-            async move { way.open(&node, limit).await.map(TokioIo::new) }
+            async move {
+                // If a call gives up while it connects, the channel hands the outcome of that attempt to the next call,
+                // however much later it comes. The node may have restarted by then.
+                let opened = match way.open(&node, limit).await {
+                    Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
+                        way.open(&node, limit).await
+                    }
+                    opened => opened,
+                };
+                opened.map(TokioIo::new)
+            }
         }))
     }
 }
@@ -112,4 +123,32 @@ fn endpoint(to: &Endpoint) -> Result<tonic::transport::Endpoint, Error> {
         .max_frame_size(FRAME_BYTES)
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
+mod tests {
+    use futures::FutureExt;
+    use tokio::net::TcpSocket;
+    use tower::Service;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_refusal_from_before_a_restart_does_not_fail_a_later_call() {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let node = Endpoint {
+            host: "127.0.0.1".to_owned(),
+            port: socket.local_addr().unwrap().port(),
+        };
+        let connector = Connector::new(Transport::Plaintext, Duration::from_secs(60));
+
+        // A channel stops polling the attempt when its call is dropped.
+        let mut attempt = connector.opener(&node).call(http::Uri::default());
+        assert!((&mut attempt).now_or_never().is_none());
+        let _listener = socket.listen(1).unwrap();
+
+        assert!(attempt.await.is_ok());
+    }
 }
