@@ -11,13 +11,15 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use futures::FutureExt;
+use futures::future::{BoxFuture, Shared};
 use quorate::NodePlan;
 use quorate_types::{Endpoint, NodeId};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::{mpsc, watch};
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, sleep_until};
 
 /// The most bytes that are forwarded at once.
@@ -165,14 +167,18 @@ impl Connection {
     /// If the node refuses the connection.
     async fn run(self, caller: TcpStream, from: SocketAddr) -> io::Result<()> {
         let to = self.to;
-        let node = caller.local_addr().ok().and_then(|at| caller_of(from, at));
-        let [mut there, back] =
-            [(node, Some(to)), (Some(to), node)].map(|(source, target)| Direction {
-                ends: source.zip(target),
-                conditions: self.conditions.clone(),
-            });
+        let at = caller.local_addr();
+        let lookup = spawn_blocking(move || caller_of(from, at.ok()?));
+        let node = lookup.map(Result::unwrap_or_default).boxed().shared();
+        let [mut there, back] = [true, false].map(|is_from_caller| Direction {
+            caller: node.clone(),
+            callee: to,
+            is_from_caller,
+            conditions: self.conditions.clone(),
+        });
+
         // The handshake takes a round trip, and needs both directions.
-        let connected = Instant::now() + there.one_way() * 2;
+        let connected = Instant::now() + there.one_way().await * 2;
         there.open().await;
         let mut back_open = back.clone();
         back_open.open().await;
@@ -204,20 +210,41 @@ impl Connection {
 /// One direction of a connection.
 #[derive(Clone)]
 struct Direction {
-    /// Sender and receiver; none if the caller is no node.
-    ends: Option<(NodeId, NodeId)>,
+    /// None if the caller is no node. On a busy machine, finding it takes longer than nodes wait for a connection, and
+    /// their retries make that worse. So traffic waits for it only while there is a delay or a cut.
+    caller: Shared<BoxFuture<'static, Option<NodeId>>>,
+    callee: NodeId,
+    is_from_caller: bool,
     conditions: watch::Receiver<Conditions>,
 }
 
 impl Direction {
-    fn one_way(&self) -> Duration {
+    /// Sender and receiver; none if the caller is no node.
+    async fn ends(&self) -> Option<(NodeId, NodeId)> {
+        let caller = self.caller.clone().await?;
+        if self.is_from_caller {
+            Some((caller, self.callee))
+        } else {
+            Some((self.callee, caller))
+        }
+    }
+
+    async fn one_way(&self) -> Duration {
         let one_way = self.conditions.borrow().one_way;
-        self.ends.map_or(Duration::ZERO, |_| one_way)
+        if one_way.is_zero() || self.ends().await.is_some() {
+            one_way
+        } else {
+            Duration::ZERO
+        }
     }
 
     /// Waits while it is cut.
     async fn open(&mut self) {
-        let ends = self.ends;
+        if self.conditions.borrow().cut.is_empty() {
+            return;
+        }
+
+        let ends = self.ends().await;
         let is_open = |now: &Conditions| ends.is_none_or(|end| !now.cut.contains(&end));
         if self.conditions.wait_for(is_open).await.is_err() {
             // The network is being dropped, and this task with it.
@@ -233,7 +260,7 @@ impl Direction {
             loop {
                 let mut chunk = Vec::with_capacity(CHUNK);
                 let read = from.read_buf(&mut chunk).await.unwrap_or(0);
-                let arrives = connected.max(Instant::now()) + sender.one_way();
+                let arrives = connected.max(Instant::now()) + sender.one_way().await;
                 if sent.send((arrives, chunk)).await.is_err() || read == 0 {
                     return std::future::pending::<()>().await;
                 }
