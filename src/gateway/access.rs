@@ -27,13 +27,17 @@ impl Gateway {
         (Arc::clone(image.security()), mode)
     }
 
-    /// Returns when this node's image is as new as this call. One confirmation serves all callers that wait for it.
+    /// Returns when this node's image is as new as `since`, or else as this call. One confirmation serves all callers that
+    /// wait for it.
     ///
     /// # Errors
     /// `LEADER_NOT_AVAILABLE`, which clients retry, if no quorum confirms that.
-    pub(crate) fn confirm_rights(&self) -> BoxFuture<'_, Result<(), RequestError>> {
-        Box::pin(async {
-            let asked = Instant::now();
+    pub(crate) fn confirm_rights(
+        &self,
+        since: Option<Instant>,
+    ) -> BoxFuture<'_, Result<(), RequestError>> {
+        Box::pin(async move {
+            let asked = since.unwrap_or_else(Instant::now);
             let mut last = self.access().last_confirmation.lock().await;
             if last.is_none_or(|(begun, _)| begun <= asked) {
                 sleep_until(last.map_or(asked, |(begun, _)| begun + CONFIRM_INTERVAL)).await;
@@ -150,7 +154,7 @@ impl Caller {
             Err(error) if error.code.is_access_refused() => {}
             other => return other,
         }
-        self.gateway.confirm_rights().await?;
+        self.gateway.confirm_rights(self.request_time).await?;
         check().inspect_err(|error| self.note_refusal(error))
     }
 
@@ -194,7 +198,7 @@ impl Caller {
         }
         if mode == Mode::On && !security.is_super(self.login()) {
             // A right that was just granted shows in the list. Without a quorum, the rights that this node knows count.
-            let _unconfirmed = self.gateway.confirm_rights().await;
+            let _unconfirmed = self.gateway.confirm_rights(self.request_time).await;
         }
         Ok(())
     }

@@ -6,6 +6,7 @@ use quorate_auth::{Login, Operation, Tenant};
 use quorate_macros::boxed;
 use quorate_metadata::MetadataImage;
 use quorate_types::ProducerOwner;
+use tokio::time::Instant;
 
 use crate::gateway::Gateway;
 
@@ -17,6 +18,9 @@ pub struct Caller {
     /// The client that a node acts for, if that client is charged for the shared limits.
     pub(crate) charged_to: Option<Tenant>,
     may_forward: bool,
+    /// When the current request had arrived completely. One confirmation that begins later then serves all refusals of the
+    /// request (SEC-18); with `None`, each waits for a new one. Whoever sets this must clear it after the request.
+    pub request_time: Option<Instant>,
     /// Computed at the first use, because every batch needs it.
     pub(crate) producer_owner: OnceLock<ProducerOwner>,
 }
@@ -67,6 +71,7 @@ impl Gateway {
             login: Arc::new(login),
             charged_to: None,
             may_forward,
+            request_time: None,
             producer_owner: OnceLock::new(),
         }
     }
@@ -111,7 +116,7 @@ impl Caller {
             return self.gateway.fresh_image().await;
         }
 
-        self.gateway.confirm_rights().await.ok()?;
+        self.gateway.confirm_rights(self.request_time).await.ok()?;
         Some(self.metadata())
     }
 

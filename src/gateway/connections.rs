@@ -99,7 +99,7 @@ impl CallerConnection<'_> {
             return Ok(tenant);
         }
 
-        let _unconfirmed = self.caller.gateway.confirm_rights().await;
+        let _unconfirmed = self.caller.gateway.confirm_rights(None).await;
         self.claim()
     }
 

@@ -118,7 +118,7 @@ impl Logins {
 
     async fn check_encrypted(&self) -> Result<(), RequestError> {
         if !self.takes_plain_secrets() {
-            self.gateway.confirm_rights().await?;
+            self.gateway.confirm_rights(None).await?;
         }
         let why = "password and token authentication require TLS; connect with https, --tls-dir or \
              security.protocol=SASL_SSL";
@@ -333,7 +333,7 @@ impl Logins {
                 .check_password(&user, &password, keys.clone(), deadline)
                 .await;
             if !matches!(outcome, Ok(Some(_))) {
-                self.gateway.confirm_rights().await?;
+                self.gateway.confirm_rights(None).await?;
                 let confirmed = self.password_keys(&user);
                 if confirmed != keys {
                     outcome = self
@@ -370,7 +370,7 @@ impl Logins {
         let request = ScramRequest::parse(message).map_err(|why| self.refuse(None, why))?;
         let user = Principal::new(&request.user).map_err(|_| self.refuse(None, WRONG_PASSWORD))?;
         // The salt cannot be taken back later. Every login waits, so that the time does not tell who exists.
-        let _unconfirmed = timeout(SALT_TIMEOUT, self.gateway.confirm_rights()).await;
+        let _unconfirmed = timeout(SALT_TIMEOUT, self.gateway.confirm_rights(None)).await;
         let known = self.gateway.security().0.keys_of(&user, mechanism);
         let nonce = quorate_auth::draw_password(rand::random());
         let (challenge, answer) = request.challenge(known.0.clone(), &nonce);
@@ -406,7 +406,7 @@ impl Logins {
             if answer.is_some() {
                 self.with_failures(&user, |failures, _| failures.refund_check());
             } else {
-                self.gateway.confirm_rights().await?;
+                self.gateway.confirm_rights(None).await?;
             }
 
             if has_changed() {
@@ -434,7 +434,7 @@ impl Logins {
         let before = issuer();
         let mut outcome = self.check_token(token).await?;
         if outcome.is_err() {
-            self.gateway.confirm_rights().await?;
+            self.gateway.confirm_rights(None).await?;
             if issuer() != before {
                 outcome = self.check_token(token).await?;
             }

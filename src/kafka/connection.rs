@@ -184,7 +184,9 @@ async fn begin_request<R: AsyncRead + Unpin>(
             session.is_established = true;
             let received = end_request(frames, session)?;
             let since = Instant::now();
+            session.caller.request_time = Some(since);
             let pending = produce::begin(session, version, request, pending_bytes).await;
+            session.caller.request_time = None;
             drop(received);
             return Ok(begun(pending, since));
         }
@@ -193,9 +195,11 @@ async fn begin_request<R: AsyncRead + Unpin>(
         let _received = end_request(frames, session)?;
         let since = Instant::now();
         let request = Reader::new(&bytes, at, flexible);
+        session.caller.request_time = Some(since);
         // In a box, so that an idle connection does not keep room for it.
         let answer = api::answer(session, api.key, version, request, frames.closed());
         let mut body = Box::pin(answer).await?;
+        session.caller.request_time = None;
         session.is_established |= !is_for_login(api.key);
         body.count_towards(pending_bytes).await;
         Ok(begun(ready(body.into_answer()).boxed(), since))

@@ -112,3 +112,22 @@ async fn a_user_without_permissions_has_no_pattern_compiled_and_is_paced() {
     assert!(started.elapsed() >= 4 * Duration::from_millis(50));
     stop(node.running).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_confirmation_serves_all_refusals_of_a_request() {
+    let node = SecureNode::start().await;
+    node.create_user("guest", false).await;
+    let mut guest = node.connect_as("guest").await;
+
+    // Confirmations begin 50 ms apart.
+    let groups = vec![GroupId(text("g")); 1_000];
+    let request = DeleteGroupsRequest::default().with_groups_names(groups);
+    let started = Instant::now();
+    let results = guest.call(2, &request).await.results;
+    assert!(started.elapsed() < 999 * Duration::from_millis(50));
+
+    let code = ErrorCode::GroupAuthorizationFailed.number();
+    assert_eq!(results.len(), 1_000);
+    assert!(results.iter().all(|result| result.error_code == code));
+    stop(node.running).await;
+}
