@@ -150,9 +150,17 @@ impl<'a> Topics<'a> {
                 outage = self.gateway.wait_for_outage() => Err(outage),
             };
         }
-        match self.caller.newest_metadata().await.preview(&command) {
-            Outcome::Refused(refusal) => Err(RequestError::new(refusal.code, refusal.message)),
-            _ => Ok(()),
+
+        // Placing thousands of partitions takes too long for a thread that serves requests.
+        let image = self.caller.newest_metadata().await;
+        let previews = self.gateway.previews();
+        match previews.run(move || image.preview(&command)).await {
+            Ok(Outcome::Refused(refusal)) => Err(RequestError::new(refusal.code, refusal.message)),
+            Ok(_) => Ok(()),
+            Err(error) => Err(RequestError::new(
+                ErrorCode::UnknownServerError,
+                format!("the change could not be validated: {error}"),
+            )),
         }
     }
 

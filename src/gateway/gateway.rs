@@ -12,7 +12,7 @@ use quorate_auth::{Bucket, Guesses, Principal, QuotaEntity, QuotaKind, Secret};
 use quorate_broker::Broker;
 use quorate_metadata::{Command, MetadataImage, Outcome};
 use quorate_net::tls::NodeTls;
-use quorate_net::{OpenLogins, SharedLimit};
+use quorate_net::{OpenLogins, SharedLimit, WorkQueue};
 use quorate_quorum::QuorumHandle;
 use quorate_replication::KeptEpochs;
 use quorate_types::{ErrorCode, NodeId, PartitionId, RequestError, Timestamp};
@@ -77,6 +77,7 @@ struct GatewayState {
     config: GatewayConfig,
     /// Permits for polls at other nodes: for long ones, and for short ones when no long one is free.
     polls: (SharedLimit, SharedLimit),
+    previews: WorkQueue,
     /// Counts the requests that name neither a partition nor a key.
     round_robin: AtomicU32,
     /// The rest of the last block that the quorum has allocated to this node.
@@ -116,6 +117,8 @@ type Buckets = BTreeMap<(QuotaEntity, QuotaKind), Bucket>;
 const MAX_HASHES_PER_USER: usize = 2;
 /// Attempts of one user name and network that wait for their budget of checks, or for their refusal.
 const MAX_WAITING_PER_USER: usize = 64;
+/// Changes of topics that are validated at a time.
+const MAX_PREVIEWS: usize = 4;
 
 /// The outcomes of recent logins with passwords.
 #[derive(Default)]
@@ -162,10 +165,16 @@ impl Gateway {
                     buckets: Mutex::default(),
                 },
                 config,
+                previews: WorkQueue::new(MAX_PREVIEWS),
                 round_robin: AtomicU32::new(me.get()),
                 unused_producer_ids: Mutex::new(0..0),
             }),
         }
+    }
+
+    /// Runs the validation of changes that are not to be made.
+    pub(crate) fn previews(&self) -> &WorkQueue {
+        &self.state.previews
     }
 
     /// This node.
