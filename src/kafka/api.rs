@@ -138,6 +138,37 @@ pub(crate) async fn answer(
 const CONCURRENT_ITEMS: usize = 256;
 /// Errors of a request that keep their message. A message is about a hundred times as large as the item that causes it.
 const MAX_ERROR_MESSAGES: usize = 1_000;
+/// Bytes of those messages. Each may quote a long name that the request has only once.
+const MAX_MESSAGE_BYTES: usize = 256 << 10;
+
+/// Limits the error messages for the items of one request (SEC-34).
+#[derive(Default)]
+struct MessageBudget {
+    errors: usize,
+    used_bytes: usize,
+}
+
+impl MessageBudget {
+    /// Removes the message of an error beyond [`MAX_ERROR_MESSAGES`] or [`MAX_MESSAGE_BYTES`]. The code remains.
+    fn limit<T>(&mut self, mut result: Result<T, RequestError>) -> Result<T, RequestError> {
+        if let Err(error) = &mut result {
+            self.errors += 1;
+            if self.errors > MAX_ERROR_MESSAGES || self.used_bytes >= MAX_MESSAGE_BYTES {
+                error.message = String::new();
+            }
+            self.used_bytes += error.message.len();
+        }
+        result
+    }
+
+    /// Collects the results of all items of a request.
+    fn collect<T>(
+        results: impl Iterator<Item = Result<T, RequestError>>,
+    ) -> Vec<Result<T, RequestError>> {
+        let mut messages = Self::default();
+        results.map(|result| messages.limit(result)).collect()
+    }
+}
 
 /// Works on the items of a request together, and returns the results in their order. Items that need to know whether
 /// this node's image is current share a question to the metadata quorum.
@@ -146,16 +177,10 @@ async fn for_each<'a, I, T, F: Future<Output = Result<T, RequestError>>>(
     work: impl Fn(&'a I) -> F,
 ) -> Vec<Result<T, RequestError>> {
     let mut results = Vec::with_capacity(items.len());
-    let mut errors = 0;
+    let mut messages = MessageBudget::default();
     for items in items.chunks(CONCURRENT_ITEMS) {
-        for mut result in join_all(items.iter().map(&work)).await {
-            if let Err(error) = &mut result {
-                errors += 1;
-                if errors > MAX_ERROR_MESSAGES {
-                    error.message = String::new();
-                }
-            }
-            results.push(result);
+        for result in join_all(items.iter().map(&work)).await {
+            results.push(messages.limit(result));
         }
     }
     results

@@ -15,7 +15,7 @@ use quorate_auth::{
 };
 use quorate_types::{ErrorCode, RequestError};
 
-use crate::api::{outcome, text};
+use crate::api::{MessageBudget, outcome, text};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
@@ -208,7 +208,7 @@ pub(crate) async fn create(
         )])
     };
     let outcomes = session
-        .alter_security(creations.iter().map(change).collect(), false)
+        .alter_security(MessageBudget::collect(creations.iter().map(change)), false)
         .await;
     let results = outcomes.into_iter().map(outcome);
     let each = results.map(|(code, message)| {
@@ -248,7 +248,9 @@ pub(crate) async fn delete(
                     .collect()
             })
     });
-    let outcomes = session.alter_security(removals.collect(), false).await;
+    let outcomes = session
+        .alter_security(MessageBudget::collect(removals), false)
+        .await;
     let results = matching.iter().zip(outcomes).map(|(acls, done)| {
         let deleted = acls.iter().filter(|_| done.is_ok()).map(|acl| {
             DeleteAclsMatchingAcl::default()

@@ -13,7 +13,7 @@ use quorate_gateway::TopicKey;
 use quorate_types::{ErrorCode, NodeId, RequestError};
 
 use crate::api::describe_configs::{BROKER, TOPIC, resource_of};
-use crate::api::{by_name, duplicates, named_twice, outcome, text};
+use crate::api::{MessageBudget, by_name, duplicates, named_twice, outcome, text};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
@@ -126,6 +126,7 @@ async fn alter_all(
     session.caller.fresh_metadata().await;
 
     let repeated = duplicates(alterations.iter().map(|it| (it.kind, it.name)));
+    let mut messages = MessageBudget::default();
     let mut outcomes = Vec::with_capacity(alterations.len());
     for alteration in alterations {
         let result = if repeated.contains(&(alteration.kind, alteration.name)) {
@@ -133,7 +134,7 @@ async fn alter_all(
         } else {
             alter(session, alteration, validate_only).await
         };
-        outcomes.push(outcome(result));
+        outcomes.push(outcome(messages.limit(result)));
     }
     outcomes
 }

@@ -8,7 +8,7 @@ use kafka_protocol::messages::{AlterClientQuotasResponse, DescribeClientQuotasRe
 use quorate_auth::{Operation, QuotaEntity, QuotaKind, QuotaName, Rate, Resource, SecurityChange};
 use quorate_types::{ErrorCode, RequestError};
 
-use crate::api::{outcome, text};
+use crate::api::{MessageBudget, outcome, text};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
@@ -211,7 +211,7 @@ pub(crate) async fn alter(
         parse_changes(&parse_entity(names)?, values)
     });
     let outcomes = session
-        .alter_security(groups.collect(), validate_only)
+        .alter_security(MessageBudget::collect(groups), validate_only)
         .await;
     let results = entries.iter().zip(outcomes.into_iter().map(outcome)).map(
         |((names, _), (code, message))| {

@@ -11,7 +11,7 @@ use quorate_config::{Throttle, TopicSetting, TopicSettings, TopicValue};
 use quorate_gateway::TopicKey;
 use quorate_types::{ErrorCode, NodeId, PartitionId, RequestError, TopicPartition};
 
-use crate::api::text;
+use crate::api::{MessageBudget, text};
 use crate::errors::{self, ErrorsOf};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
@@ -115,12 +115,13 @@ pub(crate) async fn handle(
     // A resource is described once, however often it is named.
     let mut named = BTreeSet::new();
     resources.retain(|resource| named.insert((resource.kind, resource.name)));
+    let mut messages = MessageBudget::default();
     let mut results = Vec::with_capacity(resources.len());
     for requested in resources {
         let result = DescribeConfigsResult::default()
             .with_resource_type(requested.kind)
             .with_resource_name(text(requested.name));
-        results.push(match settings(session, &requested).await {
+        results.push(match messages.limit(settings(session, &requested).await) {
             Ok(mut settings) => {
                 if !requested.keys.is_empty() {
                     settings.retain(|setting| requested.keys.contains(&*setting.name));

@@ -24,7 +24,7 @@ use regex::{Regex, RegexBuilder};
 use tokio::task::yield_now;
 
 use crate::api::transactions::{self, read_key, required};
-use crate::api::{distinct, distinct_partitions, outcome, text, topic_name};
+use crate::api::{MessageBudget, distinct, distinct_partitions, outcome, text, topic_name};
 use crate::errors::{self, ErrorsOf, NONE};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
@@ -233,6 +233,7 @@ pub(crate) async fn describe_producers(
     request.tags()?;
     let open = open_transactions(session, true).await.unwrap_or_default();
     let (mut response, mut room) = (DescribeProducersResponse::default(), MAX_PRODUCERS);
+    let mut messages = MessageBudget::default();
     for (name, numbers) in distinct_partitions(topics) {
         let mut topic = producers::TopicResponse::default().with_name(topic_name(name));
         for number in numbers {
@@ -262,7 +263,7 @@ pub(crate) async fn describe_producers(
             let base = producers::PartitionResponse::default()
                 .with_partition_index(number)
                 .with_active_producers(active.collect());
-            let (code, message) = outcome(found.map(drop));
+            let (code, message) = outcome(messages.limit(found.map(drop)));
             topic
                 .partitions
                 .push(base.with_error_code(code).with_error_message(message));

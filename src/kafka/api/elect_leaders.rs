@@ -6,7 +6,7 @@ use quorate_auth::{Operation, Resource};
 use quorate_gateway::Election;
 use quorate_types::{ErrorCode, PartitionId, RequestError, TopicName, TopicPartition};
 
-use crate::api::{requested_partitions, text, topic_name};
+use crate::api::{MessageBudget, requested_partitions, text, topic_name};
 use crate::errors::{self, ErrorsOf, NONE};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
@@ -69,11 +69,17 @@ pub(crate) async fn handle(
         Err(error) => (Vec::new(), Some(error)),
     };
     let mut outcomes = elections.into_iter();
+    let mut messages = MessageBudget::default();
     let mut results = Vec::new();
     for (name, numbers) in topics.iter().filter(|_| refused.is_none()) {
         let described = numbers.iter().filter_map(|number| {
             let outcome = id(name, *number).and_then(|_known| outcomes.next());
-            result(*number, denial.clone().map(Err).or(outcome), all)
+            result(
+                *number,
+                denial.clone().map(Err).or(outcome),
+                all,
+                &mut messages,
+            )
         });
         let partitions: Vec<_> = described.collect();
         if !partitions.is_empty() {
@@ -96,13 +102,14 @@ fn result(
     number: i32,
     outcome: Option<Result<(), RequestError>>,
     all: bool,
+    messages: &mut MessageBudget,
 ) -> Option<PartitionResult> {
     let unknown = || {
         let why = "there is no such partition";
         Err(RequestError::new(ErrorCode::UnknownTopicOrPartition, why))
     };
     let result = PartitionResult::default().with_partition_id(number);
-    match outcome.unwrap_or_else(unknown) {
+    match messages.limit(outcome.unwrap_or_else(unknown)) {
         Ok(()) => Some(result),
         Err(error) if all && error.code == ErrorCode::ElectionNotNeeded => None,
         Err(error) => {

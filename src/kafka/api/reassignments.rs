@@ -15,7 +15,7 @@ use quorate_auth::{Operation, Resource};
 use quorate_gateway::{ReassignOptions, Target};
 use quorate_types::{ErrorCode, NodeId, RequestError};
 
-use crate::api::{Wanted, outcome, topic_name};
+use crate::api::{MessageBudget, Wanted, outcome, topic_name};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::{Session, node_number};
@@ -90,6 +90,7 @@ pub(crate) async fn alter(
             ));
         }
     };
+    let mut messages = MessageBudget::default();
     let results = topics.iter().map(|(name, partitions)| {
         let each = partitions.iter().map(|(number, replicas)| {
             let judged = match negative(replicas.as_deref()) {
@@ -99,7 +100,7 @@ pub(crate) async fn alter(
                 )),
                 None => outcomes.next().map_or(Ok(()), |it| it.map(drop)),
             };
-            let (code, message) = outcome(judged);
+            let (code, message) = outcome(messages.limit(judged));
             ReassignablePartitionResponse::default()
                 .with_partition_index(*number)
                 .with_error_code(code)

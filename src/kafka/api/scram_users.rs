@@ -14,7 +14,7 @@ use quorate_auth::{
 };
 use quorate_types::{ErrorCode, RequestError};
 
-use crate::api::{outcome, text};
+use crate::api::{MessageBudget, outcome, text};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
@@ -138,7 +138,9 @@ pub(crate) async fn alter(
             .map(|change| SecurityChange::User(user.clone(), change))
             .collect())
     });
-    let outcomes = session.alter_security(groups.collect(), false).await;
+    let outcomes = session
+        .alter_security(MessageBudget::collect(groups), false)
+        .await;
     let results =
         by_user
             .keys()
