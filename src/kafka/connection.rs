@@ -194,7 +194,10 @@ async fn begin_request<R: AsyncRead + Unpin>(
         let bytes = frames.rest().await?;
         let _received = end_request(frames, session)?;
         let since = Instant::now();
-        let request = Reader::new(&bytes, at, flexible);
+        let mut request = Reader::new(&bytes, at, flexible);
+        if session.tenant.is_none() {
+            request.limit_to_base_items();
+        }
         session.caller.request_time = Some(since);
         // In a box, so that an idle connection does not keep room for it.
         let answer = api::answer(session, api.key, version, request, frames.closed());

@@ -22,12 +22,15 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::reader::{MAX_ITEMS, Malformed, TOO_MANY_ITEMS};
+use super::reader::{Malformed, TOO_MANY_ITEMS, item_limit};
 
 /// Bytes of the longest produce request, as in Kafka (`socket.request.max.bytes`).
 const PRODUCE_MAX: usize = 100 << 20;
 /// The same for all other requests.
 const OTHER_MAX: usize = 16 << 20;
+/// A produce request may have one more array item for this many of its bytes. A topic with one partition and the smallest
+/// message has two items in 41 bytes.
+const BYTES_PER_PRODUCE_ITEM: usize = 20;
 /// Bytes that are read at a time.
 const CHUNK: usize = 64 << 10;
 /// Bytes of a request that need nothing of the budget, and of the buffer for what follows it.
@@ -203,7 +206,8 @@ impl<R: AsyncRead + Unpin> Frames<R> {
         self.length =
             length.map_err(|_| ReadError::NotKafka("the length of a request is negative"))?;
         self.left = self.length;
-        (self.taken, self.items) = (0, MAX_ITEMS);
+        self.taken = 0;
+        self.items = item_limit(self.length, BYTES_PER_PRODUCE_ITEM);
         self.is_produce = false;
         if self.length > PRODUCE_MAX {
             return Err(ReadError::TooLong(self.length));

@@ -5,6 +5,10 @@ use quorate_types::TopicId;
 
 /// Items in all arrays of a request. Each costs more memory than its bytes, and no client needs nearly as many.
 pub(crate) const MAX_ITEMS: usize = 200_000;
+/// Items that a request of any size may have. A caller without any permission gets no more (SEC-32).
+const BASE_ITEMS: usize = 4_096;
+/// A request may have one more item for this many of its bytes. Only lists of empty or repeated items are denser.
+const BYTES_PER_ITEM: usize = 3;
 pub(crate) const TOO_MANY_ITEMS: &str = "the request has too many array items";
 /// The longest string in bytes, as in Kafka. Versions with compact strings could encode longer ones.
 const MAX_STRING: usize = i16::MAX as usize;
@@ -22,6 +26,11 @@ pub(crate) struct Malformed {
 }
 
 pub(crate) type Decoded<T> = Result<T, Malformed>;
+
+/// The array items that a request of `length` bytes may have (SEC-34).
+pub(crate) fn item_limit(length: usize, bytes_per_item: usize) -> usize {
+    (BASE_ITEMS + length / bytes_per_item).min(MAX_ITEMS)
+}
 
 /// The rest of a request.
 pub(crate) struct Reader<'a> {
@@ -44,10 +53,15 @@ impl<'a> Reader<'a> {
             bytes,
             at,
             flexible,
-            items: MAX_ITEMS,
+            items: item_limit(bytes.len(), BYTES_PER_ITEM),
             longest_name: 0,
             repeated_bytes: MAX_REPEATED_BYTES,
         }
+    }
+
+    /// Applies the item limit of a caller without any permission. Call this before anything is read.
+    pub(crate) fn limit_to_base_items(&mut self) {
+        self.items = BASE_ITEMS;
     }
 
     fn malformed<T>(&self, what: &'static str) -> Decoded<T> {
@@ -175,7 +189,7 @@ impl<'a> Reader<'a> {
             None => return self.malformed("an array is too long for the name before it"),
         }
 
-        let mut items = Vec::new();
+        let mut items = Vec::with_capacity(count);
         for _ in 0..count {
             items.push(item(self)?);
             self.longest_name = longest_name;
@@ -239,7 +253,7 @@ mod tests {
         let list = Reader::new(&two_billion, 0, false).list(|reader| reader.i8());
         let what = "an array is longer than the request";
         assert_eq!(list, Err(Malformed { at: 4, what }));
-        let empty_strings = vec![1; MAX_ITEMS + 10];
+        let empty_strings = vec![1; MAX_ITEMS * BYTES_PER_ITEM];
         let mut many = [&[0xc1, 0x9a, 0x0c][..], &empty_strings].concat();
         let read =
             |bytes: &[u8]| Reader::new(bytes, 0, true).list(|reader| reader.string().map(drop));
@@ -251,16 +265,35 @@ mod tests {
     }
 
     #[test]
+    fn the_item_limit_depends_on_the_size_and_on_the_caller() {
+        let is_accepted = |count: usize, length: usize, has_permissions: bool| {
+            let mut bytes = (count as u32).to_be_bytes().to_vec();
+            bytes.resize(length, 0);
+
+            let mut reader = Reader::new(&bytes, 0, false);
+            if !has_permissions {
+                reader.limit_to_base_items();
+            }
+            reader.list(Reader::i8).is_ok()
+        };
+
+        assert!(is_accepted(BASE_ITEMS + 20_000, 60_000, true));
+        assert!(!is_accepted(BASE_ITEMS + 20_001, 60_000, true));
+        assert!(is_accepted(BASE_ITEMS, 60_000, false));
+        assert!(!is_accepted(BASE_ITEMS + 1, 60_000, false));
+    }
+
+    #[test]
     fn a_long_name_cannot_have_a_long_array() {
         let read = |name_bytes: i16, count: i32| {
             let mut bytes = name_bytes.to_be_bytes().to_vec();
             bytes.resize(2 + name_bytes as usize, b'a');
             bytes.extend(count.to_be_bytes());
-            bytes.resize(bytes.len() + count as usize, 0);
+            bytes.resize(bytes.len() + 4 * count as usize, 0);
 
             let mut reader = Reader::new(&bytes, 0, false);
             reader.string()?;
-            reader.list(Reader::i8).map(drop)
+            reader.list(Reader::i32).map(drop)
         };
 
         assert_eq!(read(249, 200_000), Ok(()));
