@@ -43,7 +43,7 @@ pub use logs::fetch_error;
 pub use node_producers::NodeProducer;
 pub use offsets::MAX_OFFSETS;
 pub use open_transactions::{DescribedTransaction, TransactionList};
-pub use produce::{StartedProduce, batch_error};
+pub use produce::{PartitionBatch, StartedProduce, batch_error};
 pub use quotas::Quotas;
 pub use replicas::{ReassignOptions, Reassigned, Target};
 pub use transactions::KeptClient;

@@ -17,6 +17,14 @@ use crate::calls::PartitionMetadata;
 use crate::confirm::refuse_accidental_cluster;
 use crate::gateway::Gateway;
 
+/// A batch for a partition that has been looked up.
+pub struct PartitionBatch {
+    /// The partition.
+    pub partition: PartitionMetadata,
+    /// The batch, and how it is to be acknowledged.
+    pub call: ProduceCall,
+}
+
 /// A batch that the leader on this node has.
 pub struct StartedProduce {
     gateway: Gateway,
@@ -115,21 +123,25 @@ impl<'a> Logs<'a> {
         Ok(self.submit(partition, call, memory, waited).await)
     }
 
-    /// [`Self::produce`] for the batches of one request. Those that have failed before keep their errors.
+    /// [`Self::produce`] for the batches of one request. Those that have failed before keep their errors. The others are
+    /// boxed, so that a failed one takes only the memory of its error (SEC-34).
     #[boxed('a)]
     pub async fn produce_all(
         self,
-        mut batches: Vec<Result<(PartitionMetadata, ProduceCall), RequestError>>,
-    ) -> Vec<Result<StartedProduce, RequestError>> {
-        for batch in &mut batches {
-            if let Ok((partition, call)) = batch
-                && let Err(refusal) = self.admit(partition, call).await
+        mut batches: Vec<Result<Box<PartitionBatch>, RequestError>>,
+    ) -> Vec<Result<Box<StartedProduce>, RequestError>> {
+        for result in &mut batches {
+            if let Ok(batch) = result
+                && let Err(refusal) = self.admit(&batch.partition, &batch.call).await
             {
-                *batch = Err(refusal);
+                *result = Err(refusal);
             }
         }
 
-        let sizes = batches.iter().flatten().map(|(_, call)| call.batch.size());
+        let sizes = batches
+            .iter()
+            .flatten()
+            .map(|batch| batch.call.batch.size());
         let bytes = sizes.sum();
         if let Err(refusal) = self.pay_for_write(bytes).await {
             let refuse = |batch: Result<_, _>| batch.and(Err(refusal.clone()));
@@ -137,7 +149,7 @@ impl<'a> Logs<'a> {
         }
 
         let (began, by) = (Instant::now(), AccountedBy::Connection);
-        let calls = || batches.iter().flatten().map(|(_, call)| call);
+        let calls = || batches.iter().flatten().map(|batch| &batch.call);
         let timeout = calls().map(|call| call.timeout).max().unwrap_or_default();
         // One reservation for all: requests that hold some memory and wait for more could block each other.
         let size = calls().map(|call| reserved_bytes(call, by)).sum();
@@ -146,13 +158,16 @@ impl<'a> Logs<'a> {
         self.gateway.broker().wait_for_disk(bytes).await;
         let mut started = Vec::with_capacity(batches.len());
         for batch in batches {
-            let with_memory = batch.and_then(|(partition, call)| {
+            let with_memory = batch.and_then(|batch| {
                 let reserved = memory.as_mut().map_err(|error| error.clone())?;
-                let own = reserved.split(reserved_bytes(&call, by));
-                Ok((partition, call, own))
+                let own = reserved.split(reserved_bytes(&batch.call, by));
+                Ok((batch, own))
             });
             started.push(match with_memory {
-                Ok((partition, call, own)) => Ok(self.submit(partition, call, own, waited).await),
+                Ok((batch, own)) => {
+                    let PartitionBatch { partition, call } = *batch;
+                    Ok(Box::new(self.submit(partition, call, own, waited).await))
+                }
                 Err(error) => Err(error),
             });
         }

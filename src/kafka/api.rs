@@ -172,6 +172,8 @@ impl MessageBudget {
 
 /// Works on the items of a request together, and returns the results in their order. Items that need to know whether
 /// this node's image is current share a question to the metadata quorum.
+///
+/// A large `T` should be boxed, because every failed item takes as much memory (SEC-34).
 async fn for_each<'a, I, T, F: Future<Output = Result<T, RequestError>>>(
     items: &'a [I],
     work: impl Fn(&'a I) -> F,

@@ -4,7 +4,7 @@ use kafka_protocol::messages::CreatePartitionsResponse;
 use kafka_protocol::messages::create_partitions_response::CreatePartitionsTopicResult;
 use quorate_types::{ErrorCode, RequestError};
 
-use crate::api::{by_name, duplicates, named_twice, nodes, text, topic_name};
+use crate::api::{MessageBudget, by_name, duplicates, named_twice, nodes, text, topic_name};
 use crate::errors::{self, ErrorsOf};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
@@ -25,6 +25,7 @@ pub(crate) async fn handle(
     request.tags()?;
 
     let repeated = duplicates(topics.iter().map(|(name, ..)| *name));
+    let mut messages = MessageBudget::default();
     let mut results = Vec::with_capacity(topics.len());
     for (name, requested, assignments) in topics {
         let count = u32::try_from(requested).unwrap_or(0);
@@ -46,7 +47,7 @@ pub(crate) async fn handle(
             Err(refused) => Err(refused),
         };
         let result = CreatePartitionsTopicResult::default().with_name(topic_name(name));
-        results.push(match added {
+        results.push(match messages.limit(added) {
             Ok(_topic) => result,
             Err(error) => {
                 let (code, message) = errors::told(ErrorsOf::Admin, error);

@@ -30,7 +30,7 @@ pub(crate) async fn handle(
         if repeated.contains(topic) {
             return Err(named_twice());
         }
-        delete(session, topic.0, topic.1).await
+        delete(session, topic.0, topic.1).await.map(Box::new)
     })
     .await;
 

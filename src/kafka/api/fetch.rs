@@ -146,7 +146,7 @@ async fn find(
     session: &Session,
     topic: &FetchTopic<'_>,
     requested: &FetchPartition,
-) -> Result<PartitionMetadata, RequestError> {
+) -> Result<Box<PartitionMetadata>, RequestError> {
     let key = topic.id.map_or(TopicKey::Name(topic.name), TopicKey::Id);
     let partition = session
         .find_partition(Operation::Read, key, requested.number)
@@ -155,7 +155,7 @@ async fn find(
         let why = format!("offset {} must not be negative", requested.offset);
         return Err(RequestError::new(ErrorCode::OffsetOutOfRange, why));
     }
-    Ok(partition)
+    Ok(Box::new(partition))
 }
 
 pub(crate) async fn handle(

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::TryFutureExt;
 use kafka_protocol::messages::metadata_response::{
     MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic,
 };
@@ -95,8 +96,11 @@ pub(crate) async fn handle(
     session.caller.topics().wait_for_new_leaders().await;
     let may_create = requested.may_create && session.shared.auto_create_topics;
     let topics = requested.topics.as_deref().unwrap_or_default();
-    let lookups = for_each(topics, |topic| find(session, topic, may_create)).await;
-    let found = topics.iter().copied().zip(lookups).collect();
+    let lookups = for_each(topics, |topic| {
+        find(session, topic, may_create).map_ok(Box::new)
+    })
+    .await;
+    let found = topics.iter().copied().zip(lookups);
     let image = session.caller.metadata();
     let restarting = restarting(session, &image);
     if requested.topics.is_some() {
@@ -119,8 +123,7 @@ pub(crate) async fn handle(
         topics.sort_by(|a, b| a.name.cmp(&b.name));
         let found = topics
             .into_iter()
-            .map(|topic| (AskedTopic::default(), Ok(topic)))
-            .collect();
+            .map(|topic| (AskedTopic::default(), Ok(Box::new(topic))));
         let response = respond(session, &image, version, &requested, found, &restarting);
         encode(&response, version)
     };
@@ -134,17 +137,17 @@ pub(crate) async fn handle(
 }
 
 /// A topic, or why there is none, with how it was requested.
-type FoundTopic<'a> = (AskedTopic<'a>, Result<Topic, RequestError>);
+type FoundTopic<'a> = (AskedTopic<'a>, Result<Box<Topic>, RequestError>);
 
-fn respond(
+fn respond<'a>(
     session: &Session,
     image: &MetadataImage,
     version: i16,
     requested: &MetadataRequest<'_>,
-    found: Vec<FoundTopic<'_>>,
+    found: impl Iterator<Item = FoundTopic<'a>>,
     restarting: &[NodeId],
 ) -> MetadataResponse {
-    let described = found.into_iter().map(|(asked, lookup)| {
+    let described = found.map(|(asked, lookup)| {
         let mut topic = match lookup {
             Ok(topic) => describe(session, image, &topic, version),
             Err(error) => {

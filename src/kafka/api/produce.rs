@@ -7,9 +7,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, join_all, ready};
 use quorate_auth::{Operation, QuotaKind};
 use quorate_broker::{FirstSequence, ProduceCall};
-use quorate_gateway::{
-    Caller, KeptClient, PartitionMetadata, StartedProduce, TopicKey, batch_error,
-};
+use quorate_gateway::{Caller, KeptClient, PartitionBatch, StartedProduce, TopicKey, batch_error};
 use quorate_record::{Batch, BatchHeader, InvalidRecord, ProducerTag};
 use quorate_replication::Produced;
 use quorate_types::{
@@ -120,10 +118,10 @@ pub(crate) async fn begin(
         let partition = (name, topic.id, number);
         let tag = continuing_producer(version, records);
         let batch = tag.map(|tag| session.batch_order.begin(partition, tag));
-        if let Ok((_, call)) = prepared
+        if let Ok(prepared) = prepared
             && batch.is_some_and(|batch| batch.is_oldest)
         {
-            call.first_sequence = FirstSequence::Any;
+            prepared.call.first_sequence = FirstSequence::Any;
         }
         tracked.push(batch);
     }
@@ -142,12 +140,12 @@ pub(crate) async fn begin(
     // With `acks=0` a refused batch would be lost.
     if let Some(prompt) = session.refresh.as_mut().filter(|_| !wants_none) {
         let image = session.caller.metadata();
-        for batch in &mut prepared {
-            if let Ok((found, call)) = batch
+        for result in &mut prepared {
+            if let Ok(PartitionBatch { partition, call }) = result.as_deref()
                 && let Err(refusal) =
-                    prompt.check(&image, found.id, call.batch.header().base_timestamp)
+                    prompt.check(&image, partition.id, call.batch.header().base_timestamp)
             {
-                *batch = Err(refusal);
+                *result = Err(refusal);
             }
         }
     }
@@ -156,7 +154,7 @@ pub(crate) async fn begin(
     let size: usize = prepared
         .iter()
         .flatten()
-        .map(|(_, call)| call.batch.size())
+        .map(|prepared| prepared.call.batch.size())
         .sum();
     // One request at a time waits here, and nothing more is read from the connection meanwhile.
     let own = u32::try_from(size.min(MAX_PENDING_BYTES)).unwrap_or(u32::MAX);
@@ -201,7 +199,7 @@ fn acks(number: i16) -> Option<Acks> {
     }
 }
 
-type Prepared = Result<(PartitionMetadata, ProduceCall), RequestError>;
+type Prepared = Result<Box<PartitionBatch>, RequestError>;
 
 /// Writes the open id and epoch into the batches of a client that keeps its epoch (TX-12). `None` if the connection must be
 /// closed (TX-13).
@@ -213,7 +211,7 @@ async fn join_open_transaction(
     let first = prepared
         .iter()
         .flatten()
-        .find_map(|(_, call)| call.batch.header().transaction());
+        .find_map(|prepared| prepared.call.batch.header().transaction());
     let Some(named) = first else {
         return Some(prepared);
     };
@@ -225,7 +223,10 @@ async fn join_open_transaction(
     let transactions = session.caller.transactions();
     let open = transactions.resolve_records(client).await.transpose()?;
     let join = |batch: Prepared| {
-        let (found, mut call) = batch?;
+        let PartitionBatch {
+            partition,
+            mut call,
+        } = *batch?;
         let header = call.batch.header();
         let own = header
             .producer
@@ -240,7 +241,7 @@ async fn join_open_transaction(
         call.batch = call
             .batch
             .with_producer(ProducerTag::of(open.clone()?, sequence));
-        Ok((found, call))
+        Ok(Box::new(PartitionBatch { partition, call }))
     };
     Some(prepared.into_iter().map(join).collect())
 }
@@ -298,7 +299,10 @@ async fn prepare(
         current_epoch: None,
         first_sequence: FirstSequence::Zero,
     };
-    Ok((found, call))
+    Ok(Box::new(PartitionBatch {
+        partition: found,
+        call,
+    }))
 }
 
 /// A topic of the response, with the numbers of its partitions.
@@ -341,12 +345,7 @@ struct Refusal {
     invalid_records: Vec<InvalidRecord>,
 }
 
-async fn wait_for_batch(started: Result<StartedProduce, RequestError>) -> PartitionResult {
-    let mut started = started.map_err(|error| Refusal {
-        error,
-        log_start: None,
-        invalid_records: Vec::new(),
-    })?;
+async fn wait_for_batch(mut started: Box<StartedProduce>) -> PartitionResult {
     let mut invalid_records = started.take_invalid_records();
 
     match started.wait().await {
@@ -366,13 +365,41 @@ async fn wait_for_batch(started: Result<StartedProduce, RequestError>) -> Partit
 }
 
 impl PendingResponse {
-    async fn wait(&self, begun: Vec<Result<StartedProduce, RequestError>>) -> Vec<PartitionResult> {
-        let mut begun = begun;
+    async fn wait(
+        &self,
+        begun: Vec<Result<Box<StartedProduce>, RequestError>>,
+    ) -> Vec<PartitionResult> {
+        // Only the started batches get a future, which is much larger than an error (SEC-34).
+        let mut batches = Vec::with_capacity(begun.len());
+        let mut errors = Vec::with_capacity(begun.len());
+        for started in begun {
+            match started {
+                Ok(started) => {
+                    batches.push(started);
+                    errors.push(None);
+                }
+                Err(error) => errors.push(Some(error)),
+            }
+        }
+
         // Most requests have one partition.
-        let mut results = match begun.len() {
-            1 => vec![wait_for_batch(begun.remove(0)).await],
-            _ => join_all(begun.into_iter().map(wait_for_batch)).await,
+        let answers = match batches.len() {
+            1 => vec![wait_for_batch(batches.remove(0)).await],
+            _ => join_all(batches.into_iter().map(wait_for_batch)).await,
         };
+
+        let mut answers = answers.into_iter();
+        let mut results = Vec::with_capacity(errors.len());
+        for error in errors {
+            match error {
+                Some(error) => results.push(Err(Refusal {
+                    error,
+                    log_start: None,
+                    invalid_records: Vec::new(),
+                })),
+                None => results.extend(answers.next()),
+            }
+        }
 
         for (batch, result) in self.tracked.iter().zip(&mut results) {
             if let Some(batch) = batch {
