@@ -2,7 +2,6 @@
 //! image first (SEC-18).
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::future::BoxFuture;
 use quorate_auth::{Denial, Login, LoginMethod, Mode, Operation, Resource, Security, Tenant};
@@ -12,9 +11,6 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::caller::Caller;
 use crate::gateway::Gateway;
-
-/// The least time between two confirmations for refusals and logins, so that guessing costs the quorum little.
-const CONFIRM_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Gateway {
     /// The security settings in this node's image, and the mode in force.
@@ -40,7 +36,8 @@ impl Gateway {
             let asked = since.unwrap_or_else(Instant::now);
             let mut last = self.access().last_confirmation.lock().await;
             if last.is_none_or(|(begun, _)| begun <= asked) {
-                sleep_until(last.map_or(asked, |(begun, _)| begun + CONFIRM_INTERVAL)).await;
+                let interval = self.config().confirm_interval;
+                sleep_until(last.map_or(asked, |(begun, _)| begun + interval)).await;
                 let begun = Instant::now();
                 *last = Some((begun, self.fresh_image().await.is_some()));
             }

@@ -41,6 +41,8 @@ pub struct GatewayConfig {
     /// The most long polls that may wait at other nodes at the same time. A stream needs one for each partition
     /// that it waits for; without one, it polls the partition every 250 ms.
     pub forwarded_polls: usize,
+    /// The least time between two confirmations for refusals and logins, so that guessing costs the quorum little (SEC-18).
+    pub confirm_interval: Duration,
     /// The node's certificates.
     pub tls: NodeTls,
     /// Where the node keeps the keys of the issuer of tokens.
@@ -57,6 +59,7 @@ impl Default for GatewayConfig {
             replication_factor: 3,
             topic_defaults: BTreeMap::new(),
             forwarded_polls: 1_024,
+            confirm_interval: Duration::from_millis(50),
             tls: NodeTls::default(),
             issuer_keys_file: None,
         }

@@ -53,6 +53,8 @@ pub struct NodeTools {
     pub log_level: Option<LogControl>,
     /// The recorder of the process's metrics.
     pub metrics: Option<Metrics>,
+    /// Replaces the pause between confirmations of refusals (SEC-18), for a test that causes thousands of them.
+    pub confirm_interval: Option<Duration>,
 }
 
 /// A running node. [`Node::run`] serves until it is told to stop.
@@ -136,8 +138,14 @@ fn gateway_and_insight(
     broker: &Broker,
     quorum: &QuorumHandle,
     tls: &TlsKeeper,
+    tools: &NodeTools,
 ) -> (Gateway, Insight, Arc<Peers>) {
-    let (me, config) = (settings.node_id, gateway_config(settings, &tls.tls));
+    let me = settings.node_id;
+    let mut config = gateway_config(settings, &tls.tls);
+    if let Some(interval) = tools.confirm_interval {
+        config.confirm_interval = interval;
+    }
+
     let peers = Arc::new(Peers::new(quorum.clone(), &tls.tls));
     let gateway = Gateway::new(me, broker.clone(), quorum.clone(), peers.clone(), config);
     let sources = (tls.clone(), gateway.clone(), quorum.clone());
@@ -202,7 +210,8 @@ impl Node {
             Arc::new(ControlLink::new(handle.clone(), tls)),
         )?;
         tls.set_clock(broker.cluster_clock());
-        let (gateway, insight, peers) = gateway_and_insight(&settings, &broker, &handle, &keeper);
+        let (gateway, insight, peers) =
+            gateway_and_insight(&settings, &broker, &handle, &keeper, &tools);
         let limits = edge_config(&settings, tools.log_level.clone());
         let edge = Edge::new(gateway.clone(), insight.clone(), peers.clone(), limits);
         let services = NodeServices {

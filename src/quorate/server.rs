@@ -210,6 +210,7 @@ pub(crate) async fn run(
     let tools = NodeTools {
         log_level: Some(logging.control()),
         metrics: Some(metrics),
+        confirm_interval: None,
     };
     let started = tokio::select! {
         started = Node::start(settings, tools) => started,
