@@ -2,10 +2,13 @@
 //! `kafka-protocol`.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use kafka_protocol::protocol::Encodable;
 use quorate_types::TopicId;
 
 /// Records below this size are copied into the response: a piece of their own would cost more.
 const COPIED: usize = 4 << 10;
+/// A list of structures is cut into pieces of about this size, so that no large buffer is doubled and copied.
+const PIECE_BYTES: usize = 60 << 10;
 
 /// A response body under construction.
 pub(crate) struct Writer {
@@ -81,6 +84,19 @@ impl Writer {
         } else {
             let count = items.map_or(-1, |count| i32::try_from(count).unwrap_or(i32::MAX));
             self.i32(count);
+        }
+    }
+
+    /// An item of an array.
+    ///
+    /// # Panics
+    /// If a field is set that the version does not have. Tests encode every version.
+    pub(crate) fn structure(&mut self, structure: &impl Encodable, version: i16) {
+        let encoded = structure.encode(&mut self.last, version);
+        encoded.expect("the version has all fields that are set");
+
+        if self.last.len() >= PIECE_BYTES {
+            self.pieces.push(std::mem::take(&mut self.last).freeze());
         }
     }
 

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kafka_protocol::messages::CreateTopicsResponse;
 use kafka_protocol::messages::create_topics_response::{
     CreatableTopicConfigs, CreatableTopicResult,
 };
@@ -18,6 +17,7 @@ use crate::errors::{self, ErrorsOf};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
+use crate::versions::ApiKey;
 use crate::writer::Writer;
 
 /// The shortest time that a creation gets. In Kafka, the client's timeout only limits the wait in the controller's queue,
@@ -128,25 +128,31 @@ pub(crate) async fn handle(
             }
         }
     });
-    let results: Vec<_> = described.collect();
-    if version < 2 {
-        return Ok(old_response(version, &results));
-    }
-    let response = CreateTopicsResponse::default().with_topics(results);
-    Ok(Body::of(&response, version))
+    Ok(respond(version, described))
 }
 
-/// Versions 0 and 1 have only the error, and version 0 no message.
-fn old_response(version: i16, results: &[CreatableTopicResult]) -> Body {
-    let mut out = Writer::new(false);
+/// Encodes the results one at a time, because the settings of a topic take several times as much memory before that (SEC-34).
+fn respond(version: i16, results: impl ExactSizeIterator<Item = CreatableTopicResult>) -> Body {
+    let mut out = Writer::new(ApiKey::CreateTopics.is_flexible(version));
+    if version >= 2 {
+        // The throttle time.
+        out.i32(0);
+    }
+
     out.count(Some(results.len()));
     for result in results {
+        if version >= 2 {
+            out.structure(&result, version);
+            continue;
+        }
+        // Versions 0 and 1 have only the error, and version 0 no message.
         out.string(&result.name);
         out.i16(result.error_code);
         if version == 1 {
             out.nullable_string(result.error_message.as_deref());
         }
     }
+    out.tags(&[]);
     Body::new(out, None)
 }
 
