@@ -26,6 +26,9 @@ const DECISION_TIMEOUT: Duration = Duration::from_secs(10);
 const OUTAGE_CHECK: Duration = Duration::from_secs(1);
 /// How long this node's image may take to show the change.
 const IMAGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Settings in one change of a topic, and bytes of a setting's name. There are far fewer, with shorter names.
+const MAX_SETTINGS: usize = 256;
+const MAX_SETTING_NAME: usize = 256;
 
 /// A topic to create.
 #[derive(Debug, Clone, Default)]
@@ -42,12 +45,28 @@ pub struct NewTopic {
     pub assignment: Vec<Vec<NodeId>>,
 }
 
+/// Keeps long lists of unknown settings out of the metadata log, where every node would store them before they are refused
+/// (SEC-34).
+fn check_setting_names<'a>(
+    mut names: impl ExactSizeIterator<Item = &'a String>,
+) -> Result<(), RequestError> {
+    if names.len() > MAX_SETTINGS || names.any(|name| name.len() > MAX_SETTING_NAME) {
+        let message = format!(
+            "a request can name at most {MAX_SETTINGS} settings of a topic, with up to {MAX_SETTING_NAME} bytes each"
+        );
+        return Err(RequestError::new(ErrorCode::InvalidConfig, message));
+    }
+    Ok(())
+}
+
 impl Gateway {
     /// The settings of a request as the metadata keeps them.
     fn requested(
         &self,
         config: BTreeMap<String, String>,
     ) -> Result<BTreeMap<String, String>, RequestError> {
+        check_setting_names(config.keys())?;
+
         let invalid =
             |why: InvalidSetting| RequestError::new(ErrorCode::InvalidConfig, why.to_string());
         TopicSettings::requested(config, self.image().feature_level()).map_err(invalid)
@@ -272,6 +291,7 @@ impl<'a> Topics<'a> {
             let message = "nothing to alter; specify settings to set or unset";
             return Err(RequestError::new(ErrorCode::InvalidRequest, message));
         }
+        check_setting_names(unset.iter())?;
         let alter = AlterTopic {
             topic_id: topic.id,
             set: gateway.requested(set)?,
