@@ -8,13 +8,24 @@ use quorate_wire::{DOMAIN, ErrorInfo, grpc_code};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
+/// The longest message in bytes. It may quote the request, and clients close the connection if the headers are too large.
+const MAX_MESSAGE_BYTES: usize = 3_000;
+
 /// The gRPC status of an error. Its code says whether a retry makes sense, its details what went
 /// wrong.
 pub fn to_status(error: &ErrorInfo) -> Status {
     let metadata: HashMap<String, String> = error.metadata.clone().into_iter().collect();
     let details = ErrorDetails::with_error_info(error.code.name(), DOMAIN, metadata);
     let code = Code::from(grpc_code(error.code) as i32);
-    Status::with_error_details(code, error.message.clone(), details)
+    Status::with_error_details(code, shortened(&error.message), details)
+}
+
+fn shortened(message: &str) -> String {
+    let mut starts = message.char_indices().map(|(start, _)| start);
+    match starts.find(|start| *start >= MAX_MESSAGE_BYTES) {
+        Some(end) => format!("{}...", &message[..end]),
+        None => message.to_owned(),
+    }
 }
 
 /// The gRPC status of an error that is told as it is.
@@ -69,5 +80,11 @@ mod tests {
             from_status(&Status::unavailable("connection refused")),
             None
         );
+    }
+
+    #[test]
+    fn a_long_message_is_shortened() {
+        let status = to_status(&invalid_request("é".repeat(100_000)));
+        assert_eq!(status.message().len(), MAX_MESSAGE_BYTES + 3);
     }
 }
