@@ -25,7 +25,6 @@ use tokio::task::yield_now;
 
 use crate::api::transactions::{self, read_key, required};
 use crate::api::{MessageBudget, distinct, distinct_partitions, outcome, text, topic_name};
-use crate::errors::{self, ErrorsOf, NONE};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
@@ -287,6 +286,8 @@ pub(crate) async fn write_markers(
     })?;
     request.tags()?;
     let mut response = WriteTxnMarkersResponse::default();
+    // Each abort is a change of the metadata, so a repeated marker gets the result of the first (SEC-34).
+    let mut codes = BTreeMap::new();
     for (key, commits, topics) in asked {
         let aborted = async {
             if commits {
@@ -297,10 +298,12 @@ pub(crate) async fn write_markers(
             }
             session.caller.transactions().abort(required(key)?).await
         };
-        let code = aborted
-            .await
-            .err()
-            .map_or(NONE, |error| errors::told(ErrorsOf::Admin, error).0);
+        let code = match codes.get(&(key, commits)) {
+            Some(code) => *code,
+            None => outcome(aborted.await).0,
+        };
+        codes.insert((key, commits), code);
+
         let results = topics.into_iter().map(|(name, numbers)| {
             let partition = |number| {
                 markers::WritableTxnMarkerPartitionResult::default()
