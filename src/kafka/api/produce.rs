@@ -1,5 +1,6 @@
 //! Produce: appends a batch to each of some partitions. Requests of one connection run concurrently.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -16,7 +17,7 @@ use quorate_types::{
 use tokio::io::AsyncRead;
 use tokio::sync::Semaphore;
 
-use crate::api::for_each;
+use crate::api::{for_each, named_twice};
 use crate::batch_order::{BatchOrder, TrackedBatch};
 use crate::errors::{self, ErrorsOf, NONE};
 use crate::frames::{Frames, ReadError};
@@ -33,6 +34,8 @@ const BATCHES_FROM: i16 = 3;
 const NEW_EPOCHS_FROM: i16 = 12;
 /// Invalid records of a response that are listed with a message. For the others, clients use the message of their batch.
 const MAX_RECORD_MESSAGES: usize = 1_000;
+/// Batches of a request for the same partition. Clients send one, and a leader gets slower with each batch that waits (SEC-34).
+const MAX_PARTITION_BATCHES: usize = 1_000;
 
 pub(crate) struct ProduceRequest {
     transactional_id: Option<String>,
@@ -109,6 +112,7 @@ pub(crate) async fn begin(
         prepare(session, version, &request, topic, *number, records.clone())
     })
     .await;
+    refuse_excess_batches(&mut prepared);
 
     let mut tracked = Vec::with_capacity(partitions.len());
     for ((topic, (number, records)), prepared) in partitions.iter().zip(&mut prepared) {
@@ -200,6 +204,23 @@ fn acks(number: i16) -> Option<Acks> {
 }
 
 type Prepared = Result<Box<PartitionBatch>, RequestError>;
+
+/// Refuses the batches beyond [`MAX_PARTITION_BATCHES`].
+fn refuse_excess_batches(prepared: &mut [Prepared]) {
+    if prepared.len() <= MAX_PARTITION_BATCHES {
+        return;
+    }
+
+    let mut counts = BTreeMap::new();
+    for result in prepared {
+        let Ok(batch) = result else { continue };
+        let count = counts.entry(batch.partition.id).or_insert(0);
+        *count += 1;
+        if *count > MAX_PARTITION_BATCHES {
+            *result = Err(named_twice());
+        }
+    }
+}
 
 /// Writes the open id and epoch into the batches of a client that keeps its epoch (TX-12). `None` if the connection must be
 /// closed (TX-13).
