@@ -40,12 +40,23 @@ async fn send_beats(events: &Sender<Bytes>) {
     }
 }
 
+async fn keep_searches_alive(console: &Console) -> Infallible {
+    loop {
+        sleep(BEAT).await;
+        console.searches().keep_alive(console.caller());
+    }
+}
+
 /// Sends the regions of a page that have changed, until the page is gone. A page without regions never changes.
 async fn send_regions(console: &Console, address: &PageAddress, events: &Sender<Bytes>) {
     let mut sent: BTreeMap<&'static str, String> = BTreeMap::new();
     loop {
         let rendering = pages::render(console, address, Visit::Live);
-        let Ok(Ok(page)) = within_quota(console.caller(), rendering).await else {
+        let rendered = tokio::select! {
+            rendered = within_quota(console.caller(), rendering) => rendered,
+            never = keep_searches_alive(console) => match never {},
+        };
+        let Ok(Ok(page)) = rendered else {
             return;
         };
 

@@ -234,6 +234,16 @@ impl Searches {
         });
     }
 
+    /// Keeps the caller's searches from ending while its pages wait for its quota and cannot look at them.
+    pub(crate) fn keep_alive(&self, caller: &Caller) {
+        let tenant = caller.tenant();
+        for ((owner, _), running) in self.running.lock().iter() {
+            if *owner == tenant && !running.is_forgotten() {
+                *running.looked.lock() = Instant::now();
+            }
+        }
+    }
+
     fn find(&self, caller: &Caller, wanted: &Wanted) -> Option<Arc<Running>> {
         let key = (caller.tenant(), wanted.clone());
         self.running.lock().get(&key).cloned()
