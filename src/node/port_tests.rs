@@ -192,7 +192,7 @@ async fn only_the_first_connections_of_a_client_get_the_largest_window() {
     }
 
     assert_eq!(connections[0].1, 8 << 20);
-    assert_eq!(connections[8].1, 1 << 20);
+    assert_eq!(connections[8].1, 256 << 10);
     drop(connections);
     stop(node.running).await;
 }

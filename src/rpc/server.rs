@@ -46,7 +46,7 @@ use crate::cluster_check::with_cluster_check;
 use crate::control::ControllerService;
 use crate::edge::Edge;
 use crate::replication::ReplicationService;
-use crate::windows::{WINDOWS, WindowBudget};
+use crate::windows::{WINDOWS, WindowBudget, stream_window};
 
 /// A connection is closed after this long without a byte from the client. HTTP/2 clients answer pings, so a
 /// live one sends something every few seconds.
@@ -252,6 +252,7 @@ pub async fn serve_clients(
         let (sender, receiver) = mpsc::channel(1);
         let connections = ReceiverStream::new(receiver).map(Ok::<Connection, io::Error>);
         let server = tune_server(Server::builder(), window)
+            .initial_stream_window_size(stream_window(window))
             .accept_http1(true)
             .max_concurrent_streams(port.streams_per_connection)
             .add_routes(Routes::from(router.clone()))

@@ -13,6 +13,16 @@ use quorate_net::{CONNECTION_WINDOW, SharedLimit, SharedPermit};
 /// The window of each tier in bytes, the largest first. The last tier is available to any number of connections.
 pub(crate) const WINDOWS: [u32; 3] = [CONNECTION_WINDOW, 2 << 20, MIN_WINDOW_BYTES];
 
+/// The window of a stream on a connection with this window. A throttled produce is not read, and small windows would be
+/// filled by two of ordinary size, which would hold up the heartbeats and commits on their connection.
+pub(crate) fn stream_window(window: u32) -> u32 {
+    if window < CONNECTION_WINDOW {
+        window / 8
+    } else {
+        window / 2
+    }
+}
+
 /// The connections that may have a window above the minimum.
 pub(crate) struct WindowBudget {
     /// For each tier but the last, one unit for each connection.
