@@ -154,7 +154,7 @@ async fn tell_progress(nodes: Vec<Endpoint>, credentials: Credentials) -> Infall
             .map(|node| ask_why_not_ready(node.clone(), credentials.clone()));
         for (node, why) in join_all(asked).await.into_iter().flatten() {
             if told.get(&node) != Some(&why) {
-                output::notice(format!("node {node} is not ready: {why}"));
+                output::notice(format!("still waiting for node {node}: {why}"));
                 told.insert(node, why);
             }
         }
