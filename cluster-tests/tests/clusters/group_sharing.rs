@@ -22,7 +22,8 @@ use crate::BINARY;
 const TOPIC: &str = "shared";
 const GROUP: &str = "sharing";
 const PARTITIONS: u32 = 6;
-const SESSION: Duration = Duration::from_secs(6);
+/// It must outlast a failover of the coordinator, which takes many seconds in a test build on a busy machine.
+const SESSION: Duration = Duration::from_secs(if cfg!(debug_assertions) { 15 } else { 6 });
 /// The longest pause of a partition that stays with its member while another joins.
 const STAYS: Duration = Duration::from_millis(500);
 /// Test builds may take this many times as long: a busy machine is no failure.
