@@ -28,9 +28,11 @@ const MISSING: &str = "rights-missing";
 /// Their answers quote the refusals of other calls.
 const REPORTS: [&str; 2] = ["Cluster/DescribeNode", "Security/Describe"];
 
-/// A node denies a call only after the quorum has confirmed its ACLs. If the quorum is slow, the call is neither served
-/// nor denied, and the client must send it again.
-const UNDECIDED: &str = "cannot verify users and permissions";
+/// A node needs the quorum to confirm ACLs before it denies a call, and to confirm some answers. If the quorum is slow,
+/// the call is neither served nor denied, and the client must send it again.
+fn is_undecided(answer: &str) -> bool {
+    answer.contains("the metadata quorum") && answer.contains("try again")
+}
 
 #[derive(Clone)]
 struct Row {
@@ -211,7 +213,7 @@ async fn try_all(connect: impl AsyncFn() -> Channel, actor: &Actor) -> Vec<Strin
                     |status| status.to_string(),
                     |bytes| String::from_utf8_lossy(&bytes).into_owned(),
                 );
-                if is_report || !text.contains(UNDECIDED) {
+                if is_report || !is_undecided(&text) {
                     return (is_report, text);
                 }
             }
