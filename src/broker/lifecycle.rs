@@ -420,9 +420,12 @@ impl EarlyAnswers {
     }
 }
 
-/// The reason to stop if the node's newest registration belongs to another process, with what to do.
+/// The reason to stop if the node has a newer registration than `epoch`, with what to do.
+///
+/// The newer one may have this process's incarnation: a delayed first attempt can be applied after the registration of
+/// another process. `epoch` is no longer valid then either.
 fn replaced_by(mine: &RegisterBroker, epoch: BrokerEpoch, now: &Registered) -> Option<String> {
-    if now.epoch <= epoch || now.incarnation == mine.incarnation {
+    if now.epoch <= epoch {
         return None;
     }
     let (node, directory) = (mine.node, now.directory);
@@ -468,7 +471,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_newer_registration_of_another_process_replaces_this_one() {
+    fn any_newer_registration_replaces_this_process() {
         use quorate_types::{DirectoryId, Endpoint};
         let endpoint = Endpoint {
             host: "h".into(),
@@ -501,6 +504,8 @@ mod tests {
         assert_eq!(replaced(4, 9), None);
         assert_eq!(replaced(5, 1), None);
         assert!(replaced(6, 9).is_some_and(|why| why.contains("node 1")));
+        // A delayed attempt of this process, applied after the registration of another.
+        assert!(replaced(7, 1).is_some());
     }
 
     #[test]

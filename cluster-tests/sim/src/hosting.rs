@@ -225,7 +225,6 @@ impl World {
         if let Some(process) = self.process(node)
             && let (Some(mine), Some(now)) = (process.epoch, new.broker(node))
             && now.epoch > mine
-            && now.incarnation != process.incarnation
         {
             // Another process has registered in this one's place.
             note!(self, None, "node {node} was registered by another life");
