@@ -67,6 +67,12 @@ impl<D: Dir> Replica<D> {
 impl ReplicaFollower {
     /// Whether this message may truncate the log or empty it.
     fn waits_for_disk<D: Dir>(&self, log: &PartitionLog<D>, message: &LeaderMessage) -> bool {
+        // Messages of earlier subscriptions are ignored. If each took a turn on another thread, the answer to the current
+        // subscription could wait behind them until that one, too, is given up.
+        if self.subscription_id() != Some(message.subscription()) {
+            return false;
+        }
+
         match message {
             LeaderMessage::Diverged(_) | LeaderMessage::OutOfRange(_) => true,
             LeaderMessage::Error(_) | LeaderMessage::Heartbeat(_) => false,

@@ -191,7 +191,7 @@ impl ReplicaFollower {
         self.backoff = (self.backoff * 2).min(timing.retry_max);
     }
 
-    fn subscription_id(&self) -> Option<SubscriptionId> {
+    pub(crate) fn subscription_id(&self) -> Option<SubscriptionId> {
         match self.phase {
             Phase::Delayed(_) => None,
             Phase::Subscribing(id, _) | Phase::Following(id, _) => Some(id),

@@ -11,8 +11,9 @@ use tempfile::TempDir;
 use crate::NoStreams;
 use crate::follower::{MessageOutcome, ReplicaFollower};
 use crate::messages::{Accepted, Batches, Diverged, FollowerMessage, LeaderMessage, OutOfRange};
+use crate::replica::Role;
 use crate::test_cluster::{Cluster, ID, node};
-use crate::{Action, Context, PartitionView, Timing};
+use crate::{Action, Context, Event, PartitionView, Timing};
 
 const SUBSCRIPTION: SubscriptionId = SubscriptionId::new(1);
 
@@ -329,4 +330,27 @@ fn followers_copy_a_log_in_which_offsets_are_missing() {
         assert_eq!(log.log_end(), Offset::new(51), "node {id}");
         assert_eq!(cluster.values(id), ["7", "v", "v", "v", "8"]);
     }
+}
+
+#[test]
+fn a_message_of_an_earlier_subscription_does_not_wait_for_the_disk() {
+    let cluster = Cluster::new();
+    let replica = cluster.replica(2);
+    let Role::Follower(follower) = &replica.role else {
+        panic!("node 2 does not follow");
+    };
+    let waits = |subscription| {
+        let message = LeaderMessage::Diverged(Diverged {
+            partition: ID,
+            subscription,
+            epoch: None,
+            end_offset: Offset::ZERO,
+        });
+        let from = follower.leader;
+        replica.waits_for_disk(cluster.now, &Event::FromLeader { from, message })
+    };
+
+    let current = follower.accepted().unwrap();
+    assert!(waits(current));
+    assert!(!waits(SubscriptionId::new(current.get() - 1)));
 }
