@@ -257,3 +257,24 @@ async fn a_refused_batch_lists_its_invalid_records() {
     }
     stop(running).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_request_appends_at_most_a_thousand_batches_to_a_partition() {
+    let root = tempfile::tempdir().unwrap();
+    let (running, at, id) = start_kafka(root.path()).await;
+    let mut client = KafkaClient::connect(&at).await;
+
+    let mut request = produce(9, id, batch(&[b"v"]));
+    let partitions = &mut request.topic_data[0].partition_data;
+    partitions.resize(1_001, partitions[0].clone());
+    let response = client.call(9, &request).await;
+
+    let results = &response.responses[0].partition_responses;
+    assert!(results[..1_000].iter().all(|result| result.error_code == 0));
+    assert_eq!(results[999].base_offset, 999);
+    assert_eq!(
+        results[1_000].error_code,
+        ErrorCode::InvalidRequest.number()
+    );
+    stop(running).await;
+}
