@@ -142,7 +142,9 @@ impl Attacker {
 
 /// Starts a gRPC call, sends `bytes` of its body, and then waits until the node gives up.
 pub async fn unfinished_call(mut channel: Channel, method: &str, bytes: Bytes) -> Attempt {
-    let chunks = stream::iter([Ok::<_, io::Error>(bytes)]).chain(stream::pending());
+    // An HTTP/2 server closes a connection that sends many empty frames.
+    let first = (!bytes.is_empty()).then_some(Ok::<_, io::Error>(bytes));
+    let chunks = stream::iter(first).chain(stream::pending());
     let request = http::Request::post(format!("/quorate.v1.{method}"))
         .header("content-type", "application/grpc")
         .header("te", "trailers")
