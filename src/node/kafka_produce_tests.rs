@@ -272,9 +272,6 @@ async fn a_request_appends_at_most_a_thousand_batches_to_a_partition() {
     let results = &response.responses[0].partition_responses;
     assert!(results[..1_000].iter().all(|result| result.error_code == 0));
     assert_eq!(results[999].base_offset, 999);
-    assert_eq!(
-        results[1_000].error_code,
-        ErrorCode::InvalidRequest.number()
-    );
+    assert_eq!(results[1_000].error_code, ErrorCode::InvalidRecord.number());
     stop(running).await;
 }

@@ -17,7 +17,7 @@ use quorate_types::{
 use tokio::io::AsyncRead;
 use tokio::sync::Semaphore;
 
-use crate::api::{for_each, named_twice};
+use crate::api::for_each;
 use crate::batch_order::{BatchOrder, TrackedBatch};
 use crate::errors::{self, ErrorsOf, NONE};
 use crate::frames::{Frames, ReadError};
@@ -217,7 +217,10 @@ fn refuse_excess_batches(prepared: &mut [Prepared]) {
         let count = counts.entry(batch.partition.id).or_insert(0);
         *count += 1;
         if *count > MAX_PARTITION_BATCHES {
-            *result = Err(named_twice());
+            *result = Err(RequestError::new(
+                ErrorCode::InvalidRecord,
+                format!("a request may have {MAX_PARTITION_BATCHES} batches for a partition"),
+            ));
         }
     }
 }
