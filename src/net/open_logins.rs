@@ -20,7 +20,7 @@ use crate::open_connections::ConnectionEntry;
 
 /// How long a connection outlives its login. In this time streams tell their clients why they end, and a user who has
 /// changed their own password gets the response. New requests are already refused.
-const CLOSE_DELAY: Duration = Duration::from_secs(1);
+const CLOSE_DELAY: Duration = Duration::from_millis(500);
 
 /// The logins that are in use on a node. Clones refer to the same logins.
 #[derive(Clone, Default)]
@@ -81,7 +81,7 @@ impl OpenLogins {
         }
     }
 
-    /// Ends the logins that the cluster no longer serves, and closes the connections of those that ended a second ago.
+    /// Ends the logins that the cluster no longer serves, and closes the connections of those that ended earlier.
     /// `settings` must return the current settings. `now` is the cluster's time.
     pub fn sweep(&self, settings: impl FnOnce() -> (Arc<Security>, Mode), now: Timestamp) {
         let mut table = self.table.lock();
