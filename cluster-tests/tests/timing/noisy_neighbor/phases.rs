@@ -94,14 +94,10 @@ pub const PHASES: [Phase; 18] = [
     phase!(offset_bytes, RefusalsIfFast(&["GROUP_MAX_SIZE_REACHED"])),
 ];
 
-/// The attack during which the attacker's user is deleted.
+/// The attack during which the attacker's user is deleted. Its calls on new connections already fail at the limit of requests.
 pub const COMBINED: Phase = phase!(
     combined,
-    Refusals(&[
-        "too many connections",
-        "too many streams",
-        "too many requests"
-    ])
+    Refusals(&["too many streams", "too many requests"])
 );
 
 /// Creates the attacker's topics.

@@ -11,8 +11,8 @@ use cluster_tests::eventually;
 use cluster_tests::hostile::batch;
 use parking_lot::Mutex;
 use quorate_client::{
-    Client, GroupEvent, GroupOptions, OffsetToCommit, ProducerRecord, StartPosition,
-    TransactionOptions, TransactionalProducer,
+    Client, GroupEvent, GroupOptions, OffsetToCommit, ProducerOptions, ProducerRecord,
+    StartPosition, TransactionOptions, TransactionalProducer,
 };
 use quorate_proto::v1;
 use quorate_record::Compression;
@@ -385,9 +385,9 @@ async fn use_kafka(cluster: &SecureCluster, client: &Client, partition: Partitio
 
 async fn use_new_topic(client: &Client, name: &str) -> Outcome {
     client.create_topic(name, 1, 3, BTreeMap::new()).await?;
-    client
-        .produce_record(name, None, &record(b"1", PartitionId::new(0)))
-        .await?;
+    let producer = client.producer(ProducerOptions::default());
+    let first = record(b"1", PartitionId::new(0));
+    producer.send(name, first).await?.wait().await?;
     Ok(client.delete_topic(name).await?)
 }
 
