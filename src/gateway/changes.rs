@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_auth::{
-    LoginMethod, Mode, Operation, Resource, Secret, Security, SecurityChange, SecurityReport,
+    Login, LoginMethod, Mode, Operation, Resource, Secret, Security, SecurityChange, SecurityReport,
 };
 use quorate_macros::boxed;
 use quorate_metadata::{Command, Outcome, SECURITY_LEVEL};
@@ -218,8 +218,23 @@ impl Caller {
                 }
             }
         }
-        // The changes are made, even if this node's image lags.
-        let _lag = self.fresh_metadata().await;
+
+        // The changes are made, even if this node's image lags. If they have ended the caller's own login, its connection
+        // is about to be closed (SEC-33), and the response must not wait for the quorum.
+        tokio::select! {
+            _lag = self.fresh_metadata() => {}
+            () = wait_for_end_of_login(&self.gateway, self.login()) => {}
+        }
         Ok(outcomes)
+    }
+}
+
+async fn wait_for_end_of_login(gateway: &Gateway, login: &Login) {
+    loop {
+        let (security, mode) = gateway.security();
+        if security.admit(mode, login, || gateway.time()).is_err() {
+            return;
+        }
+        sleep(RETRY_PAUSE).await;
     }
 }
