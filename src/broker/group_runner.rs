@@ -292,9 +292,10 @@ impl RunnerState {
             Action::Propose { id, change } => {
                 log_change(&change);
                 let size = change_size(&change);
-                let tenant = match &change.claim {
-                    Some(claim) => claim.tenant.clone(),
-                    None => Tenant::Privileged,
+                let tenant = match (&change.claim, self.image.group(&change.group)) {
+                    (Some(claim), _) => claim.tenant.clone(),
+                    (None, Some(group)) => group.tenant.clone(),
+                    (None, None) => Tenant::Privileged,
                 };
                 self.changes.push_for(tenant, (id, change), size);
             }
