@@ -2,7 +2,6 @@
 //! their volumes are removed with the test, even if it fails. `QUORATE_IMAGE` names the image and
 //! `CLUSTER_TEST_PROJECT` the project; `.ci/containers` sets up both and runs the tests.
 
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 
@@ -107,16 +106,9 @@ impl Containers {
         let image = std::env::var("QUORATE_IMAGE")
             .expect("QUORATE_IMAGE names the image: run the test with `.ci/containers`");
         let machine_lock = MachineLock::shared();
-        // Kept open until all ports are known, so that they differ.
-        let free: Vec<TcpListener> = (0..2 * NODES)
-            .map(|_| TcpListener::bind((HOST, 0)).expect("loopback has free ports"))
+        let mut ports: Vec<u16> = (0..2 * NODES)
+            .map(|_| quorate_net::free_ports(HOST, 1).expect("loopback has free ports"))
             .collect();
-        let port = |listener: &TcpListener| {
-            let address = listener.local_addr().expect("a listener has an address");
-            address.port()
-        };
-        let mut ports: Vec<u16> = free.iter().map(port).collect();
-        drop(free);
         let kafka_ports = ports.split_off(NODES as usize);
         let mut environment = vec![
             ("QUORATE_IMAGE".to_owned(), image),

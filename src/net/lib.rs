@@ -31,7 +31,7 @@ pub use metrics::{OpenGauge, describe as describe_metrics};
 pub use node_server::{RuntimeChoice, serve_http2};
 pub use open_logins::{LoginWatch, OpenLogins};
 pub use peer::Peer;
-pub use ports::free_ports;
+pub use ports::{free_ports, probe_port};
 pub use protocols::accept;
 pub use quota::{ConnectionQuota, Displaced, OpenConnection};
 pub use shared_limit::{SharedLimit, SharedPermit};

@@ -1,7 +1,6 @@
 //! Three nodes in one process. The disk of one is replaced by an older backup of itself (R9).
 
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use quorate_metadata::Command as MetadataCommand;
@@ -11,9 +10,18 @@ use crate::tests::{
     create, create_of, eventually, plan, produce, read, start, start_some, stop, url,
 };
 
+/// Copies a directory. A child process such as `cp` would inherit the listeners and locks of the other tests.
 fn copy(from: &Path, to: &Path) {
-    let copied = Command::new("cp").arg("-a").args([from, to]).status();
-    assert!(copied.unwrap().success());
+    std::fs::create_dir(to).unwrap();
+    for entry in std::fs::read_dir(from).unwrap() {
+        let entry = entry.unwrap();
+        let target = to.join(entry.file_name());
+        if entry.file_type().unwrap().is_dir() {
+            copy(&entry.path(), &target);
+        } else {
+            std::fs::copy(entry.path(), target).unwrap();
+        }
+    }
 }
 
 /// The line with the directory id in `meta.properties`.

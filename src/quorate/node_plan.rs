@@ -1,7 +1,6 @@
 //! The addresses of a local cluster's nodes.
 
 use std::io;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 
 use quorate_types::{Endpoint, NodeId};
@@ -89,7 +88,7 @@ impl NodePlan {
         (1..=count)
             .map(|number| {
                 let own = format!("127.0.0.{}", number + 1);
-                let host = if TcpListener::bind((own.as_str(), 0)).is_ok() {
+                let host = if quorate_net::probe_port(&own, 0).is_ok() {
                     own
                 } else {
                     "127.0.0.1".to_owned()
@@ -113,7 +112,7 @@ impl NodePlan {
 }
 
 fn is_in_use(at: &Endpoint) -> bool {
-    TcpListener::bind((at.host.as_str(), at.port))
+    quorate_net::probe_port(&at.host, at.port)
         .is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
 }
 

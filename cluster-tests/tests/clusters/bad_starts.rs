@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Read, Write, pipe};
 use std::net::{TcpListener, TcpStream};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -14,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use cluster_tests::MachineLock;
 use nix::fcntl::{FcntlArg, fcntl};
+use nix::sys::socket::{Shutdown, shutdown};
 use quorate_net::free_ports;
 use tempfile::TempDir;
 
@@ -31,15 +33,14 @@ struct Node {
 impl Node {
     /// `address` is a loopback address.
     fn new(data: &Path, address: &str) -> Self {
-        let listener = || TcpListener::bind((address, free_ports(address, 1).unwrap())).unwrap();
-        let (client, internal) = (listener(), listener());
-        let at = |listener: &TcpListener| listener.local_addr().unwrap().to_string();
+        let port = free_ports(address, 2).unwrap();
+        let internal = format!("{address}:{}", port + 1);
         let flags = BTreeMap::from([
             ("node-id", "1".to_owned()),
             ("data-dir", data.to_str().unwrap().to_owned()),
-            ("controllers", format!("1@{}", at(&internal))),
-            ("listen", at(&client)),
-            ("internal-listen", at(&internal)),
+            ("controllers", format!("1@{internal}")),
+            ("listen", format!("{address}:{port}")),
+            ("internal-listen", internal),
         ]);
         Self { flags }
     }
@@ -289,7 +290,8 @@ fn a_directory_or_port_that_cannot_be_used_is_named_and_left_as_it_is() {
         let taken = TcpListener::bind(&node.flags[name]).unwrap();
         let words = [&node.flags[name], name, "in use"];
         expect(name, node.command(&[]), 1, &words);
-        drop(taken);
+        // Closing is not enough: a child that another test is starting may hold a copy of the socket.
+        shutdown(taken.as_raw_fd(), Shutdown::Both).unwrap();
         unchanged(name);
     }
     let elsewhere = node.command(&[("listen", Some("192.0.2.1:7070"))]);
