@@ -121,7 +121,7 @@ fn readmes_name_functions_that_exist() {
         .values()
         .filter(|text| text.contains("\n| question |"));
     assert!(
-        tables.count() >= 4,
+        tables.count() >= 5,
         "a table from questions to code is gone"
     );
     let missing = readmes
