@@ -1,5 +1,7 @@
-//! The responses to Metadata that describe all topics. After a change many clients ask for the same one, and with
-//! 10,000 partitions it is large. Only callers that may see everything get them (SEC-24).
+//! Caches the encoded Metadata responses that describe all topics.
+//!
+//! After a metadata change, many clients request the same response, which is large with 10,000 partitions. Only callers
+//! that are allowed to see everything are served from the cache (SEC-24).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,20 +13,20 @@ use quorate_auth::Security;
 use quorate_metadata::{Broker, MetadataImage, Registration, Topic};
 use quorate_types::{NodeId, TopicId, TopicPartition};
 
-/// What a response depends on besides the image.
+/// The cache key: everything that a response depends on, other than the image.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Variant {
+pub(crate) struct ResponseKey {
     pub(crate) version: i16,
     pub(crate) listener: Arc<str>,
     pub(crate) topic_operations: bool,
     pub(crate) cluster_operations: bool,
-    /// Brokers that are listed although they do not serve.
+    /// Fenced brokers that are still listed because they are probably restarting.
     pub(crate) restarting: Vec<NodeId>,
 }
 
-/// The encoded responses for the newest image that was asked for.
+/// The encoded responses for the image of the most recent request.
 #[derive(Default)]
-pub(crate) struct AllTopics {
+pub(crate) struct AllTopicsCache {
     encoded: Mutex<Encoded>,
 }
 
@@ -34,21 +36,22 @@ struct Encoded {
     topics: OrdMap<TopicId, Topic>,
     partitions: OrdMap<TopicPartition, Arc<Registration>>,
     security: Arc<Security>,
-    /// At most one for each version, listener, choice of operations and set of restarting brokers.
-    responses: BTreeMap<Variant, Bytes>,
+    /// At most one response for each combination of the fields of the key.
+    responses: BTreeMap<ResponseKey, Bytes>,
 }
 
-impl AllTopics {
-    /// The response for this image. `encode` makes it if no client has asked since the last change.
+impl AllTopicsCache {
+    /// Returns the cached response for this image, or calls `encode` if there is none yet.
     pub(crate) fn response(
         &self,
         image: &MetadataImage,
-        variant: Variant,
+        key: ResponseKey,
         encode: impl FnOnce() -> Bytes,
     ) -> Bytes {
-        // Clients that ask at the same time wait for one encoding instead of making one each.
+        // Holding the lock while encoding makes concurrent requests share one encoding.
         let mut encoded = self.encoded.lock();
-        // Unchanged maps are shared between images. Commits of offsets change none of these.
+
+        // Images share the maps that did not change. Offset commits change none of these maps.
         let is_current = encoded.brokers.ptr_eq(image.brokers())
             && encoded.topics.ptr_eq(image.topics())
             && encoded.partitions.ptr_eq(image.partitions())
@@ -62,7 +65,8 @@ impl AllTopics {
                 responses: BTreeMap::new(),
             };
         }
-        let response = encoded.responses.entry(variant);
+
+        let response = encoded.responses.entry(key);
         response.or_insert_with(encode).clone()
     }
 }

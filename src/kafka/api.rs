@@ -1,5 +1,5 @@
-//! One file for each API, or for some that belong together. It decodes the request, calls the gateway, and encodes the
-//! response.
+//! The request handlers, with one module for each API or family of APIs. A handler decodes the request, calls the
+//! gateway, and encodes the response.
 
 mod acls;
 mod alter_configs;
@@ -44,15 +44,16 @@ use quorate_types::{
     ErrorCode, GroupId, Isolation, LeaderEpoch, NodeId, Offset, RequestError, TopicId,
 };
 
-use crate::errors::{self, ErrorsOf};
+use crate::errors::{self, ApiFamily};
 use crate::reader::{Decoded, Malformed, Reader};
 use crate::response::Body;
 use crate::session::Session;
 use crate::versions::ApiKey;
 
-/// Answers a request other than Produce, whose records are read from the connection one by one. `closed` returns when
-/// the client has closed the connection.
-pub(crate) async fn answer(
+/// Dispatches a request to its handler. `closed` resolves when the client closes the connection.
+///
+/// Produce is not handled here, because its records are read directly from the connection.
+pub(crate) async fn dispatch(
     session: &mut Session,
     key: ApiKey,
     version: i16,
@@ -106,7 +107,7 @@ pub(crate) async fn answer(
         ApiKey::CreateAcls => acls::create(session, version, request).await,
         ApiKey::DeleteAcls => acls::delete(session, version, request).await,
         ApiKey::DescribeConfigs => describe_configs::handle(session, version, request).await,
-        ApiKey::AlterConfigs => alter_configs::handle_all(session, version, request).await,
+        ApiKey::AlterConfigs => alter_configs::handle_legacy(session, version, request).await,
         ApiKey::CreatePartitions => create_partitions::handle(session, version, request).await,
         ApiKey::IncrementalAlterConfigs => {
             alter_configs::handle_incremental(session, version, request).await
@@ -134,11 +135,12 @@ pub(crate) async fn answer(
     }
 }
 
-/// Items of a request that are worked on at a time.
+/// Maximum number of items of a request that are processed concurrently.
 const CONCURRENT_ITEMS: usize = 256;
-/// Errors of a request that keep their message. A message is about a hundred times as large as the item that causes it.
+/// Maximum number of errors per request that keep their message. A message is about a hundred times larger than the
+/// item that caused it.
 const MAX_ERROR_MESSAGES: usize = 1_000;
-/// Bytes of those messages. Each may quote a long name that the request has only once.
+/// Maximum total size of a request's error messages. Each may quote a long name that appears only once in the request.
 const MAX_MESSAGE_BYTES: usize = 256 << 10;
 
 /// Limits the error messages for the items of one request (SEC-34).
@@ -149,7 +151,7 @@ struct MessageBudget {
 }
 
 impl MessageBudget {
-    /// Removes the message of an error beyond [`MAX_ERROR_MESSAGES`] or [`MAX_MESSAGE_BYTES`]. The code remains.
+    /// Clears the error's message once [`MAX_ERROR_MESSAGES`] or [`MAX_MESSAGE_BYTES`] is exceeded. The code is kept.
     fn limit<T>(&mut self, mut result: Result<T, RequestError>) -> Result<T, RequestError> {
         if let Err(error) = &mut result {
             self.errors += 1;
@@ -161,7 +163,7 @@ impl MessageBudget {
         result
     }
 
-    /// Collects the results of all items of a request.
+    /// Collects the results of all items of a request, and applies the limits to them.
     fn collect<T>(
         results: impl Iterator<Item = Result<T, RequestError>>,
     ) -> Vec<Result<T, RequestError>> {
@@ -170,16 +172,17 @@ impl MessageBudget {
     }
 }
 
-/// Works on the items of a request together, and returns the results in their order. Items that need to know whether
-/// this node's image is current share a question to the metadata quorum.
+/// Processes the items of a request concurrently, and returns the results in request order. Items that need to confirm
+/// that this node's image is current can then share one round trip to the metadata quorum.
 ///
-/// A large `T` should be boxed, because every failed item takes as much memory (SEC-34).
+/// Box a large `T`, because the result of a failed item takes as much memory as that of a successful one (SEC-34).
 async fn for_each<'a, I, T, F: Future<Output = Result<T, RequestError>>>(
     items: &'a [I],
     work: impl Fn(&'a I) -> F,
 ) -> Vec<Result<T, RequestError>> {
     let mut results = Vec::with_capacity(items.len());
     let mut messages = MessageBudget::default();
+
     for items in items.chunks(CONCURRENT_ITEMS) {
         for result in join_all(items.iter().map(&work)).await {
             results.push(messages.limit(result));
@@ -188,53 +191,53 @@ async fn for_each<'a, I, T, F: Future<Output = Result<T, RequestError>>>(
     results
 }
 
-/// The topics of a request by name, with the numbers of their partitions.
+/// The topic names of a request, each with its partition indexes.
 type TopicPartitions<'a> = Vec<(&'a str, Vec<i32>)>;
 
-/// Reads the partitions that a request asks for; `None` stands for all.
+/// Reads the partitions that a request selects. `None` means all partitions.
 fn requested_partitions<'a>(request: &mut Reader<'a>) -> Decoded<Option<TopicPartitions<'a>>> {
     request.nullable_structs(|topic| Ok((topic.string()?, topic.list(Reader::i32)?)))
 }
 
-/// Keeps only the first mention of each name, so that a response does not grow with repetitions (SEC-34).
+/// Removes duplicate names, so that repeating a name does not make the response larger (SEC-34).
 fn distinct(mut names: Vec<&str>) -> Vec<&str> {
-    let mut seen = BTreeSet::new();
-    names.retain(|name| seen.insert(*name));
+    let mut unique = BTreeSet::new();
+    names.retain(|name| unique.insert(*name));
     names
 }
 
-/// [`distinct`] for partitions.
+/// Removes duplicate partitions, for the same reason as [`distinct`].
 fn distinct_partitions(mut topics: TopicPartitions<'_>) -> TopicPartitions<'_> {
-    let mut seen = BTreeMap::<&str, BTreeSet<i32>>::new();
-    for (name, numbers) in &mut topics {
-        let seen = seen.entry(*name).or_default();
-        numbers.retain(|number| seen.insert(*number));
+    let mut unique = BTreeMap::<&str, BTreeSet<i32>>::new();
+    for (name, indexes) in &mut topics {
+        let unique = unique.entry(*name).or_default();
+        indexes.retain(|index| unique.insert(*index));
     }
     topics
 }
 
-/// The partitions that a request asks about; `None` stands for all.
-struct Wanted<'a>(Option<BTreeSet<(&'a str, i32)>>);
+/// The partitions that a request selects. `None` means all partitions.
+struct PartitionFilter<'a>(Option<BTreeSet<(&'a str, i32)>>);
 
-impl<'a> Wanted<'a> {
+impl<'a> PartitionFilter<'a> {
     fn read(request: &mut Reader<'a>) -> Decoded<Self> {
-        let requested = requested_partitions(request)?;
-        Ok(Self(requested.map(|topics| {
-            let partitions = topics.into_iter().flat_map(|(topic, numbers)| {
-                numbers.into_iter().map(move |number| (topic, number))
-            });
+        let topics = requested_partitions(request)?;
+        Ok(Self(topics.map(|topics| {
+            let partitions = topics
+                .into_iter()
+                .flat_map(|(topic, indexes)| indexes.into_iter().map(move |index| (topic, index)));
             partitions.collect()
         })))
     }
 
-    fn contains(&self, topic: &str, number: i32) -> bool {
+    fn contains(&self, topic: &str, index: i32) -> bool {
         self.0
             .as_ref()
-            .is_none_or(|wanted| wanted.contains(&(topic, number)))
+            .is_none_or(|partitions| partitions.contains(&(topic, index)))
     }
 }
 
-/// The partitions of all topics of a request, each with the name of its topic.
+/// Flattens the topics of a request into pairs of topic name and partition.
 fn with_topics<'a, P>(topics: &'a [(&'a str, Vec<P>)]) -> Vec<(&'a str, &'a P)> {
     let partitions = topics
         .iter()
@@ -242,7 +245,7 @@ fn with_topics<'a, P>(topics: &'a [(&'a str, Vec<P>)]) -> Vec<(&'a str, &'a P)> 
     partitions.collect()
 }
 
-/// The id of a group that has or gets members.
+/// Parses the ID of a group that has members or is being joined.
 ///
 /// # Errors
 /// `INVALID_GROUP_ID`.
@@ -251,7 +254,7 @@ fn group_id(name: &str) -> Result<GroupId, RequestError> {
     GroupId::new(name).map_err(invalid)
 }
 
-/// The id of a group that may only have offsets. As in Kafka, it can be empty.
+/// Parses the ID of a group that may only be used to store offsets. As in Kafka, such an ID can be empty.
 ///
 /// # Errors
 /// `INVALID_GROUP_ID`.
@@ -260,22 +263,22 @@ fn group_id_or_empty(name: &str) -> Result<GroupId, RequestError> {
     GroupId::new_or_empty(name).map_err(invalid)
 }
 
-/// The keys that a request names more than once.
+/// Returns the keys that occur more than once.
 fn duplicates<K: Ord + Clone>(keys: impl IntoIterator<Item = K>) -> BTreeSet<K> {
-    let mut seen = BTreeSet::new();
+    let mut unique = BTreeSet::new();
     let keys = keys.into_iter();
-    keys.filter(|key| !seen.insert(key.clone())).collect()
+    keys.filter(|key| !unique.insert(key.clone())).collect()
 }
 
 /// Kafka's error for a topic or another resource that a request changes more than once.
-fn named_twice() -> RequestError {
+fn duplicate_error() -> RequestError {
     let why = "the request lists it more than once";
     RequestError::new(ErrorCode::InvalidRequest, why)
 }
 
-/// Kafka's error for a change of a topic that the client has named: a topic with an illegal name does not exist, and
-/// neither does one that was deleted during the request.
-fn by_name(error: RequestError) -> RequestError {
+/// Translates the error of a change to a topic that was identified by name. In Kafka, a topic with an illegal name does
+/// not exist, and neither does a topic that was deleted during the request.
+fn unknown_topic_error(error: RequestError) -> RequestError {
     match error.code {
         ErrorCode::InvalidTopic | ErrorCode::UnknownTopicId => {
             RequestError::new(ErrorCode::UnknownTopicOrPartition, error.message)
@@ -284,9 +287,9 @@ fn by_name(error: RequestError) -> RequestError {
     }
 }
 
-/// The code and the message of an outcome, for tools.
+/// Converts a result to the error code and message of an admin response.
 fn outcome(result: Result<(), RequestError>) -> (i16, Option<StrBytes>) {
-    match result.map_err(|error| errors::told(ErrorsOf::Admin, error)) {
+    match result.map_err(|error| errors::code_and_message(ApiFamily::Admin, error)) {
         Ok(()) => (errors::NONE, None),
         Err((code, message)) => (code, Some(text(&message))),
     }
@@ -296,7 +299,7 @@ fn text(text: &str) -> StrBytes {
     StrBytes::from_string(text.to_owned())
 }
 
-/// The replicas of partitions that a client has chosen.
+/// Converts a manual replica assignment to node IDs, with one list for each partition.
 fn nodes<'a>(
     assignments: impl Iterator<Item = &'a Vec<i32>>,
 ) -> Result<Vec<Vec<NodeId>>, RequestError> {
@@ -320,12 +323,14 @@ fn uuid(id: TopicId) -> uuid::Uuid {
     uuid::Uuid::from_bytes(*id.as_bytes())
 }
 
-/// What clients commit for the beginning and the end of a log. ListOffsets has the same numbers.
+/// The special offsets that clients commit for the start and the end of a log. ListOffsets uses the same values.
 const EARLIEST: i64 = -2;
 const LATEST: i64 = -1;
 
+/// Parses the offset in a commit.
+///
 /// # Errors
-/// `INVALID_REQUEST` for other negative numbers.
+/// `INVALID_REQUEST` for a negative offset other than [`EARLIEST`] and [`LATEST`].
 fn committed_position(number: i64) -> Result<CommittedPosition, ErrorCode> {
     match number {
         EARLIEST => Ok(CommittedPosition::Earliest),
@@ -345,7 +350,7 @@ fn committed_number(position: CommittedPosition) -> i64 {
     }
 }
 
-/// The isolation level that a client sends.
+/// Parses the isolation level of a request.
 fn isolation(number: i8) -> Isolation {
     match number {
         1 => Isolation::Committed,
@@ -353,7 +358,7 @@ fn isolation(number: i8) -> Isolation {
     }
 }
 
-/// The leader epoch that a client sends; −1 for none.
+/// Parses the leader epoch of a request, where -1 means none.
 fn leader_epoch(number: i32) -> Option<LeaderEpoch> {
     LeaderEpoch::from_signed(number).ok()
 }

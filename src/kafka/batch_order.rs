@@ -1,10 +1,11 @@
-//! Keeps the batches of a producer in order while the partition does not know the producer (R11).
+//! Keeps a producer's batches in order while the partition has no state for that producer (R11).
 //!
-//! Such a producer may begin with any sequence. But it has several batches in flight, and if the first one is refused, for
-//! example by a replica that becomes leader a moment later, the second one must not begin the sequence. The first could
-//! never be appended after it, and librdkafka would report it as delivered. A client sends its batches for a partition in
-//! order on one connection, and retries the oldest first. So a batch has to wait if it is ahead of the last one on its
-//! connection, and that one has not been acknowledged.
+//! An unknown producer may start at any sequence number, but it can have several batches in flight. If the first is
+//! rejected, for example by a replica that becomes leader a moment later, the second must not start the sequence: the
+//! first could never be appended after it, and librdkafka would still report it as delivered.
+//!
+//! A client sends the batches for a partition in order on one connection, and retries the oldest first. A batch
+//! therefore must not start the sequence if it is ahead of an unacknowledged batch on the same connection.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, Hash, RandomState};
@@ -13,15 +14,16 @@ use parking_lot::Mutex;
 use quorate_record::{ProducerTag, is_ahead};
 use quorate_types::{ErrorCode, RequestError, Sequence};
 
-/// Pairs of partition and producer that a connection tracks. Above this it starts over, and behaves like Kafka.
+/// Maximum number of partition and producer pairs that a connection tracks. At the limit it forgets all of them, which
+/// falls back to Kafka's behavior.
 const MAX_TRACKED: usize = 10_000;
 
 /// The unacknowledged batches of one connection.
 #[derive(Default)]
 pub(crate) struct BatchOrder {
     hasher: RandomState,
-    /// The sequence of the last batch, by a hash of its partition, producer id and epoch. The hash keeps entries small
-    /// whatever names a client sends.
+    /// The sequence number of the latest batch, keyed by a hash of its partition, producer ID and epoch. Hashing keeps
+    /// the entries small, however long the topic names are.
     unacknowledged: Mutex<HashMap<u64, Sequence>>,
 }
 
@@ -30,12 +32,12 @@ pub(crate) struct BatchOrder {
 pub(crate) struct TrackedBatch {
     key: u64,
     sequence: Sequence,
-    /// Whether no earlier batch of its producer may still have to be appended.
+    /// Whether no earlier batch of the same producer is still waiting to be appended.
     pub(crate) is_oldest: bool,
 }
 
 impl BatchOrder {
-    /// Notes the arrival of a batch. Call it in the order of the requests, before anything can refuse the batch.
+    /// Records the arrival of a batch. Call this in request order, also for a batch that is going to be rejected.
     pub(crate) fn begin(&self, partition: impl Hash, tag: ProducerTag) -> TrackedBatch {
         let key = self.hasher.hash_one((partition, tag.id, tag.epoch));
         let sequence = tag.base_sequence;
@@ -53,7 +55,7 @@ impl BatchOrder {
         }
     }
 
-    /// Notes the outcome of a batch. If the batch was refused only because it had to wait for an earlier one, replaces
+    /// Records the outcome of a batch. If it was rejected only because an earlier batch is outstanding, this replaces
     /// the error with one that every client retries.
     pub(crate) fn end(&self, batch: TrackedBatch, mut error: Option<&mut RequestError>) {
         if let Some(error) = &mut error
@@ -63,12 +65,12 @@ impl BatchOrder {
             **error = RequestError::new(ErrorCode::NotEnoughReplicas, why);
         }
 
-        // Clients split a batch that is too large, and send its parts with the same sequences.
-        let may_return = error.is_some_and(|error| {
+        // Clients split a batch that is too large, and resend the parts with the same sequence numbers.
+        let may_be_retried = error.is_some_and(|error| {
             error.code.is_retriable() || error.code == ErrorCode::MessageTooLarge
         });
         let mut unacknowledged = self.unacknowledged.lock();
-        if !may_return && unacknowledged.get(&batch.key) == Some(&batch.sequence) {
+        if !may_be_retried && unacknowledged.get(&batch.key) == Some(&batch.sequence) {
             unacknowledged.remove(&batch.key);
         }
     }

@@ -1,7 +1,7 @@
-//! Serves one connection: reads and begins its requests in order, and writes the responses in that order.
+//! Serves one connection: reads and starts its requests in order, and writes the responses in the same order.
 //!
-//! Bounds: [`MAX_PENDING`] requests without a response, and [`MAX_PENDING_BYTES`] of their records. Then the edge
-//! stops reading; it never refuses, because some clients give up a refused batch.
+//! A connection may have [`MAX_PENDING`] unanswered requests, with [`MAX_PENDING_BYTES`] of records. At either limit
+//! the server stops reading. It never rejects a request for this reason, because some clients drop a rejected batch.
 
 use std::future::ready;
 use std::io;
@@ -21,28 +21,29 @@ use tokio::time::{Instant, timeout};
 use tracing::{debug, warn};
 
 use crate::api::{self, api_versions, produce, sasl};
-use crate::frames::{Frames, ReadError, Received};
+use crate::frames::{Frames, ReadError, ReceivePermit};
 use crate::metrics::{count_closed, count_request};
 use crate::reader::Reader;
-use crate::response::{Answer, MAX_PENDING_BYTES, Outgoing};
+use crate::response::{MAX_PENDING_BYTES, Outgoing, Reply};
 use crate::session::{SaslState, Session};
 use crate::versions::{APIS, Api, ApiKey};
 
-/// Requests of one connection without a response.
+/// Maximum number of unanswered requests per connection.
 const MAX_PENDING: usize = 1_000;
-/// Responses that are ready together are written together, up to about this size in bytes.
-const WRITTEN_TOGETHER: usize = 256 << 10;
+/// Responses that are ready at the same time are combined into one write of up to about this many bytes.
+const WRITE_BATCH_BYTES: usize = 256 << 10;
 
-/// A request that has begun.
-struct Begun {
-    place: usize,
+/// A request that has started and whose response has not been written yet.
+struct InFlightRequest {
+    /// The position of the request's API in [`APIS`].
+    api_index: usize,
     version: i16,
-    correlation: i32,
-    since: Instant,
-    answer: BoxFuture<'static, Answer>,
+    correlation_id: i32,
+    started_at: Instant,
+    reply: BoxFuture<'static, Reply>,
 }
 
-/// Why the edge closes a connection that its client keeps open.
+/// The reason why the server stops reading from a connection and closes it.
 #[derive(Debug, thiserror::Error)]
 enum CloseReason {
     #[error(transparent)]
@@ -53,34 +54,35 @@ enum CloseReason {
     Throttled(RequestError),
     #[error("API {key} version {version} is not supported")]
     Unsupported { key: i16, version: i16 },
-    #[error("{api:?} version {version} of client {client:?}: {error}")]
+    #[error("{api:?} version {version} of client {client_id:?}: {error}")]
     Request {
         api: ApiKey,
         version: i16,
-        client: String,
+        client_id: String,
         error: ReadError,
     },
 }
 
-/// Serves a connection until the client closes it, breaks the protocol, or `stop` resolves. Requests that have begun
-/// are answered first.
+/// Serves a connection until the client closes it, the client violates the protocol, or `stop` resolves. Requests that
+/// have already started are answered before the connection is closed.
 pub(crate) async fn serve<R, W>(
     frames: Frames<R>,
     writer: W,
     mut session: Session,
     write_timeout: Duration,
-    limit: &LogLimit,
+    log_limit: &LogLimit,
     stop: impl Future<Output = ()>,
 ) where
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin,
 {
-    let (queue, begun) = mpsc::channel(MAX_PENDING);
+    let (queue, requests) = mpsc::channel(MAX_PENDING);
     let peer = session.peer.address.ip();
-    let mut writing = pin!(write_responses(writer, begun, write_timeout));
-    let closing = tokio::select! {
-        written = &mut writing => {
-            if let Err(error) = written {
+
+    let mut writing = pin!(write_responses(writer, requests, write_timeout));
+    let close_reason = tokio::select! {
+        result = &mut writing => {
+            if let Err(error) = result {
                 debug!(%peer, %error, "a Kafka client's connection failed");
             }
             return;
@@ -88,14 +90,16 @@ pub(crate) async fn serve<R, W>(
         reason = read_requests(frames, &mut session, queue) => Some(reason),
         () = stop => None,
     };
-    // The queue is closed now, so this ends after the last response.
-    let _failed = writing.await;
-    match closing {
+
+    // The queue's sender has been dropped, so the writer ends after the last response.
+    let _ = writing.await;
+
+    match close_reason {
         None | Some(CloseReason::Read(ReadError::Closed)) => {}
         Some(CloseReason::Read(ReadError::Io(error))) => {
             debug!(%peer, %error, "a Kafka client's connection failed");
         }
-        // The audit log has it.
+        // The reason is already in the audit log.
         Some(CloseReason::Refused(_)) => count_closed(),
         Some(reason) => {
             count_closed();
@@ -103,18 +107,18 @@ pub(crate) async fn serve<R, W>(
                 CloseReason::Read(ReadError::NotKafka(what)) => what,
                 _ => "",
             };
-            if limit.allows(peer, kind) {
+            if log_limit.allows(peer, kind) {
                 warn!(%peer, %reason, "closed the connection of a Kafka client");
             }
         }
     }
 }
 
-/// Begins the requests of a connection in their order. All but produces end before the next begins.
+/// Starts the requests of a connection in order. Except for Produce, each completes before the next one starts.
 async fn read_requests<R: AsyncRead + Unpin>(
     mut frames: Frames<R>,
     session: &mut Session,
-    queue: mpsc::Sender<Begun>,
+    queue: mpsc::Sender<InFlightRequest>,
 ) -> CloseReason {
     if let Err(error) = session.logins.throttle_connection().await {
         return CloseReason::Throttled(error);
@@ -123,9 +127,9 @@ async fn read_requests<R: AsyncRead + Unpin>(
     let pending_bytes = Arc::new(Semaphore::new(MAX_PENDING_BYTES));
     loop {
         match begin_request(&mut frames, session, &pending_bytes).await {
-            // The writer ends only with the connection.
-            Ok(begun) => {
-                if queue.send(begun).await.is_err() {
+            // The queue is closed only when the writer has ended, and with it the connection.
+            Ok(request) => {
+                if queue.send(request).await.is_err() {
                     return ReadError::Closed.into();
                 }
             }
@@ -134,14 +138,15 @@ async fn read_requests<R: AsyncRead + Unpin>(
     }
 }
 
+/// Reads the next request and starts it.
 async fn begin_request<R: AsyncRead + Unpin>(
     frames: &mut Frames<R>,
     session: &mut Session,
     pending_bytes: &Arc<Semaphore>,
-) -> Result<Begun, CloseReason> {
+) -> Result<InFlightRequest, CloseReason> {
     frames.next().await?;
     if session.tenant.is_none() && frames.remaining() > BYTES_BEFORE_LOGIN {
-        // An ACL may allow clients without a login something, or may just have been added.
+        // The client may have permissions without authenticating, possibly through an ACL that was just added.
         session.claim_connection();
     }
     frames.charge_to(session.tenant.clone())?;
@@ -149,72 +154,84 @@ async fn begin_request<R: AsyncRead + Unpin>(
     if session.has_bare_sasl && !matches!(session.sasl, SaslState::Idle) {
         return Box::pin(bare_sasl_step(frames, session)).await;
     }
-    let (key, version) = (frames.i16().await?, frames.i16().await?);
-    let correlation = frames.i32().await?;
-    // The client id has the old form in every version.
-    let client = frames.nullable_string(false).await?.unwrap_or_default();
-    let (place, api) = Api::find(key).ok_or(CloseReason::Unsupported { key, version })?;
-    let begun = |answer, since| Begun {
-        place,
+
+    let key = frames.i16().await?;
+    let version = frames.i16().await?;
+    let correlation_id = frames.i32().await?;
+    // The client ID is never a compact string, not even in flexible versions.
+    let client_id = frames.nullable_string(false).await?.unwrap_or_default();
+
+    let (api_index, api) = Api::find(key).ok_or(CloseReason::Unsupported { key, version })?;
+    let in_flight = |reply, started_at| InFlightRequest {
+        api_index,
         version,
-        correlation,
-        since,
-        answer,
+        correlation_id,
+        started_at,
+        reply,
     };
+
     if !api.versions.contains(&version) {
         if api.key != ApiKey::ApiVersions {
             return Err(CloseReason::Unsupported { key, version });
         }
         frames.rest().await?;
         drop(end_request(frames, session)?);
-        let answer = Answer::Response(api_versions::unsupported());
-        return Ok(begun(ready(answer).boxed(), Instant::now()));
+        let reply = Reply::Response(api_versions::unsupported());
+        return Ok(in_flight(ready(reply).boxed(), Instant::now()));
     }
-    session.set_client_id(&client);
+
+    session.set_client_id(&client_id);
     admit(session, api.key).await?;
+
     let caller = session.caller.clone();
-    let answered = async {
+    let handling = async {
         let flexible = api.is_flexible(version);
         if api.key == ApiKey::Produce {
             frames.expect_produce();
         }
         frames.tags(flexible).await?;
+
         if api.key == ApiKey::Produce {
             let request = produce::read(frames, version).await?;
             session.is_established = true;
-            let received = end_request(frames, session)?;
-            let since = Instant::now();
-            session.caller.request_time = Some(since);
+            let permit = end_request(frames, session)?;
+            let started_at = Instant::now();
+            session.caller.request_time = Some(started_at);
             let pending = produce::begin(session, version, request, pending_bytes).await;
             session.caller.request_time = None;
-            drop(received);
-            return Ok(begun(pending, since));
+            drop(permit);
+            return Ok(in_flight(pending, started_at));
         }
-        let at = frames.position();
+
+        let position = frames.position();
         let bytes = frames.rest().await?;
-        let _received = end_request(frames, session)?;
-        let since = Instant::now();
-        let mut request = Reader::new(&bytes, at, flexible);
+        let _permit = end_request(frames, session)?;
+        let started_at = Instant::now();
+
+        let mut request = Reader::new(&bytes, position, flexible);
         if session.tenant.is_none() {
             request.limit_to_base_items();
         }
-        session.caller.request_time = Some(since);
-        // In a box, so that an idle connection does not keep room for it.
-        let answer = api::answer(session, api.key, version, request, frames.closed());
-        let mut body = Box::pin(answer).await?;
+
+        session.caller.request_time = Some(started_at);
+        // Boxed, so that the task of an idle connection does not reserve memory for this large future.
+        let reply = api::dispatch(session, api.key, version, request, frames.closed());
+        let mut body = Box::pin(reply).await?;
         session.caller.request_time = None;
+
         session.is_established |= !is_for_login(api.key);
         body.count_towards(pending_bytes).await;
-        Ok(begun(ready(body.into_answer()).boxed(), since))
+        Ok(in_flight(ready(body.into_reply()).boxed(), started_at))
     };
+
     caller
         .quotas()
-        .metered(answered)
+        .metered(handling)
         .await
         .map_err(|error| CloseReason::Request {
             api: api.key,
             version,
-            client: client.chars().take(64).collect(),
+            client_id: client_id.chars().take(64).collect(),
             error,
         })
 }
@@ -226,14 +243,16 @@ fn is_for_login(key: ApiKey) -> bool {
     )
 }
 
-/// Checks the caller's login, and waits for its quotas before the rest of a request is read. Requests of group members are
-/// urgent (SEC-30).
+/// Checks that the caller is authenticated, and delays it according to its quotas before the rest of the request is
+/// read. Requests that keep groups and transactions alive are throttled as urgent (SEC-30).
 async fn admit(session: &mut Session, key: ApiKey) -> Result<(), CloseReason> {
     use ApiKey as K;
+
     if is_for_login(key) {
         return Ok(());
     }
     session.admit().await.map_err(CloseReason::Refused)?;
+
     let quota = match key {
         K::Produce => QuotaKind::ProducerByteRate,
         K::Fetch => QuotaKind::ConsumerByteRate,
@@ -265,77 +284,85 @@ async fn admit(session: &mut Session, key: ApiKey) -> Result<(), CloseReason> {
         .map_err(CloseReason::Throttled)
 }
 
-/// After version 0 of the handshake, a frame is a SASL message and nothing else. A failure closes the connection.
+/// Handles a frame after SaslHandshake version 0, which is a raw SASL message without a header. A failure closes the
+/// connection.
 async fn bare_sasl_step<R: AsyncRead + Unpin>(
     frames: &mut Frames<R>,
     session: &mut Session,
-) -> Result<Begun, CloseReason> {
-    let (message, since) = (frames.rest().await?, Instant::now());
-    let _received = end_request(frames, session)?;
-    let answer = sasl::step(session, &message)
+) -> Result<InFlightRequest, CloseReason> {
+    let message = frames.rest().await?;
+    let started_at = Instant::now();
+    let _permit = end_request(frames, session)?;
+
+    let reply = sasl::step(session, &message)
         .await
         .map_err(CloseReason::Refused)?;
-    Ok(Begun {
-        place: Api::find(ApiKey::SaslAuthenticate as i16).map_or(0, |(place, _)| place),
+    Ok(InFlightRequest {
+        api_index: Api::find(ApiKey::SaslAuthenticate as i16).map_or(0, |(api_index, _)| api_index),
         version: 0,
-        correlation: 0,
-        since,
-        answer: ready(Answer::Bare(answer)).boxed(),
+        correlation_id: 0,
+        started_at,
+        reply: ready(Reply::Bare(reply)).boxed(),
     })
 }
 
-/// A request has arrived completely. From now on the connection does not make room for new ones, however long the answer
-/// takes.
+/// Marks a request as completely received. From now on, the connection is not evicted to make room for new ones,
+/// however long the response takes.
 fn end_request<R: AsyncRead + Unpin>(
     frames: &mut Frames<R>,
     session: &Session,
-) -> Result<Received, ReadError> {
-    let received = frames.finish()?;
+) -> Result<ReceivePermit, ReadError> {
+    let permit = frames.finish()?;
     session.open.on_request();
-    Ok(received)
+    Ok(permit)
 }
 
 /// Writes the responses in the order of their requests. Ends when the queue is closed and empty.
 async fn write_responses<W: AsyncWrite + Unpin>(
     mut writer: W,
-    mut queue: mpsc::Receiver<Begun>,
+    mut queue: mpsc::Receiver<InFlightRequest>,
     write_timeout: Duration,
 ) -> io::Result<()> {
     let mut pending = FuturesOrdered::new();
     let mut outgoing = Outgoing::default();
-    let mut open = true;
-    while open || !pending.is_empty() {
-        let answered = tokio::select! {
+    let mut is_queue_open = true;
+
+    while is_queue_open || !pending.is_empty() {
+        let (request, reply) = tokio::select! {
             biased;
-            Some(answered) = pending.next() => answered,
-            begun = queue.recv(), if open && pending.len() < MAX_PENDING => {
-                match begun {
-                    Some(call) => pending.push_back(wait_for_answer(call)),
-                    None => open = false,
+            Some(completed) = pending.next() => completed,
+            request = queue.recv(), if is_queue_open && pending.len() < MAX_PENDING => {
+                match request {
+                    Some(request) => pending.push_back(wait_for_reply(request)),
+                    None => is_queue_open = false,
                 }
                 continue;
             }
         };
-        if !add(&mut outgoing, answered) {
+
+        if !queue_reply(&mut outgoing, &request, reply) {
             return Ok(());
         }
-        let mut stays = true;
-        while stays
-            && outgoing_size(&outgoing) < WRITTEN_TOGETHER
-            && let Some(Some(answered)) = pending.next().now_or_never()
+        let mut keep_open = true;
+        while keep_open
+            && outgoing_size(&outgoing) < WRITE_BATCH_BYTES
+            && let Some(Some((request, reply))) = pending.next().now_or_never()
         {
-            stays = add(&mut outgoing, answered);
+            keep_open = queue_reply(&mut outgoing, &request, reply);
         }
+
         while bytes::Buf::has_remaining(&outgoing) {
-            let written = timeout(write_timeout, writer.write_buf(&mut outgoing)).await;
-            if written.map_err(|_| io::ErrorKind::TimedOut)?? == 0 {
+            let result = timeout(write_timeout, writer.write_buf(&mut outgoing)).await;
+            if result.map_err(|_| io::ErrorKind::TimedOut)?? == 0 {
                 return Err(io::ErrorKind::WriteZero.into());
             }
         }
-        // TLS may have kept the end.
+
+        // The TLS layer may still be buffering the last bytes.
         timeout(write_timeout, writer.flush()).await??;
         outgoing.clear();
-        if !stays {
+
+        if !keep_open {
             return Ok(());
         }
     }
@@ -346,30 +373,34 @@ fn outgoing_size(outgoing: &Outgoing) -> usize {
     bytes::Buf::remaining(outgoing)
 }
 
-async fn wait_for_answer(begun: Begun) -> (Begun, Answer) {
-    let mut begun = begun;
-    let answer = (&mut begun.answer).await;
-    (begun, answer)
+async fn wait_for_reply(mut request: InFlightRequest) -> (InFlightRequest, Reply) {
+    let reply = (&mut request.reply).await;
+    (request, reply)
 }
 
-/// Adds a response to those that are written next. `false`: close the connection.
-fn add(outgoing: &mut Outgoing, (begun, answer): (Begun, Answer)) -> bool {
-    count_request(begun.place, begun.version, begun.since.elapsed());
-    let api = &APIS[begun.place];
-    match answer {
-        Answer::Response(body) => {
+/// Adds a reply to the next write. Returns `false` if the connection must be closed instead.
+fn queue_reply(outgoing: &mut Outgoing, request: &InFlightRequest, reply: Reply) -> bool {
+    count_request(
+        request.api_index,
+        request.version,
+        request.started_at.elapsed(),
+    );
+
+    let api = &APIS[request.api_index];
+    match reply {
+        Reply::Response(body) => {
             outgoing.push(
-                begun.correlation,
-                api.has_response_tags(begun.version),
+                request.correlation_id,
+                api.has_response_tags(request.version),
                 body,
             );
             true
         }
-        Answer::Bare(bytes) => {
+        Reply::Bare(bytes) => {
             outgoing.push_bare(&bytes);
             true
         }
-        Answer::Nothing => true,
-        Answer::Close => false,
+        Reply::Nothing => true,
+        Reply::Close => false,
     }
 }

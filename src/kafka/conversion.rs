@@ -1,6 +1,6 @@
-//! Converts records for clients that know only the message formats 0 and 1 (Kafka before 0.11, PyKafka).
+//! Converts records for clients that support only message formats 0 and 1 (Kafka before 0.11, PyKafka).
 //!
-//! Bounds: [`AT_ONCE`] conversions at a time, each of at most [`MAX_BYTES`].
+//! At most [`MAX_CONCURRENT`] conversions run at a time, and each produces at most [`MAX_BYTES`].
 
 use bytes::Bytes;
 use quorate_broker::{FetchBudget, Fetched, Holder};
@@ -8,20 +8,20 @@ use quorate_net::{SharedPermit, WorkQueue};
 use quorate_record::{Batch, BatchError, to_message_set};
 use quorate_types::{ErrorCode, Offset, RequestError, Timestamp};
 
-const AT_ONCE: usize = 4;
+const MAX_CONCURRENT: usize = 4;
 const MAX_BYTES: usize = 64 << 20;
 
-/// Runs conversions.
+/// The work queue on which conversions run.
 pub(crate) struct Conversions(WorkQueue);
 
 impl Default for Conversions {
     fn default() -> Self {
-        Self(WorkQueue::new(AT_ONCE))
+        Self(WorkQueue::new(MAX_CONCURRENT))
     }
 }
 
 impl Conversions {
-    /// Makes a batch of the message set that an old client has sent. Messages without a timestamp get `now`.
+    /// Converts the message set from an old producer to a batch. Messages without a timestamp get `now`.
     pub(crate) async fn batch_of(&self, set: Bytes, now: Timestamp) -> Result<Batch, BatchError> {
         let converted = self
             .0
@@ -30,8 +30,8 @@ impl Conversions {
         converted.await.unwrap_or(stopped)
     }
 
-    /// Whether converting these batches gives any message from offset `from` on. Also true if they cannot be converted,
-    /// so that the client gets the error.
+    /// Returns whether these batches contain a message at or after offset `from`. Also returns `true` if they cannot be
+    /// converted, so that the client receives the error.
     pub(crate) async fn has_messages(&self, batches: Bytes, from: Offset) -> bool {
         let converted = self
             .0
@@ -39,8 +39,8 @@ impl Conversions {
         !matches!(converted.await, Ok(Ok(set)) if set.is_empty())
     }
 
-    /// Replaces the batches of a response by message sets, from the requested offsets on. Returns the memory reserved
-    /// for them.
+    /// Replaces the batches of a fetch response with message sets that start at the requested offsets. Returns the
+    /// memory that is reserved for the message sets.
     pub(crate) async fn message_sets(
         &self,
         budget: &FetchBudget,
@@ -49,36 +49,39 @@ impl Conversions {
     ) -> Option<SharedPermit> {
         let mut total = 0;
         let mut memory = None;
+
         for (from, result) in &mut results {
             let Ok(fetched) = result else { continue };
-            let (batches, start) = (std::mem::take(&mut fetched.bytes), *from);
+            let batches = std::mem::take(&mut fetched.bytes);
+            let start = *from;
             if batches.is_empty() || total >= MAX_BYTES {
                 continue;
             }
+
             let limit = MAX_BYTES - total;
-            let converting = self
+            let conversion = self
                 .0
                 .run(move || to_message_set(batches, start, format, limit));
-            match converting.await {
+            match conversion.await {
                 Ok(Ok(set)) => {
-                    // The first set may wait for memory. A response that already holds some must not.
-                    let reserved = if total == 0 {
-                        let waiting = budget.reserve_exact(set.len(), Holder::Response);
-                        waiting.await.ok().flatten()
+                    // Only the first message set may wait for memory. A response must not wait while it holds some.
+                    let permit = if total == 0 {
+                        let reservation = budget.reserve_exact(set.len(), Holder::Response);
+                        reservation.await.ok().flatten()
                     } else {
                         budget.try_reserve_exact(total + set.len())
                     };
 
-                    // Without records, the client asks again.
-                    if reserved.is_some() {
-                        memory = reserved;
+                    // Without memory, the partition is returned without records, and the client fetches again.
+                    if permit.is_some() {
+                        memory = permit;
                         total += set.len();
                         fetched.bytes = set;
                     } else {
                         total = MAX_BYTES;
                     }
                 }
-                // The next response begins with this partition.
+                // The records do not fit into the rest of this response, so they are left for the next one.
                 Ok(Err(BatchError::TooLarge { .. })) if total > 0 => {}
                 Ok(Err(error)) => {
                     let why = format!("the records cannot be converted: {error}");

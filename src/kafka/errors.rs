@@ -1,22 +1,25 @@
-//! The one mapping from our errors to Kafka's codes. Each API has a closed set of codes: Java clients throw on any
-//! other, which usually ends the application.
+//! Maps Quorate's errors to Kafka's error codes.
+//!
+//! Clients expect a fixed set of codes from each API. The Java client throws an exception on any other code, which
+//! usually terminates the application.
 
 use quorate_types::ErrorCode as E;
 use quorate_types::{ErrorCode, RequestError};
 
 /// No error.
 pub(crate) const NONE: i16 = 0;
-/// A message may quote the request, and older versions cannot encode strings of more than 32,767 bytes.
+/// Maximum length of an error message. A message may quote the request, and older versions cannot encode strings of
+/// more than 32,767 bytes.
 const MAX_MESSAGE_CHARS: usize = 8_000;
 
-/// APIs that clients judge differently.
+/// An API, or a family of APIs, whose error codes clients interpret in the same way.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ErrorsOf {
-    /// With the version of the request.
+pub(crate) enum ApiFamily {
+    /// Holds the request version.
     Produce(i16),
-    /// With the version of the request.
+    /// Holds the request version.
     Fetch(i16),
-    /// With the version of the request.
+    /// Holds the request version.
     ListOffsets(i16),
     OffsetForLeaderEpoch,
     DeleteRecords,
@@ -28,11 +31,11 @@ pub(crate) enum ErrorsOf {
     Transaction {
         knows_fenced: bool,
     },
-    /// With the version of the request.
+    /// Holds the request version.
     TxnOffsetCommit(i16),
     /// DeleteGroups and OffsetDelete.
     GroupAdmin,
-    /// Everything that changes or describes topics, settings and the cluster.
+    /// All APIs that change or describe topics, settings and the cluster.
     Admin,
 }
 
@@ -130,120 +133,127 @@ const GROUP: &[E] = &[
     E::InvalidSessionTimeout,
 ];
 
-/// The code to tell the client. One that the API does not have becomes `UNKNOWN_SERVER_ERROR`.
-pub(crate) fn code(api: ErrorsOf, code: ErrorCode) -> ErrorCode {
+/// Returns the code to send to the client. A code that is not valid for the API becomes `UNKNOWN_SERVER_ERROR`.
+pub(crate) fn code(api: ApiFamily, code: ErrorCode) -> ErrorCode {
     let translated = match api {
-        ErrorsOf::Produce(_) | ErrorsOf::Fetch(_) => at_leader(api, code),
-        ErrorsOf::ListOffsets(version) => match code {
+        ApiFamily::Produce(_) | ApiFamily::Fetch(_) => leader_code(api, code),
+        ApiFamily::ListOffsets(version) => match code {
             E::OffsetNotAvailable if version <= 4 => E::LeaderNotAvailable,
-            _ => at_leader(api, code),
+            _ => leader_code(api, code),
         },
-        ErrorsOf::OffsetForLeaderEpoch => at_leader(api, code),
+        ApiFamily::OffsetForLeaderEpoch => leader_code(api, code),
         // The topic is compacted.
-        ErrorsOf::DeleteRecords if code == E::InvalidRequest => E::PolicyViolation,
-        ErrorsOf::DeleteRecords => at_leader(api, code),
-        ErrorsOf::Metadata => match code {
+        ApiFamily::DeleteRecords if code == E::InvalidRequest => E::PolicyViolation,
+        ApiFamily::DeleteRecords => leader_code(api, code),
+        ApiFamily::Metadata => match code {
             E::UnknownTopicOrPartition
             | E::UnknownTopicId
             | E::InvalidTopic
             | E::LeaderNotAvailable
             | E::ListenerNotFound
             | E::TopicAuthorizationFailed => code,
-            // The topic cannot be created before more brokers have joined. Clients give up after the more exact code.
+            // The topic cannot be created until more brokers have joined. Clients would give up on the precise code.
             E::InvalidReplicationFactor => E::UnknownTopicOrPartition,
-            // The topic may be there in a moment.
+            // The topic may exist in a moment, so the client should retry.
             _ => E::LeaderNotAvailable,
         },
-        ErrorsOf::OffsetCommit => match code {
+        ApiFamily::OffsetCommit => match code {
             E::PartitionNotOwned => E::StaleMemberEpoch,
-            // Tools that reset offsets expect this one.
+            // Tools that reset offsets expect this code.
             E::NonEmptyGroup => E::UnknownMemberId,
             E::FencedMemberEpoch => E::IllegalGeneration,
             E::GroupMaxSizeReached => E::InvalidCommitOffsetSize,
-            _ => of_coordinator(code),
+            _ => coordinator_code(code),
         },
-        // Clients take this one only from a commit.
-        ErrorsOf::Group if code == E::RequestTimedOut => E::CoordinatorNotAvailable,
-        ErrorsOf::Group => of_coordinator(code),
-        ErrorsOf::Transaction { knows_fenced } => of_transaction(code, knows_fenced),
-        ErrorsOf::TxnOffsetCommit(version) => match code {
+        // Clients accept a timeout only in the response to an offset commit.
+        ApiFamily::Group if code == E::RequestTimedOut => E::CoordinatorNotAvailable,
+        ApiFamily::Group => coordinator_code(code),
+        ApiFamily::Transaction { knows_fenced } => transaction_code(code, knows_fenced),
+        ApiFamily::TxnOffsetCommit(version) => match code {
             E::PartitionNotOwned
             | E::StaleMemberEpoch
             | E::FencedMemberEpoch
             | E::GroupIdNotFound => E::IllegalGeneration,
-            // Clients do not expect this code here. kafkajs, which uses the first versions, retries only one other.
+            // Clients do not expect this code here. kafkajs uses versions 0 and 1, and retries only
+            // UNKNOWN_TOPIC_OR_PARTITION.
             E::ConcurrentTransactions if version < 2 => E::UnknownTopicOrPartition,
             E::ConcurrentTransactions => E::CoordinatorLoadInProgress,
-            _ => of_transaction(code, false),
+            _ => transaction_code(code, false),
         },
-        // Kafka's coordinator answers a timeout like this, and its admin client retries only then.
-        ErrorsOf::GroupAdmin => match code {
+        // Kafka's coordinator reports a timeout with this code, and the admin client retries no other.
+        ApiFamily::GroupAdmin => match code {
             E::RequestTimedOut | E::ThrottlingQuotaExceeded | E::LeaderNotAvailable => {
                 E::CoordinatorNotAvailable
             }
             _ => code,
         },
-        ErrorsOf::Admin => match code {
+        ApiFamily::Admin => match code {
             E::ThrottlingQuotaExceeded | E::LeaderNotAvailable => E::RequestTimedOut,
             _ => code,
         },
     };
-    if codes_of(api).is_none_or(|codes| codes.contains(&translated)) {
+
+    if valid_codes(api).is_none_or(|codes| codes.contains(&translated)) {
         translated
     } else {
         E::UnknownServerError
     }
 }
 
-/// The codes that clients know in responses to the API; `None` if they take any.
-fn codes_of(api: ErrorsOf) -> Option<&'static [ErrorCode]> {
+/// Returns the codes that clients expect from the API, or `None` if they accept any code.
+fn valid_codes(api: ApiFamily) -> Option<&'static [ErrorCode]> {
     match api {
-        ErrorsOf::Produce(_) => Some(PRODUCE),
-        ErrorsOf::Fetch(_) => Some(FETCH),
-        ErrorsOf::ListOffsets(_) | ErrorsOf::OffsetForLeaderEpoch => Some(OFFSETS),
-        ErrorsOf::DeleteRecords => Some(DELETE_RECORDS),
-        ErrorsOf::OffsetCommit => Some(OFFSET_COMMIT),
-        ErrorsOf::Group => Some(GROUP),
-        // `code` names those of Metadata. The tools of Apache Kafka show every code with its message.
-        ErrorsOf::Metadata | ErrorsOf::GroupAdmin | ErrorsOf::Admin => None,
+        ApiFamily::Produce(_) => Some(PRODUCE),
+        ApiFamily::Fetch(_) => Some(FETCH),
+        ApiFamily::ListOffsets(_) | ApiFamily::OffsetForLeaderEpoch => Some(OFFSETS),
+        ApiFamily::DeleteRecords => Some(DELETE_RECORDS),
+        ApiFamily::OffsetCommit => Some(OFFSET_COMMIT),
+        ApiFamily::Group => Some(GROUP),
+        // `code` already restricts the codes of Metadata. Kafka's admin tools print any code with its message.
+        ApiFamily::Metadata | ApiFamily::GroupAdmin | ApiFamily::Admin => None,
         // Clients end the transaction after any code that they do not retry.
-        ErrorsOf::Transaction { .. } | ErrorsOf::TxnOffsetCommit(_) => None,
+        ApiFamily::Transaction { .. } | ApiFamily::TxnOffsetCommit(_) => None,
     }
 }
 
-/// Codes of APIs that a partition's leader answers.
-fn at_leader(api: ErrorsOf, code: ErrorCode) -> ErrorCode {
+/// Translates a code for the APIs that a partition's leader serves.
+fn leader_code(api: ApiFamily, code: ErrorCode) -> ErrorCode {
     let translated = match code {
-        // Other codes of a missing leader are final for some clients.
+        // Some clients treat the other codes for a missing leader as fatal.
         E::BrokerNotAvailable | E::LeaderNotAvailable | E::ReplicaNotAvailable => {
             E::NotLeaderOrFollower
         }
-        // The login has ended during the request. The next one closes the connection.
+        // The login expired during the request. The client's next request will close the connection.
         E::SaslAuthenticationFailed => E::NotLeaderOrFollower,
         E::ThrottlingQuotaExceeded => E::RequestTimedOut,
         E::DataLoss => E::OffsetOutOfRange,
         E::ProducerFenced => E::InvalidProducerEpoch,
         E::CoordinatorNotAvailable => E::NotEnoughReplicas,
         E::InconsistentTopicId => E::UnknownTopicId,
-        // No topic can have such a name.
+        // A topic with an illegal name cannot exist.
         E::InvalidTopic => E::UnknownTopicOrPartition,
-        // Kafka sends neither. Clients take the first for success, and some stop permanently after the second.
+        // Kafka sends neither code. Clients treat the first as success, and some stop permanently after the second.
         E::DuplicateSequenceNumber | E::UnknownProducerId => E::OutOfOrderSequenceNumber,
-        // Older clients do not know it.
-        E::KafkaStorageError if matches!(api, ErrorsOf::Produce(..=3) | ErrorsOf::Fetch(..=5)) => {
+        // Older clients do not know this code.
+        E::KafkaStorageError
+            if matches!(api, ApiFamily::Produce(..=3) | ApiFamily::Fetch(..=5)) =>
+        {
             E::NotLeaderOrFollower
         }
         _ => code,
     };
+
     // A temporary error must not become `UNKNOWN_SERVER_ERROR`, which most clients do not retry.
-    if translated.is_retriable() && codes_of(api).is_some_and(|codes| !codes.contains(&translated))
+    if translated.is_retriable()
+        && valid_codes(api).is_some_and(|codes| !codes.contains(&translated))
     {
         return E::NotLeaderOrFollower;
     }
     translated
 }
 
-fn of_coordinator(code: ErrorCode) -> ErrorCode {
+/// Translates a code for the APIs that a coordinator serves.
+fn coordinator_code(code: ErrorCode) -> ErrorCode {
     match code {
         E::ThrottlingQuotaExceeded
         | E::LeaderNotAvailable
@@ -255,17 +265,18 @@ fn of_coordinator(code: ErrorCode) -> ErrorCode {
     }
 }
 
-fn of_transaction(code: ErrorCode, knows_fenced: bool) -> ErrorCode {
-    match of_coordinator(code) {
-        // All clients try again after this one. After others, some look for a coordinator although they need none.
+/// Translates a code for the transaction APIs.
+fn transaction_code(code: ErrorCode, knows_fenced: bool) -> ErrorCode {
+    match coordinator_code(code) {
+        // All clients simply retry this code. The original codes make some of them look for a coordinator needlessly.
         E::RequestTimedOut | E::CoordinatorNotAvailable => E::CoordinatorLoadInProgress,
         E::ProducerFenced if !knows_fenced => E::InvalidProducerEpoch,
         other => other,
     }
 }
 
-/// The number and the message of an error.
-pub(crate) fn told(api: ErrorsOf, error: RequestError) -> (i16, String) {
+/// Returns the code and the message to send to the client.
+pub(crate) fn code_and_message(api: ApiFamily, error: RequestError) -> (i16, String) {
     let mut message = error.message;
     if let Some((end, _)) = message.char_indices().nth(MAX_MESSAGE_CHARS) {
         message.truncate(end);
@@ -277,23 +288,26 @@ pub(crate) fn told(api: ErrorsOf, error: RequestError) -> (i16, String) {
 mod tests {
     use super::*;
 
-    /// What a client learns from an error, as far as it decides between "try again" and "give up".
+    /// The translation must not turn "try again" into "give up".
     #[test]
     fn retriable_errors_stay_retriable() {
         let apis = [
-            ErrorsOf::Produce(3),
-            ErrorsOf::Produce(13),
-            ErrorsOf::Fetch(4),
-            ErrorsOf::Fetch(18),
-            ErrorsOf::ListOffsets(1),
-            ErrorsOf::ListOffsets(10),
-            ErrorsOf::OffsetForLeaderEpoch,
-            ErrorsOf::DeleteRecords,
+            ApiFamily::Produce(3),
+            ApiFamily::Produce(13),
+            ApiFamily::Fetch(4),
+            ApiFamily::Fetch(18),
+            ApiFamily::ListOffsets(1),
+            ApiFamily::ListOffsets(10),
+            ApiFamily::OffsetForLeaderEpoch,
+            ApiFamily::DeleteRecords,
         ];
         for api in apis {
             for error in E::ALL.iter().copied().filter(|error| error.is_retriable()) {
-                let told = code(api, error);
-                assert!(told.is_retriable(), "{api:?}: {error} became {told}");
+                let translated = code(api, error);
+                assert!(
+                    translated.is_retriable(),
+                    "{api:?}: {error} became {translated}"
+                );
             }
         }
         let of_coordinators = [
@@ -304,16 +318,19 @@ mod tests {
             E::LeaderNotAvailable,
         ];
         for error in of_coordinators {
-            for api in [ErrorsOf::OffsetCommit, ErrorsOf::Group] {
-                let told = code(api, error);
-                assert!(told.is_retriable(), "{api:?}: {error} became {told}");
+            for api in [ApiFamily::OffsetCommit, ApiFamily::Group] {
+                let translated = code(api, error);
+                assert!(
+                    translated.is_retriable(),
+                    "{api:?}: {error} became {translated}"
+                );
             }
         }
     }
 
     #[test]
     fn a_deletion_of_a_group_that_times_out_is_retried_at_the_coordinator() {
-        let translated = code(ErrorsOf::GroupAdmin, E::RequestTimedOut);
+        let translated = code(ApiFamily::GroupAdmin, E::RequestTimedOut);
         assert_eq!(translated, E::CoordinatorNotAvailable);
     }
 
@@ -322,22 +339,22 @@ mod tests {
         let cases = [
             // Java looks for the leader only after this code.
             (
-                ErrorsOf::DeleteRecords,
+                ApiFamily::DeleteRecords,
                 E::LeaderNotAvailable,
                 E::NotLeaderOrFollower,
             ),
             (
-                ErrorsOf::Metadata,
+                ApiFamily::Metadata,
                 E::InvalidReplicationFactor,
                 E::UnknownTopicOrPartition,
             ),
             (
-                ErrorsOf::Produce(9),
+                ApiFamily::Produce(9),
                 E::InvalidTopic,
                 E::UnknownTopicOrPartition,
             ),
             (
-                ErrorsOf::Produce(12),
+                ApiFamily::Produce(12),
                 E::UnknownProducerId,
                 E::OutOfOrderSequenceNumber,
             ),
@@ -350,7 +367,7 @@ mod tests {
     #[test]
     fn a_message_that_quotes_a_long_name_fits_every_version() {
         let error = RequestError::new(E::InvalidRequest, "🦀".repeat(32_767));
-        let (_, message) = told(ErrorsOf::Admin, error);
+        let (_, message) = code_and_message(ApiFamily::Admin, error);
         assert!(i16::try_from(message.len()).is_ok());
     }
 
@@ -358,15 +375,15 @@ mod tests {
     #[test]
     fn no_client_gets_a_code_that_its_api_does_not_have() {
         for error in ErrorCode::ALL {
-            let fetched = code(ErrorsOf::Fetch(18), *error);
+            let fetched = code(ApiFamily::Fetch(18), *error);
             let unexpected = [E::LeaderNotAvailable, E::RequestTimedOut, E::InvalidTopic];
             assert!(!unexpected.contains(&fetched), "Fetch: {error}");
             let never = [E::ThrottlingQuotaExceeded, E::BrokerNotAvailable];
             for api in [
-                ErrorsOf::Produce(13),
-                ErrorsOf::Fetch(18),
-                ErrorsOf::OffsetCommit,
-                ErrorsOf::Group,
+                ApiFamily::Produce(13),
+                ApiFamily::Fetch(18),
+                ApiFamily::OffsetCommit,
+                ApiFamily::Group,
             ] {
                 assert!(!never.contains(&code(api, *error)), "{api:?}: {error}");
             }

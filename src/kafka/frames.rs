@@ -1,12 +1,12 @@
-//! Reads requests from a connection.
+//! Reads request frames from a connection.
 //!
-//! Records get buffers of their own, because the log keeps and changes them in place; a slice of a shared buffer
-//! would be copied, and would keep the whole request in memory. So the fields of a produce request are read one by
-//! one from the socket. Other requests are read whole.
+//! The records of each partition get their own buffer, because the log retains them and modifies them in place. A slice
+//! of a shared buffer would have to be copied, and would keep the whole request in memory. The fields of a Produce
+//! request are therefore read from the socket one at a time, whereas other requests are read whole.
 //!
-//! Bounds: buffers grow with the bytes that arrive, not with what a length promises. The bytes that all
-//! connections are receiving have a budget, of which each tenant gets its share (SEC-31). A client that has not logged in
-//! takes nothing from it.
+//! Buffers grow as bytes arrive, and not according to the length that a client announces. All connections share a
+//! memory budget for the requests that they are receiving, and each tenant has a share of it (SEC-31). An
+//! unauthenticated client uses none of that budget.
 
 use std::collections::HashMap;
 use std::io;
@@ -24,25 +24,25 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::reader::{Malformed, TOO_MANY_ITEMS, item_limit};
 
-/// Bytes of the longest produce request, as in Kafka (`socket.request.max.bytes`).
+/// Maximum size of a Produce request in bytes, as in Kafka (`socket.request.max.bytes`).
 const PRODUCE_MAX: usize = 100 << 20;
-/// The same for all other requests.
+/// Maximum size of any other request in bytes.
 const OTHER_MAX: usize = 16 << 20;
-/// A produce request may have one more array item for this many of its bytes. A topic with one partition and the smallest
-/// message has two items in 41 bytes.
+/// A Produce request may have one additional array item per this many bytes. A topic with one partition and the
+/// smallest possible message has two items in 41 bytes.
 const BYTES_PER_PRODUCE_ITEM: usize = 20;
-/// Bytes that are read at a time.
+/// Maximum number of bytes per read from the socket.
 const CHUNK: usize = 64 << 10;
-/// Bytes of a request that need nothing of the budget, and of the buffer for what follows it.
-const OWN_SHARE: usize = 16 << 10;
-/// Bytes that an idle connection keeps.
+/// The bytes of a request that are not charged to the budget. Also the size of the read-ahead buffer.
+const UNCHARGED_BYTES: usize = 16 << 10;
+/// The buffer size of an idle connection.
 const IDLE_BUFFER: usize = 4 << 10;
-/// After this long without a request, a connection gives back its larger buffer.
+/// The idle time after which a connection shrinks its buffer to [`IDLE_BUFFER`].
 const SHRINK_AFTER: Duration = Duration::from_secs(1);
 /// How often a request that waits for memory checks whether it still fits into its principal's share.
 const SHARE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Why no more requests come from a connection.
+/// The reason why no further request can be read from a connection.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ReadError {
     /// The client has closed the connection between two requests, or was idle for too long.
@@ -52,7 +52,7 @@ pub(crate) enum ReadError {
     Io(#[from] io::Error),
     #[error("a request did not arrive completely within {0:?}")]
     TooSlow(Duration),
-    /// The first bytes are of another protocol, or a length is impossible.
+    /// The first bytes belong to another protocol, or the frame length is invalid.
     #[error("{0}")]
     NotKafka(&'static str),
     #[error("the request has {0} bytes, more than is allowed")]
@@ -66,8 +66,8 @@ pub(crate) enum ReadError {
     Malformed(#[from] Malformed),
 }
 
-/// The memory for requests that are being received, of all connections. Produces keep theirs while they wait for room
-/// in the log's queue, so other requests have a part of their own.
+/// The memory for the requests that all connections are receiving. Produce requests hold their memory while they wait
+/// for space in the log's queue, so other requests have a separate part.
 #[derive(Clone)]
 pub(crate) struct ReceiveBudget {
     produces: BudgetPart,
@@ -77,11 +77,11 @@ pub(crate) struct ReceiveBudget {
 #[derive(Clone)]
 struct BudgetPart {
     bytes: SharedLimit,
-    /// One connection at a time may go on without bytes from the budget. So half-received requests that have used up
-    /// the budget finish one after another, instead of blocking each other.
+    /// Lets one connection at a time exceed the budget. If partially received requests have exhausted the budget, they
+    /// finish one after another instead of deadlocking.
     overdraft: Arc<Semaphore>,
-    /// One permit for each tenant that holds the overdraft or waits for it. Only the request with that permit competes for the
-    /// overdraft, so tenants take turns, however many connections they have.
+    /// One permit for each tenant that holds the overdraft or is waiting for it. Only the request with that permit
+    /// competes for the overdraft, so tenants take turns regardless of how many connections they have.
     turns: Arc<Mutex<HashMap<Tenant, Weak<Semaphore>>>>,
 }
 
@@ -92,8 +92,8 @@ struct Overdraft {
 }
 
 impl BudgetPart {
-    /// Waits until a request of `length` bytes may exceed the budget. Never returns while the request fits into the share of its
-    /// principal, because then it waits only for that principal's other requests.
+    /// Waits until a request of `length` bytes may exceed the budget. This does not return while the request fits into
+    /// its principal's share, because it is then only waiting for other requests of the same principal.
     async fn acquire_overdraft(&self, tenant: &Tenant, length: usize) -> Overdraft {
         while *tenant != Tenant::Privileged && length <= self.bytes.share(tenant) {
             sleep(SHARE_CHECK_INTERVAL).await;
@@ -135,9 +135,9 @@ impl ReceiveBudget {
     }
 }
 
-/// What a request holds of the budget until it is handled.
+/// The part of the budget that a request holds until it has been handled.
 #[derive(Default)]
-pub(crate) struct Received {
+pub(crate) struct ReceivePermit {
     bytes: Option<SharedPermit>,
     overdraft: Option<Overdraft>,
 }
@@ -146,13 +146,15 @@ pub(crate) struct Received {
 pub(crate) struct Frames<R> {
     stream: R,
     buffer: BytesMut,
-    /// The length of the current request, and how many of its bytes have not been taken yet.
+    /// The length of the current request.
     length: usize,
-    left: usize,
-    /// Bytes of the current request that were taken, and the array items that it may still have.
+    /// The bytes of the current request that have not been consumed yet.
+    remaining: usize,
+    /// The bytes of the current request that [`Self::take`] has moved into separate buffers.
     taken: usize,
-    items: usize,
-    /// The current request must be complete by then.
+    /// The number of array items that the current request may still have.
+    remaining_items: usize,
+    /// The time by which the current request must have arrived completely.
     deadline: Instant,
     receive_timeout: Duration,
     idle_timeout: Duration,
@@ -160,7 +162,7 @@ pub(crate) struct Frames<R> {
     /// The tenant that the current request is charged to.
     tenant: Option<Tenant>,
     is_produce: bool,
-    received: Received,
+    permit: ReceivePermit,
 }
 
 impl<R: AsyncRead + Unpin> Frames<R> {
@@ -174,16 +176,16 @@ impl<R: AsyncRead + Unpin> Frames<R> {
             stream,
             buffer: BytesMut::new(),
             length: 0,
-            left: 0,
+            remaining: 0,
             taken: 0,
-            items: 0,
+            remaining_items: 0,
             deadline: Instant::now(),
             receive_timeout,
             idle_timeout,
             budget,
             tenant: None,
             is_produce: false,
-            received: Received::default(),
+            permit: ReceivePermit::default(),
         }
     }
 
@@ -192,31 +194,35 @@ impl<R: AsyncRead + Unpin> Frames<R> {
         if self.buffer.is_empty() {
             self.wait().await?;
         }
+
         self.deadline = Instant::now() + self.receive_timeout;
-        self.left = 4;
+        self.remaining = 4;
         self.fill(4).await?;
-        let mut first = [0; 4];
-        first.copy_from_slice(&self.buffer[..4]);
-        if let Some(other) = other_protocol(first) {
-            return Err(ReadError::NotKafka(other));
+        let mut prefix = [0; 4];
+        prefix.copy_from_slice(&self.buffer[..4]);
+        if let Some(hint) = other_protocol(prefix) {
+            return Err(ReadError::NotKafka(hint));
         }
+
         self.buffer.advance(4);
-        let signed = i32::from_be_bytes(first);
+        let signed = i32::from_be_bytes(prefix);
         let length = usize::try_from(signed);
         self.length =
             length.map_err(|_| ReadError::NotKafka("the length of a request is negative"))?;
-        self.left = self.length;
+
+        self.remaining = self.length;
         self.taken = 0;
-        self.items = item_limit(self.length, BYTES_PER_PRODUCE_ITEM);
+        self.remaining_items = item_limit(self.length, BYTES_PER_PRODUCE_ITEM);
         self.is_produce = false;
+
         if self.length > PRODUCE_MAX {
             return Err(ReadError::TooLong(self.length));
         }
         Ok(())
     }
 
-    /// Charges the current request to a tenant. Without one, it takes nothing from the budget and may have only 64 KiB
-    /// (SEC-32). Call this after each [`Self::next`].
+    /// Charges the current request to a tenant. Without a tenant, the request uses none of the budget and is limited to
+    /// 64 KiB (SEC-32). Call this after each [`Self::next`].
     pub(crate) fn charge_to(&mut self, tenant: Option<Tenant>) -> Result<(), ReadError> {
         if tenant.is_none() && self.length > BYTES_BEFORE_LOGIN {
             return Err(ReadError::TooLongBeforeLogin(self.length));
@@ -225,7 +231,7 @@ impl<R: AsyncRead + Unpin> Frames<R> {
         Ok(())
     }
 
-    /// Lets the current request use the budget for produces. Call this before any of its bytes are taken.
+    /// Charges the current request to the Produce part of the budget. Call this before the first [`Self::take`].
     pub(crate) fn expect_produce(&mut self) {
         debug_assert_eq!(self.taken, 0);
         self.is_produce = true;
@@ -241,6 +247,7 @@ impl<R: AsyncRead + Unpin> Frames<R> {
                 Err(_idle) => {}
             }
         }
+
         self.buffer = BytesMut::with_capacity(IDLE_BUFFER);
         let read = self.stream.read_buf(&mut self.buffer);
         match timeout(self.idle_timeout, read).await {
@@ -249,10 +256,10 @@ impl<R: AsyncRead + Unpin> Frames<R> {
         }
     }
 
-    /// Returns when the client has closed the connection. Requests that it sends before are kept for [`Self::next`];
-    /// after [`OWN_SHARE`] bytes of them, this notices nothing.
+    /// Returns when the client closes the connection. Requests that arrive in the meantime are buffered for
+    /// [`Self::next`]. Once [`UNCHARGED_BYTES`] bytes are buffered, this stops reading and never returns.
     pub(crate) async fn closed(&mut self) {
-        while self.buffer.len() < OWN_SHARE {
+        while self.buffer.len() < UNCHARGED_BYTES {
             self.buffer.reserve(IDLE_BUFFER);
             if !matches!(self.stream.read_buf(&mut self.buffer).await, Ok(1..)) {
                 return;
@@ -261,15 +268,16 @@ impl<R: AsyncRead + Unpin> Frames<R> {
         std::future::pending().await
     }
 
-    /// Reads until the buffer has `count` bytes. The request must have as many left.
+    /// Reads until the buffer has `count` bytes. Fails if the rest of the request is shorter than that.
     async fn fill(&mut self, count: usize) -> Result<(), ReadError> {
-        if count > self.left {
+        if count > self.remaining {
             return Err(self
                 .malformed("the request ends in the middle of a field")
                 .into());
         }
+
         while self.buffer.len() < count {
-            self.buffer.reserve(OWN_SHARE.max(count));
+            self.buffer.reserve(UNCHARGED_BYTES.max(count));
             let read = self.stream.read_buf(&mut self.buffer);
             let result = timeout_at(self.deadline, read).await;
             if result.map_err(|_| ReadError::TooSlow(self.receive_timeout))?? == 0 {
@@ -286,12 +294,12 @@ impl<R: AsyncRead + Unpin> Frames<R> {
 
     /// The position in the current request.
     pub(crate) fn position(&self) -> usize {
-        self.length - self.left
+        self.length - self.remaining
     }
 
-    /// The bytes of the current request that have not been taken yet.
+    /// The bytes of the current request that have not been consumed yet.
     pub(crate) fn remaining(&self) -> usize {
-        self.left
+        self.remaining
     }
 
     async fn number<const N: usize>(&mut self) -> Result<[u8; N], ReadError> {
@@ -299,7 +307,7 @@ impl<R: AsyncRead + Unpin> Frames<R> {
         let mut number = [0; N];
         number.copy_from_slice(&self.buffer[..N]);
         self.buffer.advance(N);
-        self.left -= N;
+        self.remaining -= N;
         Ok(number)
     }
 
@@ -328,15 +336,16 @@ impl<R: AsyncRead + Unpin> Frames<R> {
         Err(self.malformed("a number is too long").into())
     }
 
-    /// The length of an array or of records; `None` for null.
+    /// Reads the length of an array or of a partition's records. Returns `None` for null.
     pub(crate) async fn count(&mut self, flexible: bool) -> Result<Option<usize>, ReadError> {
         let signed = if flexible {
             i64::from(self.unsigned_varint().await?) - 1
         } else {
             self.i32().await?.into()
         };
+
         match usize::try_from(signed) {
-            Ok(count) if count <= self.left => Ok(Some(count)),
+            Ok(count) if count <= self.remaining => Ok(Some(count)),
             Ok(_) => Err(self
                 .malformed("a length is beyond the end of the request")
                 .into()),
@@ -345,17 +354,18 @@ impl<R: AsyncRead + Unpin> Frames<R> {
         }
     }
 
-    /// The length of an array of structures; 0 for null.
+    /// Reads the length of an array of structures, and checks the item limit. Null counts as empty.
     pub(crate) async fn items(&mut self, flexible: bool) -> Result<usize, ReadError> {
         let count = self.count(flexible).await?.unwrap_or(0);
-        match self.items.checked_sub(count) {
-            Some(left) => self.items = left,
+        match self.remaining_items.checked_sub(count) {
+            Some(remaining) => self.remaining_items = remaining,
             None => return Err(self.malformed(TOO_MANY_ITEMS).into()),
         }
         Ok(count)
     }
 
-    /// Like Kafka, replaces bytes that are not UTF-8. Clients in C send the client id in whatever encoding they were given.
+    /// Reads a string and, like Kafka, replaces invalid UTF-8. C clients send the client ID in whatever encoding they
+    /// were given.
     pub(crate) async fn nullable_string(
         &mut self,
         flexible: bool,
@@ -365,17 +375,19 @@ impl<R: AsyncRead + Unpin> Frames<R> {
         } else {
             self.i16().await?.into()
         };
+
         let Ok(length) = usize::try_from(signed) else {
             return Ok(None);
         };
-        // No name or id is nearly as long.
+        // No valid name or ID is nearly this long.
         if length > i16::MAX as usize {
             return Err(self.malformed("a string is too long").into());
         }
+
         self.fill(length).await?;
         let text = String::from_utf8_lossy(&self.buffer[..length]).into_owned();
         self.buffer.advance(length);
-        self.left -= length;
+        self.remaining -= length;
         Ok(Some(text))
     }
 
@@ -384,6 +396,7 @@ impl<R: AsyncRead + Unpin> Frames<R> {
         if !flexible {
             return Ok(());
         }
+
         for _ in 0..self.unsigned_varint().await? {
             let _tag = self.unsigned_varint().await?;
             let size = self.unsigned_varint().await? as usize;
@@ -392,57 +405,62 @@ impl<R: AsyncRead + Unpin> Frames<R> {
         Ok(())
     }
 
-    /// The rest of a request that is not a produce.
+    /// Reads the rest of a request other than Produce.
     pub(crate) async fn rest(&mut self) -> Result<BytesMut, ReadError> {
-        self.take(self.left).await
+        self.take(self.remaining).await
     }
 
-    /// Takes the next `count` bytes into a buffer of their own.
+    /// Reads the next `count` bytes into a new buffer.
     pub(crate) async fn take(&mut self, count: usize) -> Result<BytesMut, ReadError> {
         if !self.is_produce && self.length > OTHER_MAX {
             return Err(ReadError::TooLong(self.length));
         }
-        if count > self.left {
+        if count > self.remaining {
             return Err(self
                 .malformed("the request ends in the middle of a field")
                 .into());
         }
+
         let buffered = count.min(self.buffer.len());
         self.reserve(self.taken + buffered).await;
-        let mut taken = BytesMut::with_capacity(count.min(buffered.max(OWN_SHARE)));
-        taken.extend_from_slice(&self.buffer[..buffered]);
+        let mut bytes = BytesMut::with_capacity(count.min(buffered.max(UNCHARGED_BYTES)));
+        bytes.extend_from_slice(&self.buffer[..buffered]);
         self.buffer.advance(buffered);
-        while taken.len() < count {
-            let missing = (count - taken.len()).min(CHUNK);
-            self.reserve(self.taken + taken.len() + missing).await;
-            if taken.len() == taken.capacity() {
-                // Pages that are not written to yet cost nothing.
-                taken.reserve(count - taken.len());
+
+        while bytes.len() < count {
+            let missing = (count - bytes.len()).min(CHUNK);
+            self.reserve(self.taken + bytes.len() + missing).await;
+
+            if bytes.len() == bytes.capacity() {
+                // Reserving the full size is cheap, because pages use no memory until they are written to.
+                bytes.reserve(count - bytes.len());
             }
+
             let mut part = (&mut self.stream).take(missing as u64);
-            let read = timeout_at(self.deadline, part.read_buf(&mut taken)).await;
+            let read = timeout_at(self.deadline, part.read_buf(&mut bytes)).await;
             if read.map_err(|_| ReadError::TooSlow(self.receive_timeout))?? == 0 {
                 return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
             }
         }
+
         self.taken += count;
-        self.left -= count;
-        Ok(taken)
+        self.remaining -= count;
+        Ok(bytes)
     }
 
-    /// Reserves memory until the request may have `total` bytes. The time that this takes is not the client's.
+    /// Reserves memory until the request may hold `total` bytes. Time spent waiting here extends the client's deadline.
     async fn reserve(&mut self, total: usize) {
-        let permit = self.received.bytes.as_ref();
-        let reserved = OWN_SHARE + permit.map_or(0, SharedPermit::units);
-        if total <= reserved || self.received.overdraft.is_some() {
+        let permit = self.permit.bytes.as_ref();
+        let reserved = UNCHARGED_BYTES + permit.map_or(0, SharedPermit::units);
+        if total <= reserved || self.permit.overdraft.is_some() {
             return;
         }
         let Some(tenant) = &self.tenant else { return };
 
         let bytes = match tenant {
             Tenant::Privileged => (total - reserved).max(CHUNK),
-            // A principal reserves the whole request at once. Otherwise its half-received requests could use up its share and
-            // all depend on the overdraft, which another principal can occupy.
+            // A principal reserves the whole request at once. Otherwise its partially received requests could exhaust
+            // its share, and all of them would depend on the overdraft, which another principal can occupy.
             Tenant::Principal(_) => self.length - reserved,
         };
         let budget = if self.is_produce {
@@ -451,40 +469,41 @@ impl<R: AsyncRead + Unpin> Frames<R> {
             &self.budget.others
         };
 
-        let granted = match budget.bytes.try_acquire(tenant, bytes) {
-            Some(more) => Some(more),
+        let new_permit = match budget.bytes.try_acquire(tenant, bytes) {
+            Some(new_permit) => Some(new_permit),
             None => {
-                let began = Instant::now();
-                let more = tokio::select! {
-                    more = budget.bytes.acquire(tenant, bytes) => Some(more),
+                let wait_start = Instant::now();
+                let new_permit = tokio::select! {
+                    new_permit = budget.bytes.acquire(tenant, bytes) => Some(new_permit),
                     overdraft = budget.acquire_overdraft(tenant, self.length) => {
-                        self.received.overdraft = Some(overdraft);
+                        self.permit.overdraft = Some(overdraft);
                         None
                     }
                 };
-                self.deadline += began.elapsed();
-                more
+                self.deadline += wait_start.elapsed();
+                new_permit
             }
         };
-        match (&mut self.received.bytes, granted) {
-            (Some(held), Some(more)) => held.merge(more),
-            (held @ None, more) => *held = more,
+
+        match (&mut self.permit.bytes, new_permit) {
+            (Some(permit), Some(new_permit)) => permit.merge(new_permit),
+            (permit @ None, new_permit) => *permit = new_permit,
             (Some(_), None) => {}
         }
     }
 
-    /// Ends the request, and hands over the memory that it holds.
-    pub(crate) fn finish(&mut self) -> Result<Received, ReadError> {
-        if self.left > 0 {
+    /// Ends the current request, and returns the memory that it holds.
+    pub(crate) fn finish(&mut self) -> Result<ReceivePermit, ReadError> {
+        if self.remaining > 0 {
             return Err(self.malformed("bytes follow the request").into());
         }
-        Ok(std::mem::take(&mut self.received))
+        Ok(std::mem::take(&mut self.permit))
     }
 }
 
-/// What to tell the user if the first bytes belong to another protocol.
-fn other_protocol(first: [u8; 4]) -> Option<&'static str> {
-    match &first {
+/// Returns an explanation for the user if the first bytes belong to another protocol.
+fn other_protocol(prefix: [u8; 4]) -> Option<&'static str> {
+    match &prefix {
         b"PRI " => Some(
             "the client is using HTTP/2, but this port is for Kafka clients; gRPC clients must use the `listen` port",
         ),
@@ -505,7 +524,7 @@ mod tests {
 
     const BUDGET: usize = 8 << 20;
 
-    /// Takes a request in parts, while its bytes arrive in small pieces. Returns the memory that it has reserved.
+    /// Reads a request in parts while its bytes arrive in small pieces. Returns the memory that it reserved.
     async fn reserved(parts: usize, size: usize) -> usize {
         let (mut client, server) = tokio::io::duplex(1_000);
         let budget = ReceiveBudget::new(BUDGET);
@@ -578,7 +597,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn one_tenant_cannot_keep_the_overdraft_from_another() {
-        // Bob's request needs the overdraft. Eve's need it only if they exceed her share. Then he waits until one has timed out.
+        // Bob's request needs the overdraft. Eve's requests need it only if they exceed her share, in which case Bob
+        // waits until one of them times out.
         const LARGE: usize = BUDGET / 4;
         let tenant = |name| Some(Tenant::Principal(Principal::new(name).unwrap()));
 
@@ -601,10 +621,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_request_reserves_what_it_holds() {
-        assert_eq!(reserved(1, OWN_SHARE).await, 0);
+        assert_eq!(reserved(1, UNCHARGED_BYTES).await, 0);
         for (parts, size) in [(1, 1 << 20), (1_000, 1 << 10)] {
-            let (reserved, held) = (reserved(parts, size).await, parts * size);
-            let enough = held - OWN_SHARE..=held + CHUNK;
+            let reserved = reserved(parts, size).await;
+            let length = parts * size;
+            let enough = length - UNCHARGED_BYTES..=length + CHUNK;
             assert!(enough.contains(&reserved), "{parts} parts: {reserved}");
         }
     }

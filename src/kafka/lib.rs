@@ -1,8 +1,8 @@
-//! The Kafka port: speaks Kafka's wire protocol over the same logs, groups and metadata as gRPC. It only
-//! translates; the gateway and the crates below it decide.
+//! The Kafka frontend. It serves Kafka's wire protocol from the same logs, groups and metadata as the gRPC API. This
+//! crate only translates requests; the gateway and the crates below it make all decisions.
 //!
-//! A connection's requests begin in their order, and its responses leave in that order, because clients match
-//! them by order. Only produces run concurrently.
+//! The requests of a connection start in the order of their arrival, and the responses are sent in the same order, as
+//! Kafka clients require. Only Produce requests run concurrently.
 
 mod all_topics;
 mod api;

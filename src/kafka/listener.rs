@@ -1,4 +1,4 @@
-//! Listens for Kafka clients.
+//! Accepts the connections of Kafka clients, and starts a task for each.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use crate::all_topics::AllTopics;
+use crate::all_topics::AllTopicsCache;
 use crate::connection;
 use crate::conversion::Conversions;
 use crate::frames::{Frames, ReceiveBudget};
@@ -27,31 +27,34 @@ use crate::skipping::SkippedBatches;
 const PORT: &str = "kafka";
 /// A connection without a request for this long is closed, as in Kafka (`connections.max.idle.ms`).
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
-/// TCP detects a peer that is gone: the silence before the first probe, and the pause between probes.
-const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(10));
-/// The pause after a connection could not be accepted: the process may have no free file descriptor.
+/// The idle time before the first TCP keepalive probe.
+const KEEPALIVE_TIME: Duration = Duration::from_secs(60);
+/// The interval between TCP keepalive probes.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+/// The pause after `accept` fails, which can mean that the process is out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// A listener for Kafka clients.
 pub struct Listener {
-    /// Its name. Responses name the brokers by their addresses of the listener with the same name.
+    /// The listener's name. Responses give each broker's address for the listener of the same name.
     pub name: String,
-    /// The open socket.
+    /// The bound socket.
     pub socket: TcpListener,
 }
 
-/// Limits and settings of the edge.
+/// Limits and settings of the Kafka frontend.
 #[derive(Debug, Clone)]
 pub struct KafkaConfig {
-    /// Open connections of all listeners together.
+    /// Maximum number of open connections, for all listeners together.
     pub max_connections: usize,
-    /// Bytes of requests that are being received.
+    /// The memory for requests that are being received, in bytes.
     pub request_bytes: usize,
-    /// A request must arrive within this time, and a client must accept some bytes of a response.
+    /// The time within which a request must arrive completely. Also the longest time for which a client may read
+    /// nothing of a response.
     pub receive_timeout: Duration,
-    /// Whether a client that asks for a topic that does not exist may create it.
+    /// Whether a Metadata request for a topic that does not exist may create it.
     pub auto_create_topics: bool,
-    /// What `DescribeConfigs` tells of this node.
+    /// The settings that `DescribeConfigs` reports for this node.
     pub broker_settings: Vec<BrokerSetting>,
 }
 
@@ -65,7 +68,8 @@ pub struct KafkaServer {
 }
 
 impl KafkaServer {
-    /// An edge over this node's gateway. `others` has the connections of Kafka clients to the port of all other clients.
+    /// Creates a server on top of this node's gateway. `others` delivers the Kafka connections that arrive on the
+    /// client port, which is shared with gRPC and the console.
     pub fn new(
         gateway: Gateway,
         config: KafkaConfig,
@@ -77,7 +81,7 @@ impl KafkaServer {
             shared: Arc::new(Shared {
                 auto_create_topics: config.auto_create_topics,
                 broker_settings: config.broker_settings.clone(),
-                all_topics: AllTopics::default(),
+                all_topics: AllTopicsCache::default(),
                 log_limit: LogLimit::default(),
                 conversions: Conversions::default(),
             }),
@@ -87,8 +91,8 @@ impl KafkaServer {
         }
     }
 
-    /// Serves until `cancel`. Requests that have begun are answered then. Before the node is `registered` in the cluster,
-    /// every connection is closed, so that clients try their next address.
+    /// Serves until `cancel` fires, and then answers the requests that have already started. Until the node is
+    /// `registered` in the cluster, every connection is closed, so that clients try their next bootstrap address.
     #[boxed]
     pub async fn serve(self, registered: BoxFuture<'static, ()>, cancel: CancellationToken) {
         let Self {
@@ -98,11 +102,13 @@ impl KafkaServer {
             listeners,
             mut others,
         } = self;
+
         tokio::select! {
             () = registered => {}
-            never = turn_away(&listeners, &mut others) => match never {},
+            never = reject_connections(&listeners, &mut others) => match never {},
             () = cancel.cancelled() => return,
         }
+
         let connections = Arc::new(Connections {
             handshakes: Handshakes::with_clients(gateway.config().tls.clone()),
             gateway,
@@ -112,6 +118,7 @@ impl KafkaServer {
             config,
             cancel: cancel.clone(),
         });
+
         let mut accepting = JoinSet::new();
         for listener in listeners {
             let incoming = Incoming::new(listener.socket, Arc::clone(&connections.quota));
@@ -122,6 +129,7 @@ impl KafkaServer {
             });
             accepting.spawn(Arc::clone(&connections).accept(listener.name, accepted.boxed()));
         }
+
         let source = (others, Arc::clone(&connections));
         let sharing_port = stream::unfold(source, async |(mut receiver, served)| {
             loop {
@@ -136,9 +144,13 @@ impl KafkaServer {
     }
 }
 
-/// Closes all connections, so that clients try their next bootstrap address instead of waiting for an answer.
-async fn turn_away(listeners: &[Listener], others: &mut mpsc::Receiver<Accepted>) -> Infallible {
-    let each = listeners.iter().map(|listener| async {
+/// Closes every incoming connection, so that clients try their next bootstrap address instead of waiting for a
+/// response.
+async fn reject_connections(
+    listeners: &[Listener],
+    others: &mut mpsc::Receiver<Accepted>,
+) -> Infallible {
+    let accept_loops = listeners.iter().map(|listener| async {
         loop {
             if listener.socket.accept().await.is_err() {
                 tokio::time::sleep(ACCEPT_PAUSE).await;
@@ -146,14 +158,14 @@ async fn turn_away(listeners: &[Listener], others: &mut mpsc::Receiver<Accepted>
         }
     });
     let drain = async { while others.recv().await.is_some() {} };
-    let _: (Vec<()>, ()) = tokio::join!(join_all(each), drain);
+    let _: (Vec<()>, ()) = tokio::join!(join_all(accept_loops), drain);
     std::future::pending().await
 }
 
 /// The feature level from which every node serves Kafka clients on the port of all clients.
 const SHARED_PORT_LEVEL: u32 = 5;
 
-/// The connections of all listeners.
+/// The state that the connections of all listeners share.
 struct Connections {
     gateway: Gateway,
     shared: Arc<Shared>,
@@ -186,37 +198,43 @@ impl Connections {
     /// Serves the connections of a listener until the server stops.
     async fn accept(self: Arc<Self>, listener: String, mut incoming: BoxStream<'static, Accepted>) {
         let name: Arc<str> = listener.into();
-        let mut open = JoinSet::new();
+        let mut tasks = JoinSet::new();
+
         loop {
             let next = tokio::select! {
                 () = self.cancel.cancelled() => break,
                 accepted = incoming.next() => accepted,
             };
             let Some(accepted) = next else { break };
-            let serving = Arc::clone(&self).serve(Arc::clone(&name), accepted);
-            open.spawn(serving);
-            while open.try_join_next().is_some() {}
+
+            let task = Arc::clone(&self).serve(Arc::clone(&name), accepted);
+            tasks.spawn(task);
+            while tasks.try_join_next().is_some() {}
         }
+
         drop(incoming);
-        let _ended = open.join_all().await;
+        let _ended = tasks.join_all().await;
     }
 
-    async fn serve(self: Arc<Self>, listener: Arc<str>, arrived: Accepted) {
-        let (silence, pause) = KEEPALIVE;
-        arrived.stream.keep_alive(silence, pause);
-        let completed = match &*listener {
-            CLIENT_PORT => Some(arrived),
-            // In a box, so that an open connection does not keep room for it.
+    async fn serve(self: Arc<Self>, listener: Arc<str>, accepted: Accepted) {
+        accepted
+            .stream
+            .keep_alive(KEEPALIVE_TIME, KEEPALIVE_INTERVAL);
+
+        let accepted = match &*listener {
+            CLIENT_PORT => Some(accepted),
+            // Boxed, so that the connection's task does not reserve memory for the handshake after it is complete.
             _ => {
-                let handshake = Box::pin(self.handshakes.complete(arrived, IDLE_TIMEOUT));
+                let handshake = Box::pin(self.handshakes.complete(accepted, IDLE_TIMEOUT));
                 self.cancel.run_until_cancelled(handshake).await.flatten()
             }
         };
-        let Some(accepted) = completed else { return };
+        let Some(accepted) = accepted else { return };
+
         let logins = Logins::new(&self.gateway, &accepted.peer);
         let caller = self.gateway.caller(logins.by_connection(), false);
         let mut session = Session {
-            fetching: caller.logs().fetch_set(),
+            fetch_set: caller.logs().fetch_set(),
             connection: caller.transactions().open_connection(),
             shared: Arc::clone(&self.shared),
             caller,
@@ -226,24 +244,26 @@ impl Connections {
             logins,
             sasl: SaslState::Idle,
             has_bare_sasl: false,
-            noted: None,
+            last_arrival: None,
             is_established: false,
             refresh: None,
             batch_order: Arc::default(),
             skipped: SkippedBatches::default(),
             open: accepted.open,
         };
-        // A client that is about to log in by SASL must not count as ANONYMOUS, whose share anybody can use up.
+
+        // A client that is about to authenticate with SASL must not count as ANONYMOUS, because anyone can exhaust that
+        // principal's share of connections.
         if session.peer.certificate.is_some() || !session.peer.is_pending() {
             session.claim_connection();
         }
 
-        let limit = self.config.receive_timeout;
+        let timeout = self.config.receive_timeout;
         let (reader, writer) = tokio::io::split(accepted.stream);
-        let frames = Frames::new(reader, limit, IDLE_TIMEOUT, self.budget.clone());
+        let frames = Frames::new(reader, timeout, IDLE_TIMEOUT, self.budget.clone());
         let stop = self.cancel.cancelled();
         tokio::select! {
-            () = connection::serve(frames, writer, session, limit, &self.shared.log_limit, stop) => {}
+            () = connection::serve(frames, writer, session, timeout, &self.shared.log_limit, stop) => {}
             _ = accepted.displaced => {}
         }
     }

@@ -1,4 +1,4 @@
-//! Metrics of the Kafka port, by API and version.
+//! Metrics of the Kafka frontend, by API and version.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -7,10 +7,10 @@ use metrics::{Counter, Histogram, Unit, counter, describe_counter, describe_hist
 
 use crate::versions::APIS;
 
-/// More than any API has.
+/// An upper bound on the number of versions of any API.
 const MAX_VERSIONS: usize = 20;
 
-/// Describes the metrics. To be called once, when the recorder is installed.
+/// Registers the descriptions of the metrics. Call this once, after the recorder is installed.
 pub fn describe() {
     describe_counter!(
         "quorate_kafka_requests_total",
@@ -32,18 +32,19 @@ struct ApiMetrics {
     duration: Histogram,
 }
 
-/// One entry for each API and version that a client has used.
+/// One slot for each API and version, initialized when a client first uses that version.
 static METRICS: [[OnceLock<ApiMetrics>; MAX_VERSIONS]; APIS.len()] =
     [const { [const { OnceLock::new() }; MAX_VERSIONS] }; APIS.len()];
 
-/// Counts an answered request of the API at this place of the table.
-pub(crate) fn count_request(place: usize, version: i16, took: Duration) {
-    let known = METRICS
-        .get(place)
+/// Records a completed request. `api_index` is the position of its API in [`APIS`].
+pub(crate) fn count_request(api_index: usize, version: i16, duration: Duration) {
+    let slot = METRICS
+        .get(api_index)
         .and_then(|versions| versions.get(usize::try_from(version).ok()?));
-    let Some(entry) = known else { return };
-    let metrics = entry.get_or_init(|| {
-        let api = format!("{:?}", APIS[place].key);
+    let Some(slot) = slot else { return };
+
+    let metrics = slot.get_or_init(|| {
+        let api = format!("{:?}", APIS[api_index].key);
         ApiMetrics {
             requests: counter!(
                 "quorate_kafka_requests_total", "api" => api.clone(), "version" => version.to_string()
@@ -51,8 +52,9 @@ pub(crate) fn count_request(place: usize, version: i16, took: Duration) {
             duration: histogram!("quorate_kafka_request_duration_seconds", "api" => api),
         }
     });
+
     metrics.requests.increment(1);
-    metrics.duration.record(took.as_secs_f64());
+    metrics.duration.record(duration.as_secs_f64());
 }
 
 pub(crate) fn count_closed() {

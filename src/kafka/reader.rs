@@ -1,53 +1,55 @@
-//! Decodes the fields of a request (<https://kafka.apache.org/protocol>). A length is only believed as far as
-//! there are bytes, so that a short request cannot cost much memory.
+//! Decodes the fields of a request (<https://kafka.apache.org/protocol>). Every length is checked against the remaining
+//! bytes before anything is allocated, so a short request cannot consume much memory.
 
 use quorate_types::TopicId;
 
-/// Items in all arrays of a request. Each costs more memory than its bytes, and no client needs nearly as many.
+/// Maximum number of items in all arrays of a request. A decoded item takes more memory than its encoding, and no
+/// client needs nearly this many.
 pub(crate) const MAX_ITEMS: usize = 200_000;
-/// Items that a request of any size may have. A caller without any permission gets no more (SEC-32).
+/// The number of items that a request of any size may have. A caller without permissions gets no more (SEC-32).
 const BASE_ITEMS: usize = 4_096;
-/// A request may have one more item for this many of its bytes. Only lists of empty or repeated items are denser.
+/// A request may have one additional item per this many bytes. Only lists of empty or repeated items are denser.
 const BYTES_PER_ITEM: usize = 3;
 pub(crate) const TOO_MANY_ITEMS: &str = "the request has too many array items";
-/// The longest string in bytes, as in Kafka. Versions with compact strings could encode longer ones.
+/// Maximum length of a string in bytes, as in Kafka. Compact strings could otherwise be longer.
 const MAX_STRING: usize = i16::MAX as usize;
-/// Bytes of names if each is counted once for every item below it. A topic's name is compared or copied for each of its
-/// partitions, so a long name before a long array would cost their product. Valid topic names cannot reach this.
+/// Limits the total size of names, where each name counts once for every item nested below it. A topic's name is
+/// compared or copied for each of its partitions, so the cost is the name's length times the array's length. Requests
+/// with valid topic names cannot reach this limit.
 const MAX_REPEATED_BYTES: usize = 256 * MAX_ITEMS;
 
 /// Why a request cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{what} at byte {at}")]
 pub(crate) struct Malformed {
-    /// The position in the request, without its length field.
+    /// The position in the request, not counting its length prefix.
     pub(crate) at: usize,
     pub(crate) what: &'static str,
 }
 
 pub(crate) type Decoded<T> = Result<T, Malformed>;
 
-/// The array items that a request of `length` bytes may have (SEC-34).
+/// Returns the number of array items that a request of `length` bytes may have (SEC-34).
 pub(crate) fn item_limit(length: usize, bytes_per_item: usize) -> usize {
     (BASE_ITEMS + length / bytes_per_item).min(MAX_ITEMS)
 }
 
-/// The rest of a request.
+/// A cursor over the unread part of a request.
 pub(crate) struct Reader<'a> {
     bytes: &'a [u8],
     at: usize,
     /// Whether the version has compact strings and arrays, and tagged fields (KIP-482).
     flexible: bool,
-    /// The array items that the request may still have.
+    /// The number of array items that the request may still have.
     items: usize,
-    /// The length of the longest string so far in the current structure and in those around it.
+    /// The length of the longest string read so far in the current structure and its enclosing structures.
     longest_name: usize,
     /// The unused part of [`MAX_REPEATED_BYTES`].
     repeated_bytes: usize,
 }
 
 impl<'a> Reader<'a> {
-    /// Reads a body that begins at position `at` of its request.
+    /// Creates a reader for a body that starts at position `at` of its request.
     pub(crate) fn new(bytes: &'a [u8], at: usize, flexible: bool) -> Self {
         Self {
             bytes,
@@ -69,12 +71,12 @@ impl<'a> Reader<'a> {
     }
 
     fn take(&mut self, count: usize) -> Decoded<&'a [u8]> {
-        let Some((taken, rest)) = self.bytes.split_at_checked(count) else {
+        let Some((field, rest)) = self.bytes.split_at_checked(count) else {
             return self.malformed("the request ends in the middle of a field");
         };
         self.bytes = rest;
         self.at += count;
-        Ok(taken)
+        Ok(field)
     }
 
     fn array<const N: usize>(&mut self) -> Decoded<[u8; N]> {
@@ -103,7 +105,7 @@ impl<'a> Reader<'a> {
         Ok(self.i8()? != 0)
     }
 
-    /// A topic id; `None` if it is all zeros.
+    /// Reads a topic ID. Returns `None` if it is all zeros.
     pub(crate) fn topic_id(&mut self) -> Decoded<Option<TopicId>> {
         let bytes: [u8; 16] = self.array()?;
         Ok((bytes != [0; 16]).then(|| TopicId::from_bytes(bytes)))
@@ -121,7 +123,7 @@ impl<'a> Reader<'a> {
         self.malformed("a number is too long")
     }
 
-    /// A length. `None` stands for null.
+    /// Reads a length, or `None` for null. `short` selects 16 instead of 32 bits in versions that are not flexible.
     fn length(&mut self, short: bool) -> Decoded<Option<usize>> {
         let signed = match (self.flexible, short) {
             (true, _) => i64::from(self.unsigned_varint()?) - 1,
@@ -158,13 +160,13 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Bytes that only clients understand. Null counts as empty.
+    /// Reads an opaque byte string. Null counts as empty.
     pub(crate) fn bytes(&mut self) -> Decoded<&'a [u8]> {
         let length = self.length(false)?;
         self.take(length.unwrap_or(0))
     }
 
-    /// An array of numbers or strings, which have no tagged fields.
+    /// Reads an array of numbers or strings, whose items have no tagged fields.
     pub(crate) fn nullable_list<T>(
         &mut self,
         mut item: impl FnMut(&mut Self) -> Decoded<T>,
@@ -172,20 +174,22 @@ impl<'a> Reader<'a> {
         let Some(count) = self.length(false)? else {
             return Ok(None);
         };
+
         // Every item takes at least one byte.
         if count > self.bytes.len() {
             return self.malformed("an array is longer than the request");
         }
         match self.items.checked_sub(count) {
-            Some(left) => self.items = left,
+            Some(remaining) => self.items = remaining,
             None => return self.malformed(TOO_MANY_ITEMS),
         }
+
         let longest_name = self.longest_name;
         match self
             .repeated_bytes
             .checked_sub(count.saturating_mul(longest_name))
         {
-            Some(left) => self.repeated_bytes = left,
+            Some(remaining) => self.repeated_bytes = remaining,
             None => return self.malformed("an array is too long for the name before it"),
         }
 
@@ -197,7 +201,7 @@ impl<'a> Reader<'a> {
         Ok(Some(items))
     }
 
-    /// [`Self::nullable_list`] if null is not allowed.
+    /// Like [`Self::nullable_list`], but rejects null.
     pub(crate) fn list<T>(&mut self, item: impl FnMut(&mut Self) -> Decoded<T>) -> Decoded<Vec<T>> {
         match self.nullable_list(item)? {
             Some(items) => Ok(items),
@@ -205,7 +209,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// An array of structures.
+    /// Reads an array of structures, and skips the tagged fields of each.
     pub(crate) fn nullable_structs<T>(
         &mut self,
         mut read: impl FnMut(&mut Self) -> Decoded<T>,
@@ -217,7 +221,7 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// [`Self::nullable_structs`] if null is not allowed.
+    /// Like [`Self::nullable_structs`], but rejects null.
     pub(crate) fn structs<T>(
         &mut self,
         mut read: impl FnMut(&mut Self) -> Decoded<T>,

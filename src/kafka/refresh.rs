@@ -1,8 +1,9 @@
-//! Makes librdkafka ask for metadata after a broker has vanished (M31).
+//! Prompts librdkafka to refresh its metadata after a broker has vanished (M31).
 //!
-//! A machine that vanishes closes no connections, so clients wait for it until their own timeout: over 38 s with
-//! librdkafka's defaults. But librdkafka leaves a broker at once when Metadata no longer lists it, and it asks for Metadata
-//! when a produce is refused. Java's producer must never be treated this way: its other partitions would stall, too.
+//! A machine that vanishes does not close its connections, so clients wait for it until they time out, which takes over
+//! 38 s with librdkafka's defaults. However, librdkafka abandons a broker as soon as Metadata no longer lists it, and
+//! it requests Metadata whenever a produce is rejected. This module therefore rejects one batch. It must never do that
+//! to the Java producer, whose other partitions would stall too.
 
 use std::time::Duration;
 
@@ -10,54 +11,78 @@ use quorate_metadata::MetadataImage;
 use quorate_types::{ErrorCode, RaftIndex, RequestError, Timestamp, TopicPartition};
 use tokio::time::Instant;
 
-/// Later batches of the refused partition must not overtake the refused one. So they are refused, too, until it comes again: at
-/// least for the first time, since they may have its timestamp, and at most for the second. librdkafka waits 100 ms.
-const UNTIL_RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+/// Later batches of a partition must not overtake the rejected batch, so they are rejected too until it is retried. The
+/// retry is recognized by its timestamp. Later batches can have the same timestamp, so a batch counts as the retry only
+/// after this delay. librdkafka waits 100 ms before it retries.
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// The time after which batches are accepted again even if the retry has not been seen.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Which vanished brokers the client of a connection has been told of.
+/// Tracks whether the client of a connection still has to learn of a vanished broker.
 pub(crate) struct RefreshPrompt {
-    /// The entry of the metadata log up to which the client needs no prompt.
-    known: RaftIndex,
-    /// The refused batch: its partition, the timestamp of its first record, and when it came.
-    refused: Option<(TopicPartition, Timestamp, Instant)>,
+    /// The index in the metadata log up to which vanished brokers have been handled.
+    checked_index: RaftIndex,
+    rejected_batch: Option<RejectedBatch>,
+}
+
+/// The batch that was rejected to prompt the client.
+#[derive(Clone, Copy)]
+struct RejectedBatch {
+    partition: TopicPartition,
+    base_timestamp: Timestamp,
+    arrived_at: Instant,
 }
 
 impl RefreshPrompt {
-    /// For a client with this name in ApiVersions; `None` if it is not built on librdkafka.
+    /// Creates the state for a client that sent this software name in ApiVersions. Returns `None` if the client is not
+    /// based on librdkafka.
     pub(crate) fn for_client(software: &str, image: &MetadataImage) -> Option<Self> {
         let is_librdkafka = software.contains("rdkafka") || software.starts_with("confluent-kafka");
         is_librdkafka.then(|| Self {
-            known: image.applied().index,
-            refused: None,
+            checked_index: image.applied().index,
+            rejected_batch: None,
         })
     }
 
-    /// Call this for each batch that has an answer.
+    /// Decides whether to reject a batch. Call this for each batch that gets a response.
     ///
     /// # Errors
-    /// `NOT_LEADER_OR_FOLLOWER` without a leader, for the first batch after a broker has vanished.
+    /// `NOT_LEADER_OR_FOLLOWER` without a leader hint, for the first batch after a broker has vanished.
     pub(crate) fn check(
         &mut self,
         image: &MetadataImage,
         partition: TopicPartition,
-        first_record: Timestamp,
+        base_timestamp: Timestamp,
     ) -> Result<(), RequestError> {
-        let known = std::mem::replace(&mut self.known, image.applied().index);
-        let mut gone = image.brokers().values().filter(|broker| broker.is_gone());
-        if self.known > known
-            && gone.any(|broker| image.broker_record(broker.node).vanished > Some(known))
+        let previous_index = std::mem::replace(&mut self.checked_index, image.applied().index);
+        let mut absent_brokers = image.brokers().values().filter(|broker| broker.is_gone());
+        if self.checked_index > previous_index
+            && absent_brokers
+                .any(|broker| image.broker_record(broker.node).vanished > Some(previous_index))
         {
-            self.refused = Some((partition, first_record, Instant::now()));
+            self.rejected_batch = Some(RejectedBatch {
+                partition,
+                base_timestamp,
+                arrived_at: Instant::now(),
+            });
         }
-        let Some((_, first, at)) = self.refused.filter(|(refused, ..)| *refused == partition)
+
+        let Some(batch) = self
+            .rejected_batch
+            .filter(|batch| batch.partition == partition)
         else {
             return Ok(());
         };
-        let (least, most) = UNTIL_RETRY;
-        if at.elapsed() >= if first == first_record { least } else { most } {
-            self.refused = None;
+        let delay = if batch.base_timestamp == base_timestamp {
+            MIN_RETRY_DELAY
+        } else {
+            MAX_RETRY_DELAY
+        };
+        if batch.arrived_at.elapsed() >= delay {
+            self.rejected_batch = None;
             return Ok(());
         }
+
         let why =
             "another node has become unreachable; refresh the metadata and send the batch again";
         Err(RequestError::new(ErrorCode::NotLeaderOrFollower, why))

@@ -1,4 +1,4 @@
-//! Responses on their way to the client.
+//! Response bodies, and the buffer in which they wait to be written to the client.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -11,18 +11,18 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::writer::Writer;
 
-/// Bytes of records in requests without a response, and of responses that the client has not read yet, for one
-/// connection. One larger request or response is accepted alone.
+/// The limit per connection on the records in unanswered requests plus the responses that the client has not read yet,
+/// in bytes. A larger request or response is accepted if nothing else is pending.
 pub(crate) const MAX_PENDING_BYTES: usize = 32 << 20;
 
-/// The answer to a request, when it is there.
-pub(crate) enum Answer {
+/// The way in which the server replies to a completed request.
+pub(crate) enum Reply {
     Response(Body),
-    /// A SASL message without a header, after version 0 of the handshake.
+    /// A raw SASL message without a header, after SaslHandshake version 0.
     Bare(Bytes),
-    /// The request wants none (`acks=0`).
+    /// The request expects no response (`acks=0`).
     Nothing,
-    /// The client learns of an error only by losing the connection.
+    /// The connection is closed, because that is the only way to report the error.
     Close,
 }
 
@@ -30,9 +30,9 @@ pub(crate) enum Answer {
 #[derive(Default)]
 pub(crate) struct Body {
     pieces: Vec<Bytes>,
-    /// The fetch memory for its records, reserved until the client has them.
+    /// The fetch memory for the records, which stays reserved until they have been written.
     memory: Option<SharedPermit>,
-    /// Its part of the bytes that the connection may have pending.
+    /// This response's part of the connection's [`MAX_PENDING_BYTES`].
     pending: Option<OwnedSemaphorePermit>,
 }
 
@@ -45,20 +45,20 @@ impl Body {
         }
     }
 
-    /// No response: the connection is closed instead, because the API has no place for the error.
+    /// Closes the connection instead of responding, for APIs whose response has no field for the error.
     pub(crate) fn closing() -> Self {
         Self::default()
     }
 
-    pub(crate) fn into_answer(self) -> Answer {
+    pub(crate) fn into_reply(self) -> Reply {
         if self.pieces.is_empty() {
-            Answer::Close
+            Reply::Close
         } else {
-            Answer::Response(self)
+            Reply::Response(self)
         }
     }
 
-    /// A body that is encoded already.
+    /// Wraps a body that is already encoded.
     pub(crate) fn encoded(bytes: Bytes) -> Self {
         Self {
             pieces: vec![bytes],
@@ -66,7 +66,7 @@ impl Body {
         }
     }
 
-    /// Counts the response towards the bytes that its connection may have pending. Waits until there is room.
+    /// Charges the response to its connection's [`MAX_PENDING_BYTES`], and waits if they are exhausted.
     pub(crate) async fn count_towards(&mut self, pending_bytes: &Arc<Semaphore>) {
         let total: usize = self.pieces.iter().map(Bytes::len).sum();
         let size = u32::try_from(total.min(MAX_PENDING_BYTES)).unwrap_or(u32::MAX);
@@ -77,7 +77,7 @@ impl Body {
     /// Encodes a message for this version of its API.
     ///
     /// # Panics
-    /// If a field is set that the version does not have. Tests encode every version.
+    /// If a field is set that the version does not support. The tests encode every version.
     pub(crate) fn of(message: &impl Encodable, version: i16) -> Self {
         Self::encoded(encode(message, version))
     }
@@ -86,7 +86,7 @@ impl Body {
 /// Encodes a message for this version of its API.
 ///
 /// # Panics
-/// As for [`Body::of`].
+/// In the same case as [`Body::of`].
 pub(crate) fn encode(message: &impl Encodable, version: i16) -> Bytes {
     let mut bytes = BytesMut::new();
     let encoded = message.encode(&mut bytes, version);
@@ -94,7 +94,7 @@ pub(crate) fn encode(message: &impl Encodable, version: i16) -> Bytes {
     bytes.freeze()
 }
 
-/// Bytes that wait to be written, with the memory reserved for them.
+/// The bytes that are waiting to be written, and the memory that is reserved for them.
 #[derive(Default)]
 pub(crate) struct Outgoing {
     pieces: VecDeque<Bytes>,
@@ -104,24 +104,25 @@ pub(crate) struct Outgoing {
 }
 
 impl Outgoing {
-    /// Adds a response. `has_tags`: the version's response header has tagged fields.
-    pub(crate) fn push(&mut self, correlation: i32, has_tags: bool, body: Body) {
+    /// Adds a response with its header. `has_tags` says whether this version's header has tagged fields.
+    pub(crate) fn push(&mut self, correlation_id: i32, has_tags: bool, body: Body) {
         let size = 4 + usize::from(has_tags) + body.pieces.iter().map(Bytes::len).sum::<usize>();
-        let mut head = BytesMut::with_capacity(9);
-        head.put_i32(i32::try_from(size).unwrap_or(i32::MAX));
-        head.put_i32(correlation);
+        let mut header = BytesMut::with_capacity(9);
+        header.put_i32(i32::try_from(size).unwrap_or(i32::MAX));
+        header.put_i32(correlation_id);
         if has_tags {
-            head.put_u8(0);
+            header.put_u8(0);
         }
+
         self.size += 4 + size;
-        self.pieces.push_back(head.freeze());
+        self.pieces.push_back(header.freeze());
         self.pieces
             .extend(body.pieces.into_iter().filter(|piece| !piece.is_empty()));
         self.memory.extend(body.memory);
         self.pending.extend(body.pending);
     }
 
-    /// Adds bytes with nothing but their length before them.
+    /// Adds a frame that has a length prefix but no header.
     pub(crate) fn push_bare(&mut self, bytes: &[u8]) {
         let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_be_bytes();
         self.size += length.len() + bytes.len();
@@ -144,20 +145,20 @@ impl Buf for Outgoing {
     }
 
     fn chunks_vectored<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
-        let filled = slices.iter_mut().zip(&self.pieces);
-        filled
+        let pairs = slices.iter_mut().zip(&self.pieces);
+        pairs
             .map(|(slice, piece)| *slice = IoSlice::new(piece))
             .count()
     }
 
     fn advance(&mut self, count: usize) {
         self.size -= count;
-        let mut left = count;
+        let mut remaining = count;
         while let Some(first) = self.pieces.front_mut() {
-            if first.len() > left {
-                return first.advance(left);
+            if first.len() > remaining {
+                return first.advance(remaining);
             }
-            left -= first.len();
+            remaining -= first.len();
             self.pieces.pop_front();
         }
     }

@@ -1,4 +1,4 @@
-//! What the requests of one connection share.
+//! The state that the requests of one connection share.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,88 +11,89 @@ use quorate_net::{LogLimit, OpenConnection, Peer};
 use quorate_replication::ClientConnection;
 use quorate_types::{Endpoint, ErrorCode, NodeId, PartitionId, RequestError};
 
-use crate::all_topics::AllTopics;
+use crate::all_topics::AllTopicsCache;
 use crate::batch_order::BatchOrder;
 use crate::conversion::Conversions;
 use crate::refresh::RefreshPrompt;
 use crate::skipping::SkippedBatches;
 
-/// A setting of this node by Kafka's name, for `DescribeConfigs`.
+/// A setting of this node as `DescribeConfigs` reports it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BrokerSetting {
-    /// Kafka's name.
+    /// The setting's name in Kafka.
     pub name: &'static str,
-    /// The value in force.
+    /// The effective value.
     pub value: String,
-    /// Whether it was set, and is not the default.
+    /// Whether the value was set explicitly.
     pub is_set: bool,
-    /// What it means, and the name that it has here.
+    /// The setting's description, including its name in Quorate.
     pub help: &'static str,
 }
 
-/// What all connections share.
+/// The state that all connections share.
 pub(crate) struct Shared {
     pub(crate) auto_create_topics: bool,
     pub(crate) broker_settings: Vec<BrokerSetting>,
-    pub(crate) all_topics: AllTopics,
+    pub(crate) all_topics: AllTopicsCache,
     pub(crate) conversions: Conversions,
     pub(crate) log_limit: LogLimit,
 }
 
-/// The SASL message that a connection waits for.
+/// The SASL message that a connection expects next.
 pub(crate) enum SaslState {
-    /// None: there is no login in progress.
+    /// No authentication is in progress.
     Idle,
     Plain,
     Bearer,
     ScramFirst(ScramMechanism),
     ScramFinal(Box<ScramLogin>),
-    /// A login has failed.
+    /// Authentication has failed.
     Failed,
 }
 
-/// How often the gateway is told that a connection is still in use.
-const NOTE_INTERVAL: Duration = Duration::from_secs(1);
-/// Characters of a client id that count.
+/// The interval at which a connection in use is reported to the gateway again.
+const ARRIVAL_INTERVAL: Duration = Duration::from_secs(1);
+/// Client IDs are truncated to this many characters.
 const MAX_CLIENT_ID: usize = 255;
 
 /// A client's connection.
 pub(crate) struct Session {
     pub(crate) shared: Arc<Shared>,
-    /// The client. Its requests are not passed on: Kafka clients look up leaders and coordinators themselves.
+    /// The client's identity. Its requests are never forwarded, because Kafka clients find leaders and coordinators
+    /// themselves.
     pub(crate) caller: Caller,
     /// The name of the listener that the client connected to, or [`CLIENT_PORT`].
     pub(crate) listener: Arc<str>,
     pub(crate) peer: Peer,
-    /// The tenant that requests are charged to. `None` while the client has the limits of one that has not logged in.
+    /// The tenant that requests are charged to. `None` while the limits for unauthenticated clients apply.
     pub(crate) tenant: Option<Tenant>,
     pub(crate) logins: Logins,
     pub(crate) sasl: SaslState,
-    /// Whether the messages of the present login come without headers.
+    /// Whether the messages of the current SASL exchange have no headers (SaslHandshake version 0).
     pub(crate) has_bare_sasl: bool,
-    /// When the gateway was last told of this caller.
-    pub(crate) noted: Option<Instant>,
-    /// Whether the connection has carried a request, besides those for the API versions. On a new one, the client may
-    /// have no other connection.
+    /// The time at which this caller was last reported to the gateway.
+    pub(crate) last_arrival: Option<Instant>,
+    /// Whether the connection has carried a request other than ApiVersions and SASL. Until then, it may be the client's
+    /// only connection.
     pub(crate) is_established: bool,
-    /// Present if the client is built on librdkafka.
+    /// Present if the client is based on librdkafka.
     pub(crate) refresh: Option<RefreshPrompt>,
     /// The batches of idempotent producers that are not acknowledged yet.
     pub(crate) batch_order: Arc<BatchOrder>,
     /// The batches without records that the client's last fetch has skipped.
     pub(crate) skipped: SkippedBatches,
-    /// Orders the client's connections (TX-13).
+    /// Establishes the order of a transactional client's connections (TX-13).
     pub(crate) connection: ClientConnection,
-    /// The partitions that the client reads.
-    pub(crate) fetching: FetchSet,
-    /// The connection's place among all open ones.
+    /// The partitions that the client is fetching.
+    pub(crate) fetch_set: FetchSet,
+    /// The connection's slot in the connection quota.
     pub(crate) open: OpenConnection,
 }
 
-/// Stands for the port that gRPC clients and browsers use, too, among the names of listeners.
+/// The listener name for the client port, which Kafka clients share with gRPC clients and browsers.
 pub(crate) const CLIENT_PORT: &str = "";
 
-/// The address of a broker for clients of a listener.
+/// Returns a broker's address for the clients of a listener.
 pub(crate) fn address_of<'a>(broker: &'a Broker, listener: &str) -> Option<&'a Endpoint> {
     match listener {
         CLIENT_PORT => Some(&broker.client),
@@ -105,27 +106,28 @@ impl Session {
         self.caller.gateway()
     }
 
-    /// Takes the name that the client gives itself in a request.
-    pub(crate) fn set_client_id(&mut self, given: &str) {
-        let end = given
+    /// Updates the caller with the client ID from a request header.
+    pub(crate) fn set_client_id(&mut self, client_id: &str) {
+        let end = client_id
             .char_indices()
             .nth(MAX_CLIENT_ID)
-            .map_or(given.len(), |(at, _)| at);
-        if *self.caller.login().client_id != given[..end] {
+            .map_or(client_id.len(), |(index, _)| index);
+        if *self.caller.login().client_id != client_id[..end] {
             let login = Login {
-                client_id: given[..end].into(),
+                client_id: client_id[..end].into(),
                 ..self.caller.login().clone()
             };
             self.caller = self.gateway().caller(login, false);
         }
     }
 
-    /// Lifts the limits of a client that has not logged in, if the caller has a permission and room for the connection.
+    /// Lifts the limits for unauthenticated clients, if the caller has any permission and is within its connection
+    /// quota.
     pub(crate) fn claim_connection(&mut self) {
         self.tenant = self.caller.on(&self.peer).claim().unwrap_or_default();
     }
 
-    /// Checks that the connection may make requests besides those for a login.
+    /// Checks that the connection may send requests other than those for authentication.
     pub(crate) async fn admit(&mut self) -> Result<(), RequestError> {
         if !matches!(self.sasl, SaslState::Idle) {
             return Err(RequestError::new(
@@ -133,16 +135,21 @@ impl Session {
                 "authentication has failed or is not complete",
             ));
         }
+
         self.caller.check_login().await?;
-        if self.tenant.is_none() || self.noted.is_none_or(|at| at.elapsed() > NOTE_INTERVAL) {
+        if self.tenant.is_none()
+            || self
+                .last_arrival
+                .is_none_or(|at| at.elapsed() > ARRIVAL_INTERVAL)
+        {
             self.tenant = self.caller.on(&self.peer).arrive()?;
-            self.noted = Some(Instant::now());
+            self.last_arrival = Some(Instant::now());
         }
         Ok(())
     }
 
-    /// Makes or only checks groups of changes, and returns the outcome of each. A group with a change that would be refused
-    /// is left out as a whole.
+    /// Applies or only validates groups of changes, and returns the outcome of each group. The changes are validated
+    /// first, and a group is skipped entirely if any of its changes is invalid.
     pub(crate) async fn alter_security(
         &self,
         mut groups: Vec<Result<Vec<SecurityChange>, RequestError>>,
@@ -150,17 +157,21 @@ impl Session {
     ) -> Vec<Result<(), RequestError>> {
         for is_check in [true, validate_only] {
             let changes: Vec<_> = groups.iter().flatten().flatten().cloned().collect();
-            let answer = match is_check {
+            let result = match is_check {
                 _ if changes.is_empty() => break,
                 true => self.caller.check_security_changes(&changes).await,
                 false => self.caller.alter_security(&changes).await,
             };
-            let mut outcomes = answer
+
+            let mut outcomes = result
                 .unwrap_or_else(|error| vec![Err(error); changes.len()])
                 .into_iter();
             for group in &mut groups {
-                let own = outcomes.by_ref().take(group.as_ref().map_or(0, Vec::len));
-                if let Some(error) = own.filter_map(Result::err).reduce(|first, _| first) {
+                let group_outcomes = outcomes.by_ref().take(group.as_ref().map_or(0, Vec::len));
+                if let Some(error) = group_outcomes
+                    .filter_map(Result::err)
+                    .reduce(|first, _| first)
+                {
                     *group = Err(error);
                 }
             }
@@ -168,7 +179,7 @@ impl Session {
         groups.into_iter().map(|group| group.map(drop)).collect()
     }
 
-    /// Looks up a partition by the number that the client sent.
+    /// Looks up a partition by the index in a request.
     ///
     /// # Errors
     /// Those of [`Topics::find_partition`](quorate_gateway::Topics::find_partition).
@@ -176,19 +187,19 @@ impl Session {
         &self,
         operation: Operation,
         topic: TopicKey<'_>,
-        signed: i32,
+        index: i32,
     ) -> Result<PartitionMetadata, RequestError> {
-        let number = PartitionId::from_signed(signed).map_err(|error| {
+        let partition = PartitionId::from_signed(index).map_err(|error| {
             RequestError::new(ErrorCode::UnknownTopicOrPartition, error.to_string())
         })?;
         self.caller
             .topics()
             .to(operation)
-            .find_partition(topic, number)
+            .find_partition(topic, partition)
             .await
     }
 
-    /// The address of a broker for clients of this listener; `None` if the broker does not have the listener.
+    /// Returns a broker's address for this connection's listener, or `None` if the broker does not have that listener.
     pub(crate) fn address<'a>(
         &self,
         image: &'a MetadataImage,
@@ -197,20 +208,21 @@ impl Session {
         address_of(image.broker(node)?, &self.listener)
     }
 
-    /// [`Self::address`] of a broker that serves.
+    /// Like [`Self::address`], but returns `None` for a fenced broker.
     pub(crate) fn active_address<'a>(
         &self,
         image: &'a MetadataImage,
         node: NodeId,
     ) -> Option<&'a Endpoint> {
         let broker = image.broker(node)?;
-        (broker.state != BrokerState::Fenced)
-            .then(|| address_of(broker, &self.listener))
-            .flatten()
+        if broker.state == BrokerState::Fenced {
+            return None;
+        }
+        address_of(broker, &self.listener)
     }
 }
 
-/// The number of a node in responses, or −1 for none.
+/// Converts a node ID to the broker ID in a response, where -1 means none.
 pub(crate) fn node_number(node: Option<NodeId>) -> i32 {
     node.and_then(|id| i32::try_from(id.get()).ok())
         .unwrap_or(-1)

@@ -1,11 +1,11 @@
-//! Reads past batches in which a client finds no record.
+//! Skips batches in which a client would find no record.
 //!
-//! Some clients advance only by the records that they receive, and would fetch the same batches forever. The old message
-//! formats cannot carry transaction markers or empty batches at all, and kafkajs ignores the batches that compaction has
-//! emptied. So a fetch that would return nothing else continues at the next record.
+//! Some clients advance only by the records that they receive, and would fetch such batches forever. The old message
+//! formats cannot represent transaction markers or empty batches, and kafkajs ignores batches that compaction has
+//! emptied. A fetch that would return only such batches therefore continues at the next record.
 //!
-//! Bounds: a request searches until its wait ends, or for [`SEARCH_TIME`] if that is longer. The connection remembers how far
-//! the search has come, so a longer run takes several requests.
+//! A request searches until its maximum wait time is over, or for [`SEARCH_TIME`] if that is longer. The connection
+//! remembers where the search stopped, so a long run of such batches is skipped over several requests.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use crate::conversion::Conversions;
 
-/// How long a request may search even if it asks not to wait.
+/// The time for which a request may search even if its maximum wait time is shorter.
 const SEARCH_TIME: Duration = Duration::from_secs(1);
 
 /// The form in which a client receives records.
@@ -29,7 +29,7 @@ pub(crate) enum RecordFormat {
 }
 
 impl RecordFormat {
-    /// Whether the client finds a record in this batch. A marker counts if the client receives it.
+    /// Whether the client finds a record in this batch. A transaction marker counts if the format can represent it.
     fn shows_record(self, header: &BatchHeader) -> bool {
         header.record_count > 0 && (self == Self::Batches || !header.is_control)
     }
@@ -40,16 +40,16 @@ impl RecordFormat {
 pub(crate) struct SkippedBatches(BTreeMap<TopicPartition, Skip>);
 
 struct Skip {
-    /// The offset that the client asks for.
+    /// The offset that the client requests.
     from: Offset,
     to: Offset,
     format: RecordFormat,
-    /// Another leader's log may have records there.
+    /// The skip is valid only in this epoch, because another leader's log may have records in the skipped range.
     leader_epoch: LeaderEpoch,
 }
 
 impl SkippedBatches {
-    /// [`FetchSet::read`], repeated after the batches in which the client would find no record.
+    /// Like [`FetchSet::read`], but reads again after skipping batches in which the client would find no record.
     pub(crate) async fn read(
         &mut self,
         set: &mut FetchSet,
@@ -57,29 +57,30 @@ impl SkippedBatches {
         format: RecordFormat,
         conversions: &Conversions,
     ) -> FetchedSet {
-        let waits_until = Instant::now() + limits.max_wait;
-        let searches_until = waits_until.max(Instant::now() + SEARCH_TIME);
+        let wait_deadline = Instant::now() + limits.max_wait;
+        let search_deadline = wait_deadline.max(Instant::now() + SEARCH_TIME);
         self.resume(set, format);
 
         loop {
-            let answer = set.read(limits).await;
+            let fetched_set = set.read(limits).await;
             let mut has_skipped = false;
-            for (id, fetched) in &answer.partitions {
+            for (id, fetched) in &fetched_set.partitions {
                 if let Ok(fetched) = fetched
                     && !fetched.bytes.is_empty()
-                    && Instant::now() < searches_until
+                    && Instant::now() < search_deadline
                 {
                     has_skipped |= self.skip(set, id, fetched, format, conversions).await;
                 }
             }
+
             if !has_skipped {
-                return answer;
+                return fetched_set;
             }
-            limits.max_wait = waits_until.saturating_duration_since(Instant::now());
+            limits.max_wait = wait_deadline.saturating_duration_since(Instant::now());
         }
     }
 
-    /// Continues the searches of the last request in the partitions in which the client has not moved.
+    /// Resumes the previous request's search in each partition where the client's position has not changed.
     fn resume(&mut self, set: &mut FetchSet, format: RecordFormat) {
         self.0.retain(|id, skip| {
             let is_same_fetch = set.position(id).is_some_and(|position| {
@@ -95,7 +96,7 @@ impl SkippedBatches {
         });
     }
 
-    /// Moves a partition towards its next record if `fetched` has none for the client. Returns whether it has moved.
+    /// Advances a partition toward its next record if `fetched` has none for the client. Returns whether it advanced.
     async fn skip(
         &mut self,
         set: &mut FetchSet,
@@ -104,7 +105,8 @@ impl SkippedBatches {
         format: RecordFormat,
         conversions: &Conversions,
     ) -> bool {
-        // The epoch belongs to the requested offset. Clients that send one advance by batches.
+        // The last fetched epoch is valid only for the requested offset. Clients that send it advance by batches
+        // anyway.
         let position = set.position(id);
         let Some(position) = position.filter(|position| position.last_fetched_epoch.is_none())
         else {
@@ -118,9 +120,11 @@ impl SkippedBatches {
             Isolation::Committed => fetched.last_stable,
             Isolation::Uncommitted => fetched.high_watermark,
         };
-        let is_wanted = move |header: &BatchHeader| format.shows_record(header);
-        // After an error, an ordinary read finds the damage and reports it.
-        let next = set.find_batch(id, fetched.next..end, is_wanted).await;
+        let has_visible_record = move |header: &BatchHeader| format.shows_record(header);
+        // If the search fails, the next ordinary read finds the damage and reports it.
+        let next = set
+            .find_batch(id, fetched.next..end, has_visible_record)
+            .await;
         let next = next.unwrap_or(fetched.next);
         // Most clients need the empty batches at the end of a log to reach that end.
         if next <= position.offset || next >= end && format == RecordFormat::Batches {
@@ -139,7 +143,7 @@ impl SkippedBatches {
     }
 }
 
-/// Whether a client that asks for offset `from` advances with these batches.
+/// Whether a client that fetches from offset `from` makes progress with these batches.
 async fn has_record(
     fetched: &Fetched,
     from: Offset,

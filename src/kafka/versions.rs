@@ -1,4 +1,4 @@
-//! The APIs that this edge serves, with their versions.
+//! The Kafka APIs that this server supports, and their versions.
 
 use std::ops::RangeInclusive;
 
@@ -58,7 +58,7 @@ pub(crate) enum ApiKey {
     DescribeTopicPartitions = 75,
 }
 
-/// The versions of an API that work.
+/// An API and its supported versions.
 pub(crate) struct Api {
     pub(crate) key: ApiKey,
     pub(crate) versions: RangeInclusive<i16>,
@@ -74,7 +74,7 @@ const fn api(key: ApiKey, versions: RangeInclusive<i16>, flexible_from: i16) -> 
     }
 }
 
-/// Every API, by number. Clients use whatever is listed here.
+/// All supported APIs, sorted by key. ApiVersions advertises this table, so clients may use anything in it.
 pub(crate) static APIS: [Api; 50] = [
     api(ApiKey::Produce, 0..=13, 9),
     api(ApiKey::Fetch, 0..=18, 12),
@@ -136,19 +136,19 @@ impl ApiKey {
 }
 
 impl Api {
-    /// The API with this number and its place in the table.
+    /// Returns the API with this key, and its position in [`APIS`].
     pub(crate) fn find(number: i16) -> Option<(usize, &'static Self)> {
         APIS.binary_search_by_key(&number, |api| api.key as i16)
             .ok()
-            .map(|place| (place, &APIS[place]))
+            .map(|api_index| (api_index, &APIS[api_index]))
     }
 
     pub(crate) fn is_flexible(&self, version: i16) -> bool {
         version >= self.flexible_from
     }
 
-    /// Whether the header of a response has tagged fields. That of ApiVersions never has: a client reads it before
-    /// it knows the broker's versions.
+    /// Whether the response header has tagged fields. The header of ApiVersions never does, because a client reads it
+    /// before it knows the broker's versions.
     pub(crate) fn has_response_tags(&self, version: i16) -> bool {
         self.is_flexible(version) && self.key != ApiKey::ApiVersions
     }

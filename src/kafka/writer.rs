@@ -1,13 +1,13 @@
-//! Encodes the responses that carry records or must be exact in every byte. All others are encoded by
-//! `kafka-protocol`.
+//! A manual encoder for responses that carry records or need exact control of their bytes. All other responses are
+//! encoded by the `kafka-protocol` crate.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use kafka_protocol::protocol::Encodable;
 use quorate_types::TopicId;
 
-/// Records below this size are copied into the response: a piece of their own would cost more.
-const COPIED: usize = 4 << 10;
-/// A list of structures is cut into pieces of about this size, so that no large buffer is doubled and copied.
+/// Records smaller than this are copied into the response, which is cheaper than sending them as a separate piece.
+const COPY_THRESHOLD: usize = 4 << 10;
+/// A list of structures is split into pieces of about this size, which avoids reallocating and copying a large buffer.
 const PIECE_BYTES: usize = 60 << 10;
 
 /// A response body under construction.
@@ -63,8 +63,9 @@ impl Writer {
             (false, Some(text)) => self.i16(i16::try_from(text.len()).unwrap_or(i16::MAX)),
             (false, None) => self.i16(-1),
         }
+
         let text = value.unwrap_or_default();
-        // A longer text is only ever a message for people.
+        // Only an error message can be too long, and it is safe to truncate.
         let end = if self.flexible {
             text.len()
         } else {
@@ -77,7 +78,7 @@ impl Writer {
         self.nullable_string(Some(text));
     }
 
-    /// The length of an array; `None` for null.
+    /// Writes the length of an array, or `None` for null.
     pub(crate) fn count(&mut self, items: Option<usize>) {
         if self.flexible {
             self.unsigned_varint(items.map_or(0, |count| count + 1));
@@ -87,10 +88,10 @@ impl Writer {
         }
     }
 
-    /// An item of an array.
+    /// Writes one item of an array.
     ///
     /// # Panics
-    /// If a field is set that the version does not have. Tests encode every version.
+    /// If a field is set that the version does not support. The tests encode every version.
     pub(crate) fn structure(&mut self, structure: &impl Encodable, version: i16) {
         let encoded = structure.encode(&mut self.last, version);
         encoded.expect("the version has all fields that are set");
@@ -100,10 +101,10 @@ impl Writer {
         }
     }
 
-    /// Records. Large ones are not copied.
+    /// Writes the records of a partition. Large ones are not copied.
     pub(crate) fn records(&mut self, records: Bytes) {
         self.count(Some(records.len()));
-        if records.len() < COPIED {
+        if records.len() < COPY_THRESHOLD {
             self.last.put_slice(&records);
             return;
         }
@@ -111,8 +112,8 @@ impl Writer {
         self.pieces.push(records);
     }
 
-    /// The tagged fields at the end of a structure: numbers in ascending order, each with its content. Writes
-    /// nothing if the version has none.
+    /// Writes the tagged fields at the end of a structure, which must be in ascending order of their tags. Writes
+    /// nothing if the version is not flexible.
     pub(crate) fn tags(&mut self, fields: &[(usize, Writer)]) {
         if !self.flexible {
             return;

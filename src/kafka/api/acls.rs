@@ -1,5 +1,5 @@
-//! DescribeAcls, CreateAcls and DeleteAcls. While security is off, callers without a login hear that there is no
-//! authorizer, which tools know (SEC-27).
+//! DescribeAcls, CreateAcls and DeleteAcls. While security is off, unauthenticated callers get `SECURITY_DISABLED`,
+//! which tools understand to mean that there is no authorizer (SEC-27).
 
 use std::collections::BTreeMap;
 
@@ -20,16 +20,17 @@ use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
 
-/// In a filter: every value.
+/// The filter value that matches anything.
 const ANY: i8 = 1;
-/// As the pattern of a filter: every ACL that applies to the name.
+/// The filter pattern type that matches every ACL that applies to the name.
 const MATCH: i8 = 2;
-/// Filters of one request, each of which is compared with every ACL.
+/// Maximum number of filters per request. Each filter is compared with every ACL.
 const MAX_FILTERS: usize = 1_000;
-/// ACLs that one request deletes, each counted once for every filter that matches it. A cluster has at most half as many.
+/// Maximum number of ACLs that one request deletes, counting an ACL once for each filter that matches it. A cluster has
+/// at most half this many ACLs.
 const MAX_MATCHES: usize = 40_000;
 
-/// An ACL or a filter, as a request has it.
+/// An ACL or an ACL filter in its wire format.
 struct AclFields<'a> {
     resource_type: i8,
     name: Option<&'a str>,
@@ -75,6 +76,7 @@ impl<'a> AclFields<'a> {
             && ([ANY, MATCH].contains(&self.pattern) || Pattern::from_code(self.pattern).is_some())
             && (self.operation == ANY || Operation::from_code(self.operation).is_some())
             && (self.permission == ANY || Permission::from_code(self.permission).is_some());
+
         if is_valid {
             Ok(())
         } else {
@@ -85,17 +87,19 @@ impl<'a> AclFields<'a> {
     }
 
     fn matches(&self, acl: &Acl) -> bool {
-        let is = |wanted: i8, code: i8| wanted == ANY || wanted == code;
-        let is_named = match self.pattern {
+        let matches_code = |filter: i8, code: i8| filter == ANY || filter == code;
+        let matches_name = match self.pattern {
             MATCH => self.name.is_none_or(|name| acl.matches_name(name)),
             pattern => {
-                is(pattern, acl.pattern as i8) && self.name.is_none_or(|name| name == acl.name)
+                matches_code(pattern, acl.pattern as i8)
+                    && self.name.is_none_or(|name| name == acl.name)
             }
         };
-        is_named
-            && is(self.resource_type, acl.resource_type as i8)
-            && is(self.operation, acl.operation as i8)
-            && is(self.permission, acl.permission as i8)
+
+        matches_name
+            && matches_code(self.resource_type, acl.resource_type as i8)
+            && matches_code(self.operation, acl.operation as i8)
+            && matches_code(self.permission, acl.permission as i8)
             && self.principal.is_none_or(|name| {
                 name.split_once(':') == Some((acl.kafka_principal_type(), acl.principal.as_str()))
             })
@@ -110,7 +114,7 @@ fn unknown(what: &str) -> RequestError {
     )
 }
 
-/// The ACLs that each filter matches. An ACL is reported for every filter that matches it.
+/// Returns the ACLs that each filter matches. An ACL is reported once for every filter that matches it.
 fn find_matches(acls: &Acls, filters: &[AclFields<'_>]) -> Result<Vec<Vec<Acl>>, RequestError> {
     let too_large = |why| Err(RequestError::new(ErrorCode::InvalidRequest, why));
     if filters.len() > MAX_FILTERS {
@@ -152,11 +156,13 @@ pub(crate) async fn describe(
 ) -> Decoded<Body> {
     let filter = AclFields::read(&mut request)?;
     request.tags()?;
-    let allowed = authorize(session, Operation::Describe)
+
+    let precheck = authorize(session, Operation::Describe)
         .await
         .and_then(|()| filter.check_filter());
+
     let mut by_resource = BTreeMap::<_, Vec<_>>::new();
-    if allowed.is_ok() {
+    if precheck.is_ok() {
         let image = session.caller.newest_metadata().await;
         for acl in image
             .security()
@@ -164,7 +170,7 @@ pub(crate) async fn describe(
             .iter()
             .filter(|acl| filter.matches(acl))
         {
-            let described = AclDescription::default()
+            let description = AclDescription::default()
                 .with_principal(text(&acl.kafka_principal()))
                 .with_host(text(acl.hosts.as_str()))
                 .with_operation(acl.operation as i8)
@@ -172,9 +178,10 @@ pub(crate) async fn describe(
             by_resource
                 .entry((acl.resource_type, acl.name.clone(), acl.pattern))
                 .or_default()
-                .push(described);
+                .push(description);
         }
     }
+
     let resources = by_resource
         .into_iter()
         .map(|((kind, name, pattern), acls)| {
@@ -184,7 +191,8 @@ pub(crate) async fn describe(
                 .with_pattern_type(pattern as i8)
                 .with_acls(acls)
         });
-    let (code, message) = outcome(allowed);
+
+    let (code, message) = outcome(precheck);
     let response = DescribeAclsResponse::default()
         .with_error_code(code)
         .with_error_message(message);
@@ -201,23 +209,25 @@ pub(crate) async fn create(
 ) -> Decoded<Body> {
     let creations = request.structs(AclFields::read)?;
     request.tags()?;
-    let allowed = authorize(session, Operation::Alter).await;
+
+    let authorization = authorize(session, Operation::Alter).await;
     let change = |fields: &AclFields<'_>| {
         Ok(vec![SecurityChange::AddAcl(
-            allowed.clone().and(fields.to_acl())?,
+            authorization.clone().and(fields.to_acl())?,
         )])
     };
     let outcomes = session
         .alter_security(MessageBudget::collect(creations.iter().map(change)), false)
         .await;
+
     let results = outcomes.into_iter().map(outcome);
-    let each = results.map(|(code, message)| {
+    let results = results.map(|(code, message)| {
         AclCreationResult::default()
             .with_error_code(code)
             .with_error_message(message)
     });
     Ok(Body::of(
-        &CreateAclsResponse::default().with_results(each.collect()),
+        &CreateAclsResponse::default().with_results(results.collect()),
         version,
     ))
 }
@@ -230,15 +240,16 @@ pub(crate) async fn delete(
     let filters = request.structs(AclFields::read)?;
     request.tags()?;
 
-    let mut allowed = authorize(session, Operation::Alter).await;
-    let mut matching = vec![Vec::new(); filters.len()];
-    if allowed.is_ok() {
+    let mut precheck = authorize(session, Operation::Alter).await;
+    let mut acls_by_filter = vec![Vec::new(); filters.len()];
+    if precheck.is_ok() {
         let image = session.caller.newest_metadata().await;
-        allowed = find_matches(&image.security().acls, &filters).map(|matches| matching = matches);
+        precheck =
+            find_matches(&image.security().acls, &filters).map(|matches| acls_by_filter = matches);
     }
 
-    let removals = filters.iter().zip(&matching).map(|(filter, acls)| {
-        allowed
+    let removals = filters.iter().zip(&acls_by_filter).map(|(filter, acls)| {
+        precheck
             .clone()
             .and_then(|()| filter.check_filter())
             .map(|()| {
@@ -251,8 +262,14 @@ pub(crate) async fn delete(
     let outcomes = session
         .alter_security(MessageBudget::collect(removals), false)
         .await;
-    let results = matching.iter().zip(outcomes).map(|(acls, done)| {
-        let deleted = acls.iter().filter(|_| done.is_ok()).map(|acl| {
+
+    let results = acls_by_filter.iter().zip(outcomes).map(|(acls, removal)| {
+        let deleted_acls = if removal.is_ok() {
+            acls.as_slice()
+        } else {
+            &[]
+        };
+        let matching_acls = deleted_acls.iter().map(|acl| {
             DeleteAclsMatchingAcl::default()
                 .with_error_message(None)
                 .with_resource_type(acl.resource_type as i8)
@@ -263,8 +280,8 @@ pub(crate) async fn delete(
                 .with_operation(acl.operation as i8)
                 .with_permission_type(acl.permission as i8)
         });
-        let result = DeleteAclsFilterResult::default().with_matching_acls(deleted.collect());
-        let (code, message) = outcome(done);
+        let result = DeleteAclsFilterResult::default().with_matching_acls(matching_acls.collect());
+        let (code, message) = outcome(removal);
         result.with_error_code(code).with_error_message(message)
     });
     Ok(Body::of(

@@ -1,9 +1,9 @@
-//! IncrementalAlterConfigs changes single settings of topics, and the throttles of brokers (OPS-30). AlterConfigs, its
-//! predecessor, replaces all settings of a resource.
+//! IncrementalAlterConfigs, which changes individual topic settings and broker throttles (OPS-30), and its predecessor
+//! AlterConfigs, which replaces all settings of a resource.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kafka_protocol::messages::alter_configs_response::AlterConfigsResourceResponse as AllAltered;
+use kafka_protocol::messages::alter_configs_response::AlterConfigsResourceResponse as LegacyResourceResponse;
 use kafka_protocol::messages::incremental_alter_configs_response::AlterConfigsResourceResponse;
 use kafka_protocol::messages::{AlterConfigsResponse, IncrementalAlterConfigsResponse};
 use kafka_protocol::protocol::StrBytes;
@@ -13,23 +13,23 @@ use quorate_gateway::TopicKey;
 use quorate_types::{ErrorCode, NodeId, RequestError};
 
 use crate::api::describe_configs::{BROKER, TOPIC, resource_of};
-use crate::api::{MessageBudget, by_name, duplicates, named_twice, outcome, text};
+use crate::api::{MessageBudget, duplicate_error, duplicates, outcome, text, unknown_topic_error};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
 
-/// What to do with a setting. The last two are for lists.
+/// The operations on a setting. `APPEND` and `SUBTRACT` apply only to lists.
 const SET: i8 = 0;
 const DELETE: i8 = 1;
 const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;
 
-/// The changes of one topic or broker.
+/// The changes to one topic or broker.
 struct Alteration<'a> {
     kind: i8,
     name: &'a str,
     changes: Vec<Change<'a>>,
-    /// Whether all settings that are not named return to their defaults.
+    /// Whether the settings that are not listed are reset to their defaults.
     replaces_all: bool,
 }
 
@@ -78,7 +78,7 @@ pub(crate) async fn handle_incremental(
     Ok(Body::of(&response, version))
 }
 
-pub(crate) async fn handle_all(
+pub(crate) async fn handle_legacy(
     session: &Session,
     version: i16,
     mut request: Reader<'_>,
@@ -106,7 +106,7 @@ pub(crate) async fn handle_all(
     let outcomes = alter_all(session, &alterations, validate_only).await;
     let results = alterations.iter().zip(outcomes);
     let results = results.map(|(alteration, (code, message))| {
-        AllAltered::default()
+        LegacyResourceResponse::default()
             .with_resource_type(alteration.kind)
             .with_resource_name(text(alteration.name))
             .with_error_code(code)
@@ -122,15 +122,19 @@ async fn alter_all(
     alterations: &[Alteration<'_>],
     validate_only: bool,
 ) -> Vec<(i16, Option<StrBytes>)> {
-    // Changes of lists and replacements begin with the present settings.
+    // List operations and full replacements are based on the current settings, so the image must be up to date.
     session.caller.fresh_metadata().await;
 
-    let repeated = duplicates(alterations.iter().map(|it| (it.kind, it.name)));
+    let repeated = duplicates(
+        alterations
+            .iter()
+            .map(|alteration| (alteration.kind, alteration.name)),
+    );
     let mut messages = MessageBudget::default();
     let mut outcomes = Vec::with_capacity(alterations.len());
     for alteration in alterations {
         let result = if repeated.contains(&(alteration.kind, alteration.name)) {
-            Err(named_twice())
+            Err(duplicate_error())
         } else {
             alter(session, alteration, validate_only).await
         };
@@ -189,7 +193,7 @@ async fn alter_topic(
     }
     for change in &alteration.changes {
         if change.operation == DELETE {
-            // As in Kafka, an unknown setting can be deleted: MirrorMaker 2 does so.
+            // As in Kafka, deleting an unknown setting is not an error. MirrorMaker 2 relies on that.
             unset.extend(TopicSetting::find(change.key).map(|setting| setting.name.to_owned()));
             continue;
         }
@@ -205,11 +209,11 @@ async fn alter_topic(
         return Ok(());
     }
     let unset = unset.into_iter().collect();
-    let altered = topics.alter(alteration.name, set, unset, validate_only);
-    altered.await.map(|_topic| ()).map_err(by_name)
+    let change = topics.alter(alteration.name, set, unset, validate_only);
+    change.await.map(|_topic| ()).map_err(unknown_topic_error)
 }
 
-/// The value of a list after items were appended or subtracted. The other items keep their order.
+/// Returns the value of a list setting after appending or subtracting items. The other items keep their order.
 ///
 /// # Errors
 /// `INVALID_CONFIG` if the setting is not a list.
@@ -222,22 +226,23 @@ fn altered_list(
         let why = "APPEND and SUBTRACT apply only to lists; set or delete the value instead";
         return Err(RequestError::new(ErrorCode::InvalidConfig, why));
     };
-    let before = config
+    let current = config
         .get(setting.name)
         .map_or(setting.default, String::as_str);
     let items = change.value.unwrap_or_default();
 
     if change.operation == APPEND {
         // The gateway removes repeated items.
-        return Ok(format!("{before},{items}"));
+        return Ok(format!("{current},{items}"));
     }
     let subtracted: BTreeSet<&str> = items.split(',').map(str::trim).collect();
-    let mut remaining = list_items(before);
+    let mut remaining = list_items(current);
     remaining.retain(|item| !subtracted.contains(item));
     Ok(remaining.join(","))
 }
 
-/// Changes the throttles of a broker, or their defaults if the name is empty. A broker has no other dynamic settings.
+/// Changes the throttles of a broker, or the cluster-wide defaults if the name is empty. Brokers have no other dynamic
+/// settings.
 async fn alter_throttles(
     session: &Session,
     alteration: &Alteration<'_>,
@@ -269,7 +274,7 @@ async fn alter_throttles(
                 let why = format!("{} is not a list", throttle.name());
                 return Err(RequestError::new(ErrorCode::InvalidConfig, why));
             }
-            // It cannot have been set, so there is nothing to remove.
+            // No other setting can have been set, so there is nothing to remove.
             (None, DELETE) => {}
             (None, _) => {
                 return Err(invalid_request(
@@ -284,9 +289,9 @@ async fn alter_throttles(
         return Ok(());
     }
     let replicas = session.caller.replicas();
-    let altered = replicas.alter_settings(set, unset.into_iter().collect(), validate_only);
-    altered.await.map_err(|error| match error.code {
-        // Kafka's brokers have this code for a wrong value and for an unknown broker.
+    let change = replicas.alter_settings(set, unset.into_iter().collect(), validate_only);
+    change.await.map_err(|error| match error.code {
+        // Kafka returns INVALID_REQUEST both for an invalid value and for an unknown broker.
         ErrorCode::InvalidConfig => invalid_request(error.message),
         _ => error,
     })

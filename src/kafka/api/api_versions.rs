@@ -1,5 +1,7 @@
-//! ApiVersions: what this edge serves. Written by hand, because it is also the answer to a version that we do not know.
-//! librdkafka before 2.2 skips one byte too few of each tagged field, so these stay the last fields of the response.
+//! ApiVersions: lists the supported APIs and features.
+//!
+//! The response is encoded by hand, because it is also sent for request versions that this server does not know. The
+//! tagged fields must remain last, because librdkafka before 2.2 skips one byte too few of each.
 
 use quorate_metadata::TRANSACTIONS_LEVEL;
 use quorate_types::ErrorCode;
@@ -12,9 +14,9 @@ use crate::session::Session;
 use crate::versions::APIS;
 use crate::writer::Writer;
 
-/// Kafka's `metadata.version` 4.3-IV0, of the release whose clients and tools we test with.
+/// Kafka's `metadata.version` 4.3-IV0, which belongs to the release whose clients and tools we test with.
 const METADATA_VERSION: i16 = 30;
-/// The oldest one that Kafka 4 supports, 3.3-IV3.
+/// The oldest `metadata.version` that Kafka 4 supports, 3.3-IV3.
 const OLDEST_METADATA_VERSION: i16 = 7;
 
 pub(crate) fn handle(
@@ -23,7 +25,8 @@ pub(crate) fn handle(
     mut request: Reader<'_>,
 ) -> Decoded<Body> {
     if version >= 3 {
-        let (software, _version) = (request.string()?, request.string()?);
+        let software = request.string()?;
+        let _software_version = request.string()?;
         session.refresh = RefreshPrompt::for_client(software, &session.caller.metadata());
     }
     request.tags()?;
@@ -31,7 +34,7 @@ pub(crate) fn handle(
     Ok(encode(NONE, version, has_transactions))
 }
 
-/// The answer to an unknown version, in the form that every client reads.
+/// Returns the response to an unknown request version. It is encoded as version 0, which every client can read.
 pub(crate) fn unsupported() -> Body {
     encode(ErrorCode::UnsupportedVersion.number(), 0, false)
 }
@@ -39,6 +42,7 @@ pub(crate) fn unsupported() -> Body {
 fn encode(error: i16, version: i16, has_transactions: bool) -> Body {
     let mut out = Writer::new(version >= 3);
     out.i16(error);
+
     out.count(Some(APIS.len()));
     for api in &APIS {
         out.i16(api.key as i16);
@@ -46,6 +50,7 @@ fn encode(error: i16, version: i16, has_transactions: bool) -> Body {
         out.i16(*api.versions.end());
         out.tags(&[]);
     }
+
     if version >= 1 {
         out.i32(0);
     }
@@ -54,11 +59,12 @@ fn encode(error: i16, version: i16, has_transactions: bool) -> Body {
     Body::new(out, None)
 }
 
-/// The features of a cluster by Kafka's names (KIP-584), as tagged fields. Tools take a cluster without `metadata.version`
-/// for a very old one. Others, such as `group.version`, are listed once they work.
+/// Encodes the cluster's features under Kafka's names, as tagged fields (KIP-584). Tools assume that a cluster without
+/// `metadata.version` is very old. Other features, such as `group.version`, will be listed once they are implemented.
 fn features(has_transactions: bool) -> [(usize, Writer); 3] {
-    // Each with the lowest supported level and the level in force. Java takes a new epoch for each transaction only at
-    // `transaction.version` 2 (KIP-890), and older versions of ApiVersions allow no lowest level of 0.
+    // Each entry has the name, the lowest supported level and the finalized level. The Java client bumps its epoch for
+    // each transaction only at `transaction.version` 2 (KIP-890). Older versions of ApiVersions do not allow a lowest
+    // level of 0.
     let all = [
         (
             "metadata.version",
@@ -79,7 +85,7 @@ fn features(has_transactions: bool) -> [(usize, Writer); 3] {
         }
         out
     };
-    // Clients take over features only if this epoch has risen.
+    // Clients accept a new list of features only if this epoch has increased.
     let mut epoch = Writer::new(true);
     epoch.i64(has_transactions.into());
     [(0, list(false)), (1, epoch), (2, list(true))]

@@ -1,4 +1,4 @@
-//! JoinGroup, SyncGroup, Heartbeat and LeaveGroup: the members of classic groups.
+//! JoinGroup, SyncGroup, Heartbeat and LeaveGroup: the classic group membership protocol.
 
 use std::sync::Arc;
 
@@ -14,15 +14,16 @@ use quorate_types::{ErrorCode, GroupEpoch, InstanceId, MemberId, RequestError};
 use tracing::warn;
 
 use crate::api::{group_id, text};
-use crate::errors::{self, ErrorsOf, NONE};
+use crate::errors::{self, ApiFamily, NONE};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
 
-/// Bytes of a client id or an instance id with which a new member id begins. With a UUID, the id has 249 bytes at most.
+/// Maximum length in bytes of the client ID or instance ID that prefixes a new member ID. With the UUID, a member ID
+/// has at most 249 bytes.
 const MEMBER_PREFIX_BYTES: usize = 212;
 
-/// The caller's client id as a group stores it for a member.
+/// Returns the caller's client ID in the form in which a group stores it, without control characters.
 pub(super) fn member_client_id(caller: &Caller) -> String {
     let visible = caller.login().client_id.chars().filter(|c| !c.is_control());
     visible.collect()
@@ -45,6 +46,7 @@ fn read_join<'a>(version: i16, request: &mut Reader<'a>) -> Decoded<JoinRequest<
         0 => session_timeout_ms,
         _ => request.i32()?,
     };
+
     let join = JoinRequest {
         group,
         session_timeout_ms,
@@ -57,6 +59,7 @@ fn read_join<'a>(version: i16, request: &mut Reader<'a>) -> Decoded<JoinRequest<
         protocol_type: request.string()?,
         protocols: request.structs(|protocol| Ok((protocol.string()?, protocol.bytes()?)))?,
     };
+
     if version >= 8 {
         let _reason = request.nullable_string()?;
     }
@@ -64,12 +67,12 @@ fn read_join<'a>(version: i16, request: &mut Reader<'a>) -> Decoded<JoinRequest<
     Ok(join)
 }
 
-/// The code to tell the client, and never `UNKNOWN_SERVER_ERROR` for what it can mend.
+/// Returns the error code to send to a group member.
 fn code(error: &RequestError) -> i16 {
-    errors::code(ErrorsOf::Group, error.code).number()
+    errors::code(ApiFamily::Group, error.code).number()
 }
 
-/// Logs that a group has reached `group-max-bytes`, because the response has no room for a message.
+/// Logs that a group has reached `group-max-bytes`, because the response has no field for an error message.
 fn log_if_too_large(session: &Session, error: &RequestError) {
     let client = session.peer.address.ip();
     if error.code == ErrorCode::MessageTooLarge
@@ -79,16 +82,19 @@ fn log_if_too_large(session: &Session, error: &RequestError) {
     }
 }
 
-/// The id of a member; `None` if it has none yet.
+/// Parses a member ID. Returns `None` if the client has not been assigned one yet.
 fn member_id(name: &str) -> Result<Option<MemberId>, RequestError> {
+    if name.is_empty() {
+        return Ok(None);
+    }
+
     let invalid = |error| RequestError::new(ErrorCode::UnknownMemberId, format!("{error}"));
-    let named = (!name.is_empty()).then(|| MemberId::new(name).map_err(invalid));
-    named.transpose()
+    MemberId::new(name).map(Some).map_err(invalid)
 }
 
 fn instance_id(name: Option<&str>) -> Result<Option<InstanceId>, RequestError> {
     let invalid = |error| RequestError::new(ErrorCode::InvalidRequest, format!("{error}"));
-    // An empty instance id identifies nobody.
+    // An empty instance ID is treated as absent.
     name.filter(|id| !id.is_empty())
         .map(|id| InstanceId::new(id).map_err(invalid))
         .transpose()
@@ -105,16 +111,19 @@ impl JoinRequest<'_> {
             let why = format!("the session timeout must be from {shortest:?} to {longest:?}");
             return Err(RequestError::new(ErrorCode::InvalidSessionTimeout, why));
         }
+
         let instance = instance_id(self.instance)?;
         let client = member_client_id(&session.caller);
         let name = instance.as_ref().map_or(&client[..], InstanceId::as_str);
         let prefix_end = (0..=MEMBER_PREFIX_BYTES).rfind(|end| name.is_char_boundary(*end));
         let prefix = &name[..prefix_end.unwrap_or(0)];
         let new_id = format!("{prefix}-{}", uuid::Uuid::new_v4());
+
         let rebalance_timeout_ms = match u32::try_from(self.rebalance_timeout_ms) {
             Ok(millis @ 1..) => millis,
             _ => session_timeout_ms,
         };
+
         let protocols = self.protocols.iter();
         Ok(Join {
             group: group_id(self.group)?,
@@ -127,7 +136,7 @@ impl JoinRequest<'_> {
             tenant: session.caller.tenant(),
             protocol_type: self.protocol_type.to_owned(),
             protocols: protocols
-                .map(|(name, says)| ((*name).to_owned(), Arc::from(*says)))
+                .map(|(name, metadata)| ((*name).to_owned(), Arc::from(*metadata)))
                 .collect(),
             profile: ClassicMember {
                 instance,
@@ -142,15 +151,15 @@ impl JoinRequest<'_> {
     }
 }
 
-/// Waits for the other members. A client without a member id that closes the connection meanwhile will come back as
-/// another member, so the group forgets this one.
+/// Joins the group and waits for the other members. If a client without a member ID disconnects in the meantime, it
+/// will rejoin as a different member, so this member is removed from the group.
 async fn join_or_leave(
     session: &Session,
     join: Join,
     closed: impl Future<Output = ()>,
 ) -> Result<ClassicAnswer, RequestError> {
     let groups = session.caller.groups();
-    let is_unknown = join.member.is_none() && join.profile.instance.is_none();
+    let is_new_member = join.member.is_none() && join.profile.instance.is_none();
     let leave = ClassicRequest::Leave {
         group: join.group.clone(),
         member: Some(join.new_id.clone()),
@@ -158,8 +167,8 @@ async fn join_or_leave(
     };
     tokio::select! {
         biased;
-        () = closed, if is_unknown => groups.classic(leave).await,
-        joined = groups.classic(ClassicRequest::Join(Box::new(join))) => joined,
+        () = closed, if is_new_member => groups.classic(leave).await,
+        answer = groups.classic(ClassicRequest::Join(Box::new(join))) => answer,
     }
 }
 
@@ -170,25 +179,29 @@ pub(crate) async fn join(
     closed: impl Future<Output = ()>,
 ) -> Decoded<Body> {
     let request = read_join(version, &mut reader)?;
-    let checked = request.check(session, version);
-    let new_id = checked.as_ref().ok().map(|join| join.new_id.clone());
-    let answer = match checked {
+
+    let join = request.check(session, version);
+    let new_id = join.as_ref().ok().map(|join| join.new_id.clone());
+    let answer = match join {
         Ok(join) => join_or_leave(session, join, closed).await,
         Err(error) => Err(error),
     };
+
     let response = match answer {
         Ok(ClassicAnswer::Joined(joined)) => joined_response(version, joined),
         Ok(_) => JoinGroupResponse::default(),
         Err(error) => {
             log_if_too_large(session, &error);
-            // A new member joins again with the id that it gets here.
-            let member = new_id
-                .filter(|_| error.code == ErrorCode::MemberIdRequired)
-                .map(|id| id.to_string());
+            // A new member must join again with the ID that it is assigned here.
+            let member = if error.code == ErrorCode::MemberIdRequired {
+                new_id.map(|id| id.to_string())
+            } else {
+                None
+            };
             JoinGroupResponse::default()
                 .with_error_code(code(&error))
                 .with_generation_id(-1)
-                .with_protocol_name(Some(text("")).filter(|_| version < 7))
+                .with_protocol_name((version < 7).then(|| text("")))
                 .with_member_id(text(member.as_deref().unwrap_or(request.member)))
         }
     };
@@ -197,7 +210,11 @@ pub(crate) async fn join(
 
 fn joined_response(version: i16, joined: Joined) -> JoinGroupResponse {
     let members = joined.members.iter().map(|(id, member)| {
-        let instance = member.instance.as_ref().filter(|_| version >= 5);
+        let instance = if version >= 5 {
+            member.instance.as_ref()
+        } else {
+            None
+        };
         JoinGroupResponseMember::default()
             .with_member_id(text(id.as_str()))
             .with_group_instance_id(instance.map(|id| text(id.as_str())))
@@ -205,7 +222,7 @@ fn joined_response(version: i16, joined: Joined) -> JoinGroupResponse {
     });
     JoinGroupResponse::default()
         .with_generation_id(generation(joined.generation))
-        .with_protocol_type(Some(text(&joined.protocol_type)).filter(|_| version >= 7))
+        .with_protocol_type((version >= 7).then(|| text(&joined.protocol_type)))
         .with_protocol_name(Some(text(&joined.protocol)))
         .with_leader(text(joined.leader.as_str()))
         .with_skip_assignment(joined.skips_assignment)
@@ -217,23 +234,26 @@ fn generation(epoch: GroupEpoch) -> i32 {
     i32::try_from(epoch.get()).unwrap_or(i32::MAX)
 }
 
-/// Reads the member that a SyncGroup or Heartbeat is from, and its generation.
+/// Reads the group, generation and member of a SyncGroup or Heartbeat request.
 fn read_caller(
     version: i16,
     request: &mut Reader<'_>,
 ) -> Decoded<Result<ClassicCaller, RequestError>> {
-    let (group, generation, member) = (request.string()?, request.i32()?, request.string()?);
+    let group = request.string()?;
+    let generation = request.i32()?;
+    let member = request.string()?;
     let instance = match version {
         ..3 => None,
         _ => request.nullable_string()?,
     };
     let no_member = || RequestError::new(ErrorCode::UnknownMemberId, "a member id is required");
+
     let caller = || {
         Ok(ClassicCaller {
             group: group_id(group)?,
             member: member_id(member)?.ok_or_else(no_member)?,
             instance: instance_id(instance)?,
-            // No generation has the number 0.
+            // A negative generation becomes 0, which never matches a real generation.
             generation: GroupEpoch::new(u32::try_from(generation).unwrap_or(0)),
         })
     };
@@ -245,17 +265,18 @@ pub(crate) async fn sync(
     version: i16,
     mut request: Reader<'_>,
 ) -> Decoded<Body> {
-    let parsed = read_caller(version, &mut request)?;
-    let protocol = match version {
+    let caller = read_caller(version, &mut request)?;
+    let (expected_type, expected_name) = match version {
         ..5 => (None, None),
         _ => (request.nullable_string()?, request.nullable_string()?),
     };
     let assignments =
         request.structs(|assignment| Ok((assignment.string()?, assignment.bytes()?)))?;
     request.tags()?;
-    let event = parsed.map(|caller| {
-        // What is assigned to an id that no member can have concerns nobody.
-        let assigned = assignments.iter().filter_map(|(member, assignment)| {
+
+    let sync = caller.map(|caller| {
+        // Assignments for invalid member IDs are dropped, because no member can receive them.
+        let assignments = assignments.iter().filter_map(|(member, assignment)| {
             Some(Assignment {
                 member: MemberId::new(member).ok()?,
                 assignment: Arc::from(*assignment),
@@ -263,28 +284,30 @@ pub(crate) async fn sync(
         });
         ClassicRequest::Sync {
             caller,
-            assignments: assigned.collect(),
+            assignments: assignments.collect(),
         }
     });
-    let answer = match event {
+    let answer = match sync {
         Ok(sync) => session.caller.groups().classic(sync).await,
         Err(error) => Err(error),
     };
+
     let response = match answer {
         Ok(ClassicAnswer::Synced {
             protocol_type,
             protocol: name,
             assignment,
         }) => {
-            let differs = |asked: Option<&str>, is: &str| asked.is_some_and(|name| name != is);
-            if differs(protocol.0, &protocol_type) || differs(protocol.1, &name) {
+            let differs =
+                |expected: Option<&str>, actual: &str| expected.is_some_and(|name| name != actual);
+            if differs(expected_type, &protocol_type) || differs(expected_name, &name) {
                 let code = ErrorCode::InconsistentGroupProtocol.number();
                 SyncGroupResponse::default().with_error_code(code)
             } else {
-                let told = |name: &str| Some(text(name)).filter(|_| version >= 5);
+                let if_supported = |name: &str| (version >= 5).then(|| text(name));
                 SyncGroupResponse::default()
-                    .with_protocol_type(told(&protocol_type))
-                    .with_protocol_name(told(&name))
+                    .with_protocol_type(if_supported(&protocol_type))
+                    .with_protocol_name(if_supported(&name))
                     .with_assignment(bytes::Bytes::copy_from_slice(&assignment))
             }
         }
@@ -302,15 +325,17 @@ pub(crate) async fn heartbeat(
     version: i16,
     mut request: Reader<'_>,
 ) -> Decoded<Body> {
-    let parsed = read_caller(version, &mut request)?;
+    let caller = read_caller(version, &mut request)?;
     request.tags()?;
-    let answer = match parsed {
+
+    let answer = match caller {
         Ok(caller) => {
-            let event = ClassicRequest::Heartbeat(caller);
-            session.caller.groups().classic(event).await
+            let heartbeat = ClassicRequest::Heartbeat(caller);
+            session.caller.groups().classic(heartbeat).await
         }
         Err(error) => Err(error),
     };
+
     let code = answer.err().map_or(NONE, |error| code(&error));
     let response = HeartbeatResponse::default().with_error_code(code);
     Ok(Body::of(&response, version))
@@ -333,38 +358,42 @@ pub(crate) async fn leave(
         })?,
     };
     request.tags()?;
-    let mut left = Vec::with_capacity(members.len());
+
+    let mut responses = Vec::with_capacity(members.len());
     for (member, instance) in members {
-        let event = || {
+        let leave_request = || {
             Ok(ClassicRequest::Leave {
                 group: group_id(group)?,
                 member: member_id(member)?,
                 instance: instance_id(instance)?,
             })
         };
-        let answer = match event() {
+        let answer = match leave_request() {
             Ok(leave) => session.caller.groups().classic(leave).await,
             Err(error) => Err(error),
         };
+
         let code = answer.err().map_or(NONE, |error| code(&error));
         let response = MemberResponse::default()
             .with_member_id(text(member))
             .with_group_instance_id(instance.map(text))
             .with_error_code(code);
-        left.push(response);
+        responses.push(response);
     }
+
     let base = LeaveGroupResponse::default();
-    // These concern the whole request. After the first two, the client looks for the coordinator again.
-    let of_request = [
+    // These errors apply to the whole request. After the first two, the client looks up the coordinator again.
+    let top_level_codes = [
         ErrorCode::NotCoordinator.number(),
         ErrorCode::CoordinatorNotAvailable.number(),
         ErrorCode::GroupAuthorizationFailed.number(),
         ErrorCode::InvalidGroupId.number(),
     ];
-    let whole = |member: &&MemberResponse| version < 3 || of_request.contains(&member.error_code);
-    let response = match left.iter().find(whole) {
-        Some(refused) => base.with_error_code(refused.error_code),
-        None => base.with_members(left),
+    let is_top_level =
+        |member: &&MemberResponse| version < 3 || top_level_codes.contains(&member.error_code);
+    let response = match responses.iter().find(is_top_level) {
+        Some(member) => base.with_error_code(member.error_code),
+        None => base.with_members(responses),
     };
     Ok(Body::of(&response, version))
 }

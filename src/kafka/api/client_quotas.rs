@@ -1,4 +1,4 @@
-//! DescribeClientQuotas and AlterClientQuotas (KIP-546), by user, client id and address (SEC-30).
+//! DescribeClientQuotas and AlterClientQuotas (KIP-546): quotas by user, client ID and IP address (SEC-30).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,19 +16,19 @@ use crate::session::Session;
 const USER: &str = "user";
 const CLIENT_ID: &str = "client-id";
 const IP: &str = "ip";
-/// How a filter compares a name.
+/// The match types of a filter component.
 const EXACT: i8 = 0;
 const DEFAULT: i8 = 1;
 const SPECIFIED: i8 = 2;
 
-/// A part of a filter: the entity type, how the name is compared, and the name.
+/// A component of a filter: the entity type, the match type and the name.
 type QuotaFilter<'a> = (&'a str, i8, Option<&'a str>);
 
 fn invalid(why: impl Into<String>) -> RequestError {
     RequestError::new(ErrorCode::InvalidRequest, why)
 }
 
-/// The parts that an entity has: their types, and their names. The default has no name.
+/// Returns the type and name of each component of an entity. A default component has no name.
 fn parts(entity: &QuotaEntity) -> impl Iterator<Item = (&'static str, Option<&str>)> {
     let all = [
         (USER, &entity.user),
@@ -38,13 +38,13 @@ fn parts(entity: &QuotaEntity) -> impl Iterator<Item = (&'static str, Option<&st
     all.into_iter().filter_map(|(kind, name)| match name {
         QuotaName::Absent => None,
         QuotaName::Default => Some((kind, None)),
-        QuotaName::Named(named) => Some((kind, Some(&**named))),
+        QuotaName::Named(name) => Some((kind, Some(&**name))),
     })
 }
 
 fn check_filters(filters: &[QuotaFilter<'_>]) -> Result<(), RequestError> {
     let mut types = BTreeSet::new();
-    for (kind, how, name) in filters {
+    for (kind, match_type, name) in filters {
         if kind.is_empty() || !types.insert(*kind) {
             return Err(invalid(
                 "each component of a filter must have a different entity type",
@@ -54,7 +54,10 @@ fn check_filters(filters: &[QuotaFilter<'_>]) -> Result<(), RequestError> {
             let why = format!("the entity types are {USER}, {CLIENT_ID} and {IP}");
             return Err(RequestError::new(ErrorCode::UnsupportedVersion, why));
         }
-        if !matches!((*how, name), (EXACT, Some(_)) | (DEFAULT | SPECIFIED, None)) {
+        if !matches!(
+            (*match_type, name),
+            (EXACT, Some(_)) | (DEFAULT | SPECIFIED, None)
+        ) {
             return Err(invalid(
                 "a filter must specify a name for an exact match, and no name for a default or any match",
             ));
@@ -78,31 +81,34 @@ pub(crate) async fn describe(
         .structs(|filter| Ok((filter.string()?, filter.i8()?, filter.nullable_string()?)))?;
     let is_strict = request.bool()?;
     request.tags()?;
-    let allowed = session
+
+    let precheck = session
         .caller
         .authorize(Operation::DescribeConfigs, Resource::CLUSTER)
         .await
         .and_then(|()| check_filters(&filters));
+
     let matches = |entity: &QuotaEntity| {
-        let passes = |(kind, how, wanted): &QuotaFilter<'_>| {
-            parts(entity).any(|(own, name)| match *how {
-                EXACT => own == *kind && name.is_some() && name == *wanted,
-                DEFAULT => own == *kind && name.is_none(),
-                _ => own == *kind,
+        let passes = |(kind, match_type, filter_name): &QuotaFilter<'_>| {
+            parts(entity).any(|(part_kind, name)| match *match_type {
+                EXACT => part_kind == *kind && name.is_some() && name == *filter_name,
+                DEFAULT => part_kind == *kind && name.is_none(),
+                _ => part_kind == *kind,
             })
         };
         let count = parts(entity).count();
         (filters.len() == count || !is_strict && filters.len() < count)
             && filters.iter().all(passes)
     };
+
     let image = session.caller.newest_metadata().await;
-    let found = image
+    let quotas = image
         .security()
         .quotas
         .all()
         .iter()
         .filter(|(entity, _)| matches(entity));
-    let entries = found.map(|(entity, rates)| {
+    let entries = quotas.map(|(entity, rates)| {
         let names = parts(entity).map(|(kind, name)| {
             EntityData::default()
                 .with_entity_type(text(kind))
@@ -117,9 +123,10 @@ pub(crate) async fn describe(
             .with_entity(names.collect())
             .with_values(values.collect())
     });
+
     let response = DescribeClientQuotasResponse::default()
-        .with_entries(allowed.is_ok().then(|| entries.collect()));
-    let (code, message) = outcome(allowed);
+        .with_entries(precheck.is_ok().then(|| entries.collect()));
+    let (code, message) = outcome(precheck);
     Ok(Body::of(
         &response.with_error_code(code).with_error_message(message),
         version,
@@ -149,7 +156,7 @@ fn parse_entity(names: &[(&str, Option<&str>)]) -> Result<QuotaEntity, RequestEr
     Ok(entity)
 }
 
-/// `values` has each key with its new value, or with `None` to remove it.
+/// Parses the changes to one entity. `values` maps each key to its new value, or to `None` to remove the quota.
 fn parse_changes(
     entity: &QuotaEntity,
     values: &[(&str, Option<f64>)],
@@ -192,27 +199,28 @@ pub(crate) async fn alter(
     let entries = request.structs(|entry| {
         let names = entry.structs(|part| Ok((part.string()?, part.nullable_string()?)))?;
         let values = entry.structs(|change| {
-            let (key, value) = (
-                change.string()?,
-                f64::from_bits(change.i64()?.cast_unsigned()),
-            );
-            Ok((key, (!change.bool()?).then_some(value)))
+            let key = change.string()?;
+            let value = f64::from_bits(change.i64()?.cast_unsigned());
+            let is_removal = change.bool()?;
+            Ok((key, (!is_removal).then_some(value)))
         })?;
         Ok((names, values))
     })?;
     let validate_only = request.bool()?;
     request.tags()?;
-    let allowed = session
+
+    let authorization = session
         .caller
         .authorize(Operation::AlterConfigs, Resource::CLUSTER)
         .await;
     let groups = entries.iter().map(|(names, values)| {
-        allowed.clone()?;
+        authorization.clone()?;
         parse_changes(&parse_entity(names)?, values)
     });
     let outcomes = session
         .alter_security(MessageBudget::collect(groups), validate_only)
         .await;
+
     let results = entries.iter().zip(outcomes.into_iter().map(outcome)).map(
         |((names, _), (code, message))| {
             let entity = names.iter().map(|(kind, name)| {

@@ -4,8 +4,10 @@ use kafka_protocol::messages::CreatePartitionsResponse;
 use kafka_protocol::messages::create_partitions_response::CreatePartitionsTopicResult;
 use quorate_types::{ErrorCode, RequestError};
 
-use crate::api::{MessageBudget, by_name, duplicates, named_twice, nodes, text, topic_name};
-use crate::errors::{self, ErrorsOf};
+use crate::api::{
+    MessageBudget, duplicate_error, duplicates, nodes, text, topic_name, unknown_topic_error,
+};
+use crate::errors::{self, ApiFamily};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
@@ -16,7 +18,8 @@ pub(crate) async fn handle(
     mut request: Reader<'_>,
 ) -> Decoded<Body> {
     let topics = request.structs(|topic| {
-        let (name, count) = (topic.string()?, topic.i32()?);
+        let name = topic.string()?;
+        let count = topic.i32()?;
         let assignments = topic.nullable_structs(|assignment| assignment.list(Reader::i32))?;
         Ok((name, count, assignments))
     })?;
@@ -27,36 +30,39 @@ pub(crate) async fn handle(
     let repeated = duplicates(topics.iter().map(|(name, ..)| *name));
     let mut messages = MessageBudget::default();
     let mut results = Vec::with_capacity(topics.len());
-    for (name, requested, assignments) in topics {
-        let count = u32::try_from(requested).unwrap_or(0);
-        // Only null leaves the choice to the cluster.
-        let chosen = match &assignments {
-            _ if repeated.contains(name) => Err(named_twice()),
-            Some(none) if none.is_empty() => Err(RequestError::new(
+    for (name, count, assignments) in topics {
+        let count = u32::try_from(count).unwrap_or(0);
+        // Only a null assignment lets the cluster choose the replicas. An empty one is an error.
+        let replicas = match &assignments {
+            _ if repeated.contains(name) => Err(duplicate_error()),
+            Some(assignments) if assignments.is_empty() => Err(RequestError::new(
                 ErrorCode::InvalidReplicaAssignment,
                 "the replica assignment is empty",
             )),
-            given => nodes(given.iter().flatten()),
+            assignments => nodes(assignments.iter().flatten()),
         };
-        let added = match chosen {
+
+        let outcome = match replicas {
             Ok(replicas) => {
                 let topics = session.caller.topics();
-                let added = topics.add_partitions(name, count, replicas, validate_only);
-                added.await.map_err(by_name)
+                let outcome = topics.add_partitions(name, count, replicas, validate_only);
+                outcome.await.map_err(unknown_topic_error)
             }
-            Err(refused) => Err(refused),
+            Err(error) => Err(error),
         };
+
         let result = CreatePartitionsTopicResult::default().with_name(topic_name(name));
-        results.push(match messages.limit(added) {
+        results.push(match messages.limit(outcome) {
             Ok(_topic) => result,
             Err(error) => {
-                let (code, message) = errors::told(ErrorsOf::Admin, error);
+                let (code, message) = errors::code_and_message(ApiFamily::Admin, error);
                 result
                     .with_error_code(code)
                     .with_error_message(Some(text(&message)))
             }
         });
     }
+
     Ok(Body::of(
         &CreatePartitionsResponse::default().with_results(results),
         version,

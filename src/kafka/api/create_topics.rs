@@ -1,4 +1,4 @@
-//! CreateTopics.
+//! CreateTopics: creates topics, or only validates that they could be created.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,32 +12,34 @@ use quorate_types::{ErrorCode, RequestError, TopicId};
 use tokio::time::timeout;
 
 use crate::api::describe_configs::topic_settings;
-use crate::api::{duplicates, for_each, named_twice, nodes, text, topic_name, uuid};
-use crate::errors::{self, ErrorsOf};
+use crate::api::{duplicate_error, duplicates, for_each, nodes, text, topic_name, uuid};
+use crate::errors::{self, ApiFamily};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
 use crate::versions::ApiKey;
 use crate::writer::Writer;
 
-/// The shortest time that a creation gets. In Kafka, the client's timeout only limits the wait in the controller's queue,
-/// so clients get their topics with a timeout of a few milliseconds.
+/// The minimum timeout for creating a topic. In Kafka, the client's timeout limits only the wait in the controller's
+/// queue, so clients expect to succeed even with a timeout of a few milliseconds.
 const MIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// The most partitions of all topics in a request, as in Kafka. Even to validate them, each is placed on brokers.
+/// Maximum total number of partitions in a request, as in Kafka. Even validation has to place each of them on brokers.
 const MAX_PARTITIONS: u64 = 10_000;
 
 struct RequestedTopic {
     new: NewTopic,
-    /// The replicas that the client has chosen, by the numbers of the partitions.
+    /// The manual replica assignment: partition indexes with their broker IDs.
     assignments: Vec<(i32, Vec<i32>)>,
 }
 
-/// A number of partitions or replicas; −1 stands for the default. 0 is passed on and refused.
+/// Parses a number of partitions or replicas, where -1 means the default. Other negative numbers become 0, which the
+/// gateway rejects.
 fn count(number: i32) -> Option<u32> {
     (number != -1).then(|| u32::try_from(number).unwrap_or(0))
 }
 
-/// Whether a request has too many partitions in total. A topic that has too many by itself is refused before any is placed.
+/// Whether a request has too many partitions in total. A topic that exceeds the limit by itself counts as one
+/// partition, because it is rejected before any placement.
 fn is_excessive(session: &Session, topics: &[RequestedTopic]) -> bool {
     let default = session.gateway().config().partitions;
     let counts = topics.iter().map(|topic| match topic.assignments.len() {
@@ -66,6 +68,7 @@ fn decode_topic(request: &mut Reader<'_>) -> Decoded<RequestedTopic> {
         let name = setting.string()?.to_owned();
         Ok((name, setting.nullable_string()?.map(str::to_owned)))
     })?;
+
     // A setting without a value keeps its default.
     let config = settings
         .into_iter()
@@ -96,12 +99,12 @@ pub(crate) async fn handle(
     request.tags()?;
 
     let repeated = duplicates(topics.iter().map(|topic| topic.new.name.as_str()));
-    let limit = session
+    let time_limit = session
         .gateway()
         .request_timeout(timeout_ms)
         .max(MIN_TIMEOUT);
     let is_excessive = is_excessive(session, &topics);
-    let creating = for_each(&topics, |topic| async {
+    let creations = for_each(&topics, |topic| async {
         if is_excessive {
             let why = format!(
                 "a request can create at most {MAX_PARTITIONS} partitions; send fewer topics per request"
@@ -109,29 +112,31 @@ pub(crate) async fn handle(
             return Err(RequestError::new(ErrorCode::PolicyViolation, why));
         }
         if repeated.contains(topic.new.name.as_str()) {
-            return Err(named_twice());
+            return Err(duplicate_error());
         }
-        create(session, topic, validate_only, limit).await
+        create(session, topic, validate_only, time_limit).await
     });
-    let created = topics.iter().zip(creating.await);
-    let described = created.map(|(requested, outcome)| {
+
+    let outcomes = topics.iter().zip(creations.await);
+    let results = outcomes.map(|(requested, outcome)| {
         let result = CreatableTopicResult::default()
             .with_name(topic_name(&requested.new.name))
             .with_error_message(None);
         match outcome {
             Ok((id, topic)) => describe(session, version, id, &topic, result),
             Err(error) => {
-                let (code, message) = errors::told(ErrorsOf::Admin, error);
+                let (code, message) = errors::code_and_message(ApiFamily::Admin, error);
                 result
                     .with_error_code(code)
                     .with_error_message(Some(text(&message)))
             }
         }
     });
-    Ok(respond(version, described))
+    Ok(respond(version, results))
 }
 
-/// Encodes the results one at a time, because the settings of a topic take several times as much memory before that (SEC-34).
+/// Encodes the results one at a time, because a topic's settings take several times more memory before encoding
+/// (SEC-34).
 fn respond(version: i16, results: impl ExactSizeIterator<Item = CreatableTopicResult>) -> Body {
     let mut out = Writer::new(ApiKey::CreateTopics.is_flexible(version));
     if version >= 2 {
@@ -156,12 +161,12 @@ fn respond(version: i16, results: impl ExactSizeIterator<Item = CreatableTopicRe
     Body::new(out, None)
 }
 
-/// Returns the topic with its defaults, and its id unless the request was only validated.
+/// Creates one topic. Returns its ID, unless it was only validated, and the topic with the defaults filled in.
 async fn create(
     session: &Session,
     requested: &RequestedTopic,
     validate_only: bool,
-    limit: Duration,
+    time_limit: Duration,
 ) -> Result<(Option<TopicId>, NewTopic), RequestError> {
     let mut new = requested.new.clone();
     if !requested.assignments.is_empty() {
@@ -169,34 +174,44 @@ async fn create(
     }
 
     let topics = session.caller.topics();
-    let created = timeout(limit, topics.create(new.clone(), validate_only)).await;
-    let topic = created.unwrap_or_else(|_late| {
+    let result = timeout(time_limit, topics.create(new.clone(), validate_only)).await;
+    let topic = result.unwrap_or_else(|_late| {
         let why = "the topic may still be created; check whether it exists before you try again";
         Err(RequestError::new(ErrorCode::RequestTimedOut, why))
     })?;
     Ok((topic.map(|topic| topic.id), topics.with_defaults(new)?))
 }
 
-/// Takes over the replicas that the client has chosen. As in Kafka, it may not give their numbers besides.
+/// Applies a manual replica assignment. As in Kafka, the request must not also specify a partition count or replication
+/// factor.
 fn assign(new: &mut NewTopic, assignments: &[(i32, Vec<i32>)]) -> Result<(), RequestError> {
     if new.partitions.is_some() || new.replication_factor.is_some() {
         let why = "with a manual replica assignment, the number of partitions and the replication factor must be -1";
         return Err(RequestError::new(ErrorCode::InvalidRequest, why));
     }
-    let sorted: BTreeMap<i32, &Vec<i32>> =
-        assignments.iter().map(|(at, nodes)| (*at, nodes)).collect();
-    if sorted.len() != assignments.len() || !sorted.keys().copied().eq((0..).take(sorted.len())) {
+
+    let by_partition: BTreeMap<i32, &Vec<i32>> = assignments
+        .iter()
+        .map(|(index, nodes)| (*index, nodes))
+        .collect();
+    if by_partition.len() != assignments.len()
+        || !by_partition
+            .keys()
+            .copied()
+            .eq((0..).take(by_partition.len()))
+    {
         let why = "the replica assignment must list each partition exactly once, starting at 0";
         return Err(RequestError::new(ErrorCode::InvalidReplicaAssignment, why));
     }
-    new.assignment = nodes(sorted.into_values())?;
+
+    new.assignment = nodes(by_partition.into_values())?;
     let size = |length: usize| Some(u32::try_from(length).unwrap_or(u32::MAX));
     new.partitions = size(new.assignment.len());
     new.replication_factor = size(new.assignment[0].len());
     Ok(())
 }
 
-/// Adds what the topic is like, or would be like (KIP-525).
+/// Adds the topic's ID, size and settings to its result (KIP-525).
 fn describe(
     session: &Session,
     version: i16,
@@ -210,6 +225,7 @@ fn describe(
     if version < 5 {
         return result;
     }
+
     let caller = &session.caller;
     if !caller.may(Operation::DescribeConfigs, Resource::topic(&topic.name)) {
         return result.with_topic_config_error_code(ErrorCode::TopicAuthorizationFailed.number());
@@ -225,6 +241,7 @@ fn describe(
             .with_value(Some(text(&value)))
             .with_config_source(source)
     });
+
     result
         .with_num_partitions(i32::try_from(partitions).unwrap_or(i32::MAX))
         .with_replication_factor(i16::try_from(replicas).unwrap_or(i16::MAX))

@@ -11,15 +11,15 @@ use quorate_gateway::TopicKey;
 use quorate_types::{ErrorCode, Offset, RequestError};
 
 use crate::api::{for_each, topic_name, with_topics};
-use crate::errors::{self, ErrorsOf, NONE};
+use crate::errors::{self, ApiFamily, NONE};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
 
-/// Stands for the high watermark.
+/// The offset in a request that means the high watermark.
 const ALL_COMMITTED: i64 = -1;
 
-/// Stands for no offset in a response.
+/// The low watermark that is reported for a partition with an error.
 const UNKNOWN: i64 = -1;
 
 pub(crate) async fn handle(
@@ -35,24 +35,26 @@ pub(crate) async fn handle(
     let millis = u32::try_from(request.i32()?).unwrap_or(0);
     let timeout = session.gateway().request_timeout(millis);
     request.tags()?;
-    let requested = with_topics(&topics);
-    let mut deleted = for_each(&requested, |(name, (number, before))| {
-        delete(session, name, *number, *before, timeout)
+
+    let partitions = with_topics(&topics);
+    let mut outcomes = for_each(&partitions, |(name, (index, before))| {
+        delete(session, name, *index, *before, timeout)
     })
     .await
     .into_iter();
+
     let results = topics.iter().map(|(name, partitions)| {
-        let outcomes = partitions.iter().zip(deleted.by_ref());
-        let results = outcomes.map(|((number, _), deleted)| {
-            let (start, code) = match deleted {
+        let outcomes = partitions.iter().zip(outcomes.by_ref());
+        let results = outcomes.map(|((index, _), outcome)| {
+            let (start, code) = match outcome {
                 Ok(start) => (start.to_signed(), NONE),
                 Err(error) => (
                     UNKNOWN,
-                    errors::code(ErrorsOf::DeleteRecords, error.code).number(),
+                    errors::code(ApiFamily::DeleteRecords, error.code).number(),
                 ),
             };
             DeleteRecordsPartitionResult::default()
-                .with_partition_index(*number)
+                .with_partition_index(*index)
                 .with_low_watermark(start)
                 .with_error_code(code)
         });
@@ -67,19 +69,21 @@ pub(crate) async fn handle(
 async fn delete(
     session: &Session,
     topic: &str,
-    number: i32,
-    requested: i64,
+    index: i32,
+    offset: i64,
     timeout: Duration,
 ) -> Result<Offset, RequestError> {
     let partition = session
-        .find_partition(Operation::Delete, TopicKey::Name(topic), number)
+        .find_partition(Operation::Delete, TopicKey::Name(topic), index)
         .await?;
+
     let out_of_range =
-        |error| RequestError::new(ErrorCode::OffsetOutOfRange, format!("{requested}: {error}"));
-    let before = match requested {
+        |error| RequestError::new(ErrorCode::OffsetOutOfRange, format!("{offset}: {error}"));
+    let before = match offset {
         ALL_COMMITTED => None,
         before => Some(Offset::from_signed(before).map_err(out_of_range)?),
     };
+
     let logs = session.caller.logs();
     logs.delete_records(&partition, before, timeout).await
 }

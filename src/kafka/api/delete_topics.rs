@@ -1,4 +1,4 @@
-//! DeleteTopics, by name or id.
+//! DeleteTopics: deletes topics by name or by ID.
 
 use kafka_protocol::messages::DeleteTopicsResponse;
 use kafka_protocol::messages::delete_topics_response::DeletableTopicResult;
@@ -6,8 +6,10 @@ use quorate_gateway::TopicKey;
 use quorate_metadata::Topic;
 use quorate_types::{ErrorCode, RequestError, TopicId};
 
-use crate::api::{by_name, duplicates, for_each, named_twice, text, topic_name, uuid};
-use crate::errors::{self, ErrorsOf};
+use crate::api::{
+    duplicate_error, duplicates, for_each, text, topic_name, unknown_topic_error, uuid,
+};
+use crate::errors::{self, ApiFamily};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
@@ -28,28 +30,30 @@ pub(crate) async fn handle(
     let repeated = duplicates(topics.iter().copied());
     let outcomes = for_each(&topics, |topic| async {
         if repeated.contains(topic) {
-            return Err(named_twice());
+            return Err(duplicate_error());
         }
         delete(session, topic.0, topic.1).await.map(Box::new)
     })
     .await;
 
     let mut results = Vec::with_capacity(topics.len());
-    for ((name, id), deleted) in topics.into_iter().zip(outcomes) {
-        // Versions before 6 have no null here.
-        let known = deleted.as_ref().map(|topic| topic.name.as_str()).ok();
-        let mut result = DeletableTopicResult::default().with_name(known.or(name).map(topic_name));
+    for ((name, id), outcome) in topics.into_iter().zip(outcomes) {
+        // The name cannot be null before version 6.
+        let deleted_name = outcome.as_ref().map(|topic| topic.name.as_str()).ok();
+        let mut result =
+            DeletableTopicResult::default().with_name(deleted_name.or(name).map(topic_name));
         if version >= 6 {
-            let deleted_id = deleted.as_ref().map(|topic| topic.id).ok().or(id);
+            let deleted_id = outcome.as_ref().map(|topic| topic.id).ok().or(id);
             result.topic_id = deleted_id.map(uuid).unwrap_or_default();
         }
-        if let Err(error) = deleted {
-            let (code, message) = errors::told(ErrorsOf::Admin, error);
+        if let Err(error) = outcome {
+            let (code, message) = errors::code_and_message(ApiFamily::Admin, error);
             result.error_code = code;
             result.error_message = (version >= 5).then(|| text(&message));
         }
         results.push(result);
     }
+
     if version == 0 {
         let mut out = Writer::new(false);
         out.count(Some(results.len()));
@@ -59,6 +63,7 @@ pub(crate) async fn handle(
         }
         return Ok(Body::new(out, None));
     }
+
     Ok(Body::of(
         &DeleteTopicsResponse::default().with_responses(results),
         version,
@@ -72,7 +77,10 @@ async fn delete(
 ) -> Result<Topic, RequestError> {
     let topics = session.caller.topics();
     match (name, id) {
-        (Some(name), None) => topics.delete(TopicKey::Name(name)).await.map_err(by_name),
+        (Some(name), None) => topics
+            .delete(TopicKey::Name(name))
+            .await
+            .map_err(unknown_topic_error),
         (None, Some(id)) => topics.delete(TopicKey::Id(id)).await,
         _ => {
             let why = "specify either the topic's name or its id";

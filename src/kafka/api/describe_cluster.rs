@@ -1,4 +1,4 @@
-//! DescribeCluster: the brokers, by their addresses of the client's listener.
+//! DescribeCluster: lists the brokers with their addresses for the client's listener.
 
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::describe_cluster_response::DescribeClusterBroker;
@@ -6,13 +6,13 @@ use kafka_protocol::messages::{BrokerId, DescribeClusterResponse};
 use quorate_auth::Resource;
 use quorate_metadata::BrokerState;
 
-use crate::api::metadata::NOT_ASKED;
+use crate::api::metadata::OPERATIONS_OMITTED;
 use crate::api::text;
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::{Session, node_number};
 
-/// The kinds of addresses that a client can ask for (KIP-919).
+/// The endpoint types that a client can request (KIP-919).
 const BROKERS: i8 = 1;
 const CONTROLLERS: i8 = 2;
 
@@ -27,34 +27,37 @@ pub(crate) fn handle(session: &Session, version: i16, mut request: Reader<'_>) -
         _ => false,
     };
     request.tags()?;
+
     if kind != BROKERS {
         let why = "controller endpoints are not available to clients; connect to the brokers";
         let error = match kind {
             CONTROLLERS => ResponseError::MismatchedEndpointType,
             _ => ResponseError::UnsupportedEndpointType,
         };
-        let refused = DescribeClusterResponse::default()
+        let response = DescribeClusterResponse::default()
             .with_error_code(error.code())
             .with_error_message(Some(text(why)));
-        return Ok(Body::of(&refused, version));
+        return Ok(Body::of(&response, version));
     }
+
     let image = session.caller.metadata();
     let brokers = image.brokers().values().filter_map(|broker| {
         let address = session.address(&image, broker.node)?;
         let is_fenced = broker.state == BrokerState::Fenced;
-        let described = DescribeClusterBroker::default()
+        let description = DescribeClusterBroker::default()
             .with_broker_id(BrokerId(node_number(Some(broker.node))))
             .with_host(text(&address.host))
             .with_port(address.port.into())
             .with_rack(broker.rack.as_deref().map(text))
             .with_is_fenced(is_fenced);
-        (with_fenced || !is_fenced).then_some(described)
+        (with_fenced || !is_fenced).then_some(description)
     });
+
     let cluster = image.cluster_id().map(|id| id.to_string());
     let operations = if with_operations {
         session.caller.operations_on(Resource::CLUSTER)
     } else {
-        NOT_ASKED
+        OPERATIONS_OMITTED
     };
     let response = DescribeClusterResponse::default()
         .with_cluster_id(text(&cluster.unwrap_or_default()))

@@ -1,4 +1,4 @@
-//! DescribeConfigs: the settings in force of topics and of this node.
+//! DescribeConfigs: reports the effective settings of topics and of this node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,26 +12,27 @@ use quorate_gateway::TopicKey;
 use quorate_types::{ErrorCode, NodeId, PartitionId, RequestError, TopicPartition};
 
 use crate::api::{MessageBudget, text};
-use crate::errors::{self, ErrorsOf};
+use crate::errors::{self, ApiFamily};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
 
-/// The kinds of resources with settings.
+/// Kafka's config resource types.
 pub(crate) const TOPIC: i8 = 2;
 pub(crate) const BROKER: i8 = 4;
 const BROKER_LOGGER: i8 = 8;
 const CLIENT_METRICS: i8 = 16;
 const GROUP: i8 = 32;
 
-/// Where a value comes from: the topic, a change for one broker or for all, the node's own settings, or the defaults.
+/// Kafka's config sources: set on the topic, set dynamically for one broker or for all, set statically on the node, or
+/// the default.
 const FROM_TOPIC: i8 = 1;
 const FROM_BROKER: i8 = 2;
 const FROM_ALL_BROKERS: i8 = 3;
 const FROM_NODE: i8 = 4;
 const FROM_DEFAULTS: i8 = 5;
 
-/// The resource on which a caller needs a permission to describe or alter these settings.
+/// Returns the resource on which a caller needs permission to describe or alter these settings.
 pub(crate) fn resource_of(kind: i8, name: &str) -> Resource<'_> {
     match kind {
         TOPIC => Resource::topic(name),
@@ -40,7 +41,7 @@ pub(crate) fn resource_of(kind: i8, name: &str) -> Resource<'_> {
     }
 }
 
-/// The settings of a topic that has `replicas` replicas, each with its value and its source.
+/// Returns the settings of a topic with `replicas` replicas, each with its value and its source.
 pub(crate) fn topic_settings(
     config: &BTreeMap<String, String>,
     replicas: usize,
@@ -51,7 +52,8 @@ pub(crate) fn topic_settings(
             return (setting, value.to_owned(), FROM_TOPIC);
         }
         let value = match (setting.name, value.parse::<usize>()) {
-            // A topic with fewer replicas needs all of them. Tools compare this default with the ISR.
+            // For a topic with fewer replicas, the effective minimum is its replica count. Tools compare it with the
+            // ISR.
             ("min.insync.replicas", Ok(minimum)) => minimum.min(replicas).to_string(),
             _ => value.to_owned(),
         };
@@ -59,7 +61,7 @@ pub(crate) fn topic_settings(
     })
 }
 
-/// Kafka's number for the type of a value.
+/// Returns Kafka's config type for a kind of value.
 fn value_type(kind: &TopicValue) -> i8 {
     const BOOLEAN: i8 = 1;
     const STRING: i8 = 2;
@@ -86,7 +88,7 @@ fn value_type(kind: &TopicValue) -> i8 {
 struct RequestedSettings<'a> {
     kind: i8,
     name: &'a str,
-    /// Empty for all.
+    /// The settings to describe. An empty set means all.
     keys: BTreeSet<&'a str>,
 }
 
@@ -112,9 +114,10 @@ pub(crate) async fn handle(
     // A client may have changed the settings through another node a moment ago.
     session.caller.fresh_metadata().await;
 
-    // A resource is described once, however often it is named.
-    let mut named = BTreeSet::new();
-    resources.retain(|resource| named.insert((resource.kind, resource.name)));
+    // A resource that is listed several times is described only once.
+    let mut unique = BTreeSet::new();
+    resources.retain(|resource| unique.insert((resource.kind, resource.name)));
+
     let mut messages = MessageBudget::default();
     let mut results = Vec::with_capacity(resources.len());
     for requested in resources {
@@ -127,7 +130,9 @@ pub(crate) async fn handle(
                     settings.retain(|setting| requested.keys.contains(&*setting.name));
                 }
                 for setting in &mut settings {
-                    setting.documentation.take_if(|_| !with_documentation);
+                    if !with_documentation {
+                        setting.documentation = None;
+                    }
                     if !with_synonyms {
                         setting.synonyms.clear();
                     }
@@ -138,13 +143,14 @@ pub(crate) async fn handle(
                 result.with_configs(settings)
             }
             Err(error) => {
-                let (code, message) = errors::told(ErrorsOf::Admin, error);
+                let (code, message) = errors::code_and_message(ApiFamily::Admin, error);
                 result
                     .with_error_code(code)
                     .with_error_message(Some(text(&message)))
             }
         });
     }
+
     Ok(Body::of(
         &DescribeConfigsResponse::default().with_results(results),
         version,
@@ -185,7 +191,7 @@ async fn settings(
     match requested.kind {
         BROKER if requested.name.is_empty() => Ok(throttles(image.config(), None).collect()),
         BROKER if requested.name == me.to_string() => {
-            let own = session.shared.broker_settings.iter().map(|setting| {
+            let static_settings = session.shared.broker_settings.iter().map(|setting| {
                 let source = if setting.is_set {
                     FROM_NODE
                 } else {
@@ -195,7 +201,9 @@ async fn settings(
                     .with_config_type(value_type(&TopicValue::Text))
                     .with_read_only(true)
             });
-            Ok(own.chain(throttles(image.config(), Some(me))).collect())
+            Ok(static_settings
+                .chain(throttles(image.config(), Some(me)))
+                .collect())
         }
         BROKER => {
             let why = format!(
@@ -204,7 +212,7 @@ async fn settings(
             );
             Err(RequestError::new(ErrorCode::InvalidRequest, why))
         }
-        // These have no settings here. Tools that show everything about a cluster ask for them.
+        // These resources have no settings in Quorate, but tools that show a whole cluster request them.
         BROKER_LOGGER | CLIENT_METRICS | GROUP => Ok(Vec::new()),
         other => {
             let why = format!("there are no resources of type {other}");
@@ -232,8 +240,9 @@ async fn settings_of_topic(
     Ok(entries.collect())
 }
 
-/// The throttles that are set for a broker or as the default for all; for `None`, only the latter. As in Kafka, a
-/// throttle that is not set is not listed: Cruise Control waits for that after it has removed one.
+/// Returns the throttles that are set for a broker or as cluster-wide defaults, or only the defaults if `broker` is
+/// `None`. As in Kafka, a throttle that is not set is not listed. Cruise Control waits for a removed throttle to
+/// disappear.
 fn throttles(
     config: &BTreeMap<String, String>,
     broker: Option<NodeId>,

@@ -1,19 +1,19 @@
-//! DescribeLogDirs: this node's data directory with the sizes of its logs.
+//! DescribeLogDirs: reports this node's data directory and the sizes of its logs.
 
-use quorate_auth::{Operation, Resource};
 use std::collections::BTreeMap;
 
 use kafka_protocol::messages::DescribeLogDirsResponse;
 use kafka_protocol::messages::describe_log_dirs_response::{
     DescribeLogDirsPartition, DescribeLogDirsResult, DescribeLogDirsTopic,
 };
+use quorate_auth::{Operation, Resource};
 
-use crate::api::{Wanted, outcome, text, topic_name};
+use crate::api::{PartitionFilter, outcome, text, topic_name};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
 
-/// The size of the disk is not known.
+/// Reported if the size of the disk is unknown.
 const UNKNOWN: i64 = -1;
 
 fn signed(bytes: u64) -> i64 {
@@ -25,37 +25,47 @@ pub(crate) async fn handle(
     version: i16,
     mut request: Reader<'_>,
 ) -> Decoded<Body> {
-    let wanted = Wanted::read(&mut request)?;
+    let filter = PartitionFilter::read(&mut request)?;
     request.tags()?;
-    let allowed = session
+
+    let authorization = session
         .caller
         .authorize(Operation::Describe, Resource::CLUSTER)
         .await;
-    if allowed.is_err() {
-        // Versions before 3 have no place for it. Their clients take an empty list for this error.
-        let code = if version >= 3 { outcome(allowed).0 } else { 0 };
+    if authorization.is_err() {
+        // Versions before 3 have no error field. Their clients interpret an empty list as an authorization failure.
+        let code = if version >= 3 {
+            outcome(authorization).0
+        } else {
+            0
+        };
         return Ok(Body::of(
             &DescribeLogDirsResponse::default().with_error_code(code),
             version,
         ));
     }
-    let (image, logs) = (session.caller.metadata(), session.caller.logs());
+
+    let image = session.caller.metadata();
+    let logs = session.caller.logs();
     let mut by_topic: BTreeMap<&str, Vec<DescribeLogDirsPartition>> = BTreeMap::new();
     for (id, size) in logs.hosted() {
         // The log of a deleted topic is about to be removed.
         let Some(topic) = image.topic(id.topic_id) else {
             continue;
         };
-        let (name, number) = (topic.name.as_str(), id.partition.to_signed());
-        if !wanted.contains(name, number) {
+        let name = topic.name.as_str();
+        let index = id.partition.to_signed();
+        if !filter.contains(name, index) {
             continue;
         }
-        // The lag stays 0: in Kafka, only a replica that moves between directories can have one.
-        let described = DescribeLogDirsPartition::default()
-            .with_partition_index(number)
+
+        // The lag stays 0. In Kafka, only a replica that is moving between directories reports a lag.
+        let partition = DescribeLogDirsPartition::default()
+            .with_partition_index(index)
             .with_partition_size(signed(size));
-        by_topic.entry(name).or_default().push(described);
+        by_topic.entry(name).or_default().push(partition);
     }
+
     let topics = by_topic.into_iter().map(|(name, partitions)| {
         DescribeLogDirsTopic::default()
             .with_name(topic_name(name))

@@ -1,4 +1,4 @@
-//! DescribeQuorum (KIP-595): the members of the metadata quorum and how far each has copied its log.
+//! DescribeQuorum (KIP-595): reports the members of the metadata quorum and their replication progress.
 
 use kafka_protocol::messages::describe_quorum_response::{
     Listener, Node, PartitionData, ReplicaState, TopicData,
@@ -13,9 +13,9 @@ use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::{Session, node_number};
 
-/// The name that Kafka gives the log of the metadata quorum.
+/// Kafka's topic name for the metadata log.
 const METADATA: &str = "__cluster_metadata";
-/// An offset or a time that is not known.
+/// Reported for an unknown offset or timestamp.
 const UNKNOWN: i64 = -1;
 
 pub(crate) async fn handle(
@@ -23,54 +23,50 @@ pub(crate) async fn handle(
     version: i16,
     mut request: Reader<'_>,
 ) -> Decoded<Body> {
-    let requested = request.structs(|topic| {
-        let (name, numbers) = (topic.string()?, topic.structs(Reader::i32)?);
-        Ok((name, numbers))
-    })?;
+    let topics = request.structs(|topic| Ok((topic.string()?, topic.structs(Reader::i32)?)))?;
     request.tags()?;
-    let requested = distinct_partitions(requested);
-    // First, because the leader goes on.
+    let topics = distinct_partitions(topics);
+
+    // Read the committed offset first. The log keeps growing, and it must not exceed the leader's reported log end.
     let committed = session.caller.metadata().applied().index.to_signed() + 1;
-    let described = session.caller.describe_quorum().await;
-    if let Some(error) = described
-        .as_ref()
-        .err()
-        .filter(|it| it.code.is_access_refused())
+    let description = session.caller.describe_quorum().await;
+    if let Err(error) = &description
+        && error.code.is_access_refused()
     {
-        let refused = DescribeQuorumResponse::default().with_error_code(error.code.number());
-        return Ok(Body::of(
-            &refused.with_error_message(Some(text(&error.message))),
-            version,
-        ));
+        let response = DescribeQuorumResponse::default()
+            .with_error_code(error.code.number())
+            .with_error_message(Some(text(&error.message)));
+        return Ok(Body::of(&response, version));
     }
-    let topics = requested.iter().map(|(name, numbers)| {
-        let partitions = numbers.iter().map(|number| match (*name, *number) {
-            (METADATA, 0) => match &described {
+
+    let topics = topics.iter().map(|(name, indexes)| {
+        let partitions = indexes.iter().map(|index| match (*name, *index) {
+            (METADATA, 0) => match &description {
                 Ok(quorum) => partition(version, quorum, committed),
-                Err(error) => {
-                    let refused = PartitionData::default()
-                        .with_error_code(ErrorCode::NotLeaderOrFollower.number());
-                    let message = Some(text(&error.message)).filter(|_| version >= 2);
-                    refused.with_error_message(message)
-                }
+                Err(error) => PartitionData::default()
+                    .with_error_code(ErrorCode::NotLeaderOrFollower.number())
+                    .with_error_message((version >= 2).then(|| text(&error.message))),
             },
             _ => PartitionData::default()
-                .with_partition_index(*number)
+                .with_partition_index(*index)
                 .with_error_code(ErrorCode::UnknownTopicOrPartition.number()),
         });
         TopicData::default()
             .with_topic_name(topic_name(name))
             .with_partitions(partitions.collect())
     });
-    let members = described
-        .iter()
-        .filter(|_| version >= 2)
-        .flat_map(|quorum| quorum.voters.iter().chain(&quorum.observers));
-    let nodes = members.filter_map(node);
+
+    let nodes = match &description {
+        Ok(quorum) if version >= 2 => {
+            let members = quorum.voters.iter().chain(&quorum.observers);
+            members.filter_map(node).collect()
+        }
+        _ => Vec::new(),
+    };
     let response = DescribeQuorumResponse::default()
         .with_error_code(NONE)
         .with_topics(topics.collect())
-        .with_nodes(nodes.collect());
+        .with_nodes(nodes);
     Ok(Body::of(&response, version))
 }
 
@@ -90,21 +86,22 @@ fn node(member: &QuorumMember) -> Option<Node> {
 
 fn partition(version: i16, quorum: &QuorumDescription, committed: i64) -> PartitionData {
     let member = |member: &QuorumMember| {
-        let leads = quorum.leader == Some(member.id);
-        let last = if leads {
+        let is_leader = quorum.leader == Some(member.id);
+        let last_index = if is_leader {
             quorum.last_log
         } else {
             member.matched
         };
-        // Followers fetch from Kafka's leader. Here the leader sends, and it keeps no times.
-        let time = if leads {
+        // Kafka reports when each follower last fetched. Our leader pushes entries and records no such times.
+        let time = if is_leader {
             Timestamp::now().millis()
         } else {
             UNKNOWN
         };
+
         let mut state = ReplicaState::default()
             .with_replica_id(BrokerId(node_number(Some(member.id.node))))
-            .with_log_end_offset(last.map_or(UNKNOWN, |index| index.to_signed() + 1));
+            .with_log_end_offset(last_index.map_or(UNKNOWN, |index| index.to_signed() + 1));
         if version >= 1 {
             state = state
                 .with_last_fetch_timestamp(time)
@@ -116,6 +113,7 @@ fn partition(version: i16, quorum: &QuorumDescription, committed: i64) -> Partit
         }
         state
     };
+
     PartitionData::default()
         .with_leader_id(BrokerId(node_number(quorum.leader.map(|id| id.node))))
         .with_leader_epoch(i32::try_from(quorum.term.get()).unwrap_or(i32::MAX))

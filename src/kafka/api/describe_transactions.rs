@@ -1,5 +1,5 @@
-//! What `kafka-transactions.sh` asks for (KIP-664): ListTransactions, DescribeTransactions, DescribeProducers, and
-//! WriteTxnMarkers to abort. The leaders say which transactions are open.
+//! The APIs behind `kafka-transactions.sh` (KIP-664): ListTransactions, DescribeTransactions, DescribeProducers, and
+//! WriteTxnMarkers for aborts. The partition leaders are the source of truth for which transactions are open.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -29,7 +29,7 @@ use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
 
-/// Kafka's states. A transaction here is decided in one step, so only the first four occur.
+/// Kafka's transaction states. Quorate decides a transaction in one step, so only the first four occur.
 const STATES: [&str; 8] = [
     "Empty",
     "Ongoing",
@@ -40,11 +40,12 @@ const STATES: [&str; 8] = [
     "Dead",
     "PrepareEpochFence",
 ];
-/// The longest pattern in bytes. Parsing a class such as `\W` takes kilobytes, which [`MAX_COMPILED_BYTES`] does not count.
+/// Maximum length of a pattern in bytes. Parsing a class such as `\W` takes kilobytes, which [`MAX_COMPILED_BYTES`]
+/// does not cover.
 const MAX_PATTERN_BYTES: usize = 1_024;
-/// Bytes that the compiled pattern of a request may take.
+/// Maximum size of a compiled pattern in bytes.
 const MAX_COMPILED_BYTES: usize = 1 << 20;
-/// The most producers in one response.
+/// Maximum number of producers per response.
 const MAX_PRODUCERS: usize = 200_000;
 
 type OpenTransactions = BTreeMap<TransactionKey, DescribedTransaction>;
@@ -53,13 +54,16 @@ async fn open_transactions(
     session: &Session,
     is_local: bool,
 ) -> Result<OpenTransactions, RequestError> {
-    let all = session
+    let transactions = session
         .caller
         .transactions()
         .list(is_local)
         .await?
         .transactions;
-    Ok(all.into_iter().map(|open| (open.key, open)).collect())
+    Ok(transactions
+        .into_iter()
+        .map(|open| (open.key, open))
+        .collect())
 }
 
 fn state_of(producer: &TransactionalProducer, open: &OpenTransactions) -> &'static str {
@@ -71,19 +75,20 @@ fn state_of(producer: &TransactionalProducer, open: &OpenTransactions) -> &'stat
     }
 }
 
-/// When a transaction began, in milliseconds since 1970; −1 for none.
+/// Returns the start time of a transaction in milliseconds since the Unix epoch, or -1 if there is none.
 fn start_time(session: &Session, open: Option<&DescribedTransaction>) -> i64 {
-    open.map_or(-1, |it| {
-        session.gateway().time().millis() - it.age.as_millis() as i64
+    open.map_or(-1, |transaction| {
+        session.gateway().time().millis() - transaction.age.as_millis() as i64
     })
 }
 
-/// The tools' requests have no version with `PRODUCER_FENCED`.
+/// Translates an error. No version of these APIs supports `PRODUCER_FENCED`.
 fn code_of(error: &RequestError) -> i16 {
     transactions::code_of(error, 0)
 }
 
-/// A regular expression that must match a whole transactional id. `None` if it is invalid or too large.
+/// Compiles a regular expression that must match a whole transactional ID. Returns `None` if it is invalid or too
+/// large.
 fn compile(pattern: &str) -> Option<Regex> {
     if pattern.len() > MAX_PATTERN_BYTES {
         return None;
@@ -92,7 +97,7 @@ fn compile(pattern: &str) -> Option<Regex> {
     builder.size_limit(MAX_COMPILED_BYTES).build().ok()
 }
 
-/// Clients ask every broker, so each lists the transactional ids that it coordinates.
+/// Lists the transactional IDs that this node coordinates. Clients query every broker and merge the results.
 pub(crate) async fn list(
     session: &Session,
     version: i16,
@@ -108,14 +113,17 @@ pub(crate) async fn list(
         None
     };
     let pattern = if version >= 2 {
-        request.nullable_string()?.filter(|it| !it.is_empty())
+        request
+            .nullable_string()?
+            .filter(|pattern| !pattern.is_empty())
     } else {
         None
     };
     request.tags()?;
+
     let base = ListTransactionsResponse::default();
     let open = match open_transactions(session, false).await {
-        Ok(all) => all,
+        Ok(open) => open,
         Err(error) => return Ok(Body::of(&base.with_error_code(code_of(&error)), version)),
     };
     if !session.caller.has_permissions() {
@@ -130,25 +138,29 @@ pub(crate) async fn list(
 
     let image = session.caller.metadata();
     let me = session.gateway().me();
-    let mut found = Vec::new();
+    let mut transaction_states = Vec::new();
     for (name, producer) in image.transactions().iter() {
-        let is_wanted = image.shard(shard_of(name.as_str())).coordinator == Some(me)
+        let matches_filters = image.shard(shard_of(name.as_str())).coordinator == Some(me)
             && session.caller.transactions().shows(Some(name))
             && (states.is_empty() || states.contains(state_of(producer, &open)))
             && (ids.is_empty() || ids.contains(&producer.open.id.to_signed()))
-            && min_age
-                .is_none_or(|least| open.get(&producer.open).is_some_and(|it| it.age > least));
-        if !is_wanted {
+            && min_age.is_none_or(|min_age| {
+                open.get(&producer.open)
+                    .is_some_and(|transaction| transaction.age > min_age)
+            });
+        if !matches_filters {
             continue;
         }
+
         if let Some(regex) = &regex {
-            // One match can take milliseconds, and this thread serves other clients, too.
+            // A single match can take milliseconds, and this thread also serves other clients.
             yield_now().await;
             if !regex.is_match(name.as_str()) {
                 continue;
             }
         }
-        found.push(
+
+        transaction_states.push(
             listed::TransactionState::default()
                 .with_transactional_id(text(name.as_str()).into())
                 .with_producer_id(producer.open.id.to_signed().into())
@@ -161,7 +173,7 @@ pub(crate) async fn list(
         .filter(|state| !STATES.contains(state))
         .map(|state| text(state));
     let response = base
-        .with_transaction_states(found)
+        .with_transaction_states(transaction_states)
         .with_unknown_state_filters(unknown.collect());
     Ok(Body::of(&response, version))
 }
@@ -173,31 +185,36 @@ pub(crate) async fn describe(
 ) -> Decoded<Body> {
     let names = distinct(request.list(Reader::string)?);
     request.tags()?;
+
     let image = session.caller.newest_metadata().await;
     let open = open_transactions(session, false).await.unwrap_or_default();
+
     let mut states = Vec::with_capacity(names.len());
     for name in names {
         let base = described::TransactionState::default().with_transactional_id(text(name).into());
-        let allowed = session
+        let authorization = session
             .caller
             .transactions()
             .authorize(Operation::Describe, name)
             .await;
-        states.push(match allowed.map(|id| image.transactions().by_name(&id)) {
-            Ok(Some(producer)) => base
-                .with_transaction_state(text(state_of(producer, &open)))
-                .with_transaction_timeout_ms(producer.timeout_ms.cast_signed())
-                .with_transaction_start_time_ms(start_time(session, open.get(&producer.open)))
-                .with_producer_id(producer.named.id.to_signed().into())
-                .with_producer_epoch(producer.named.epoch.to_signed())
-                .with_topics(
-                    open.get(&producer.open)
-                        .map_or_else(Vec::new, |it| topics_of(it, &image)),
-                ),
-            Ok(None) => base.with_error_code(ErrorCode::TransactionalIdNotFound.number()),
-            Err(error) => base.with_error_code(code_of(&error)),
-        });
+        states.push(
+            match authorization.map(|id| image.transactions().by_name(&id)) {
+                Ok(Some(producer)) => base
+                    .with_transaction_state(text(state_of(producer, &open)))
+                    .with_transaction_timeout_ms(producer.timeout_ms.cast_signed())
+                    .with_transaction_start_time_ms(start_time(session, open.get(&producer.open)))
+                    .with_producer_id(producer.named.id.to_signed().into())
+                    .with_producer_epoch(producer.named.epoch.to_signed())
+                    .with_topics(
+                        open.get(&producer.open)
+                            .map_or_else(Vec::new, |transaction| topics_of(transaction, &image)),
+                    ),
+                Ok(None) => base.with_error_code(ErrorCode::TransactionalIdNotFound.number()),
+                Err(error) => base.with_error_code(code_of(&error)),
+            },
+        );
     }
+
     Ok(Body::of(
         &DescribeTransactionsResponse::default().with_transaction_states(states),
         version,
@@ -214,15 +231,17 @@ fn topics_of(open: &DescribedTransaction, image: &MetadataImage) -> Vec<describe
                 .push(id.partition.to_signed());
         }
     }
-    let topic = |(name, numbers)| {
+
+    let topic = |(name, indexes)| {
         described::TopicData::default()
             .with_topic(topic_name(name))
-            .with_partitions(numbers)
+            .with_partitions(indexes)
     };
     by_topic.into_iter().map(topic).collect()
 }
 
-/// A log keeps no times of its producers (R11), so only one with an open transaction has a last timestamp: when that began.
+/// Describes the producers of partitions. A log does not record when a producer last wrote (R11), so the last timestamp
+/// is the start of the producer's open transaction, or -1 if it has none.
 pub(crate) async fn describe_producers(
     session: &Session,
     version: i16,
@@ -230,39 +249,46 @@ pub(crate) async fn describe_producers(
 ) -> Decoded<Body> {
     let topics = request.structs(|topic| Ok((topic.string()?, topic.list(Reader::i32)?)))?;
     request.tags()?;
+
     let open = open_transactions(session, true).await.unwrap_or_default();
-    let (mut response, mut room) = (DescribeProducersResponse::default(), MAX_PRODUCERS);
+    let mut response = DescribeProducersResponse::default();
+    let mut remaining = MAX_PRODUCERS;
     let mut messages = MessageBudget::default();
-    for (name, numbers) in distinct_partitions(topics) {
+    for (name, indexes) in distinct_partitions(topics) {
         let mut topic = producers::TopicResponse::default().with_name(topic_name(name));
-        for number in numbers {
-            let found = async {
-                let partition = session.find_partition(Operation::Read, TopicKey::Name(name), number).await?;
-                let all = session.caller.logs().producers(&partition).await?;
-                let why = format!("the partitions have more than {MAX_PRODUCERS} producers; request fewer partitions at a time");
-                room = room.checked_sub(all.len()).ok_or_else(|| RequestError::new(ErrorCode::InvalidRequest, why))?;
-                Ok::<_, RequestError>(all)
+        for index in indexes {
+            let lookup = async {
+                let partition = session
+                    .find_partition(Operation::Read, TopicKey::Name(name), index)
+                    .await?;
+                let producers = session.caller.logs().producers(&partition).await?;
+                remaining = remaining
+                    .checked_sub(producers.len())
+                    .ok_or_else(too_many_producers)?;
+                Ok::<_, RequestError>(producers)
             }
             .await;
-            let active = found.iter().flatten().map(|it| {
-                let last = it
+
+            let active = lookup.iter().flatten().map(|producer| {
+                let last_sequence = producer
                     .last
                     .last()
                     .map(|(first, count, _)| first.plus(count - 1).to_signed());
                 producers::ProducerState::default()
-                    .with_producer_id(it.id.to_signed().into())
-                    .with_producer_epoch(it.epoch.to_signed().into())
-                    .with_last_sequence(last.unwrap_or(-1))
+                    .with_producer_id(producer.id.to_signed().into())
+                    .with_producer_epoch(producer.epoch.to_signed().into())
+                    .with_last_sequence(last_sequence.unwrap_or(-1))
                     .with_last_timestamp(start_time(
                         session,
-                        open.get(&TransactionKey::new(it.id, it.epoch)),
+                        open.get(&TransactionKey::new(producer.id, producer.epoch)),
                     ))
-                    .with_current_txn_start_offset(it.open_from.map_or(-1, Offset::to_signed))
+                    .with_current_txn_start_offset(producer.open_from.map_or(-1, Offset::to_signed))
             });
+
             let base = producers::PartitionResponse::default()
-                .with_partition_index(number)
+                .with_partition_index(index)
                 .with_active_producers(active.collect());
-            let (code, message) = outcome(messages.limit(found.map(drop)));
+            let (code, message) = outcome(messages.limit(lookup.map(drop)));
             topic
                 .partitions
                 .push(base.with_error_code(code).with_error_message(message));
@@ -272,24 +298,33 @@ pub(crate) async fn describe_producers(
     Ok(Body::of(&response, version))
 }
 
-/// Aborts the whole transaction, whichever partitions are named. Only a transaction's producer can commit it.
+fn too_many_producers() -> RequestError {
+    let why = format!(
+        "the partitions have more than {MAX_PRODUCERS} producers; request fewer partitions at a time"
+    );
+    RequestError::new(ErrorCode::InvalidRequest, why)
+}
+
+/// Aborts the whole transaction, regardless of which partitions are listed. Only its producer can commit a transaction.
 pub(crate) async fn write_markers(
     session: &Session,
     version: i16,
     mut request: Reader<'_>,
 ) -> Decoded<Body> {
-    let asked = request.structs(|marker| {
-        let (key, commits) = (read_key(marker)?, marker.bool()?);
+    let requested_markers = request.structs(|marker| {
+        let key = read_key(marker)?;
+        let commits = marker.bool()?;
         let topics = marker.structs(|topic| Ok((topic.string()?, topic.list(Reader::i32)?)))?;
         let _coordinator_epoch = marker.i32()?;
         Ok((key, commits, topics))
     })?;
     request.tags()?;
+
     let mut response = WriteTxnMarkersResponse::default();
-    // Each abort is a change of the metadata, so a repeated marker gets the result of the first (SEC-34).
+    // Each abort writes to the metadata log, so a repeated marker reuses the result of the first one (SEC-34).
     let mut codes = BTreeMap::new();
-    for (key, commits, topics) in asked {
-        let aborted = async {
+    for (key, commits, topics) in requested_markers {
+        let abort = async {
             if commits {
                 return Err(RequestError::new(
                     ErrorCode::InvalidRequest,
@@ -300,21 +335,21 @@ pub(crate) async fn write_markers(
         };
         let code = match codes.get(&(key, commits)) {
             Some(code) => *code,
-            None => outcome(aborted.await).0,
+            None => outcome(abort.await).0,
         };
         codes.insert((key, commits), code);
 
-        let results = topics.into_iter().map(|(name, numbers)| {
-            let partition = |number| {
+        let results = topics.into_iter().map(|(name, indexes)| {
+            let partition = |index| {
                 markers::WritableTxnMarkerPartitionResult::default()
-                    .with_partition_index(number)
+                    .with_partition_index(index)
                     .with_error_code(code)
             };
             markers::WritableTxnMarkerTopicResult::default()
                 .with_name(topic_name(name))
-                .with_partitions(numbers.into_iter().map(partition).collect())
+                .with_partitions(indexes.into_iter().map(partition).collect())
         });
-        let id = key.map_or(-1, |known| known.id.to_signed());
+        let id = key.map_or(-1, |key| key.id.to_signed());
         response.markers.push(
             markers::WritableTxnMarkerResult::default()
                 .with_producer_id(id.into())

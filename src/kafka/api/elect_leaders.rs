@@ -1,4 +1,5 @@
-//! ElectLeaders (KIP-460): moves leaderships to the first replicas, or elects leaders where there are none.
+//! ElectLeaders (KIP-460): moves leadership to the preferred replicas, or runs unclean elections for leaderless
+//! partitions.
 
 use kafka_protocol::messages::ElectLeadersResponse;
 use kafka_protocol::messages::elect_leaders_response::{PartitionResult, ReplicaElectionResult};
@@ -7,7 +8,7 @@ use quorate_gateway::Election;
 use quorate_types::{ErrorCode, PartitionId, RequestError, TopicName, TopicPartition};
 
 use crate::api::{MessageBudget, requested_partitions, text, topic_name};
-use crate::errors::{self, ErrorsOf, NONE};
+use crate::errors::{self, ApiFamily, NONE};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
@@ -32,56 +33,73 @@ pub(crate) async fn handle(
         1.. => request.i8()?,
         _ => 0,
     };
-    let wanted = requested_partitions(&mut request)?;
+    let selection = requested_partitions(&mut request)?;
     let millis = u32::try_from(request.i32()?).unwrap_or(0);
     request.tags()?;
+
     let image = session.caller.newest_metadata().await;
-    let all = wanted.is_none();
+    let is_for_all = selection.is_none();
     let may_elect = session.caller.may(Operation::Alter, Resource::CLUSTER);
-    let topics = wanted.unwrap_or_else(|| {
-        let topics = image.topics().values().filter(|_| may_elect);
-        let with_partitions =
-            topics.map(|topic| (topic.name.as_str(), (0..topic.partitions as i32).collect()));
-        with_partitions.collect()
+    let topics = selection.unwrap_or_else(|| {
+        if !may_elect {
+            return Vec::new();
+        }
+        let topics = image.topics().values();
+        topics
+            .map(|topic| (topic.name.as_str(), (0..topic.partitions as i32).collect()))
+            .collect()
     });
-    // A topic or number that does not exist becomes a partition that does not.
-    let id = |name: &str, number: i32| {
+
+    // Unknown topics and negative indexes are left out of the election, and reported as unknown partitions.
+    let id = |name: &str, index: i32| {
         let topic = image.topic_by_name(&TopicName::new(name).ok()?)?;
-        let partition = PartitionId::from_signed(number).ok()?;
+        let partition = PartitionId::from_signed(index).ok()?;
         Some(TopicPartition::new(topic.id, partition))
     };
-    let found: Vec<_> = topics
+    let partitions: Vec<_> = topics
         .iter()
-        .flat_map(|(name, numbers)| numbers.iter().filter_map(|number| id(name, *number)))
+        .flat_map(|(name, indexes)| indexes.iter().filter_map(|index| id(name, *index)))
         .collect();
+
     let timeout = session.gateway().request_timeout(millis);
-    let changes = session.caller.topics();
-    let elected = match election(kind) {
-        Ok(it) => changes.elect_leaders(it, &found, timeout).await,
+    let topic_api = session.caller.topics();
+    let election_result = match election(kind) {
+        Ok(election) => {
+            topic_api
+                .elect_leaders(election, &partitions, timeout)
+                .await
+        }
         Err(error) => Err(error),
     };
-    let failure = elected.as_ref().err().cloned();
+
+    let failure = election_result.as_ref().err().cloned();
     let denial = failure.filter(|error| error.code.is_access_refused());
-    let (elections, refused) = match elected {
+    let (elections, request_error) = match election_result {
         Ok(outcomes) => (outcomes, None),
-        // Version 0 has no place for an error of the whole request.
-        Err(error) if version == 0 => (vec![Err(error); found.len()], None),
+        // Version 0 has no top-level error field.
+        Err(error) if version == 0 => (vec![Err(error); partitions.len()], None),
         Err(error) => (Vec::new(), Some(error)),
     };
+
     let mut outcomes = elections.into_iter();
     let mut messages = MessageBudget::default();
     let mut results = Vec::new();
-    for (name, numbers) in topics.iter().filter(|_| refused.is_none()) {
-        let described = numbers.iter().filter_map(|number| {
-            let outcome = id(name, *number).and_then(|_known| outcomes.next());
+    let reported_topics = if request_error.is_none() {
+        topics.as_slice()
+    } else {
+        &[]
+    };
+    for (name, indexes) in reported_topics {
+        let partitions = indexes.iter().filter_map(|index| {
+            let outcome = id(name, *index).and_then(|_| outcomes.next());
             result(
-                *number,
+                *index,
                 denial.clone().map(Err).or(outcome),
-                all,
+                is_for_all,
                 &mut messages,
             )
         });
-        let partitions: Vec<_> = described.collect();
+        let partitions: Vec<_> = partitions.collect();
         if !partitions.is_empty() {
             let result = ReplicaElectionResult::default()
                 .with_topic(topic_name(name))
@@ -89,33 +107,37 @@ pub(crate) async fn handle(
             results.push(result);
         }
     }
-    let code = refused.map_or(NONE, |error| errors::told(ErrorsOf::Admin, error).0);
+
+    let code = request_error.map_or(NONE, |error| {
+        errors::code_and_message(ApiFamily::Admin, error).0
+    });
     let response = ElectLeadersResponse::default()
         .with_error_code(code)
         .with_replica_election_results(results);
     Ok(Body::of(&response, version))
 }
 
-/// The result of an election; without an outcome, that of a partition that does not exist. A request for `all`
-/// partitions gets only those whose election was needed.
+/// Builds the result for one partition. `outcome` is `None` if the partition does not exist. A request for all
+/// partitions gets results only for those that needed an election.
 fn result(
-    number: i32,
+    index: i32,
     outcome: Option<Result<(), RequestError>>,
-    all: bool,
+    is_for_all: bool,
     messages: &mut MessageBudget,
 ) -> Option<PartitionResult> {
     let unknown = || {
         let why = "there is no such partition";
         Err(RequestError::new(ErrorCode::UnknownTopicOrPartition, why))
     };
-    let result = PartitionResult::default().with_partition_id(number);
+
+    let result = PartitionResult::default().with_partition_id(index);
     match messages.limit(outcome.unwrap_or_else(unknown)) {
         Ok(()) => Some(result),
-        Err(error) if all && error.code == ErrorCode::ElectionNotNeeded => None,
+        Err(error) if is_for_all && error.code == ErrorCode::ElectionNotNeeded => None,
         Err(error) => {
-            let (code, message) = errors::told(ErrorsOf::Admin, error);
-            let refused = result.with_error_code(code);
-            Some(refused.with_error_message(Some(text(&message))))
+            let (code, message) = errors::code_and_message(ApiFamily::Admin, error);
+            let result = result.with_error_code(code);
+            Some(result.with_error_message(Some(text(&message))))
         }
     }
 }

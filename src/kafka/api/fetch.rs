@@ -1,7 +1,8 @@
-//! Fetch: reads from many partitions, and waits for records. There are no fetch sessions yet: every response names
-//! every requested partition, which Java clients require.
+//! Fetch: reads from many partitions, and waits for records if there are none. Fetch sessions are not implemented, so
+//! every response lists every requested partition, as Java clients require.
 
 use std::collections::BTreeMap;
+use std::iter::repeat;
 use std::time::Duration;
 
 use quorate_auth::{Operation, QuotaKind};
@@ -12,7 +13,7 @@ use quorate_types::{ErrorCode, Isolation, NodeId, Offset, RequestError, TopicId}
 
 use crate::api::produce::{current_leader, node_endpoints, throttle_time};
 use crate::api::{for_each, isolation, leader_epoch};
-use crate::errors::{self, ErrorsOf, NONE};
+use crate::errors::{self, ApiFamily, NONE};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
@@ -20,19 +21,19 @@ use crate::skipping::RecordFormat;
 use crate::versions::ApiKey;
 use crate::writer::Writer;
 
-/// The longest wait for records.
+/// The upper limit on a request's maximum wait time.
 const MAX_WAIT: Duration = Duration::from_secs(60);
-/// Bytes of the largest response.
+/// Maximum size of a response in bytes.
 const MAX_BYTES: usize = 64 << 20;
-/// The same for clients that set no limit.
+/// Maximum size of a response for request versions that cannot specify one.
 const OLD_MAX_BYTES: usize = 16 << 20;
-/// The first version whose clients understand batches.
+/// The first version whose clients understand record batches.
 const BATCHES_FROM: i16 = 4;
 
 struct FetchRequest<'a> {
     limits: FetchLimits,
     reads_committed: bool,
-    /// Whether the request lists only what has changed since the last one of a fetch session (KIP-227).
+    /// Whether the request lists only the changes since the previous request of a fetch session (KIP-227).
     is_incremental: bool,
     topics: Vec<FetchTopic<'a>>,
 }
@@ -44,7 +45,7 @@ struct FetchTopic<'a> {
 }
 
 struct FetchPartition {
-    number: i32,
+    index: i32,
     offset: i64,
     position: FetchPosition,
 }
@@ -68,13 +69,15 @@ fn decode<'a>(version: i16, request: &mut Reader<'a>) -> Decoded<FetchRequest<'a
     } else {
         0
     });
+
     let mut is_incremental = false;
     if version >= 7 {
         let session_id = request.i32()?;
-        // With the epochs 0 and −1, a request ends its session and lists all partitions.
+        // A request with session epoch 0 or -1 ends its session and lists all partitions.
         let session_epoch = request.i32()?;
         is_incremental = session_id != 0 && !matches!(session_epoch, 0 | -1);
     }
+
     let topics = request.structs(|topic| {
         let (name, id) = match version {
             13.. => ("", topic.topic_id()?),
@@ -87,6 +90,7 @@ fn decode<'a>(version: i16, request: &mut Reader<'a>) -> Decoded<FetchRequest<'a
             partitions,
         })
     })?;
+
     if version >= 7 {
         let _forgotten = request.structs(|topic| {
             match version {
@@ -100,6 +104,7 @@ fn decode<'a>(version: i16, request: &mut Reader<'a>) -> Decoded<FetchRequest<'a
         let _rack = request.string()?;
     }
     request.tags()?;
+
     Ok(FetchRequest {
         limits,
         reads_committed: level == Isolation::Committed,
@@ -113,7 +118,7 @@ fn decode_partition(
     isolation: Isolation,
     request: &mut Reader<'_>,
 ) -> Decoded<FetchPartition> {
-    let number = request.i32()?;
+    let index = request.i32()?;
     let current_epoch = match version {
         9.. => leader_epoch(request.i32()?),
         _ => None,
@@ -127,8 +132,9 @@ fn decode_partition(
         let _log_start_of_a_follower = request.i64()?;
     }
     let max_bytes = usize::try_from(request.i32()?).unwrap_or(0);
+
     Ok(FetchPartition {
-        number,
+        index,
         offset,
         position: FetchPosition {
             offset: Offset::from_signed(offset).unwrap_or_default(),
@@ -149,8 +155,9 @@ async fn find(
 ) -> Result<Box<PartitionMetadata>, RequestError> {
     let key = topic.id.map_or(TopicKey::Name(topic.name), TopicKey::Id);
     let partition = session
-        .find_partition(Operation::Read, key, requested.number)
+        .find_partition(Operation::Read, key, requested.index)
         .await?;
+
     if requested.offset < 0 {
         let why = format!("offset {} must not be negative", requested.offset);
         return Err(RequestError::new(ErrorCode::OffsetOutOfRange, why));
@@ -172,24 +179,31 @@ pub(crate) async fn handle(
     if is_incremental {
         return Ok(unknown_session(version));
     }
+
     let caller = session.caller.clone();
     let partitions: Vec<_> = topics
         .iter()
-        .flat_map(|topic| topic.partitions.iter().map(move |asked| (topic, asked)))
+        .flat_map(|topic| repeat(topic).zip(&topic.partitions))
         .collect();
-    let found = for_each(&partitions, |(topic, asked)| find(session, topic, asked)).await;
+    let lookups = for_each(&partitions, |(topic, partition)| {
+        find(session, topic, partition)
+    })
+    .await;
+
     let mut positions = BTreeMap::new();
-    for ((_, requested), lookup) in partitions.iter().zip(&found) {
+    for ((_, requested), lookup) in partitions.iter().zip(&lookups) {
         match lookup {
             Ok(partition) => {
                 positions.entry(partition.id).or_insert(requested.position);
             }
-            // An error is told at once.
+            // Do not wait for records if any partition has an error.
             Err(_) => limits.max_wait = Duration::ZERO,
         }
     }
-    session.fetching.charge_to(caller.tenant());
-    session.fetching.replace(positions);
+
+    session.fetch_set.charge_to(caller.tenant());
+    session.fetch_set.replace(positions);
+
     let format = match version {
         BATCHES_FROM.. => RecordFormat::Batches,
         _ => RecordFormat::MessageSets,
@@ -197,7 +211,7 @@ pub(crate) async fn handle(
     let conversions = &session.shared.conversions;
     let mut fetched = session
         .skipped
-        .read(&mut session.fetching, limits, format, conversions)
+        .read(&mut session.fetch_set, limits, format, conversions)
         .await;
 
     let reads = fetched.partitions.values().flatten();
@@ -208,14 +222,14 @@ pub(crate) async fn handle(
         fetched.memory = None;
     }
 
-    let mut results = Vec::with_capacity(found.len());
-    for lookup in found {
+    let mut results = Vec::with_capacity(lookups.len());
+    for lookup in lookups {
         results.push(match lookup {
             Ok(partition) => {
                 let result = match fetched.partitions.remove(&partition.id) {
-                    // The partition is named twice, or memory is short. Without records, clients ask again.
+                    // The partition is listed twice, or memory is short. Without records, the client fetches again.
                     None | Some(Err(FetchError::Throttled)) => {
-                        session.fetching.without_records(&partition.id)
+                        session.fetch_set.without_records(&partition.id)
                     }
                     Some(result) => result,
                 };
@@ -224,6 +238,7 @@ pub(crate) async fn handle(
             Err(error) => Err(error),
         });
     }
+
     let mut memory = fetched.memory;
     if version < BATCHES_FROM {
         drop(memory);
@@ -237,6 +252,7 @@ pub(crate) async fn handle(
             .message_sets(&caller.logs().fetch_memory(), format, with_offsets)
             .await;
     }
+
     let response = FetchResponse {
         caller: &caller,
         listener: &session.listener,
@@ -247,6 +263,7 @@ pub(crate) async fn handle(
     Ok(Body::new(out, memory))
 }
 
+/// Returns the response to an incremental fetch, which makes the client fall back to full fetches.
 fn unknown_session(version: i16) -> Body {
     let mut out = Writer::new(ApiKey::Fetch.is_flexible(version));
     out.i32(0);
@@ -279,6 +296,7 @@ impl FetchResponse<'_> {
             out.i16(NONE);
             out.i32(0);
         }
+
         let mut leaders = Vec::new();
         let mut remaining = results.into_iter();
         out.count(Some(topics.len()));
@@ -289,11 +307,12 @@ impl FetchResponse<'_> {
             }
             out.count(Some(topic.partitions.len()));
             for (partition, result) in topic.partitions.iter().zip(remaining.by_ref()) {
-                out.i32(partition.number);
+                out.i32(partition.index);
                 leaders.extend(self.encode_result(&mut out, result));
             }
             out.tags(&[]);
         }
+
         let endpoints = match version {
             16.. => node_endpoints(self.caller, self.listener, leaders),
             _ => Vec::new(),
@@ -302,7 +321,7 @@ impl FetchResponse<'_> {
         out
     }
 
-    /// A committed reader drops the batches of these transactions itself (TX-7).
+    /// Lists the aborted transactions, whose batches a `read_committed` consumer discards itself (TX-7).
     fn encode_aborted(&self, out: &mut Writer, aborted: &[AbortedTransaction]) {
         out.count(self.reads_committed.then_some(aborted.len()));
         for transaction in aborted {
@@ -312,51 +331,54 @@ impl FetchResponse<'_> {
         }
     }
 
-    /// Returns the leader that the client is sent to, if any (KIP-951).
+    /// Encodes the result for one partition. Returns the leader that the client is redirected to, if any (KIP-951).
     fn encode_result(
         &self,
         out: &mut Writer,
         result: Result<Fetched, RequestError>,
     ) -> Option<NodeId> {
         let version = self.version;
-        let (code, fetched, known_leader) = match result {
+        let (code, fetched, leader) = match result {
             Ok(fetched) => (NONE, Some(fetched), None),
             Err(error) => {
-                let code = errors::code(ErrorsOf::Fetch(version), error.code).number();
+                let code = errors::code(ApiFamily::Fetch(version), error.code).number();
                 (code, None, error.leader)
             }
         };
+
         let high_watermark = fetched
             .as_ref()
-            .map(|answer| answer.high_watermark.to_signed())
+            .map(|fetched| fetched.high_watermark.to_signed())
             .unwrap_or(-1);
+
         out.i16(code);
         out.i64(high_watermark);
         if version >= BATCHES_FROM {
             out.i64(
                 fetched
                     .as_ref()
-                    .map_or(-1, |answer| answer.last_stable.to_signed()),
+                    .map_or(-1, |fetched| fetched.last_stable.to_signed()),
             );
         }
         if version >= 5 {
             out.i64(
                 fetched
                     .as_ref()
-                    .map_or(-1, |answer| answer.log_start.to_signed()),
+                    .map_or(-1, |fetched| fetched.log_start.to_signed()),
             );
         }
         if version >= BATCHES_FROM {
             let aborted = fetched
                 .as_ref()
-                .and_then(|answer| answer.aborted.as_deref());
+                .and_then(|fetched| fetched.aborted.as_deref());
             self.encode_aborted(out, aborted.unwrap_or_default());
         }
         if version >= 11 {
             out.i32(-1);
         }
-        let diverging = fetched.as_ref().and_then(|answer| answer.diverging);
-        out.records(fetched.map(|answer| answer.bytes).unwrap_or_default());
+        let diverging = fetched.as_ref().and_then(|fetched| fetched.diverging);
+        out.records(fetched.map(|fetched| fetched.bytes).unwrap_or_default());
+
         let mut tags = Vec::new();
         if let Some((epoch, end)) = diverging {
             let mut diverging = Writer::new(true);
@@ -365,9 +387,10 @@ impl FetchResponse<'_> {
             diverging.tags(&[]);
             tags.push((0, diverging));
         }
-        let names_leader = code == ErrorCode::NotLeaderOrFollower.number() && version >= 12
+
+        let has_leader_hint = code == ErrorCode::NotLeaderOrFollower.number() && version >= 12
             || code == ErrorCode::FencedLeaderEpoch.number() && version >= 16;
-        let hint = known_leader.filter(|_| names_leader);
+        let hint = if has_leader_hint { leader } else { None };
         if let Some(leader) = &hint {
             tags.push((1, current_leader(leader.node, leader.epoch.to_signed())));
         }

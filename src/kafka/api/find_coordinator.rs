@@ -1,4 +1,4 @@
-//! FindCoordinator: the broker that takes the commits of a group, or orders the ends of a producer's transactions.
+//! FindCoordinator: returns the broker that coordinates a group or a transactional producer.
 
 use kafka_protocol::messages::find_coordinator_response::Coordinator;
 use kafka_protocol::messages::{BrokerId, FindCoordinatorResponse};
@@ -6,11 +6,12 @@ use quorate_auth::Operation;
 use quorate_types::{Endpoint, ErrorCode, NodeId, RequestError};
 
 use crate::api::{for_each, group_id_or_empty, text};
+use crate::errors::NONE;
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::{Session, node_number};
 
-/// The kind of a key.
+/// The coordinator key types.
 const GROUP: i8 = 0;
 const TRANSACTION: i8 = 1;
 
@@ -19,7 +20,7 @@ pub(crate) async fn handle(
     version: i16,
     mut request: Reader<'_>,
 ) -> Decoded<Body> {
-    let single = match version {
+    let single_key = match version {
         ..4 => Some(request.string()?),
         _ => None,
     };
@@ -27,55 +28,48 @@ pub(crate) async fn handle(
         1.. => request.i8()?,
         _ => GROUP,
     };
-    let keys = match single {
+    let keys = match single_key {
         Some(key) => vec![key],
         None => request.list(Reader::string)?,
     };
     request.tags()?;
+
     let lookups = for_each(&keys, |key| find(session, kind, key)).await;
     let coordinators = keys.iter().zip(lookups).map(|(key, lookup)| {
-        let (code, message, node, address) = match lookup {
-            Ok((node, address)) => (0, None, Some(node), address),
-            Err(error) => {
-                let address = Endpoint {
-                    host: String::new(),
-                    port: 0,
-                };
-                (
-                    error.code.number(),
-                    Some(text(&error.message)),
-                    None,
-                    address,
-                )
-            }
-        };
-        let port = if node.is_some() {
-            address.port.into()
-        } else {
-            -1
-        };
-        Coordinator::default()
-            .with_key(text(key))
-            .with_error_code(code)
-            .with_error_message(message)
-            .with_node_id(BrokerId(node_number(node)))
-            .with_host(text(&address.host))
-            .with_port(port)
-    });
-    let mut found: Vec<Coordinator> = coordinators.collect();
-    let base = FindCoordinatorResponse::default();
-    let response = match (version, found.pop()) {
-        (4.., last) => {
-            found.extend(last);
-            base.with_coordinators(found)
+        let coordinator = Coordinator::default().with_key(text(key));
+        match lookup {
+            Ok((node, address)) => coordinator
+                .with_error_code(NONE)
+                .with_error_message(None)
+                .with_node_id(BrokerId(node_number(Some(node))))
+                .with_host(text(&address.host))
+                .with_port(address.port.into()),
+            Err(error) => coordinator
+                .with_error_code(error.code.number())
+                .with_error_message(Some(text(&error.message)))
+                .with_node_id(BrokerId(node_number(None)))
+                .with_host(text(""))
+                .with_port(-1),
         }
-        (_, Some(only)) => base
-            .with_error_code(only.error_code)
-            .with_error_message(only.error_message.filter(|_| version >= 1))
-            .with_node_id(only.node_id)
-            .with_host(only.host)
-            .with_port(only.port),
-        (_, None) => base,
+    });
+    let mut coordinators: Vec<Coordinator> = coordinators.collect();
+
+    let base = FindCoordinatorResponse::default();
+    let response = if version >= 4 {
+        base.with_coordinators(coordinators)
+    } else if let Some(coordinator) = coordinators.pop() {
+        let message = if version >= 1 {
+            coordinator.error_message
+        } else {
+            None
+        };
+        base.with_error_code(coordinator.error_code)
+            .with_error_message(message)
+            .with_node_id(coordinator.node_id)
+            .with_host(coordinator.host)
+            .with_port(coordinator.port)
+    } else {
+        base
     };
     Ok(Body::of(&response, version))
 }
@@ -91,11 +85,11 @@ async fn find(session: &Session, kind: i8, key: &str) -> Result<(NodeId, Endpoin
                 .coordinator
         }
         TRANSACTION => {
-            let allowed = caller
+            let authorization = caller
                 .transactions()
                 .authorize(Operation::Describe, key)
                 .await;
-            let name = allowed.map_err(|error| match error.code {
+            let name = authorization.map_err(|error| match error.code {
                 ErrorCode::LeaderNotAvailable => {
                     RequestError::new(ErrorCode::CoordinatorNotAvailable, error.message)
                 }
@@ -105,7 +99,7 @@ async fn find(session: &Session, kind: i8, key: &str) -> Result<(NodeId, Endpoin
                 }
                 _ => error,
             })?;
-            // An old image may not show that a transaction has begun.
+            // A stale image may not show yet that a transaction has begun.
             caller
                 .newest_metadata()
                 .await
@@ -116,18 +110,19 @@ async fn find(session: &Session, kind: i8, key: &str) -> Result<(NodeId, Endpoin
             return Err(RequestError::new(ErrorCode::InvalidRequest, why));
         }
     };
+
     let image = caller.metadata();
-    let known =
+    let coordinator =
         coordinator.and_then(|node| Some((node, session.active_address(&image, node)?.clone())));
-    let kinds = if kind == GROUP {
+    let key_type = if kind == GROUP {
         "group"
     } else {
         "transactional id"
     };
-    known.ok_or_else(|| {
+    coordinator.ok_or_else(|| {
         RequestError::new(
             ErrorCode::CoordinatorNotAvailable,
-            format!("the coordinator of the {kinds} is not available"),
+            format!("the coordinator of the {key_type} is not available"),
         )
     })
 }

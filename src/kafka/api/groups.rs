@@ -1,4 +1,4 @@
-//! ListGroups, DescribeGroups and DeleteGroups: what tools ask about groups.
+//! ListGroups, DescribeGroups and DeleteGroups: the admin APIs for groups.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,17 +14,18 @@ use quorate_metadata::{Group, GroupMembers, Member, MetadataImage};
 use quorate_types::{ErrorCode, GroupId, TopicPartition};
 
 use crate::api::{distinct, for_each, text};
-use crate::errors::{self, ErrorsOf, NONE};
+use crate::errors::{self, ApiFamily, NONE};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
 
-/// The permitted operations were not asked for.
-const NO_OPERATIONS: i32 = i32::MIN;
-/// The type of groups that the coordinator assigns, by what their members are to each other.
+/// The value of the authorized operations field if the client did not request it.
+const OPERATIONS_OMITTED: i32 = i32::MIN;
+/// The protocol type and group type of groups whose partitions the coordinator assigns.
 const CONSUMERS: &str = "consumer";
 
-/// A group's state by Kafka's name. Only its coordinator knows whether it waits for members to join.
+/// Returns Kafka's name for a group's state. Only the coordinator knows whether the group is waiting for members to
+/// join.
 fn state(group: &Group, is_rebalancing: bool) -> &'static str {
     match &group.members {
         _ if is_rebalancing => "PreparingRebalance",
@@ -45,13 +46,13 @@ fn state(group: &Group, is_rebalancing: bool) -> &'static str {
 fn protocol_type(group: &Group) -> &str {
     match &group.members {
         GroupMembers::Classic(classic) => &classic.protocol_type,
-        // As in Kafka, a group that only has offsets has none.
+        // As in Kafka, a group that only stores offsets has no protocol type.
         GroupMembers::Consumer(consumer) if consumer.members.is_empty() => "",
         GroupMembers::Consumer(_) => CONSUMERS,
     }
 }
 
-/// Lists the groups that this node coordinates. Clients ask every node.
+/// Lists the groups that this node coordinates. Clients query every node and merge the results.
 pub(crate) async fn list(
     session: &Session,
     version: i16,
@@ -64,8 +65,10 @@ pub(crate) async fn list(
             Ok(Vec::new())
         }
     };
-    let (states, types) = (filter(4)?, filter(5)?);
+    let states = filter(4)?;
+    let types = filter(5)?;
     request.tags()?;
+
     if let Err(error) = session.caller.authorize_list().await {
         let code = if error.code.is_retriable() {
             ErrorCode::CoordinatorNotAvailable
@@ -77,25 +80,29 @@ pub(crate) async fn list(
             version,
         ));
     }
+
     let image = session.caller.newest_metadata().await;
     let rebalancing = session.caller.groups().rebalancing().await;
     let me = session.gateway().me();
+
     let lowercase = |names: Vec<&str>| names.into_iter().map(str::to_ascii_lowercase).collect();
     let states: BTreeSet<String> = lowercase(states);
     let types: BTreeSet<String> = lowercase(types);
-    let is_wanted = |wanted: &BTreeSet<String>, name: &str| {
-        wanted.is_empty() || wanted.contains(&name.to_ascii_lowercase())
+    let matches_filter = |filter: &BTreeSet<String>, name: &str| {
+        filter.is_empty() || filter.contains(&name.to_ascii_lowercase())
     };
+
     let groups = image.groups().iter().filter_map(|(id, group)| {
         let kind = match group.members {
             GroupMembers::Consumer(ref consumer) if !consumer.members.is_empty() => CONSUMERS,
             _ => "classic",
         };
-        let here =
+        let is_visible =
             image.coordinator(id).coordinator == Some(me) && session.caller.groups().shows(id);
         let state = state(group, rebalancing.contains(id));
-        let listed = here && is_wanted(&states, state) && is_wanted(&types, kind);
-        listed.then(|| {
+        let is_listed =
+            is_visible && matches_filter(&states, state) && matches_filter(&types, kind);
+        is_listed.then(|| {
             let entry = ListedGroup::default()
                 .with_group_id(KafkaGroupId(text(id.as_str())))
                 .with_protocol_type(text(protocol_type(group)))
@@ -115,36 +122,39 @@ pub(crate) async fn describe(
     let ids = distinct(request.list(Reader::string)?);
     let with_operations = version >= 3 && request.bool()?;
     request.tags()?;
-    let fresh = session.caller.fresh_metadata().await;
-    let rights = for_each(&ids, |name| {
+
+    let image = session.caller.fresh_metadata().await;
+    let authorizations = for_each(&ids, |name| {
         session.caller.groups().authorize(Operation::Describe, name)
     })
     .await;
     let rebalancing = session.caller.groups().rebalancing().await;
-    let groups = ids.iter().zip(rights).map(|(name, allowed)| {
-        let mut described = DescribedGroup::default()
+
+    let groups = ids.iter().zip(authorizations).map(|(name, authorization)| {
+        let mut description = DescribedGroup::default()
             .with_group_id(KafkaGroupId(text(name)))
-            .with_authorized_operations(NO_OPERATIONS);
-        if let Err(error) = allowed {
-            return described.with_error_code(error.code.number());
+            .with_authorized_operations(OPERATIONS_OMITTED);
+        if let Err(error) = authorization {
+            return description.with_error_code(error.code.number());
         }
         if with_operations {
-            described.authorized_operations = session.caller.operations_on(Resource::group(name));
+            description.authorized_operations = session.caller.operations_on(Resource::group(name));
         }
-        let Some(image) = &fresh else {
+
+        let Some(image) = &image else {
             let code = ErrorCode::CoordinatorNotAvailable.number();
-            return described.with_error_code(code);
+            return description.with_error_code(code);
         };
         let id = GroupId::new_or_empty(name).ok();
         let is_rebalancing = id.as_ref().is_some_and(|id| rebalancing.contains(id));
         match id.and_then(|id| image.group(&id)) {
-            Some(group) => describe_group(session, version, image, group, described)
+            Some(group) => describe_group(session, version, image, group, description)
                 .with_group_state(text(state(group, is_rebalancing))),
-            // Its first members are joining.
-            None if is_rebalancing => described.with_group_state(text("PreparingRebalance")),
-            // Before version 6, a group that does not exist is a dead one.
-            None if version < 6 => described.with_group_state(text("Dead")),
-            None => described
+            // The group does not exist yet, but its first members are joining.
+            None if is_rebalancing => description.with_group_state(text("PreparingRebalance")),
+            // Before version 6, a group that does not exist is reported as dead, without an error.
+            None if version < 6 => description.with_group_state(text("Dead")),
+            None => description
                 .with_group_state(text("Dead"))
                 .with_error_code(ErrorCode::GroupIdNotFound.number())
                 .with_error_message(Some(text(&format!("there is no group {name}")))),
@@ -159,11 +169,11 @@ fn describe_group(
     version: i16,
     image: &MetadataImage,
     group: &Group,
-    described: DescribedGroup,
+    description: DescribedGroup,
 ) -> DescribedGroup {
-    let instance = |id: Option<&quorate_types::InstanceId>| {
-        id.filter(|_| version >= 4)
-            .map(|instance| text(instance.as_str()))
+    let instance = |id: Option<&quorate_types::InstanceId>| match id {
+        Some(id) if version >= 4 => Some(text(id.as_str())),
+        _ => None,
     };
     let members = match &group.members {
         GroupMembers::Classic(classic) => classic
@@ -193,18 +203,19 @@ fn describe_group(
             })
             .collect(),
     };
+
     let protocol = group
         .members
         .classic()
         .map_or("", |classic| &classic.protocol);
-    described
+    description
         .with_protocol_type(text(protocol_type(group)))
         .with_protocol_data(text(protocol))
         .with_members(members)
 }
 
-/// What a member reads, in the form in which the leader of a classic group would assign it (ConsumerProtocolAssignment,
-/// version 0). Topics that the caller may not describe are left out (SEC-26).
+/// Encodes a member's assignment as the leader of a classic group would (ConsumerProtocolAssignment, version 0). Topics
+/// that the caller may not describe are left out (SEC-26).
 fn assignment(session: &Session, image: &MetadataImage, member: &Member) -> Bytes {
     let mut topics: BTreeMap<_, Vec<TopicPartition>> = BTreeMap::new();
     for partition in session
@@ -216,6 +227,7 @@ fn assignment(session: &Session, image: &MetadataImage, member: &Member) -> Byte
             topics.entry(&topic.name).or_default().push(partition);
         }
     }
+
     let mut bytes = BytesMut::new();
     bytes.put_i16(0);
     bytes.put_i32(i32::try_from(topics.len()).unwrap_or(i32::MAX));
@@ -239,9 +251,10 @@ pub(crate) async fn delete(
 ) -> Decoded<Body> {
     let ids = request.list(Reader::string)?;
     request.tags()?;
+
     let mut results = Vec::with_capacity(ids.len());
     for name in ids {
-        let deleted = match GroupId::new_or_empty(name) {
+        let outcome = match GroupId::new_or_empty(name) {
             Ok(id) => session
                 .caller
                 .groups()
@@ -250,9 +263,10 @@ pub(crate) async fn delete(
                 .map_err(|error| error.code),
             Err(_) => Err(ErrorCode::GroupIdNotFound),
         };
-        let code = deleted
+
+        let code = outcome
             .err()
-            .map(|code| errors::code(ErrorsOf::GroupAdmin, code));
+            .map(|code| errors::code(ApiFamily::GroupAdmin, code));
         let result = DeletableGroupResult::default()
             .with_group_id(KafkaGroupId(text(name)))
             .with_error_code(code.map_or(NONE, ErrorCode::number));

@@ -1,11 +1,11 @@
-//! InitProducerId: an id and an epoch. An idempotent producer always gets a new id; Java producers raise their epochs by
-//! themselves. A transactional producer takes over from its former instance (TX-3).
+//! InitProducerId: assigns a producer ID and epoch. An idempotent producer always gets a new ID, because Java producers
+//! bump their epochs themselves. A transactional producer fences its previous instance (TX-3).
 
 use kafka_protocol::messages::InitProducerIdResponse;
 use quorate_types::{ProducerEpoch, TransactionKey};
 
 use crate::api::transactions::read_key;
-use crate::errors::{self, ErrorsOf};
+use crate::errors::{self, ApiFamily};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
@@ -20,28 +20,35 @@ pub(crate) async fn handle(
 ) -> Decoded<Body> {
     let transactional_id = request.nullable_string()?;
     let timeout_ms = u32::try_from(request.i32()?).unwrap_or(0);
-    let from = if version >= 3 {
+    let previous_key = if version >= 3 {
         read_key(&mut request)?
     } else {
         None
     };
     request.tags()?;
+
     let caller = &session.caller;
-    let assigned = match transactional_id {
-        Some(name) => caller.transactions().init(name, timeout_ms, from).await,
+    let result = match transactional_id {
+        Some(name) => {
+            caller
+                .transactions()
+                .init(name, timeout_ms, previous_key)
+                .await
+        }
         None => caller
             .allocate_producer_id()
             .await
             .map(|id| TransactionKey::new(id, ProducerEpoch::ZERO)),
     };
+
     let base = InitProducerIdResponse::default();
-    let response = match assigned {
+    let response = match result {
         Ok(key) => base
             .with_producer_id(key.id.to_signed().into())
             .with_producer_epoch(key.epoch.to_signed()),
         Err(error) => {
             let knows_fenced = version >= FENCED_FROM;
-            let code = errors::code(ErrorsOf::Transaction { knows_fenced }, error.code);
+            let code = errors::code(ApiFamily::Transaction { knows_fenced }, error.code);
             base.with_error_code(code.number())
                 .with_producer_id((-1).into())
                 .with_producer_epoch(-1)

@@ -1,4 +1,4 @@
-//! ListConfigResources: what has settings.
+//! ListConfigResources: lists the resources that have settings.
 
 use std::collections::BTreeSet;
 
@@ -17,26 +17,28 @@ pub(crate) async fn handle(
     version: i16,
     mut request: Reader<'_>,
 ) -> Decoded<Body> {
-    // Version 0 lists subscriptions to client metrics, of which there are none.
+    // Version 0 lists only client metrics subscriptions, which Quorate does not have.
     let kinds = match version {
         0 => None,
         _ => Some(BTreeSet::from_iter(request.list(Reader::i8)?)),
     };
     request.tags()?;
-    let allowed = session
+
+    let authorization = session
         .caller
         .authorize(Operation::DescribeConfigs, Resource::CLUSTER)
         .await;
-    if let (code, Some(_)) = outcome(allowed) {
+    if let (code, Some(_)) = outcome(authorization) {
         return Ok(Body::of(
             &ListConfigResourcesResponse::default().with_error_code(code),
             version,
         ));
     }
-    let is_asked = |kind: i8| {
+
+    let is_requested = |kind: i8| {
         kinds
             .as_ref()
-            .is_some_and(|asked| asked.is_empty() || asked.contains(&kind))
+            .is_some_and(|kinds| kinds.is_empty() || kinds.contains(&kind))
     };
     let image = session.caller.metadata();
     let topics = image
@@ -47,9 +49,10 @@ pub(crate) async fn handle(
         .brokers()
         .keys()
         .map(|node| (BROKER, node.to_string()));
+
     let resources = topics
         .chain(brokers)
-        .filter(|(kind, _)| is_asked(*kind))
+        .filter(|(kind, _)| is_requested(*kind))
         .map(|(kind, name)| {
             ConfigResource::default()
                 .with_resource_type(kind)

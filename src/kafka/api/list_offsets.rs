@@ -1,4 +1,4 @@
-//! ListOffsets: the first and last offset of a partition, and offsets by time.
+//! ListOffsets: looks up the earliest or latest offset of a partition, or an offset by timestamp.
 
 use kafka_protocol::messages::ListOffsetsResponse;
 use kafka_protocol::messages::list_offsets_response::{
@@ -10,9 +10,9 @@ use quorate_gateway::{OffsetLookup, TopicKey};
 use quorate_types::{ErrorCode, Isolation, LeaderEpoch, RequestError, Timestamp};
 
 use crate::api::{
-    duplicates, for_each, isolation, leader_epoch, named_twice, topic_name, with_topics,
+    duplicate_error, duplicates, for_each, isolation, leader_epoch, topic_name, with_topics,
 };
-use crate::errors::{self, ErrorsOf};
+use crate::errors::{self, ApiFamily};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
@@ -24,11 +24,11 @@ struct RequestedOffset {
     time: i64,
 }
 
-/// The time that stands for the record with the highest timestamp (KIP-734).
+/// The special timestamp that selects the record with the highest timestamp (KIP-734).
 const MAX_TIMESTAMP: i64 = -3;
 
 impl RequestedOffset {
-    /// Whether the answer depends on the timestamps of records.
+    /// Whether the lookup has to search the timestamps of records.
     fn is_search(&self) -> bool {
         self.time >= 0 || self.time == MAX_TIMESTAMP
     }
@@ -53,7 +53,7 @@ pub(crate) async fn handle(
                 time: {
                     let time = partition.i64()?;
                     if version == 0 {
-                        let _most_offsets = partition.i32()?;
+                        let _max_num_offsets = partition.i32()?;
                     }
                     time
                 },
@@ -65,35 +65,38 @@ pub(crate) async fn handle(
         let _timeout = request.i32()?;
     }
     request.tags()?;
-    let requested = with_topics(&topics);
-    // A search may decompress a batch. Kafka refuses every partition that is listed twice.
-    let searches = requested.iter().filter(|(_, asked)| asked.is_search());
-    let repeated = duplicates(searches.map(|(name, asked)| (*name, asked.partition)));
-    let mut results = for_each(&requested, async |(name, asked)| {
-        if repeated.contains(&(*name, asked.partition)) {
-            return Err(named_twice());
+
+    let queries = with_topics(&topics);
+    // A search may have to decompress a batch, so duplicates are rejected. Kafka rejects all duplicate partitions.
+    let searches = queries.iter().filter(|(_, query)| query.is_search());
+    let repeated = duplicates(searches.map(|(name, query)| (*name, query.partition)));
+    let mut results = for_each(&queries, async |(name, query)| {
+        if repeated.contains(&(*name, query.partition)) {
+            return Err(duplicate_error());
         }
-        look_up(session, name, asked, level).await
+        look_up(session, name, query, level).await
     })
     .await
     .into_iter();
+
     if version == 0 {
         return Ok(old_response(&topics, results));
     }
-    let listed_topics = topics.iter().map(|(name, partitions)| {
-        let listed = partitions
+
+    let topic_responses = topics.iter().map(|(name, partitions)| {
+        let partitions = partitions
             .iter()
             .zip(results.by_ref())
-            .map(|(asked, result)| describe(version, asked.partition, result));
+            .map(|(query, result)| describe(version, query.partition, result));
         ListOffsetsTopicResponse::default()
             .with_name(topic_name(name))
-            .with_partitions(listed.collect())
+            .with_partitions(partitions.collect())
     });
-    let response = ListOffsetsResponse::default().with_topics(listed_topics.collect());
+    let response = ListOffsetsResponse::default().with_topics(topic_responses.collect());
     Ok(Body::of(&response, version))
 }
 
-/// Version 0 has a list of offsets. One is enough for its clients.
+/// Encodes version 0, which has a list of offsets for each partition. Its clients need only one.
 fn old_response(
     topics: &[(&str, Vec<RequestedOffset>)],
     mut results: impl Iterator<Item = Result<Option<ListedOffset>, RequestError>>,
@@ -103,23 +106,26 @@ fn old_response(
     for (name, partitions) in topics {
         out.string(name);
         out.count(Some(partitions.len()));
-        for (asked, result) in partitions.iter().zip(results.by_ref()) {
-            out.i32(asked.partition);
+        for (query, result) in partitions.iter().zip(results.by_ref()) {
+            out.i32(query.partition);
             let code = result
                 .as_ref()
                 .err()
                 .map(|error| error.code)
-                .map(|code| errors::code(ErrorsOf::ListOffsets(0), code));
+                .map(|code| errors::code(ApiFamily::ListOffsets(0), code));
             out.i16(code.map_or(errors::NONE, ErrorCode::number));
-            let offset = result.ok().flatten().and_then(|listed| listed.offset);
+
+            let offset = result.ok().flatten().and_then(|entry| entry.offset);
             out.count(Some(usize::from(offset.is_some())));
-            offset.iter().for_each(|known| out.i64(known.to_signed()));
+            if let Some(offset) = offset {
+                out.i64(offset.to_signed());
+            }
         }
     }
     Body::new(out, None)
 }
 
-/// `None` if there is no such offset.
+/// Looks up one offset. Returns `None` if there is no such offset.
 async fn look_up(
     session: &Session,
     topic: &str,
@@ -133,12 +139,13 @@ async fn look_up(
             requested.partition,
         )
         .await?;
+
     let position = match requested.time {
         -1 => OffsetPosition::Latest,
-        // All records are on this node's disk, so the local log starts where the log does (KIP-405).
+        // There is no tiered storage, so the earliest local offset (-4) is the earliest offset (KIP-405).
         -2 | -4 => OffsetPosition::Earliest,
         MAX_TIMESTAMP => OffsetPosition::MaxTimestamp,
-        // Nothing is in tiered storage.
+        // The latest tiered offset does not exist.
         -5 => return Ok(None),
         time if time >= 0 => OffsetPosition::Timestamp(Timestamp::from_millis(time)),
         other => {
@@ -146,22 +153,24 @@ async fn look_up(
             return Err(RequestError::new(ErrorCode::UnsupportedVersion, why));
         }
     };
+
     let lookup = OffsetLookup {
         current_epoch: requested.current_epoch,
         isolation,
         ..OffsetLookup::of(position)
     };
     let logs = session.caller.logs();
-    let mut listed = logs.list_offset(&partition, lookup).await?;
+    let mut entry = logs.list_offset(&partition, lookup).await?;
 
-    // Except for the latest offset, Kafka returns the epoch of the record. Consumers detect truncation with it (KIP-320).
+    // Except for the latest offset, Kafka returns the record's leader epoch, which consumers use to detect truncation
+    // (KIP-320).
     if position != OffsetPosition::Latest
-        && let Some(offset) = listed.offset
+        && let Some(offset) = entry.offset
         && let Some(epoch) = logs.epoch_at(&partition, offset)
     {
-        listed.leader_epoch = epoch;
+        entry.leader_epoch = epoch;
     }
-    Ok(Some(listed))
+    Ok(Some(entry))
 }
 
 fn describe(
@@ -171,19 +180,21 @@ fn describe(
 ) -> ListOffsetsPartitionResponse {
     let base = ListOffsetsPartitionResponse::default().with_partition_index(partition);
     match result {
-        Ok(found) => {
-            let offset = found.and_then(|listed| listed.offset);
-            let time = found.and_then(|listed| listed.timestamp);
-            let described = base
-                .with_offset(offset.map_or(-1, |known| known.to_signed()))
+        Ok(entry) => {
+            let offset = entry.and_then(|entry| entry.offset);
+            let time = entry.and_then(|entry| entry.timestamp);
+            let response = base
+                .with_offset(offset.map_or(-1, |offset| offset.to_signed()))
                 .with_timestamp(time.map_or(-1, Timestamp::millis));
-            match found.filter(|_| version >= 4 && offset.is_some()) {
-                Some(listed) => described.with_leader_epoch(listed.leader_epoch.to_signed()),
-                None => described,
+            match entry {
+                Some(entry) if version >= 4 && offset.is_some() => {
+                    response.with_leader_epoch(entry.leader_epoch.to_signed())
+                }
+                _ => response,
             }
         }
         Err(error) => {
-            let code = errors::code(ErrorsOf::ListOffsets(version), error.code);
+            let code = errors::code(ApiFamily::ListOffsets(version), error.code);
             base.with_error_code(code.number())
                 .with_offset(-1)
                 .with_timestamp(-1)

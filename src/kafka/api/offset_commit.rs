@@ -1,4 +1,5 @@
-//! OffsetCommit stores where a group goes on reading. TxnOffsetCommit does so if its transaction commits (TX-2).
+//! OffsetCommit, which stores a group's offsets, and TxnOffsetCommit, whose offsets take effect only if the transaction
+//! commits (TX-2).
 
 use std::collections::BTreeMap;
 
@@ -15,12 +16,12 @@ use quorate_types::{
 
 use crate::api::transactions::{NEW_EPOCHS_FROM, read_key, required};
 use crate::api::{committed_position, group_id_or_empty, leader_epoch, topic_name, with_topics};
-use crate::errors::{self, ErrorsOf, NONE};
+use crate::errors::{self, ApiFamily, NONE};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
 
-struct OffsetOf<'a> {
+struct PartitionOffset<'a> {
     partition: i32,
     offset: i64,
     leader_epoch: i32,
@@ -34,7 +35,7 @@ struct CommitRequest<'a> {
     member: &'a str,
     /// The instance id of a static member.
     instance: Option<&'a str>,
-    topics: Vec<(&'a str, Vec<OffsetOf<'a>>)>,
+    topics: Vec<(&'a str, Vec<PartitionOffset<'a>>)>,
 }
 
 fn decode<'a>(version: i16, request: &mut Reader<'a>) -> Decoded<CommitRequest<'a>> {
@@ -43,6 +44,7 @@ fn decode<'a>(version: i16, request: &mut Reader<'a>) -> Decoded<CommitRequest<'
         0 => (-1, ""),
         _ => (request.i32()?, request.string()?),
     };
+
     let instance = match version {
         ..7 => None,
         _ => request.nullable_string()?,
@@ -50,6 +52,7 @@ fn decode<'a>(version: i16, request: &mut Reader<'a>) -> Decoded<CommitRequest<'
     if (2..=4).contains(&version) {
         let _retention = request.i64()?;
     }
+
     let topics = read_offsets(request, |partition| match version {
         6.. => partition.i32(),
         1 => partition.i64().map(|_time| -1),
@@ -68,11 +71,11 @@ fn decode<'a>(version: i16, request: &mut Reader<'a>) -> Decoded<CommitRequest<'
 fn read_offsets<'a>(
     request: &mut Reader<'a>,
     leader_epoch: impl Fn(&mut Reader<'a>) -> Decoded<i32>,
-) -> Decoded<Vec<(&'a str, Vec<OffsetOf<'a>>)>> {
+) -> Decoded<Vec<(&'a str, Vec<PartitionOffset<'a>>)>> {
     request.structs(|topic| {
         let name = topic.string()?;
         let offsets = topic.structs(|partition| {
-            Ok(OffsetOf {
+            Ok(PartitionOffset {
                 partition: partition.i32()?,
                 offset: partition.i64()?,
                 leader_epoch: leader_epoch(partition)?,
@@ -83,7 +86,7 @@ fn read_offsets<'a>(
     })
 }
 
-/// The refused offsets by their place in the request, or why all are refused.
+/// The rejected offsets with their indexes in the request, or the error that applies to all offsets.
 type CommitOutcome = Result<Vec<(usize, ErrorCode)>, RequestError>;
 
 pub(crate) async fn handle(
@@ -92,45 +95,50 @@ pub(crate) async fn handle(
     mut reader: Reader<'_>,
 ) -> Decoded<Body> {
     let request = decode(version, &mut reader)?;
-    let committed = async {
-        let checked = check(session, &request).await?;
-        if checked.offsets.is_empty() {
-            return Ok(checked.refused);
+
+    let outcome = async {
+        let checked_request = check(session, &request).await?;
+        if checked_request.offsets.is_empty() {
+            return Ok(checked_request.rejections);
         }
-        let more = commit(
+        let rejections = commit(
             session,
-            &checked.group,
-            checked.by.as_ref(),
-            &checked.offsets,
+            &checked_request.group,
+            checked_request.committer.as_ref(),
+            &checked_request.offsets,
         )
         .await?;
-        Ok(checked.with_refused(more))
+        Ok(checked_request.with_rejections(rejections))
     };
-    let response = respond(&request, committed.await, ErrorsOf::OffsetCommit);
-    // The first three versions have the same response.
+
+    let response = respond(&request, outcome.await, ApiFamily::OffsetCommit);
+    // Versions 0 to 2 have the same response.
     Ok(Body::of(&response, version.max(2)))
 }
 
-/// Commits or deletes any number of offsets: Kafka has no limit on their number. Returns the refused ones by their index.
+/// Commits or deletes offsets in chunks, because Kafka does not limit their number. Returns the rejected offsets by
+/// index.
 pub(super) async fn commit(
     session: &Session,
     group: &GroupId,
-    by: Option<&Committer>,
+    committer: Option<&Committer>,
     offsets: &[NamedOffset<'_>],
 ) -> CommitOutcome {
     let groups = session.caller.groups();
     let timeout = session.gateway().request_timeout(0);
 
-    let mut refused = Vec::new();
+    let mut rejections = Vec::new();
     for (first, chunk) in (0..).step_by(MAX_OFFSETS).zip(offsets.chunks(MAX_OFFSETS)) {
-        let refusals = groups.commit(group, by.cloned(), chunk, timeout).await?;
-        refused.extend(
-            refusals
+        let chunk_rejections = groups
+            .commit(group, committer.cloned(), chunk, timeout)
+            .await?;
+        rejections.extend(
+            chunk_rejections
                 .into_iter()
                 .map(|(index, code)| (first + index, code)),
         );
     }
-    Ok(refused)
+    Ok(rejections)
 }
 
 pub(crate) async fn in_transaction(
@@ -138,7 +146,9 @@ pub(crate) async fn in_transaction(
     version: i16,
     mut reader: Reader<'_>,
 ) -> Decoded<Body> {
-    let (name, group, named) = (reader.string()?, reader.string()?, read_key(&mut reader)?);
+    let name = reader.string()?;
+    let group = reader.string()?;
+    let request_key = read_key(&mut reader)?;
     let (epoch, member, instance) = match version {
         3.. => (reader.i32()?, reader.string()?, reader.nullable_string()?),
         _ => (-1, "", None),
@@ -151,6 +161,7 @@ pub(crate) async fn in_transaction(
         }
     })?;
     reader.tags()?;
+
     let request = CommitRequest {
         group,
         epoch,
@@ -158,51 +169,59 @@ pub(crate) async fn in_transaction(
         instance,
         topics,
     };
-    let staged = async {
+
+    let outcome = async {
         let transactions = session.caller.transactions();
         transactions.authorize(Operation::Write, name).await?;
-        let checked = check(session, &request).await?;
-        if checked.offsets.is_empty() {
-            return Ok(checked.refused);
+        let checked_request = check(session, &request).await?;
+        if checked_request.offsets.is_empty() {
+            return Ok(checked_request.rejections);
         }
 
         let groups = session.caller.groups();
-        let (mut offsets, refused) = groups
-            .check_for_transaction(checked.group.clone(), checked.by.clone(), &checked.offsets)
+        let (mut offsets, rejections) = groups
+            .check_for_transaction(
+                checked_request.group.clone(),
+                checked_request.committer.clone(),
+                &checked_request.offsets,
+            )
             .await?;
 
-        let mut key = required(named)?;
+        let mut key = required(request_key)?;
         if version < NEW_EPOCHS_FROM {
             let client = KeptClient {
                 name,
                 named: key,
                 connection: &mut session.connection,
             };
-            key = transactions.resolve_offsets(client, &checked.group).await?;
+            key = transactions
+                .resolve_offsets(client, &checked_request.group)
+                .await?;
             offsets.via = Some(session.caller.gateway().me());
         }
         transactions.stage(name, key, offsets).await?;
-        Ok(checked.with_refused(refused))
+        Ok(checked_request.with_rejections(rejections))
     };
 
-    // Its response has the fields of version 3 of OffsetCommit's, and from version 3 on those of version 8.
-    let response = respond(&request, staged.await, ErrorsOf::TxnOffsetCommit(version));
+    // The response has the layout of OffsetCommit version 3, and from version 3 on that of OffsetCommit version 8.
+    let response = respond(&request, outcome.await, ApiFamily::TxnOffsetCommit(version));
     Ok(Body::of(&response, if version < 3 { 3 } else { 8 }))
 }
 
 fn respond(
     request: &CommitRequest<'_>,
-    committed: CommitOutcome,
-    api: ErrorsOf,
+    outcome: CommitOutcome,
+    api: ApiFamily,
 ) -> OffsetCommitResponse {
-    let whole = committed.as_ref().err().map(|error| error.code);
-    let refused: BTreeMap<usize, ErrorCode> = committed.unwrap_or_default().into_iter().collect();
+    let request_error = outcome.as_ref().err().map(|error| error.code);
+    let rejections: BTreeMap<usize, ErrorCode> = outcome.unwrap_or_default().into_iter().collect();
     let mut index = 0;
+
     let topics = request.topics.iter().map(|(name, offsets)| {
         let partitions = offsets.iter().map(|offset| {
-            let refusal = whole.or(refused.get(&index).copied());
+            let rejection = request_error.or(rejections.get(&index).copied());
             index += 1;
-            let code = refusal.map(|code| errors::code(api, code));
+            let code = rejection.map(|code| errors::code(api, code));
             OffsetCommitResponsePartition::default()
                 .with_partition_index(offset.partition)
                 .with_error_code(code.map_or(NONE, ErrorCode::number))
@@ -214,23 +233,26 @@ fn respond(
     OffsetCommitResponse::default().with_topics(topics.collect())
 }
 
-/// A request in the gateway's terms.
+/// A validated request, converted to the gateway's types.
 struct CheckedRequest<'a> {
     group: GroupId,
-    by: Option<Committer>,
+    committer: Option<Committer>,
     offsets: Vec<NamedOffset<'a>>,
-    /// The place in the request of each of `offsets`.
+    /// The index in the request of each item of `offsets`.
     indexes: Vec<usize>,
-    refused: Vec<(usize, ErrorCode)>,
+    rejections: Vec<(usize, ErrorCode)>,
 }
 
 impl CheckedRequest<'_> {
-    /// All refused offsets, with `more` by their place in `offsets`.
-    fn with_refused(mut self, more: Vec<(usize, ErrorCode)>) -> Vec<(usize, ErrorCode)> {
-        let of_request =
-            |(index, code): (usize, ErrorCode)| Some((*self.indexes.get(index)?, code));
-        self.refused.extend(more.into_iter().filter_map(of_request));
-        self.refused
+    /// Returns all rejected offsets by their indexes in the request, including `more`, which has indexes into
+    /// `offsets`.
+    fn with_rejections(mut self, more: Vec<(usize, ErrorCode)>) -> Vec<(usize, ErrorCode)> {
+        for (index, code) in more {
+            if let Some(request_index) = self.indexes.get(index) {
+                self.rejections.push((*request_index, code));
+            }
+        }
+        self.rejections
     }
 }
 
@@ -246,10 +268,11 @@ async fn check<'a>(
             .group(&group)
             .is_some_and(|group| !group.members.is_empty())
     };
-    // A consumer that assigns its partitions itself is no member.
-    let by = match (request.epoch, request.member) {
+
+    // A consumer that assigns its own partitions is not a member of the group.
+    let committer = match (request.epoch, request.member) {
         (..0, "") => None,
-        // Some clients keep their member id after they have left. Kafka ignores it if the group is empty.
+        // Some clients keep their member ID after leaving the group. Kafka ignores the ID if the group is empty.
         (..0, _) if !has_members() => None,
         (epoch, id) => {
             let member = MemberId::new(id)
@@ -261,13 +284,15 @@ async fn check<'a>(
             })
         }
     };
+
     session
         .caller
         .groups()
         .authorize(Operation::Read, request.group)
         .await?;
+
     if request.instance.is_some() && has_successor(session, &group, request) {
-        // The error ends the consumer, and an old image may still show this member's predecessor.
+        // This error is fatal for the consumer, so confirm it. A stale image may still show the member's predecessor.
         if session.caller.fresh_metadata().await.is_none() {
             let groups = session.caller.groups();
             return Err(groups.error(&group, ErrorCode::CoordinatorNotAvailable));
@@ -277,46 +302,55 @@ async fn check<'a>(
             return Err(invalid(ErrorCode::FencedInstanceId, why));
         }
     }
-    let mut refused = Vec::new();
-    // By partition, with the place in the request. Of a partition that is named twice, the last offset counts.
-    let mut valid = BTreeMap::new();
-    let all = with_topics(&request.topics).into_iter();
-    for (index, (topic, offset)) in all.enumerate() {
+
+    let mut rejections = Vec::new();
+    // Keyed by partition, with the index in the request. If a partition is listed twice, the last offset wins.
+    let mut valid_offsets = BTreeMap::new();
+    let requested_offsets = with_topics(&request.topics).into_iter();
+    for (index, (topic, offset)) in requested_offsets.enumerate() {
         match named_offset(topic, offset) {
-            Ok(named) => drop(valid.insert((topic, offset.partition), (index, named))),
-            Err(code) => refused.push((index, code)),
+            Ok(named_offset) => {
+                valid_offsets.insert((topic, offset.partition), (index, named_offset));
+            }
+            Err(code) => rejections.push((index, code)),
         }
     }
-    let (indexes, offsets) = valid.into_values().unzip();
+
+    let (indexes, offsets) = valid_offsets.into_values().unzip();
     Ok(CheckedRequest {
         group,
-        by,
+        committer,
         offsets,
         indexes,
-        refused,
+        rejections,
     })
 }
 
+/// Validates one offset and converts it to the gateway's type.
+///
 /// # Errors
-/// Why this offset cannot be committed. The others can.
-fn named_offset<'a>(topic: &'a str, asked: &OffsetOf<'a>) -> Result<NamedOffset<'a>, ErrorCode> {
+/// The reason why this offset cannot be committed, which does not affect the other offsets of the request.
+fn named_offset<'a>(
+    topic: &'a str,
+    offset: &PartitionOffset<'a>,
+) -> Result<NamedOffset<'a>, ErrorCode> {
     let unknown = ErrorCode::UnknownTopicOrPartition;
     TopicName::new(topic).map_err(|_| unknown)?;
-    let named = NamedOffset {
+    let named_offset = NamedOffset {
         topic: TopicKey::Name(topic),
-        partition: PartitionId::from_signed(asked.partition).map_err(|_| unknown)?,
-        offset: Some(committed_position(asked.offset)?),
-        leader_epoch: leader_epoch(asked.leader_epoch),
-        metadata: asked.metadata,
+        partition: PartitionId::from_signed(offset.partition).map_err(|_| unknown)?,
+        offset: Some(committed_position(offset.offset)?),
+        leader_epoch: leader_epoch(offset.leader_epoch),
+        metadata: offset.metadata,
     };
-    named.check_metadata().map_err(|error| error.code)?;
-    Ok(named)
+    named_offset.check_metadata().map_err(|error| error.code)?;
+    Ok(named_offset)
 }
 
-/// Whether a static member's place belongs to another member now.
+/// Whether another member now holds the instance ID of this static member.
 fn has_successor(session: &Session, group: &GroupId, request: &CommitRequest<'_>) -> bool {
     let image = session.caller.metadata();
-    let members = image.group(group).and_then(|known| known.members.classic());
+    let members = image.group(group).and_then(|group| group.members.classic());
     members.is_some_and(|classic| {
         let mut others = classic
             .members

@@ -1,4 +1,4 @@
-//! OffsetDelete: deletes committed offsets of topics that no member of the group reads (KIP-496).
+//! OffsetDelete: deletes a group's committed offsets for topics that none of its members subscribe to (KIP-496).
 
 use std::collections::BTreeMap;
 
@@ -14,13 +14,13 @@ use quorate_types::{ErrorCode, GroupId, PartitionId, RequestError, TopicName};
 
 use crate::api::offset_commit::commit;
 use crate::api::{group_id, topic_name, with_topics};
-use crate::errors::{self, ErrorsOf, NONE};
+use crate::errors::{self, ApiFamily, NONE};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
 
-/// The refused partitions by their index in the request.
-type Refused = BTreeMap<usize, ErrorCode>;
+/// The errors of the rejected partitions, by their indexes in the request.
+type Rejections = BTreeMap<usize, ErrorCode>;
 
 pub(crate) async fn delete_offsets(
     session: &Session,
@@ -28,23 +28,28 @@ pub(crate) async fn delete_offsets(
     mut request: Reader<'_>,
 ) -> Decoded<Body> {
     let group = request.string()?;
-    let requested = request.structs(|topic| Ok((topic.string()?, topic.structs(Reader::i32)?)))?;
+    let topics = request.structs(|topic| Ok((topic.string()?, topic.structs(Reader::i32)?)))?;
     request.tags()?;
-    let deleted = match group_id(group) {
-        Ok(id) => delete(session, &id, &with_topics(&requested)).await,
+
+    let outcome = match group_id(group) {
+        Ok(id) => delete(session, &id, &with_topics(&topics)).await,
         Err(error) => Err(error),
     };
-    let told = |code| errors::code(ErrorsOf::GroupAdmin, code).number();
-    let whole = deleted
+
+    let translate = |code| errors::code(ApiFamily::GroupAdmin, code).number();
+    let top_level_code = outcome
         .as_ref()
         .err()
-        .map_or(NONE, |error| told(error.code));
-    let refused = deleted.unwrap_or_default();
+        .map_or(NONE, |error| translate(error.code));
+    let rejections = outcome.unwrap_or_default();
+
     let mut index = 0;
-    let topics = requested.iter().map(|(name, numbers)| {
+    let topics = topics.iter().map(|(name, numbers)| {
         let partitions = numbers.iter().map(|number| {
             index += 1;
-            let code = refused.get(&(index - 1)).map_or(NONE, |code| told(*code));
+            let code = rejections
+                .get(&(index - 1))
+                .map_or(NONE, |code| translate(*code));
             OffsetDeleteResponsePartition::default()
                 .with_partition_index(*number)
                 .with_error_code(code)
@@ -54,40 +59,43 @@ pub(crate) async fn delete_offsets(
             .with_partitions(partitions.collect())
     });
     let response = OffsetDeleteResponse::default()
-        .with_error_code(whole)
+        .with_error_code(top_level_code)
         .with_topics(topics.collect());
     Ok(Body::of(&response, version))
 }
 
-async fn delete<'a>(
+async fn delete(
     session: &Session,
     id: &GroupId,
-    places: &[(&'a str, &i32)],
-) -> Result<Refused, RequestError> {
+    requested_partitions: &[(&str, &i32)],
+) -> Result<Rejections, RequestError> {
     let groups = session.caller.groups();
     groups.authorize(Operation::Delete, id.as_str()).await?;
-    // Without a quorum, nobody knows whether the group exists (R18), and the deletion times out.
+
+    // Without a quorum, it is unknown whether the group exists (R18), and the deletion below times out.
     let image = session.caller.fresh_metadata().await;
-    let lookup = image.as_ref().map(|current| current.group(id));
+    let lookup = image.as_ref().map(|image| image.group(id));
     if lookup == Some(None) {
         let why = format!("there is no group {id}");
         return Err(RequestError::new(ErrorCode::GroupIdNotFound, why));
     }
+
     let group = lookup.flatten();
     let members = group
-        .and_then(|known| known.members.classic())
+        .and_then(|group| group.members.classic())
         .filter(|classic| !classic.members.is_empty());
-    let subscribed = members.map(|classic| {
+    let subscribed_topics = members.map(|classic| {
         let why = format!("group {id} has members whose subscribed topics are unknown");
         topics_of_all(classic).ok_or_else(|| RequestError::new(ErrorCode::NonEmptyGroup, why))
     });
-    let read = subscribed.transpose()?.unwrap_or_default();
-    let mut refused = Refused::new();
-    // The places in the request of each partition, which may be named more than once.
+    let subscribed_topics = subscribed_topics.transpose()?.unwrap_or_default();
+
+    let mut rejections = Rejections::new();
+    // The indexes in the request of each partition, which may be listed more than once.
     let mut partitions: BTreeMap<(&str, PartitionId), Vec<usize>> = BTreeMap::new();
-    for (index, (topic, number)) in places.iter().enumerate() {
-        if read.contains(topic) {
-            refused.insert(index, ErrorCode::GroupSubscribedToTopic);
+    for (index, (topic, number)) in requested_partitions.iter().enumerate() {
+        if subscribed_topics.contains(topic) {
+            rejections.insert(index, ErrorCode::GroupSubscribedToTopic);
             continue;
         }
         match (TopicName::new(topic), PartitionId::from_signed(**number)) {
@@ -95,31 +103,35 @@ async fn delete<'a>(
                 .entry((topic, partition))
                 .or_default()
                 .push(index),
-            _ => drop(refused.insert(index, ErrorCode::UnknownTopicOrPartition)),
+            _ => drop(rejections.insert(index, ErrorCode::UnknownTopicOrPartition)),
         }
     }
-    let deletion = |(topic, partition): &(&'a str, PartitionId)| NamedOffset {
-        topic: TopicKey::Name(topic),
-        partition: *partition,
-        offset: None,
-        leader_epoch: None,
-        metadata: "",
-    };
-    let offsets: Vec<_> = partitions.keys().map(deletion).collect();
+
+    let offsets: Vec<_> = partitions
+        .keys()
+        .map(|&(topic, partition)| NamedOffset {
+            topic: TopicKey::Name(topic),
+            partition,
+            offset: None,
+            leader_epoch: None,
+            metadata: "",
+        })
+        .collect();
     let indexes: Vec<_> = partitions.into_values().collect();
-    // A tool that finds no such topic names no partition.
+    // A tool sends no partitions if it cannot find the topic.
     if offsets.is_empty() {
-        return Ok(refused);
+        return Ok(rejections);
     }
-    let by = group.zip(members).and_then(|(current, classic)| {
+
+    let committer = group.zip(members).and_then(|(group, classic)| {
         Some(Committer {
             member: classic.leader.clone()?,
-            epoch: current.epoch,
+            epoch: group.epoch,
             seq: None,
         })
     });
-    let more = commit(session, id, by.as_ref(), &offsets).await?;
-    for (index, code) in more {
+    let commit_rejections = commit(session, id, committer.as_ref(), &offsets).await?;
+    for (index, code) in commit_rejections {
         if matches!(
             code,
             ErrorCode::IllegalGeneration | ErrorCode::UnknownMemberId
@@ -127,13 +139,13 @@ async fn delete<'a>(
             let why = format!("the members of group {id} changed in the meantime");
             return Err(RequestError::new(ErrorCode::CoordinatorLoadInProgress, why));
         }
-        refused.extend(
+        rejections.extend(
             indexes
                 .get(index)
                 .into_iter()
                 .flatten()
-                .map(|place| (*place, code)),
+                .map(|request_index| (*request_index, code)),
         );
     }
-    Ok(refused)
+    Ok(rejections)
 }

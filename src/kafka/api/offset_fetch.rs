@@ -1,4 +1,4 @@
-//! OffsetFetch: what groups have committed.
+//! OffsetFetch: returns the committed offsets of groups.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,19 +19,19 @@ use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
 
-/// The partitions of some topics.
+/// Topic names, each with its partition indexes.
 type Partitions<'a> = Vec<(&'a str, Vec<i32>)>;
 
 struct RequestedGroup<'a> {
     id: &'a str,
-    /// `None` for all partitions with an offset.
+    /// `None` means all partitions that have a committed offset.
     topics: Option<Partitions<'a>>,
 }
 
 /// The offsets of a topic.
-struct Committed {
+struct TopicOffsets {
     topic: String,
-    /// The error of all its partitions.
+    /// The error code for all partitions of the topic.
     code: i16,
     partitions: Vec<(i32, Option<CommittedOffset>)>,
     /// The partitions whose offsets are withheld, because an open transaction may change them.
@@ -50,8 +50,8 @@ fn topics<'a>(request: &mut Reader<'a>) -> Decoded<Option<Partitions<'a>>> {
     request.nullable_structs(|topic| Ok((topic.string()?, topic.list(Reader::i32)?)))
 }
 
-/// Names each group and each of its partitions once. The metadata of one offset can be a thousand times as large as its
-/// number.
+/// Merges duplicate groups and partitions. Otherwise a small request could cause a huge response, because an offset's
+/// metadata can be a thousand times larger than its partition index.
 fn merge_repeated(requested: Vec<RequestedGroup<'_>>) -> Vec<RequestedGroup<'_>> {
     let mut groups: Vec<RequestedGroup<'_>> = Vec::new();
     let mut indexes = BTreeMap::new();
@@ -99,21 +99,24 @@ pub(crate) async fn handle(
     request.tags()?;
     let groups = merge_repeated(groups);
 
-    // The offsets are in the metadata, so any node can answer: clients get no error when a coordinator moves. That
-    // matters, because some take one for "nothing was committed".
+    // The offsets are part of the metadata, so any node can respond, and clients get no error when a coordinator moves.
+    // That matters because some clients interpret an error as "nothing was committed".
     let image = session.caller.fresh_metadata().await;
-    let mut answers = groups.iter().map(|group| {
+    let mut group_offsets = groups.iter().map(|group| {
         let mut offsets = fetch(&session.caller, image.as_deref(), group);
         if let Some(image) = &image {
             withhold_unstable(&mut offsets, &session.caller, image, require_stable);
         }
         offsets
     });
+
     let response = match version {
-        ..8 => one_group(version, answers.next().unwrap_or_default()),
-        _ => OffsetFetchResponse::default().with_groups(answers.map(several_groups).collect()),
+        ..8 => single_group_response(version, group_offsets.next().unwrap_or_default()),
+        _ => {
+            OffsetFetchResponse::default().with_groups(group_offsets.map(group_response).collect())
+        }
     };
-    // The first two versions have the same response.
+    // Versions 0 and 1 have the same response.
     Ok(Body::of(&response, version.max(1)))
 }
 
@@ -122,13 +125,13 @@ pub(crate) async fn handle(
 struct GroupOffsets<'a> {
     id: &'a str,
     code: i16,
-    topics: Vec<Committed>,
+    topics: Vec<TopicOffsets>,
 }
 
-/// The image is confirmed, so a refusal is final.
+/// Checks the Describe permission. The image has been confirmed to be current, so a denial is final.
 fn check(caller: &Caller, resource: Resource<'_>) -> Result<(), ErrorCode> {
-    let allowed = caller.check(Operation::Describe, resource);
-    allowed
+    let authorization = caller.check(Operation::Describe, resource);
+    authorization
         .inspect_err(|error| caller.note_refusal(error))
         .map_err(|error| error.code)
 }
@@ -138,49 +141,55 @@ fn fetch<'a>(
     image: Option<&MetadataImage>,
     requested: &RequestedGroup<'a>,
 ) -> GroupOffsets<'a> {
-    let found = match (GroupId::new_or_empty(requested.id), image) {
+    let lookup = match (GroupId::new_or_empty(requested.id), image) {
         (Err(_), _) => Err(ErrorCode::InvalidGroupId),
-        // Every client asks again after this one.
+        // Every client retries after this error.
         (_, None) => Err(ErrorCode::CoordinatorLoadInProgress),
-        (Ok(group), Some(current)) => {
-            check(caller, Resource::group(requested.id)).map(|()| (current, group))
+        (Ok(group), Some(image)) => {
+            check(caller, Resource::group(requested.id)).map(|()| (image, group))
         }
     };
-    let mut topics = match (&found, &requested.topics) {
-        (Ok((image, group)), Some(topics)) => named(image, &image.offsets(group), topics),
-        (Ok((image, group)), None) => all(image, group),
-        (Err(_), Some(topics)) => named(&MetadataImage::default(), &Offsets::new(), topics),
+
+    let mut topics = match (&lookup, &requested.topics) {
+        (Ok((image, group)), Some(topics)) => {
+            requested_offsets(image, &image.offsets(group), topics)
+        }
+        (Ok((image, group)), None) => all_offsets(image, group),
+        (Err(_), Some(topics)) => {
+            requested_offsets(&MetadataImage::default(), &Offsets::new(), topics)
+        }
         (Err(_), None) => Vec::new(),
     };
+
     if requested.topics.is_none() {
         topics.retain(|topic| caller.may(Operation::Describe, Resource::topic(&topic.topic)));
     }
     for topic in &mut topics {
-        let allowed = found
+        let authorization = lookup
             .as_ref()
             .map_err(|code| *code)
             .and_then(|_| check(caller, Resource::topic(&topic.topic)));
-        if let Err(code) = allowed {
+        if let Err(code) = authorization {
             topic.code = code.number();
-            topic
-                .partitions
-                .iter_mut()
-                .for_each(|(_, offset)| *offset = None);
+            for (_, offset) in &mut topic.partitions {
+                *offset = None;
+            }
         }
     }
+
     GroupOffsets {
         id: requested.id,
-        code: found.err().map_or(NONE, ErrorCode::number),
+        code: lookup.err().map_or(NONE, ErrorCode::number),
         topics,
     }
 }
 
 /// Withholds the offsets that open transactions may still change (TX-2).
 ///
-/// A client that sets `require_stable` gets `UNSTABLE_OFFSET_COMMIT` for them (KIP-447). Others get the committed offsets,
-/// as in Kafka. The exception is a member whose request is too old to have the flag (`None`): after a rebalance it would
-/// process the transaction's input a second time. Its client does not know that code, so the whole group gets one that
-/// every client retries.
+/// A client that sets `require_stable` gets `UNSTABLE_OFFSET_COMMIT` for them (KIP-447), and other clients get the
+/// committed offsets, as in Kafka. The exception is a member whose request version predates the flag (`None`), because
+/// after a rebalance it would process the transaction's input a second time. Such a client does not know that error
+/// code, so the whole group gets a code that every client retries.
 fn withhold_unstable(
     offsets: &mut GroupOffsets<'_>,
     caller: &Caller,
@@ -222,7 +231,7 @@ fn withhold_unstable(
     }
 }
 
-/// The request does not name its member, so the client id has to tell members from tools.
+/// Guesses from the client ID whether the caller is a member or a tool, because the request has no member ID.
 fn may_be_member(caller: &Caller, image: &MetadataImage, group: &GroupId) -> bool {
     let client_id = member_client_id(caller);
     let classic = image.group(group).and_then(|group| group.members.classic());
@@ -232,9 +241,14 @@ fn may_be_member(caller: &Caller, image: &MetadataImage, group: &GroupId) -> boo
     })
 }
 
-/// The offsets of these partitions. Those that do not exist have none: an error would end the consumer.
-fn named(image: &MetadataImage, offsets: &Offsets, topics: &Partitions<'_>) -> Vec<Committed> {
-    let of_topic = |(name, numbers): &(&str, Vec<i32>)| {
+/// Returns the offsets of the requested partitions. A partition that does not exist gets no offset and no error,
+/// because an error would be fatal for the consumer.
+fn requested_offsets(
+    image: &MetadataImage,
+    offsets: &Offsets,
+    topics: &Partitions<'_>,
+) -> Vec<TopicOffsets> {
+    let topics = topics.iter().map(|(name, numbers)| {
         let topic = TopicName::new(name)
             .ok()
             .and_then(|topic_name| image.topic_by_name(&topic_name));
@@ -243,7 +257,8 @@ fn named(image: &MetadataImage, offsets: &Offsets, topics: &Partitions<'_>) -> V
             let id = TopicPartition::new(topic?.id, partition);
             offsets.get(&id).cloned()
         };
-        Committed {
+
+        TopicOffsets {
             topic: (*name).to_owned(),
             code: NONE,
             partitions: numbers
@@ -252,20 +267,21 @@ fn named(image: &MetadataImage, offsets: &Offsets, topics: &Partitions<'_>) -> V
                 .collect(),
             unstable: BTreeSet::new(),
         }
-    };
-    topics.iter().map(of_topic).collect()
+    });
+    topics.collect()
 }
 
-fn all(image: &MetadataImage, group: &GroupId) -> Vec<Committed> {
-    let mut topics: Vec<Committed> = Vec::new();
-    let mut last = None;
+/// Returns all committed offsets of a group.
+fn all_offsets(image: &MetadataImage, group: &GroupId) -> Vec<TopicOffsets> {
+    let mut topics: Vec<TopicOffsets> = Vec::new();
+    let mut last_topic = None;
     for (partition, offset) in &image.offsets(group) {
         let Some(topic) = image.topic(partition.topic_id) else {
             continue;
         };
-        if last != Some(topic.id) {
-            last = Some(topic.id);
-            topics.push(Committed {
+        if last_topic != Some(topic.id) {
+            last_topic = Some(topic.id);
+            topics.push(TopicOffsets {
                 topic: topic.name.to_string(),
                 code: NONE,
                 partitions: Vec::new(),
@@ -280,8 +296,8 @@ fn all(image: &MetadataImage, group: &GroupId) -> Vec<Committed> {
     topics
 }
 
-/// The response of the versions for a single group.
-fn one_group(version: i16, group: GroupOffsets<'_>) -> OffsetFetchResponse {
+/// Builds the response for versions before 8, which describe a single group.
+fn single_group_response(version: i16, group: GroupOffsets<'_>) -> OffsetFetchResponse {
     let code = group.code;
     let topics = group.topics.into_iter().map(|topic| {
         let partitions = topic.partitions.into_iter().map(|(number, offset)| {
@@ -291,11 +307,11 @@ fn one_group(version: i16, group: GroupOffsets<'_>) -> OffsetFetchResponse {
             let Some(committed) = offset else {
                 return base.with_committed_offset(-1).with_metadata(Some(text("")));
             };
-            let described = match version {
+            let partition = match version {
                 5.. => base.with_committed_leader_epoch(epoch(&committed)),
                 _ => base,
             };
-            described
+            partition
                 .with_committed_offset(committed_number(committed.offset))
                 .with_metadata(Some(text(&committed.metadata)))
         });
@@ -303,6 +319,7 @@ fn one_group(version: i16, group: GroupOffsets<'_>) -> OffsetFetchResponse {
             .with_name(topic_name(&topic.topic))
             .with_partitions(partitions.collect())
     });
+
     let response = OffsetFetchResponse::default().with_topics(topics.collect());
     match version {
         2.. => response.with_error_code(code),
@@ -310,19 +327,20 @@ fn one_group(version: i16, group: GroupOffsets<'_>) -> OffsetFetchResponse {
     }
 }
 
-fn several_groups(group: GroupOffsets<'_>) -> OffsetFetchResponseGroup {
+/// Builds the entry for one group in the response for version 8 and later.
+fn group_response(group: GroupOffsets<'_>) -> OffsetFetchResponseGroup {
     let code = group.code;
     let topics = group.topics.into_iter().map(|topic| {
         let partitions = topic.partitions.into_iter().map(|(number, offset)| {
-            let described = OffsetFetchResponsePartitions::default()
+            let partition = OffsetFetchResponsePartitions::default()
                 .with_partition_index(number)
                 .with_error_code(partition_code(topic.code, topic.unstable.contains(&number)));
             match offset {
-                Some(committed) => described
+                Some(committed) => partition
                     .with_committed_offset(committed_number(committed.offset))
                     .with_committed_leader_epoch(epoch(&committed))
                     .with_metadata(Some(text(&committed.metadata))),
-                None => described
+                None => partition
                     .with_committed_offset(-1)
                     .with_metadata(Some(text(""))),
             }
@@ -331,6 +349,7 @@ fn several_groups(group: GroupOffsets<'_>) -> OffsetFetchResponseGroup {
             .with_name(topic_name(&topic.topic))
             .with_partitions(partitions.collect())
     });
+
     OffsetFetchResponseGroup::default()
         .with_group_id(KafkaGroupId(text(group.id)))
         .with_error_code(code)

@@ -1,4 +1,5 @@
-//! OffsetForLeaderEpoch: where a leader epoch ends, so that consumers notice a truncated log (KIP-320).
+//! OffsetForLeaderEpoch: returns the end offset of a leader epoch, which lets consumers detect log truncation
+//! (KIP-320).
 
 use kafka_protocol::messages::OffsetForLeaderEpochResponse;
 use kafka_protocol::messages::offset_for_leader_epoch_response::{
@@ -9,7 +10,7 @@ use quorate_gateway::TopicKey;
 use quorate_types::{LeaderEpoch, Offset, RequestError};
 
 use crate::api::{for_each, leader_epoch, topic_name, with_topics};
-use crate::errors::{self, ErrorsOf};
+use crate::errors::{self, ApiFamily};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
@@ -40,20 +41,22 @@ pub(crate) async fn handle(
         Ok((name, partitions))
     })?;
     request.tags()?;
-    let requested = with_topics(&topics);
-    let mut results = for_each(&requested, |(name, asked)| look_up(session, name, asked))
+
+    let queries = with_topics(&topics);
+    let mut results = for_each(&queries, |(name, query)| look_up(session, name, query))
         .await
         .into_iter();
-    let described_topics = topics.iter().map(|(name, partitions)| {
+
+    let topic_results = topics.iter().map(|(name, partitions)| {
         let ends = partitions
             .iter()
             .zip(results.by_ref())
-            .map(|(asked, result)| describe(asked.partition, result));
+            .map(|(query, result)| describe(query.partition, result));
         OffsetForLeaderTopicResult::default()
             .with_topic(topic_name(name))
             .with_partitions(ends.collect())
     });
-    let response = OffsetForLeaderEpochResponse::default().with_topics(described_topics.collect());
+    let response = OffsetForLeaderEpochResponse::default().with_topics(topic_results.collect());
     Ok(Body::of(&response, version))
 }
 
@@ -71,6 +74,7 @@ async fn look_up(
         )
         .await?;
     logs.leader(&partition)?;
+
     let Some(epoch) = requested.epoch else {
         return Ok(None);
     };
@@ -89,7 +93,7 @@ fn describe(
             .with_end_offset(offset.to_signed()),
         Ok(None) => end.with_leader_epoch(-1).with_end_offset(-1),
         Err(error) => {
-            let code = errors::code(ErrorsOf::OffsetForLeaderEpoch, error.code);
+            let code = errors::code(ApiFamily::OffsetForLeaderEpoch, error.code);
             end.with_error_code(code.number())
                 .with_leader_epoch(-1)
                 .with_end_offset(-1)

@@ -1,4 +1,4 @@
-//! Produce: appends a batch to each of some partitions. Requests of one connection run concurrently.
+//! Produce: appends one batch to each of the listed partitions. The Produce requests of a connection run concurrently.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,22 +19,24 @@ use tokio::sync::Semaphore;
 
 use crate::api::for_each;
 use crate::batch_order::{BatchOrder, TrackedBatch};
-use crate::errors::{self, ErrorsOf, NONE};
+use crate::errors::{self, ApiFamily, NONE};
 use crate::frames::{Frames, ReadError};
-use crate::response::{Answer, Body, MAX_PENDING_BYTES};
+use crate::response::{Body, MAX_PENDING_BYTES, Reply};
 use crate::session::{Session, address_of, node_number};
 use crate::versions::ApiKey;
 use crate::writer::Writer;
 
 /// The first version that may carry zstd.
 const ZSTD_FROM: i16 = 7;
-/// The first version with one batch of the current format for each partition.
+/// The first version that has one record batch per partition instead of a message set.
 const BATCHES_FROM: i16 = 3;
-/// The first version whose clients take a new epoch for each transaction (KIP-890).
+/// The first version whose clients use a new producer epoch for each transaction (KIP-890).
 const NEW_EPOCHS_FROM: i16 = 12;
-/// Invalid records of a response that are listed with a message. For the others, clients use the message of their batch.
+/// Maximum number of invalid records per response that have their own error message. For the others, clients use the
+/// message of the batch.
 const MAX_RECORD_MESSAGES: usize = 1_000;
-/// Batches of a request for the same partition. Clients send one, and a leader gets slower with each batch that waits (SEC-34).
+/// Maximum number of batches for the same partition in one request. Clients send only one, and every waiting batch
+/// slows down the leader (SEC-34).
 const MAX_PARTITION_BATCHES: usize = 1_000;
 
 pub(crate) struct ProduceRequest {
@@ -47,11 +49,11 @@ pub(crate) struct ProduceRequest {
 struct TopicRecords {
     name: String,
     id: Option<TopicId>,
-    /// By the partition's number.
+    /// The index and the records of each partition.
     partitions: Vec<(i32, Bytes)>,
 }
 
-/// Reads a request from the connection, each partition's records into a buffer of their own.
+/// Reads a request from the connection. Each partition's records get their own buffer.
 pub(crate) async fn read<R: AsyncRead + Unpin>(
     frames: &mut Frames<R>,
     version: i16,
@@ -67,6 +69,7 @@ pub(crate) async fn read<R: AsyncRead + Unpin>(
         timeout_ms: frames.i32().await?,
         topics: Vec::new(),
     };
+
     for _ in 0..frames.items(flexible).await? {
         let (name, id) = match version {
             13.. => (String::new(), Some(frames.topic_id().await?)),
@@ -75,6 +78,7 @@ pub(crate) async fn read<R: AsyncRead + Unpin>(
                 None,
             ),
         };
+
         let mut partitions = Vec::new();
         for _ in 0..frames.items(flexible).await? {
             let number = frames.i32().await?;
@@ -90,23 +94,30 @@ pub(crate) async fn read<R: AsyncRead + Unpin>(
             partitions,
         });
     }
+
     frames.tags(flexible).await?;
-    // Kafka ignores what follows the last field.
+    // Like Kafka, ignore any bytes after the last field.
     frames.take(frames.remaining()).await?;
     Ok(request)
 }
 
-/// Hands the batches to the leaders on this node, in their order. The future waits for the acknowledgements.
+/// Submits the batches to the leaders on this node, in request order. The returned future waits for the
+/// acknowledgments.
 pub(crate) async fn begin(
     session: &mut Session,
     version: i16,
     request: ProduceRequest,
     pending_bytes: &Arc<Semaphore>,
-) -> BoxFuture<'static, Answer> {
+) -> BoxFuture<'static, Reply> {
     let partitions: Vec<_> = request
         .topics
         .iter()
-        .flat_map(|topic| topic.partitions.iter().map(move |asked| (topic, asked)))
+        .flat_map(|topic| {
+            topic
+                .partitions
+                .iter()
+                .map(move |partition| (topic, partition))
+        })
         .collect();
     let mut prepared = for_each(&partitions, |(topic, (number, records))| {
         prepare(session, version, &request, topic, *number, records.clone())
@@ -116,7 +127,7 @@ pub(crate) async fn begin(
 
     let mut tracked = Vec::with_capacity(partitions.len());
     for ((topic, (number, records)), prepared) in partitions.iter().zip(&mut prepared) {
-        // The name is hashed for each partition, so an invalid one must not be much longer than a valid one.
+        // The name is hashed once for each partition, so an overlong one is truncated to bound the cost.
         let name = topic.name.as_bytes();
         let name = &name[..name.len().min(TopicName::MAX_LEN + 1)];
         let partition = (name, topic.id, number);
@@ -130,40 +141,42 @@ pub(crate) async fn begin(
         tracked.push(batch);
     }
 
-    if let Some(name) = request
-        .transactional_id
-        .as_deref()
-        .filter(|_| version < NEW_EPOCHS_FROM)
+    if version < NEW_EPOCHS_FROM
+        && let Some(name) = request.transactional_id.as_deref()
     {
         match Box::pin(join_open_transaction(session, name, prepared)).await {
-            Some(joined) => prepared = joined,
-            None => return ready(Answer::Close).boxed(),
+            Some(batches) => prepared = batches,
+            None => return ready(Reply::Close).boxed(),
         }
     }
-    let wants_none = request.acks == 0;
-    // With `acks=0` a refused batch would be lost.
-    if let Some(prompt) = session.refresh.as_mut().filter(|_| !wants_none) {
+
+    let is_acks_zero = request.acks == 0;
+    // Never prompt a metadata refresh with `acks=0`, because the rejected batch would be lost.
+    if !is_acks_zero && let Some(prompt) = &mut session.refresh {
         let image = session.caller.metadata();
         for result in &mut prepared {
             if let Ok(PartitionBatch { partition, call }) = result.as_deref()
-                && let Err(refusal) =
+                && let Err(error) =
                     prompt.check(&image, partition.id, call.batch.header().base_timestamp)
             {
-                *result = Err(refusal);
+                *result = Err(error);
             }
         }
     }
-    // The batches alone own their records, so that the leader can change them in place.
+
+    // Drop the request's references to the records, so that the leader can modify the batches in place.
     let topics = request.topics.into_iter().map(TopicResult::of).collect();
     let size: usize = prepared
         .iter()
         .flatten()
         .map(|prepared| prepared.call.batch.size())
         .sum();
-    // One request at a time waits here, and nothing more is read from the connection meanwhile.
-    let own = u32::try_from(size.min(MAX_PENDING_BYTES)).unwrap_or(u32::MAX);
-    let pending = Arc::clone(pending_bytes).acquire_many_owned(own).await;
-    let begun = session.caller.logs().produce_all(prepared).await;
+
+    // This applies backpressure: nothing more is read from the connection while a request waits here.
+    let permits = u32::try_from(size.min(MAX_PENDING_BYTES)).unwrap_or(u32::MAX);
+    let pending = Arc::clone(pending_bytes).acquire_many_owned(permits).await;
+    let submissions = session.caller.logs().produce_all(prepared).await;
+
     let response = PendingResponse {
         caller: session.caller.clone(),
         listener: Arc::clone(&session.listener),
@@ -173,19 +186,20 @@ pub(crate) async fn begin(
         tracked,
     };
     async move {
-        let results = response.wait(begun).await;
+        let results = response.wait(submissions).await;
         drop(pending);
-        match wants_none {
-            true if results.iter().all(Result::is_ok) => Answer::Nothing,
-            true => Answer::Close,
-            false => Answer::Response(response.encode(results)),
+        match is_acks_zero {
+            true if results.iter().all(Result::is_ok) => Reply::Nothing,
+            true => Reply::Close,
+            false => Reply::Response(response.encode(results)),
         }
     }
     .boxed()
 }
 
-/// The producer of a batch, if it may continue a sequence that the partition does not know (R11). As in Kafka, a client with
-/// a new epoch for each transaction may not: the beginning of its transaction would be missing.
+/// Returns the producer of a batch if the batch may continue a sequence that the partition does not know (R11). As in
+/// Kafka, that is not allowed for a client that uses a new epoch for each transaction, because the start of its
+/// transaction would be missing.
 fn continuing_producer(version: i16, records: &[u8]) -> Option<ProducerTag> {
     let header = BatchHeader::read(records).ok()?;
     if header.is_transactional && version >= NEW_EPOCHS_FROM {
@@ -205,7 +219,7 @@ fn acks(number: i16) -> Option<Acks> {
 
 type Prepared = Result<Box<PartitionBatch>, RequestError>;
 
-/// Refuses the batches beyond [`MAX_PARTITION_BATCHES`].
+/// Rejects the batches of a partition that exceed [`MAX_PARTITION_BATCHES`].
 fn refuse_excess_batches(prepared: &mut [Prepared]) {
     if prepared.len() <= MAX_PARTITION_BATCHES {
         return;
@@ -225,8 +239,8 @@ fn refuse_excess_batches(prepared: &mut [Prepared]) {
     }
 }
 
-/// Writes the open id and epoch into the batches of a client that keeps its epoch (TX-12). `None` if the connection must be
-/// closed (TX-13).
+/// Rewrites the batches of a client that keeps its epoch across transactions, so that they carry the producer ID and
+/// epoch of its open transaction (TX-12). Returns `None` if the connection must be closed (TX-13).
 async fn join_open_transaction(
     session: &mut Session,
     name: &str,
@@ -239,6 +253,7 @@ async fn join_open_transaction(
     let Some(named) = first else {
         return Some(prepared);
     };
+
     let client = KeptClient {
         name,
         named,
@@ -246,22 +261,20 @@ async fn join_open_transaction(
     };
     let transactions = session.caller.transactions();
     let open = transactions.resolve_records(client).await.transpose()?;
+
     let join = |batch: Prepared| {
         let PartitionBatch {
             partition,
             mut call,
         } = *batch?;
         let header = call.batch.header();
-        let own = header
-            .producer
-            .filter(|_| header.transaction() == Some(named));
-        let mixed = || {
-            RequestError::new(
-                ErrorCode::InvalidRecord,
-                "the batches of a request must belong to one transaction",
-            )
+        let sequence = match header.producer {
+            Some(tag) if header.transaction() == Some(named) => tag.base_sequence,
+            _ => {
+                let why = "the batches of a request must belong to one transaction";
+                return Err(RequestError::new(ErrorCode::InvalidRecord, why));
+            }
         };
-        let sequence = own.ok_or_else(mixed)?.base_sequence;
         call.batch = call
             .batch
             .with_producer(ProducerTag::of(open.clone()?, sequence));
@@ -270,27 +283,27 @@ async fn join_open_transaction(
     Some(prepared.into_iter().map(join).collect())
 }
 
-/// Finds the partition, and checks the batch without its records: the broker looks into them.
+/// Looks up the partition and validates the batch header. The broker validates the records later.
 async fn prepare(
     session: &Session,
     version: i16,
     request: &ProduceRequest,
     topic: &TopicRecords,
-    partition: i32,
+    index: i32,
     records: Bytes,
 ) -> Prepared {
-    let unknown = || {
+    let invalid_acks = || {
         RequestError::new(
             ErrorCode::InvalidRequiredAcks,
             "acks must be -1 (all), 0 or 1",
         )
     };
-    let required_acks = acks(request.acks).ok_or_else(unknown)?;
-    // The right comes first: old formats are decompressed here.
+    let required_acks = acks(request.acks).ok_or_else(invalid_acks)?;
+
+    // Authorize before decoding, because converting an old message format decompresses it.
     let key = topic.id.map_or(TopicKey::Name(&topic.name), TopicKey::Id);
-    let found = session
-        .find_partition(Operation::Write, key, partition)
-        .await?;
+    let partition = session.find_partition(Operation::Write, key, index).await?;
+
     let decoded = match version {
         BATCHES_FROM.. => Batch::parse_produced(records),
         _ => {
@@ -299,6 +312,7 @@ async fn prepare(
         }
     };
     let batch = decoded.map_err(|error| batch_error(&error))?;
+
     if batch.header().compression == Compression::Zstd && version < ZSTD_FROM {
         let why = format!("zstd requires Produce version {ZSTD_FROM} or later");
         let code = ErrorCode::UnsupportedCompressionType;
@@ -314,22 +328,20 @@ async fn prepare(
     if let Some(tag) = &batch.header().producer {
         session.caller.check_producer(tag)?;
     }
+
     let timeout_ms = u32::try_from(request.timeout_ms).unwrap_or(0);
     let call = ProduceCall {
-        partition: found.id,
+        partition: partition.id,
         batch,
         acks: required_acks,
         timeout: session.gateway().request_timeout(timeout_ms),
         current_epoch: None,
         first_sequence: FirstSequence::Zero,
     };
-    Ok(Box::new(PartitionBatch {
-        partition: found,
-        call,
-    }))
+    Ok(Box::new(PartitionBatch { partition, call }))
 }
 
-/// A topic of the response, with the numbers of its partitions.
+/// A topic in the response, with its partition indexes.
 struct TopicResult {
     name: String,
     id: Option<TopicId>,
@@ -347,7 +359,7 @@ impl TopicResult {
     }
 }
 
-/// A request whose batches are with their leaders.
+/// A request whose batches have been submitted to their leaders.
 struct PendingResponse {
     caller: Caller,
     listener: Arc<str>,
@@ -358,11 +370,11 @@ struct PendingResponse {
     tracked: Vec<Option<TrackedBatch>>,
 }
 
-/// What became of a batch, with the partition's log start.
-type PartitionResult = Result<(Produced, Offset), Refusal>;
+/// The outcome of a batch, with the partition's log start offset.
+type PartitionResult = Result<(Produced, Offset), BatchFailure>;
 
-/// Why a batch was not acknowledged.
-struct Refusal {
+/// The reason why a batch was not acknowledged.
+struct BatchFailure {
     error: RequestError,
     log_start: Option<Offset>,
     /// The records that caused the error (KIP-467).
@@ -379,7 +391,7 @@ async fn wait_for_batch(mut started: Box<StartedProduce>) -> PartitionResult {
             if !matches!(error.code, InvalidRecord | InvalidTimestamp) {
                 invalid_records.clear();
             }
-            Err(Refusal {
+            Err(BatchFailure {
                 error,
                 log_start,
                 invalid_records,
@@ -391,13 +403,13 @@ async fn wait_for_batch(mut started: Box<StartedProduce>) -> PartitionResult {
 impl PendingResponse {
     async fn wait(
         &self,
-        begun: Vec<Result<Box<StartedProduce>, RequestError>>,
+        submissions: Vec<Result<Box<StartedProduce>, RequestError>>,
     ) -> Vec<PartitionResult> {
-        // Only the started batches get a future, which is much larger than an error (SEC-34).
-        let mut batches = Vec::with_capacity(begun.len());
-        let mut errors = Vec::with_capacity(begun.len());
-        for started in begun {
-            match started {
+        // Only submitted batches get a future, because a future is much larger than an error (SEC-34).
+        let mut batches = Vec::with_capacity(submissions.len());
+        let mut errors = Vec::with_capacity(submissions.len());
+        for submission in submissions {
+            match submission {
                 Ok(started) => {
                     batches.push(started);
                     errors.push(None);
@@ -407,21 +419,21 @@ impl PendingResponse {
         }
 
         // Most requests have one partition.
-        let answers = match batches.len() {
+        let outcomes = match batches.len() {
             1 => vec![wait_for_batch(batches.remove(0)).await],
             _ => join_all(batches.into_iter().map(wait_for_batch)).await,
         };
 
-        let mut answers = answers.into_iter();
+        let mut outcomes = outcomes.into_iter();
         let mut results = Vec::with_capacity(errors.len());
         for error in errors {
             match error {
-                Some(error) => results.push(Err(Refusal {
+                Some(error) => results.push(Err(BatchFailure {
                     error,
                     log_start: None,
                     invalid_records: Vec::new(),
                 })),
-                None => results.extend(answers.next()),
+                None => results.extend(outcomes.next()),
             }
         }
 
@@ -441,6 +453,7 @@ impl PendingResponse {
         let mut leaders: Vec<NodeId> = Vec::new();
         let mut messages_left = MAX_RECORD_MESSAGES;
         let mut remaining = results.into_iter();
+
         out.count(Some(self.topics.len()));
         for topic in &self.topics {
             match topic.id {
@@ -454,6 +467,7 @@ impl PendingResponse {
             }
             out.tags(&[]);
         }
+
         if version >= 1 {
             out.i32(throttle_time(&self.caller, QuotaKind::ProducerByteRate));
         }
@@ -463,25 +477,26 @@ impl PendingResponse {
     }
 }
 
-/// Returns the leader that the client is sent to, if any (KIP-951).
+/// Encodes the result for one partition. Returns the leader that the client is redirected to, if any (KIP-951).
 fn encode_result(
     out: &mut Writer,
     version: i16,
     result: PartitionResult,
     messages_left: &mut usize,
 ) -> Option<NodeId> {
-    let (code, offset, append_time, log_start, refusal) = match result {
+    let (code, offset, append_time, log_start, failure) = match result {
         Ok((produced, log_start)) => {
             let offset = produced.base_offset.map_or(-1, Offset::to_signed);
             let append_time = produced.append_time.map_or(-1, |time| time.millis());
             (NONE, offset, append_time, log_start.to_signed(), None)
         }
-        Err(refusal) => {
-            let code = errors::code(ErrorsOf::Produce(version), refusal.error.code);
-            let log_start = refusal.log_start.map_or(-1, Offset::to_signed);
-            (code.number(), -1, -1, log_start, Some(refusal))
+        Err(failure) => {
+            let code = errors::code(ApiFamily::Produce(version), failure.error.code);
+            let log_start = failure.log_start.map_or(-1, Offset::to_signed);
+            (code.number(), -1, -1, log_start, Some(failure))
         }
     };
+
     out.i16(code);
     out.i64(offset);
     if version >= 2 {
@@ -491,18 +506,20 @@ fn encode_result(
         out.i64(log_start);
     }
     if version >= 8 {
-        let records = refusal.as_ref().map(|refusal| &refusal.invalid_records[..]);
+        let records = failure.as_ref().map(|failure| &failure.invalid_records[..]);
         encode_invalid_records(out, records.unwrap_or_default(), messages_left);
         out.nullable_string(
-            refusal
+            failure
                 .as_ref()
-                .map(|refusal| refusal.error.message.as_str()),
+                .map(|failure| failure.error.message.as_str()),
         );
     }
+
     let not_leader = code == ErrorCode::NotLeaderOrFollower.number();
-    let hint = refusal
-        .and_then(|refusal| refusal.error.leader)
-        .filter(|_| not_leader && version >= 10);
+    let hint = match failure {
+        Some(failure) if not_leader && version >= 10 => failure.error.leader,
+        _ => None,
+    };
     let Some(leader) = hint else {
         out.tags(&[]);
         return None;
@@ -521,12 +538,12 @@ fn encode_invalid_records(out: &mut Writer, records: &[InvalidRecord], messages_
     }
 }
 
-/// How long the client's next request will wait, in milliseconds (KIP-219).
+/// Returns the time in milliseconds by which the client's next request will be delayed (KIP-219).
 pub(crate) fn throttle_time(caller: &Caller, kind: QuotaKind) -> i32 {
     i32::try_from(caller.quotas().delay(kind).as_millis()).unwrap_or(i32::MAX)
 }
 
-/// The content of the tagged field `CurrentLeader`.
+/// Encodes the content of the tagged field `CurrentLeader`.
 pub(crate) fn current_leader(node: NodeId, epoch: i32) -> Writer {
     let mut leader = Writer::new(true);
     leader.i32(node_number(Some(node)));
@@ -535,7 +552,7 @@ pub(crate) fn current_leader(node: NodeId, epoch: i32) -> Writer {
     leader
 }
 
-/// The tagged field `NodeEndpoints` with the addresses of these nodes, if there are any.
+/// Encodes the tagged field `NodeEndpoints` with the addresses of these nodes. Returns no field if there are none.
 pub(crate) fn node_endpoints(
     caller: &Caller,
     listener: &str,
@@ -543,19 +560,21 @@ pub(crate) fn node_endpoints(
 ) -> Vec<(usize, Writer)> {
     nodes.sort_unstable();
     nodes.dedup();
+
     let image = caller.metadata();
     let address = |node: NodeId| -> Option<(NodeId, &Endpoint, Option<&str>)> {
         let broker = image.broker(node)?;
         let address = address_of(broker, listener)?;
         Some((node, address, broker.rack.as_deref()))
     };
-    let known: Vec<_> = nodes.into_iter().filter_map(address).collect();
-    if known.is_empty() {
+    let endpoints: Vec<_> = nodes.into_iter().filter_map(address).collect();
+    if endpoints.is_empty() {
         return Vec::new();
     }
+
     let mut out = Writer::new(true);
-    out.count(Some(known.len()));
-    for (node, address, rack) in known {
+    out.count(Some(endpoints.len()));
+    for (node, address, rack) in endpoints {
         out.i32(node_number(Some(node)));
         out.string(&address.host);
         out.i32(address.port.into());

@@ -1,4 +1,5 @@
-//! AlterPartitionReassignments moves partitions to other nodes, and ListPartitionReassignments lists the moves (KIP-455).
+//! AlterPartitionReassignments, which moves replicas to other nodes, and ListPartitionReassignments, which lists the
+//! moves in progress (KIP-455).
 
 use std::collections::BTreeMap;
 
@@ -15,31 +16,32 @@ use quorate_auth::{Operation, Resource};
 use quorate_gateway::{ReassignOptions, Target};
 use quorate_types::{ErrorCode, NodeId, RequestError};
 
-use crate::api::{MessageBudget, Wanted, outcome, topic_name};
+use crate::api::{MessageBudget, PartitionFilter, outcome, topic_name};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::{Session, node_number};
 
-/// A topic's name, and the numbers of its partitions with their new replicas.
+/// A topic's name and its partition indexes, each with the target replicas.
 type TopicTargets<'a> = (&'a str, Vec<(i32, Option<Vec<i32>>)>);
 
-fn negative(replicas: Option<&[i32]>) -> Option<i32> {
+fn first_negative_id(replicas: Option<&[i32]>) -> Option<i32> {
     replicas?.iter().copied().find(|node| *node < 0)
 }
 
-/// The targets without negative broker ids.
+/// Converts the targets to the gateway's type, and omits those with a negative broker ID.
 fn valid_targets(topics: &[TopicTargets<'_>]) -> Vec<Target> {
     let ids = |nodes: &Vec<i32>| {
         nodes
             .iter()
-            .map(|it| NodeId::new(it.unsigned_abs()))
+            .map(|id| NodeId::new(id.unsigned_abs()))
             .collect()
     };
+
     let mut targets = Vec::new();
     for (name, partitions) in topics {
         let valid = partitions
             .iter()
-            .filter(|(_, replicas)| negative(replicas.as_deref()).is_none());
+            .filter(|(_, replicas)| first_negative_id(replicas.as_deref()).is_none());
         targets.extend(valid.map(|(number, replicas)| Target {
             topic: (*name).to_owned(),
             partition: *number,
@@ -58,11 +60,13 @@ pub(crate) async fn alter(
     let may_change_factor = version == 0 || request.bool()?;
     let topics = request.structs(|topic| {
         let name = topic.string()?;
-        let partitions = topic.structs(|it| Ok((it.i32()?, it.nullable_list(Reader::i32)?)))?;
+        let partitions = topic
+            .structs(|partition| Ok((partition.i32()?, partition.nullable_list(Reader::i32)?)))?;
         Ok((name, partitions))
     })?;
     request.tags()?;
-    // Kafka starts a move whose target is down or short of space. The copy then waits (OPS-9).
+
+    // Kafka starts a move even if the target is down or low on disk space. The copy then waits (OPS-9).
     let options = ReassignOptions {
         force: true,
         allows_down: true,
@@ -71,8 +75,9 @@ pub(crate) async fn alter(
     };
     let response = AlterPartitionReassignmentsResponse::default()
         .with_allow_replication_factor_change(may_change_factor);
-    let reassigned = async {
-        // Each target has a copy of its topic's name, so they are made only for a caller that may move partitions.
+
+    let reassignment = async {
+        // Authorize first, because building the targets copies the topic's name for each partition.
         let caller = &session.caller;
         caller
             .authorize(Operation::Alter, Resource::CLUSTER)
@@ -80,7 +85,7 @@ pub(crate) async fn alter(
         let targets = valid_targets(&topics);
         caller.replicas().reassign(&targets, options).await
     };
-    let mut outcomes = match reassigned.await {
+    let mut outcomes = match reassignment.await {
         Ok(outcomes) => outcomes.into_iter(),
         Err(error) => {
             let (code, message) = outcome(Err(error));
@@ -90,17 +95,18 @@ pub(crate) async fn alter(
             ));
         }
     };
+
     let mut messages = MessageBudget::default();
     let results = topics.iter().map(|(name, partitions)| {
-        let each = partitions.iter().map(|(number, replicas)| {
-            let judged = match negative(replicas.as_deref()) {
+        let partition_results = partitions.iter().map(|(number, replicas)| {
+            let result = match first_negative_id(replicas.as_deref()) {
                 Some(node) => Err(RequestError::new(
                     ErrorCode::InvalidReplicaAssignment,
                     format!("broker {node} does not exist"),
                 )),
-                None => outcomes.next().map_or(Ok(()), |it| it.map(drop)),
+                None => outcomes.next().map_or(Ok(()), |result| result.map(drop)),
             };
-            let (code, message) = outcome(messages.limit(judged));
+            let (code, message) = outcome(messages.limit(result));
             ReassignablePartitionResponse::default()
                 .with_partition_index(*number)
                 .with_error_code(code)
@@ -108,8 +114,9 @@ pub(crate) async fn alter(
         });
         ReassignableTopicResponse::default()
             .with_name(topic_name(name))
-            .with_partitions(each.collect())
+            .with_partitions(partition_results.collect())
     });
+
     Ok(Body::of(
         &response
             .with_error_message(None)
@@ -124,19 +131,21 @@ pub(crate) async fn list(
     mut request: Reader<'_>,
 ) -> Decoded<Body> {
     let _timeout = request.i32()?;
-    let wanted = Wanted::read(&mut request)?;
+    let filter = PartitionFilter::read(&mut request)?;
     request.tags()?;
-    let allowed = session
+
+    let authorization = session
         .caller
         .authorize(Operation::Describe, Resource::CLUSTER)
         .await;
-    if let (code, message @ Some(_)) = outcome(allowed) {
-        let refused = ListPartitionReassignmentsResponse::default().with_error_code(code);
-        return Ok(Body::of(&refused.with_error_message(message), version));
+    if let (code, message @ Some(_)) = outcome(authorization) {
+        let response = ListPartitionReassignmentsResponse::default().with_error_code(code);
+        return Ok(Body::of(&response.with_error_message(message), version));
     }
-    let numbers = |nodes: &[NodeId]| {
-        let numbers = nodes.iter().map(|node| BrokerId(node_number(Some(*node))));
-        numbers.collect::<Vec<_>>()
+
+    let broker_ids = |nodes: &[NodeId]| {
+        let broker_ids = nodes.iter().map(|node| BrokerId(node_number(Some(*node))));
+        broker_ids.collect::<Vec<_>>()
     };
     let image = session.caller.newest_metadata().await;
     let mut by_topic: BTreeMap<&str, Vec<OngoingPartitionReassignment>> = BTreeMap::new();
@@ -144,16 +153,18 @@ pub(crate) async fn list(
         let (Some(topic), Some(partition)) = (image.topic(id.topic_id), image.partition(id)) else {
             continue;
         };
-        let (name, number) = (topic.name.as_str(), id.partition.to_signed());
-        if wanted.contains(name, number) {
-            let moving = OngoingPartitionReassignment::default()
+        let name = topic.name.as_str();
+        let number = id.partition.to_signed();
+        if filter.contains(name, number) {
+            let reassignment = OngoingPartitionReassignment::default()
                 .with_partition_index(number)
-                .with_replicas(numbers(&partition.nodes().collect::<Vec<_>>()))
-                .with_adding_replicas(numbers(&partition.adding))
-                .with_removing_replicas(numbers(&partition.removing));
-            by_topic.entry(name).or_default().push(moving);
+                .with_replicas(broker_ids(&partition.nodes().collect::<Vec<_>>()))
+                .with_adding_replicas(broker_ids(&partition.adding))
+                .with_removing_replicas(broker_ids(&partition.removing));
+            by_topic.entry(name).or_default().push(reassignment);
         }
     }
+
     let topics = by_topic.into_iter().map(|(name, partitions)| {
         OngoingTopicReassignment::default()
             .with_name(topic_name(name))

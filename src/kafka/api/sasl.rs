@@ -1,4 +1,4 @@
-//! SaslHandshake and SaslAuthenticate: logins on a connection, in every mode (SEC-15, KIP-368).
+//! SaslHandshake and SaslAuthenticate: authentication and reauthentication, in every security mode (SEC-15, KIP-368).
 
 use bytes::Bytes;
 use kafka_protocol::messages::{SaslAuthenticateResponse, SaslHandshakeResponse};
@@ -20,35 +20,43 @@ pub(crate) fn handshake(
     version: i16,
     mut request: Reader<'_>,
 ) -> Decoded<Body> {
-    let wanted = request.string()?;
-    let mut offered = ScramMechanism::ALL.map(ScramMechanism::name).to_vec();
+    let mechanism_name = request.string()?;
+
+    let mut mechanisms = ScramMechanism::ALL.map(ScramMechanism::name).to_vec();
     if session.logins.takes_plain_secrets() {
-        offered.extend([PLAIN, OAUTHBEARER]);
+        mechanisms.extend([PLAIN, OAUTHBEARER]);
     }
     let scram = ScramMechanism::ALL
         .into_iter()
-        .find(|it| it.name() == wanted);
+        .find(|mechanism| mechanism.name() == mechanism_name);
+
     let code = if !matches!(session.sasl, SaslState::Idle) {
         ErrorCode::IllegalSaslState.number()
-    } else if offered.contains(&wanted) {
+    } else if mechanisms.contains(&mechanism_name) {
         session.has_bare_sasl = version == 0;
         session.sasl = match scram {
             Some(mechanism) => SaslState::ScramFirst(mechanism),
-            None if wanted == PLAIN => SaslState::Plain,
+            None if mechanism_name == PLAIN => SaslState::Plain,
             None => SaslState::Bearer,
         };
         NONE
     } else {
-        let why = match wanted {
-            PLAIN | OAUTHBEARER => format!("{wanted} requires TLS; set security.protocol=SASL_SSL"),
-            _ => format!("the SASL mechanism must be one of {}", offered.join(", ")),
+        let why = match mechanism_name {
+            PLAIN | OAUTHBEARER => {
+                format!("{mechanism_name} requires TLS; set security.protocol=SASL_SSL")
+            }
+            _ => format!(
+                "the SASL mechanism must be one of {}",
+                mechanisms.join(", ")
+            ),
         };
         session.logins.refuse(None, why);
         ErrorCode::UnsupportedSaslMechanism.number()
     };
+
     let response = SaslHandshakeResponse::default().with_error_code(code);
     Ok(Body::of(
-        &response.with_mechanisms(offered.into_iter().map(text).collect()),
+        &response.with_mechanisms(mechanisms.into_iter().map(text).collect()),
         version,
     ))
 }
@@ -60,23 +68,26 @@ pub(crate) async fn authenticate(
 ) -> Decoded<Body> {
     let message = request.bytes()?;
     request.tags()?;
+
     let base = SaslAuthenticateResponse::default();
     let response = match step(session, message).await {
-        Ok(answer) => {
+        Ok(reply) => {
             let login = session.caller.login();
             let has_token = matches!(
                 (&session.sasl, &login.method),
                 (SaslState::Idle, LoginMethod::Token(_))
             );
-            let left = login
-                .ends
-                .map(|end| (end.millis() - session.gateway().time().millis()).max(0));
-            let lifetime = left.filter(|_| has_token && version >= 1).unwrap_or(0);
+            let lifetime = match login.ends {
+                Some(end) if has_token && version >= 1 => {
+                    (end.millis() - session.gateway().time().millis()).max(0)
+                }
+                _ => 0,
+            };
             base.with_error_message(None)
-                .with_auth_bytes(answer)
+                .with_auth_bytes(reply)
                 .with_session_lifetime_ms(lifetime)
         }
-        // Clients give up after any error here, but connect again after a closed connection (SEC-18).
+        // Clients give up after any error code here, but they reconnect if the connection is closed (SEC-18).
         Err(error) if error.code.is_retriable() => return Ok(Body::closing()),
         Err(error) => base
             .with_error_code(error.code.number())
@@ -85,10 +96,11 @@ pub(crate) async fn authenticate(
     Ok(Body::of(&response, version))
 }
 
-/// Takes the client's next message, and returns the answer. After an error the connection serves nothing more.
+/// Processes the client's next SASL message and returns the server's reply. After an error, the connection serves no
+/// more requests.
 pub(crate) async fn step(session: &mut Session, message: &[u8]) -> Result<Bytes, RequestError> {
     let logins = &session.logins;
-    let (login, answer) = match std::mem::replace(&mut session.sasl, SaslState::Failed) {
+    let (login, reply) = match std::mem::replace(&mut session.sasl, SaslState::Failed) {
         SaslState::Idle | SaslState::Failed => {
             return Err(RequestError::new(
                 ErrorCode::IllegalSaslState,
@@ -96,54 +108,55 @@ pub(crate) async fn step(session: &mut Session, message: &[u8]) -> Result<Bytes,
             ));
         }
         SaslState::ScramFirst(mechanism) => {
-            let (begun, answer) = logins.begin_scram(mechanism, message).await?;
-            session.sasl = SaslState::ScramFinal(Box::new(begun));
-            return Ok(answer.into());
+            let (exchange, reply) = logins.begin_scram(mechanism, message).await?;
+            session.sasl = SaslState::ScramFinal(Box::new(exchange));
+            return Ok(reply.into());
         }
-        SaslState::ScramFinal(begun) => logins.finish_scram(*begun, message).await?,
+        SaslState::ScramFinal(exchange) => logins.finish_scram(*exchange, message).await?,
         SaslState::Plain => {
             let (user, password) = parse_plain(message).map_err(|why| logins.refuse(None, why))?;
             (logins.by_password(user, password).await?, String::new())
         }
         SaslState::Bearer => {
             let malformed = || logins.refuse(None, "the OAUTHBEARER message is malformed");
-            let (acts_as, token) = parse_bearer(message).ok_or_else(malformed)?;
+            let (authorization_id, token) = parse_bearer(message).ok_or_else(malformed)?;
             let login = logins.by_token(&token).await?;
-            if !acts_as.is_empty() && acts_as != login.principal.as_str() {
+            if !authorization_id.is_empty() && authorization_id != login.principal.as_str() {
                 return Err(logins.refuse(Some(&login.principal), OTHER_ID));
             }
             (login, String::new())
         }
     };
+
     log_in(session, login).await?;
     session.sasl = SaslState::Idle;
-    Ok(answer.into())
+    Ok(reply.into())
 }
 
 async fn log_in(session: &mut Session, login: Login) -> Result<(), RequestError> {
-    let before = session.caller.login();
-    let is_again = matches!(
-        before.method,
+    let previous = session.caller.login();
+    let is_reauthentication = matches!(
+        previous.method,
         LoginMethod::Password(_) | LoginMethod::Token(_)
     );
-    if is_again && before.principal != login.principal {
+    if is_reauthentication && previous.principal != login.principal {
         return Err(session.logins.refuse(
             Some(&login.principal),
             "the user cannot change during reauthentication",
         ));
     }
 
-    let has_ended = login
+    let has_expired = login
         .ends
         .is_some_and(|end| end <= session.gateway().time());
-    let client_id = before.client_id.clone();
+    let client_id = previous.client_id.clone();
     session.caller = session
         .gateway()
         .caller(Login { client_id, ..login }, false);
 
-    // A token that expired within the allowed clock skew gets no final refusal, as in Kafka. The next request closes the
-    // connection, and the client comes back with a newer token.
-    if has_ended {
+    // As in Kafka, a token that expired within the allowed clock skew does not cause a fatal error. The next request
+    // closes the connection, and the client reconnects with a newer token.
+    if has_expired {
         return Ok(());
     }
 
@@ -153,7 +166,7 @@ async fn log_in(session: &mut Session, login: Login) -> Result<(), RequestError>
     Ok(())
 }
 
-/// The user and the password (RFC 4616).
+/// Parses a PLAIN message into the user and the password (RFC 4616).
 fn parse_plain(message: &[u8]) -> Result<(&str, Secret), &'static str> {
     let parts: Vec<&str> = str::from_utf8(message)
         .unwrap_or_default()
@@ -161,7 +174,9 @@ fn parse_plain(message: &[u8]) -> Result<(&str, Secret), &'static str> {
         .collect();
     match parts[..] {
         [_, _, ""] => Err("the password is empty"),
-        [acts_as, user, password] if acts_as.is_empty() || acts_as == user => {
+        [authorization_id, user, password]
+            if authorization_id.is_empty() || authorization_id == user =>
+        {
             Ok((user, Secret::new(password)))
         }
         [_, _, _] => Err(OTHER_ID),
@@ -169,10 +184,10 @@ fn parse_plain(message: &[u8]) -> Result<(&str, Secret), &'static str> {
     }
 }
 
-/// The authorization id and the token (RFC 7628).
+/// Parses an OAUTHBEARER message into the authorization ID and the token (RFC 7628).
 fn parse_bearer(message: &[u8]) -> Option<(&str, Secret)> {
     let (header, pairs) = str::from_utf8(message).ok()?.split_once('\x01')?;
-    let acts_as = header.strip_prefix("n,")?.strip_suffix(',')?;
+    let authorization_id = header.strip_prefix("n,")?.strip_suffix(',')?;
     let value = pairs
         .split('\x01')
         .find_map(|pair| pair.strip_prefix("auth="))?;
@@ -180,7 +195,9 @@ fn parse_bearer(message: &[u8]) -> Option<(&str, Secret)> {
         .split_once(' ')
         .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))?;
     Some((
-        acts_as.strip_prefix("a=").unwrap_or(acts_as),
+        authorization_id
+            .strip_prefix("a=")
+            .unwrap_or(authorization_id),
         Secret::new(token.trim()),
     ))
 }

@@ -1,4 +1,4 @@
-//! DescribeUserScramCredentials and AlterUserScramCredentials (KIP-554).
+//! DescribeUserScramCredentials and AlterUserScramCredentials: manage the SCRAM credentials of users (KIP-554).
 
 use std::collections::BTreeMap;
 
@@ -24,26 +24,32 @@ pub(crate) async fn describe(
     version: i16,
     mut request: Reader<'_>,
 ) -> Decoded<Body> {
-    let named = request.nullable_structs(Reader::string)?;
+    let names = request.nullable_structs(Reader::string)?;
     request.tags()?;
-    let allowed = session
+
+    let authorization = session
         .caller
         .authorize(Operation::Describe, Resource::CLUSTER)
         .await;
     let image = session.caller.newest_metadata().await;
     let users = &image.security().users;
-    let all = || users.keys().map(Principal::as_str).collect();
-    let names = named.filter(|some| !some.is_empty()).unwrap_or_else(all);
+    let all_names = || users.keys().map(Principal::as_str).collect();
+    let names = names
+        .filter(|names| !names.is_empty())
+        .unwrap_or_else(all_names);
 
     let mut counts = BTreeMap::<&str, usize>::new();
-    if allowed.is_ok() {
+    if authorization.is_ok() {
         for name in names {
             *counts.entry(name).or_default() += 1;
         }
     }
 
     let results = counts.into_iter().map(|(name, count)| {
-        let user = match Principal::new(name).ok().and_then(|it| users.get(&it)) {
+        let user = match Principal::new(name)
+            .ok()
+            .and_then(|principal| users.get(&principal))
+        {
             _ if count > 1 => Err(RequestError::new(
                 ErrorCode::DuplicateResource,
                 "the request lists this user twice",
@@ -65,15 +71,17 @@ pub(crate) async fn describe(
             .with_error_message(message)
             .with_credential_infos(credentials.collect())
     });
+
     let response = DescribeUserScramCredentialsResponse::default().with_results(results.collect());
-    let (code, message) = outcome(allowed);
+    let (code, message) = outcome(authorization);
     Ok(Body::of(
         &response.with_error_code(code).with_error_message(message),
         version,
     ))
 }
 
-/// One request may set or delete the keys of both mechanisms of a user, but not do both or name one twice (KIP-554).
+/// Checks the changes to one user. A request may set or delete the keys of both mechanisms, but it may not mix setting
+/// and deleting, or list a mechanism twice (KIP-554).
 fn check_distinct(changes: &[UserChange]) -> Result<(), RequestError> {
     match changes {
         [_] => Ok(()),
@@ -99,27 +107,23 @@ pub(crate) async fn alter(
     mut request: Reader<'_>,
 ) -> Decoded<Body> {
     let deletions = request.structs(|deletion| {
-        let (user, mechanism) = (
-            deletion.string()?,
-            ScramMechanism::from_code(deletion.i8()?),
-        );
+        let user = deletion.string()?;
+        let mechanism = ScramMechanism::from_code(deletion.i8()?);
         Ok((user, mechanism.map(UserChange::DeleteKeys)))
     })?;
     let upsertions = request.structs(|upsertion| {
-        let (user, mechanism) = (
-            upsertion.string()?,
-            ScramMechanism::from_code(upsertion.i8()?),
-        );
+        let user = upsertion.string()?;
+        let mechanism = ScramMechanism::from_code(upsertion.i8()?);
         let iterations = upsertion.i32()?.cast_unsigned();
-        let (salt, salted) = (
-            Secret::new(upsertion.bytes()?),
-            Secret::new(upsertion.bytes()?),
-        );
-        let keys = mechanism.map(|known| ScramKeys::from_salted(known, &salted, salt, iterations));
+        let salt = Secret::new(upsertion.bytes()?);
+        let salted_password = Secret::new(upsertion.bytes()?);
+        let keys = mechanism
+            .map(|mechanism| ScramKeys::from_salted(mechanism, &salted_password, salt, iterations));
         Ok((user, keys.map(UserChange::SetKeys)))
     })?;
     request.tags()?;
-    let allowed = session
+
+    let authorization = session
         .caller
         .authorize(Operation::Alter, Resource::CLUSTER)
         .await;
@@ -127,13 +131,14 @@ pub(crate) async fn alter(
     for (user, change) in deletions.into_iter().chain(upsertions) {
         by_user.entry(user).or_default().push(change);
     }
+
     let groups = by_user.iter().map(|(name, changes)| {
-        allowed.clone()?;
+        authorization.clone()?;
         let user = Principal::new(name)
             .map_err(|error| RequestError::new(ErrorCode::UnacceptableCredential, error.message))?;
-        let parsed = changes.iter().cloned().collect::<Result<Vec<_>, _>>()?;
-        check_distinct(&parsed)?;
-        Ok(parsed
+        let changes = changes.iter().cloned().collect::<Result<Vec<_>, _>>()?;
+        check_distinct(&changes)?;
+        Ok(changes
             .into_iter()
             .map(|change| SecurityChange::User(user.clone(), change))
             .collect())
@@ -141,6 +146,7 @@ pub(crate) async fn alter(
     let outcomes = session
         .alter_security(MessageBudget::collect(groups), false)
         .await;
+
     let results =
         by_user
             .keys()

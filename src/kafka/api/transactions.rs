@@ -1,5 +1,7 @@
-//! EndTxn, and the two requests with which clients that keep their epoch announce what they are about to write. The first
-//! announcement begins the transaction (TX-12). No node keeps a list of a transaction's partitions.
+//! AddPartitionsToTxn, AddOffsetsToTxn and EndTxn.
+//!
+//! Only clients that keep their epoch across transactions send the first two, and the first such request begins the
+//! transaction (TX-12). Unlike in Kafka, no node keeps a list of a transaction's partitions.
 
 use kafka_protocol::messages::add_partitions_to_txn_response::{
     AddPartitionsToTxnPartitionResult, AddPartitionsToTxnTopicResult,
@@ -13,23 +15,24 @@ use quorate_metadata::EndTransaction;
 use quorate_types::{ErrorCode, ProducerEpoch, ProducerId, RequestError, TransactionKey};
 
 use crate::api::{for_each, topic_name, with_topics};
-use crate::errors::{self, ErrorsOf, NONE};
+use crate::errors::{self, ApiFamily, NONE};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
 
-/// The first version of EndTxn and TxnOffsetCommit whose clients take a new epoch for each transaction (KIP-890).
+/// The first version of EndTxn and TxnOffsetCommit whose clients use a new producer epoch for each transaction
+/// (KIP-890).
 pub(super) const NEW_EPOCHS_FROM: i16 = 5;
 /// The first version of the requests in this file whose clients know `PRODUCER_FENCED`.
 const FENCED_FROM: i16 = 2;
 
-/// Reads a producer id and an epoch; `None` if one is negative.
+/// Reads a producer ID and an epoch. Returns `None` if either is negative.
 pub(super) fn read_key(request: &mut Reader<'_>) -> Decoded<Option<TransactionKey>> {
     let id = ProducerId::from_signed(request.i64()?).ok();
     let epoch = ProducerEpoch::from_signed(request.i16()?).ok();
     Ok(id
         .zip(epoch)
-        .map(|(known, at)| TransactionKey::new(known, at)))
+        .map(|(id, epoch)| TransactionKey::new(id, epoch)))
 }
 
 pub(super) fn required(key: Option<TransactionKey>) -> Result<TransactionKey, RequestError> {
@@ -43,7 +46,7 @@ pub(super) fn required(key: Option<TransactionKey>) -> Result<TransactionKey, Re
 
 pub(super) fn code_of(error: &RequestError, version: i16) -> i16 {
     let knows_fenced = version >= FENCED_FROM;
-    errors::code(ErrorsOf::Transaction { knows_fenced }, error.code).number()
+    errors::code(ApiFamily::Transaction { knows_fenced }, error.code).number()
 }
 
 pub(crate) async fn add_partitions(
@@ -51,19 +54,22 @@ pub(crate) async fn add_partitions(
     version: i16,
     mut request: Reader<'_>,
 ) -> Decoded<Body> {
-    let (name, key) = (request.string()?, read_key(&mut request)?);
+    let name = request.string()?;
+    let key = read_key(&mut request)?;
     let topics = request.structs(|topic| Ok((topic.string()?, topic.list(Reader::i32)?)))?;
     request.tags()?;
-    let instance = async {
-        let named = required(key)?;
+
+    let verified_key = async {
+        let key = required(key)?;
         let transactions = session.caller.transactions();
-        transactions.producer(Some(name), named).await?;
-        Ok::<_, RequestError>(named)
+        transactions.producer(Some(name), key).await?;
+        Ok::<_, RequestError>(key)
     }
     .await;
+
     let partitions = with_topics(&topics);
     let mut checks = for_each(&partitions, async |(topic, number)| {
-        instance.clone()?;
+        verified_key.clone()?;
         session
             .find_partition(Operation::Write, TopicKey::Name(topic), **number)
             .await
@@ -71,10 +77,10 @@ pub(crate) async fn add_partitions(
     })
     .await;
 
-    if let Ok(named) = instance
+    if let Ok(key) = verified_key
         && checks.iter().all(Result::is_ok)
     {
-        checks.fill(begin(session, name, named).await);
+        checks.fill(begin(session, name, key).await);
     }
 
     let all_exist = checks.iter().all(Result::is_ok);
@@ -84,15 +90,16 @@ pub(crate) async fn add_partitions(
         Err(error) => code_of(error, version),
     });
     let results = topics.iter().map(|(topic, numbers)| {
-        let each = numbers.iter().zip(codes.by_ref()).map(|(number, code)| {
+        let partition_results = numbers.iter().zip(codes.by_ref()).map(|(number, code)| {
             AddPartitionsToTxnPartitionResult::default()
                 .with_partition_index(*number)
                 .with_partition_error_code(code)
         });
         AddPartitionsToTxnTopicResult::default()
             .with_name(topic_name(topic))
-            .with_results_by_partition(each.collect())
+            .with_results_by_partition(partition_results.collect())
     });
+
     let response =
         AddPartitionsToTxnResponse::default().with_results_by_topic_v3_and_below(results.collect());
     Ok(Body::of(&response, version))
@@ -103,13 +110,12 @@ pub(crate) async fn add_offsets(
     version: i16,
     mut request: Reader<'_>,
 ) -> Decoded<Body> {
-    let (name, key, group) = (
-        request.string()?,
-        read_key(&mut request)?,
-        request.string()?,
-    );
+    let name = request.string()?;
+    let key = read_key(&mut request)?;
+    let group = request.string()?;
     request.tags()?;
-    let checked = async {
+
+    let outcome = async {
         let caller = &session.caller;
         caller
             .transactions()
@@ -118,7 +124,8 @@ pub(crate) async fn add_offsets(
         caller.groups().authorize(Operation::Read, group).await?;
         begin(session, name, required(key)?).await
     };
-    let code = checked
+
+    let code = outcome
         .await
         .err()
         .map_or(NONE, |error| code_of(&error, version));
@@ -128,14 +135,10 @@ pub(crate) async fn add_offsets(
     ))
 }
 
-async fn begin(
-    session: &mut Session,
-    name: &str,
-    named: TransactionKey,
-) -> Result<(), RequestError> {
+async fn begin(session: &mut Session, name: &str, key: TransactionKey) -> Result<(), RequestError> {
     let client = KeptClient {
         name,
-        named,
+        named: key,
         connection: &mut session.connection,
     };
     session.caller.transactions().begin(client).await
@@ -147,29 +150,29 @@ pub(crate) async fn end(
     mut request: Reader<'_>,
 ) -> Decoded<Body> {
     let name = request.string()?;
-    let named = read_key(&mut request)?;
+    let key = read_key(&mut request)?;
     let commits = request.bool()?;
     request.tags()?;
 
     let keeps_epoch = version < NEW_EPOCHS_FROM;
-    let ended = async {
-        let named = required(named)?;
+    let outcome = async {
+        let key = required(key)?;
         let transactions = session.caller.transactions();
         let end = if keeps_epoch {
             let client = KeptClient {
                 name,
-                named,
+                named: key,
                 connection: &mut session.connection,
             };
             transactions.resolve_end(client, commits).await?
         } else {
-            EndTransaction::new(named, commits)
+            EndTransaction::new(key, commits)
         };
         transactions.end(Some(name), end).await
     };
 
     let response = EndTxnResponse::default();
-    let response = match ended.await {
+    let response = match outcome.await {
         Ok(_) if keeps_epoch => response,
         Ok(next) => response
             .with_producer_id(next.id.to_signed().into())
