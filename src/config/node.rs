@@ -35,7 +35,7 @@ const PORTS: u64 = 3;
 const BASE: u64 = 128 << 20;
 const CONNECTION: u64 = 48 << 10;
 const STREAM: u64 = 320 << 10;
-/// Memory in bytes of the fetches that wait on `FetchStream` calls (`src/rpc/edge.rs`).
+/// Memory in bytes of the fetches that wait on `FetchStream` calls (`src/rpc/services.rs`).
 const WAITING_FETCHES: u64 = 96 << 20;
 
 /// Memory in bytes of a coordinator for joining and classic members (`src/group/timing.rs`).

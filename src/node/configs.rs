@@ -11,7 +11,7 @@ use quorate_log::DataDirectory;
 use quorate_net::tls::NodeTls;
 use quorate_quorum::QuorumConfig;
 use quorate_replication::Timing;
-use quorate_rpc::{EdgeConfig, LogControl};
+use quorate_rpc::{GrpcConfig, LogControl};
 
 /// The web console, unless it is off.
 pub(crate) fn console(gateway: &Gateway, insight: Insight, settings: &NodeSettings) -> Router {
@@ -41,8 +41,8 @@ pub(crate) fn gateway_config(settings: &NodeSettings, tls: &NodeTls) -> GatewayC
     }
 }
 
-pub(crate) fn edge_config(settings: &NodeSettings, log_level: Option<LogControl>) -> EdgeConfig {
-    EdgeConfig {
+pub(crate) fn grpc_config(settings: &NodeSettings, log_level: Option<LogControl>) -> GrpcConfig {
+    GrpcConfig {
         client_read_timeout: settings.receive_timeout,
         // Waiting group members may take half of the request limit.
         waiting_members: (settings.max_requests / 2).max(1),

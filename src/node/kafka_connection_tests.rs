@@ -33,7 +33,7 @@ async fn responses_come_in_the_order_of_the_requests() {
     stop(running).await;
 }
 
-/// The edge closes such a connection, and other clients notice nothing.
+/// The server closes such a connection, and other clients notice nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_connection_that_breaks_the_protocol_is_closed() {
     let root = tempfile::tempdir().unwrap();

@@ -19,8 +19,9 @@ use quorate_log::DataDirectory;
 use quorate_metadata::{BrokerState, MetadataImage};
 use quorate_quorum::{Quorum, QuorumHandle};
 use quorate_rpc::{
-    ClientServices, ControlLink, ControllerService, Edge, Identity, LogControl, NodeServices,
-    Peers, ReplicationLink, ReplicationService, TcpProber, serve_clients, serve_nodes,
+    ClientServices, ControlLink, ControllerService, GrpcServices, Identity, LogControl,
+    NodeServices, Peers, ReplicationLink, ReplicationService, TcpProber, serve_clients,
+    serve_nodes,
 };
 use quorate_types::{DirectoryId, NodeId};
 use tokio::sync::broadcast::error::RecvError;
@@ -29,7 +30,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
-use crate::configs::{broker_config, console, edge_config, gateway_config, quorum_config};
+use crate::configs::{broker_config, console, gateway_config, grpc_config, quorum_config};
 use crate::error::NodeError;
 use crate::gauges::Gauges;
 use crate::kafka;
@@ -64,7 +65,7 @@ pub struct Node {
     directory: Arc<DataDirectory>,
     pub(crate) quorum: Quorum,
     pub(crate) broker: Broker,
-    edge: Edge,
+    grpc: GrpcServices,
     client_address: SocketAddr,
     clients: ServerTask,
     kafka: ServerTask,
@@ -132,7 +133,7 @@ fn computed_metrics(
     Arc::new(move || gauges.render())
 }
 
-/// The two sides that every edge uses: one serves clients, the other explains the cluster to people.
+/// The two sides that every frontend uses: one serves clients, the other explains the cluster to people.
 fn gateway_and_insight(
     settings: &NodeSettings,
     broker: &Broker,
@@ -212,21 +213,21 @@ impl Node {
         tls.set_clock(broker.cluster_clock());
         let (gateway, insight, peers) =
             gateway_and_insight(&settings, &broker, &handle, &keeper, &tools);
-        let limits = edge_config(&settings, tools.log_level.clone());
-        let edge = Edge::new(gateway.clone(), insight.clone(), peers.clone(), limits);
+        let limits = grpc_config(&settings, tools.log_level.clone());
+        let grpc = GrpcServices::new(gateway.clone(), insight.clone(), peers.clone(), limits);
         let services = NodeServices {
             quorum: handle.clone(),
             raft: quorum.service.clone(),
             controller: ControllerService::new(controller),
             replication: ReplicationService::new(me, broker.clone(), handle.clone()),
-            edge: edge.clone(),
+            grpc: grpc.clone(),
         };
         let internal = ServerTask::spawn(|cancel| {
             serve_nodes(nodes, settings.clone(), services, cancel).map(Ok)
         });
         let readiness = readiness_of(broker.clone());
         let mut helpers = JoinSet::new();
-        let planner = run_planner(handle.clone(), peers, edge.last_plan().clone());
+        let planner = run_planner(handle.clone(), peers, grpc.last_plan().clone());
         spawn_until_cancelled(&mut helpers, &cancel, planner);
         let timeouts = run_transaction_timeouts(handle.clone());
         spawn_until_cancelled(&mut helpers, &cancel, timeouts);
@@ -248,7 +249,7 @@ impl Node {
         let registered = kafka::registered(process, !kafka.is_empty()).boxed();
         let (server, of_kafka) = kafka::server(gateway, &settings, kafka);
         let services = ClientServices {
-            edge: edge.clone(),
+            grpc: grpc.clone(),
             console,
             kafka: of_kafka,
             is_ready: Box::new(move || readiness().is_ok()),
@@ -268,7 +269,7 @@ impl Node {
             directory,
             quorum,
             broker,
-            edge,
+            grpc,
             client_address,
             clients,
             kafka,
@@ -411,7 +412,7 @@ impl Node {
             warn!("no other node took over the metadata leadership in time");
         }
         let members_deadline = deadline.min(Instant::now() + GRACE_PERIOD);
-        if timeout_at(members_deadline, self.edge.end_subscriptions())
+        if timeout_at(members_deadline, self.grpc.end_subscriptions())
             .await
             .is_err()
         {

@@ -1,4 +1,4 @@
-//! Finds out who makes a call, and refuses the call unless its method has a row here (SEC-16, SEC-22).
+//! Authenticates each call and applies its method's rule. A method without a rule is rejected (SEC-16, SEC-22).
 
 use std::sync::Arc;
 
@@ -18,30 +18,34 @@ use tonic::Status;
 use crate::admission::Admission;
 use crate::body::AdmittedBody;
 use crate::metrics::Method;
-use crate::status::refused;
+use crate::status::into_status;
 
-/// The header in which a program may name itself, for quotas and the audit log.
+/// The header in which a client may send its client ID, for quotas and the audit log.
 const CLIENT_ID: &str = "client-id";
-/// Characters of it that count.
+/// Client IDs are truncated to this many bytes.
 const MAX_CLIENT_ID: usize = 255;
 
-/// What a method needs before it begins.
+/// The check that a call must pass before its method runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum MethodRule {
-    /// Nothing: the gateway authorizes what the request names. The call waits for this quota first.
+    /// The gateway authorizes each resource that the request names. The call first waits for this quota, or is
+    /// throttled as urgent if there is none.
     Named(Option<QuotaKind>),
-    /// This right on the cluster.
+    /// The caller needs this permission on the cluster.
     Cluster(Operation),
 }
 
 fn rule_of(path: &str) -> Option<MethodRule> {
     use MethodRule::{Cluster, Named};
+
     if path.starts_with("/grpc.reflection.") {
         return Some(Named(None));
     }
+
     Some(match path.strip_prefix("/quorate.v1.")? {
         "Producer/Produce" => Named(Some(QuotaKind::ProducerByteRate)),
-        // Streams and fetches wait for their quotas where they read. Requests of members and leaders are urgent.
+        // Streams and fetches wait for their quotas later, as they read. Requests of group members and leaders are
+        // urgent.
         "Producer/ProduceStream"
         | "Consumer/Fetch"
         | "Consumer/FetchStream"
@@ -87,7 +91,7 @@ fn rule_of(path: &str) -> Option<MethodRule> {
     })
 }
 
-/// Puts logins, the port's limits and permissions in front of the services for clients, in this order.
+/// Puts authentication, admission control and authorization in front of the client services, in that order.
 pub(crate) fn with_access_control(
     services: Router,
     gateway: Gateway,
@@ -97,10 +101,10 @@ pub(crate) fn with_access_control(
     services.route_layer(from_fn_with_state(state, check_access))
 }
 
-/// The sender of a call.
+/// Returns the authenticated caller of a request.
 pub(crate) fn caller_of<T>(request: &tonic::Request<T>) -> Result<Caller, Status> {
-    let found = request.extensions().get::<Caller>().cloned();
-    found.ok_or_else(|| Status::internal("the service runs without access control"))
+    let caller = request.extensions().get::<Caller>().cloned();
+    caller.ok_or_else(|| Status::internal("the service runs without access control"))
 }
 
 async fn check_access(
@@ -108,8 +112,8 @@ async fn check_access(
     request: Request,
     next: Next,
 ) -> Response {
-    let served = serve(&gateway, &admission, request, next).await;
-    served.unwrap_or_else(Status::into_http)
+    let result = serve(&gateway, &admission, request, next).await;
+    result.unwrap_or_else(Status::into_http)
 }
 
 async fn serve(
@@ -125,19 +129,19 @@ async fn serve(
         head.extensions.get::<Peer>(),
     ) else {
         let why = "this node has no such method";
-        return Err(refused(RequestError::new(
+        return Err(into_status(RequestError::new(
             ErrorCode::UnsupportedVersion,
             why,
         )));
     };
 
-    let identified = admission.log_in(peer, identify(gateway, peer, &head));
-    let (caller, tenant) = identified.await?.map_err(refused)?;
+    let identification = admission.log_in(peer, identify(gateway, peer, &head));
+    let (caller, tenant) = identification.await?.map_err(into_status)?;
     let (permit, body) = admission.admit(tenant, method, body)?;
-    // A forwarded stream ends with the client's stream, on the node that has forwarded it.
+    // A forwarded stream needs no watch, because the forwarding node ends it together with the client's stream.
     let login = (method.streams && !peer.is_internal).then(|| caller.on(peer).watch_login());
 
-    apply_rule(&caller, rule).await.map_err(refused)?;
+    apply_rule(&caller, rule).await.map_err(into_status)?;
 
     head.extensions.insert(caller.clone());
     let response = caller
@@ -147,7 +151,7 @@ async fn serve(
     Ok(response.map(|body| Body::new(AdmittedBody::new(body, permit, login))))
 }
 
-/// The sender of a call, and the tenant that the call is charged to. A caller without any permission has none.
+/// Returns the caller, and the tenant that the call is charged to. A caller without any permission has no tenant.
 async fn identify(
     gateway: &Gateway,
     peer: &Peer,
@@ -156,8 +160,11 @@ async fn identify(
     let header = |name: &str| head.headers.get(name).map(http::HeaderValue::as_bytes);
     let logins = Logins::new(gateway, peer);
     let is_forwarded = peer.is_internal && header(FORWARDED).is_some();
+
     let login = match header(FORWARDED_LOGIN) {
-        Some(passed) if peer.is_internal => quorate_wire::parse_forwarded_login(passed)?,
+        Some(forwarded_login) if peer.is_internal => {
+            quorate_wire::parse_forwarded_login(forwarded_login)?
+        }
         Some(_) => {
             return Err(logins.refuse(
                 None,
@@ -165,28 +172,29 @@ async fn identify(
             ));
         }
         None => {
-            let mut own = logins
+            let mut login = logins
                 .by_header(peer, header(AUTHORIZATION.as_str()))
                 .await?;
             if let Some(name) = header(CLIENT_ID) {
-                own.client_id =
+                login.client_id =
                     String::from_utf8_lossy(&name[..name.len().min(MAX_CLIENT_ID)]).into();
             }
             // A node of an older version tells only its client's address.
             let told = header(FORWARDED).filter(|_| is_forwarded);
-            own.host = told
+            login.host = told
                 .and_then(|it| str::from_utf8(it).ok()?.parse().ok())
-                .unwrap_or(own.host);
-            own
+                .unwrap_or(login.host);
+            login
         }
     };
+
     let mut caller = gateway.caller(login, !is_forwarded && header(NO_FORWARD).is_none());
     if let Some(tenant) = header(FORWARDED_TENANT) {
-        let charged = caller
+        let charged_caller = caller
             .on(peer)
             .charged_to(quorate_wire::parse_forwarded_tenant(tenant)?);
         let why = "only nodes may send the header `quorate-tenant-bin`";
-        caller = charged.ok_or_else(|| logins.refuse(None, why))?;
+        caller = charged_caller.ok_or_else(|| logins.refuse(None, why))?;
     }
 
     caller.check_login().await?;

@@ -10,29 +10,30 @@ use tonic::{Request, Response, Status};
 
 use crate::access::caller_of;
 use crate::describe;
-use crate::edge::Edge;
 use crate::forwarding::topic_id_of;
 use crate::peers::milliseconds;
-use crate::status::{invalid_request, refused};
+use crate::services::GrpcServices;
+use crate::status::{into_status, invalid_request};
 
 const DELETE_RECORDS: &str = "/quorate.v1.Admin/DeleteRecords";
 
-impl Edge {
+impl GrpcServices {
     async fn create_and_describe_topic(
         &self,
         request: v1::CreateTopicRequest,
         caller: &Caller,
     ) -> Result<v1::TopicDescription, ErrorInfo> {
-        let given = |number: u32| (number > 0).then_some(number);
+        let if_positive = |number: u32| (number > 0).then_some(number);
         let new = NewTopic {
             name: request.name,
-            partitions: given(request.partitions),
-            replication_factor: given(request.replication_factor),
+            partitions: if_positive(request.partitions),
+            replication_factor: if_positive(request.replication_factor),
             config: request.config.into_iter().collect(),
             ..NewTopic::default()
         };
-        let created = caller.topics().create(new, false).await?;
-        let description = created.map(|topic| describe::topic(caller, &caller.metadata(), &topic));
+
+        let topic = caller.topics().create(new, false).await?;
+        let description = topic.map(|topic| describe::topic(caller, &caller.metadata(), &topic));
         Ok(description.unwrap_or_default())
     }
 
@@ -41,31 +42,35 @@ impl Edge {
         mut request: v1::DeleteRecordsRequest,
         caller: &Caller,
     ) -> Result<v1::DeleteRecordsResponse, ErrorInfo> {
-        let (id, number) = (request.topic_id.as_deref(), request.partition);
-        let found = self.find_partition(
-            caller.topics().to(Operation::Delete),
-            &request.topic,
-            id,
-            number,
-        );
-        let partition = found.await?;
-        let signed = request.before.map(Offset::from_signed);
-        let before = signed.transpose().map_err(invalid_request)?;
+        let topics = caller.topics().to(Operation::Delete);
+        let partition = self
+            .find_partition(
+                topics,
+                &request.topic,
+                request.topic_id.as_deref(),
+                request.partition,
+            )
+            .await?;
+        let before = request.before.map(Offset::from_signed);
+        let before = before.transpose().map_err(invalid_request)?;
         let timeout = self.gateway().request_timeout(request.timeout_ms);
+
         let logs = caller.logs();
         if let Route::Remote(leader) = logs.leader(&partition)? {
             request.topic_id = topic_id_of(&partition);
             request.timeout_ms = milliseconds(timeout).max(1);
-            let asked = (request, timeout);
-            return self.to_leader(&leader, DELETE_RECORDS, asked, caller).await;
+            return self
+                .to_leader(&leader, DELETE_RECORDS, request, timeout, caller)
+                .await;
         }
-        let deleted = logs.delete_records(&partition, before, timeout);
+
+        let deletion = logs.delete_records(&partition, before, timeout);
         Ok(v1::DeleteRecordsResponse {
-            log_start_offset: deleted.await?.to_signed(),
+            log_start_offset: deletion.await?.to_signed(),
         })
     }
 
-    /// A topic with the logs of the partitions whose leaders answer.
+    /// Describes a topic, including the log of each partition whose leader responds.
     async fn topic_with_logs(
         &self,
         name: &str,
@@ -74,15 +79,17 @@ impl Edge {
         let topic = caller.topics().find(TopicKey::Name(name)).await?;
         let image = caller.metadata();
         let mut description = describe::topic(caller, &image, &topic);
+
         let numbers: Vec<_> = (0..topic.partitions).map(PartitionId::new).collect();
         for (number, partition) in numbers.iter().zip(&mut description.partitions) {
             if let Some(registration) = image.partition(&TopicPartition::new(topic.id, *number)) {
                 *partition = describe::partition(*number, &self.insight().as_seen(registration));
             }
         }
+
         let logs = caller.logs().describe_logs(&topic, &numbers).await;
         for (partition, log) in description.partitions.iter_mut().zip(&logs) {
-            partition.high_watermark = log.map(|described| described.high_watermark.to_signed());
+            partition.high_watermark = log.map(|log| log.high_watermark.to_signed());
             partition.log = log.as_ref().map(describe::log);
         }
         // Leaders of an older version tell only this.
@@ -99,14 +106,14 @@ impl Edge {
 }
 
 #[tonic::async_trait]
-impl Admin for Edge {
+impl Admin for GrpcServices {
     async fn create_topic(
         &self,
         request: Request<v1::CreateTopicRequest>,
     ) -> Result<Response<v1::CreateTopicResponse>, Status> {
         let caller = caller_of(&request)?;
-        let created = self.create_and_describe_topic(request.into_inner(), &caller);
-        let topic = created.await.map_err(refused)?;
+        let creation = self.create_and_describe_topic(request.into_inner(), &caller);
+        let topic = creation.await.map_err(into_status)?;
         Ok(Response::new(v1::CreateTopicResponse {
             topic: Some(topic),
         }))
@@ -119,8 +126,8 @@ impl Admin for Edge {
         let caller = caller_of(&request)?;
         let v1::AlterTopicRequest { name, set, unset } = request.into_inner();
         let values = set.into_iter().collect();
-        let altered = caller.topics().alter(&name, values, unset, false).await;
-        let topic = describe::topic(&caller, &caller.metadata(), &altered.map_err(refused)?);
+        let result = caller.topics().alter(&name, values, unset, false).await;
+        let topic = describe::topic(&caller, &caller.metadata(), &result.map_err(into_status)?);
         Ok(Response::new(v1::AlterTopicResponse { topic: Some(topic) }))
     }
 
@@ -131,10 +138,10 @@ impl Admin for Edge {
         let caller = caller_of(&request)?;
         let v1::AddPartitionsRequest { name, partitions } = request.into_inner();
         let topics = caller.topics();
-        let added = topics.add_partitions(&name, partitions, Vec::new(), false);
-        let added = added.await.map_err(refused)?;
-        // An image from before the change would lack the new partitions.
-        let topic = describe::topic(&caller, &caller.metadata(), &added);
+        let addition = topics.add_partitions(&name, partitions, Vec::new(), false);
+        let topic = addition.await.map_err(into_status)?;
+        // Read the image only now, because an earlier one would lack the new partitions.
+        let topic = describe::topic(&caller, &caller.metadata(), &topic);
         Ok(Response::new(v1::AddPartitionsResponse {
             topic: Some(topic),
         }))
@@ -146,8 +153,8 @@ impl Admin for Edge {
     ) -> Result<Response<v1::DeleteTopicResponse>, Status> {
         let caller = caller_of(&request)?;
         let name = TopicKey::Name(&request.get_ref().name);
-        let deleted = caller.topics().delete(name).await;
-        deleted.map_err(refused)?;
+        let result = caller.topics().delete(name).await;
+        result.map_err(into_status)?;
         Ok(Response::new(v1::DeleteTopicResponse {}))
     }
 
@@ -156,8 +163,8 @@ impl Admin for Edge {
         request: Request<v1::DeleteRecordsRequest>,
     ) -> Result<Response<v1::DeleteRecordsResponse>, Status> {
         let caller = caller_of(&request)?;
-        let deleted = self.delete_records_before(request.into_inner(), &caller);
-        deleted.await.map(Response::new).map_err(refused)
+        let result = self.delete_records_before(request.into_inner(), &caller);
+        result.await.map(Response::new).map_err(into_status)
     }
 
     async fn list_topics(
@@ -165,7 +172,8 @@ impl Admin for Edge {
         request: Request<v1::ListTopicsRequest>,
     ) -> Result<Response<v1::ListTopicsResponse>, Status> {
         let caller = caller_of(&request)?;
-        caller.authorize_list().await.map_err(refused)?;
+        caller.authorize_list().await.map_err(into_status)?;
+
         let image = caller.metadata();
         let mut topics: Vec<_> = image
             .topics()
@@ -182,8 +190,8 @@ impl Admin for Edge {
         request: Request<v1::DescribeTopicRequest>,
     ) -> Result<Response<v1::DescribeTopicResponse>, Status> {
         let caller = caller_of(&request)?;
-        let described = self.topic_with_logs(&request.get_ref().name, &caller).await;
-        let topic = described.map_err(refused)?;
+        let result = self.topic_with_logs(&request.get_ref().name, &caller).await;
+        let topic = result.map_err(into_status)?;
         Ok(Response::new(v1::DescribeTopicResponse {
             topic: Some(topic),
         }))

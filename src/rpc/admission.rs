@@ -2,10 +2,10 @@
 //! streams, and the bytes of requests that are being received. A request is in progress until its
 //! response has been handed to the connection.
 //!
-//! A call is admitted after its login, and each tenant gets its share of every limit (SEC-31). Callers without any permission
-//! take nothing from these limits (SEC-32).
+//! A call is admitted after it has been authenticated, and each tenant gets a share of every limit (SEC-31). Callers
+//! without any permission do not count against these limits (SEC-32).
 //!
-//! At a limit a request is refused at once with a typed error, so that no queue grows without bound.
+//! When a limit is reached, requests are rejected immediately with a typed error, so that no queue grows without bound.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -28,9 +28,9 @@ use crate::body::RequestBody;
 use crate::metrics::{Method, count_shed_request};
 use crate::status::overloaded;
 
-/// Calls in progress of callers without any permission.
-const MAX_CALLS_OF_STRANGERS: usize = 64;
-/// Calls in progress whose caller is not known yet, besides the few that each connection may always have.
+/// Maximum number of calls in progress from callers without any permission.
+const MAX_UNAUTHORIZED_CALLS: usize = 64;
+/// Maximum number of calls that are waiting to be authenticated, in addition to a few for each connection.
 const MAX_UNIDENTIFIED_CALLS: usize = 1_024;
 /// The only stream that is served without a login.
 const HEALTH_WATCH: &str = "/grpc.health.v1.Health/Watch";
@@ -38,26 +38,26 @@ const HEALTH_WATCH: &str = "/grpc.health.v1.Health/Watch";
 /// Limits of a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AdmissionLimits {
-    /// Requests in progress, from the head of the request to the end of the response. Long-lived
-    /// streams do not count.
+    /// Maximum number of requests in progress, from the request headers to the end of the response. Long-lived streams
+    /// do not count.
     pub requests: usize,
-    /// Long-lived streams.
+    /// Maximum number of long-lived streams.
     pub streams: usize,
-    /// Bytes of produce requests that are being received or decoded.
+    /// The memory for produce requests that are being received or decoded, in bytes.
     pub request_bytes: usize,
-    /// The same for all other requests, so that producers cannot block them.
+    /// The memory for all other requests, which is separate so that producers cannot block them.
     pub other_bytes: usize,
     /// How long a message may take from its first byte to its last.
     pub receive_timeout: Duration,
 }
 
-/// What the calls of a port hold of its limits.
+/// The current usage of a port's limits.
 pub(crate) struct Admission {
     requests: SharedLimit,
     streams: SharedLimit,
     request_bytes: SharedLimit,
     other_bytes: SharedLimit,
-    strangers: SharedLimit,
+    unauthorized: SharedLimit,
     unidentified: Arc<Semaphore>,
     receive_timeout: Duration,
     port: &'static str,
@@ -70,15 +70,15 @@ impl Admission {
             streams: SharedLimit::new(limits.streams),
             request_bytes: SharedLimit::new(limits.request_bytes),
             other_bytes: SharedLimit::new(limits.other_bytes),
-            strangers: SharedLimit::new(MAX_CALLS_OF_STRANGERS),
+            unauthorized: SharedLimit::new(MAX_UNAUTHORIZED_CALLS),
             unidentified: Arc::new(Semaphore::new(MAX_UNIDENTIFIED_CALLS)),
             receive_timeout: limits.receive_timeout,
             port,
         }
     }
 
-    /// Runs the login of a call. Most logins are decided at once. One that has to wait, for a password check or for the
-    /// quorum, needs a permit.
+    /// Authenticates a call. This usually completes immediately. If it has to wait, for a password check or for the
+    /// quorum, it needs a permit.
     pub(crate) async fn log_in<F: Future>(
         &self,
         peer: &Peer,
@@ -107,7 +107,7 @@ impl Admission {
     ) -> Result<(SharedPermit, Body), Status> {
         let permit = match &tenant {
             Some(tenant) => self.acquire_permit(tenant, method)?,
-            None => self.acquire_permit_of_stranger()?,
+            None => self.acquire_unauthorized_permit()?,
         };
 
         let limit = if method.produces {
@@ -140,9 +140,9 @@ impl Admission {
         })
     }
 
-    fn acquire_permit_of_stranger(&self) -> Result<SharedPermit, Status> {
-        // They all count as one, so one of them may use the whole limit.
-        let permit = self.strangers.try_acquire(&Tenant::Privileged, 1);
+    fn acquire_unauthorized_permit(&self) -> Result<SharedPermit, Status> {
+        // These callers cannot be told apart, so they have no shares, and any one of them may use the whole limit.
+        let permit = self.unauthorized.try_acquire(&Tenant::Privileged, 1);
         permit.ok_or_else(|| {
             count_shed_request(self.port, "unauthenticated");
             overloaded(
@@ -153,8 +153,8 @@ impl Admission {
     }
 }
 
-/// Limits the requests to services that admit no calls themselves: the console and the health checks. A request counts while its
-/// connection has no login, and a health watch always counts.
+/// Limits the requests to the console and the health checks, which have no admission control of their own. A request
+/// counts while its connection is unauthenticated, and a health watch always counts.
 pub(crate) fn with_limit_before_login(services: Router) -> Router {
     let shared = Arc::new(Semaphore::new(MAX_UNIDENTIFIED_CALLS));
     services.route_layer(from_fn_with_state(shared, limit_before_login))
@@ -181,7 +181,7 @@ async fn limit_before_login(
     }
     response.map(|body| {
         Body::new(body.map_frame(move |frame| {
-            let _held = &permit;
+            let _permit = &permit;
             frame
         }))
     })
@@ -241,7 +241,7 @@ mod tests {
             for (tenant, expected) in [(tenant("eve"), 23), (tenant("bob"), 6)]
                 .into_iter()
                 .chain([
-                    (None, MAX_CALLS_OF_STRANGERS),
+                    (None, MAX_UNAUTHORIZED_CALLS),
                     (Some(Tenant::Privileged), 3),
                 ])
             {

@@ -1,4 +1,4 @@
-//! Bodies of requests and responses that account for the memory they use.
+//! Request and response bodies that account for the memory they use.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -15,14 +15,14 @@ use tokio::time::{Sleep, sleep, timeout};
 use tonic::Status;
 
 use crate::metrics::{CallMetrics, Method};
-use crate::status::{overloaded, refused};
+use crate::status::{into_status, overloaded};
 
 /// How long received bytes may wait for memory.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(5);
 /// A response is handed to the connection in chunks of this many bytes, so that only a few of them wait
 /// there for a slow client.
 const CHUNK_BYTES: usize = 256 << 10;
-/// Bytes before each gRPC message: a flag and the message's length.
+/// The size of the prefix of each gRPC message: a compression flag and the message's length.
 const PREFIX_BYTES: usize = 5;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -40,29 +40,31 @@ struct Framing {
 }
 
 impl Framing {
-    /// Reads some bytes, and returns whether they completed a message.
+    /// Advances past these bytes, and returns whether they completed a message.
     fn advance(&mut self, mut bytes: &[u8]) -> bool {
         let mut has_completed = false;
         while !bytes.is_empty() {
             if self.missing == 0 && self.prefix_read < PREFIX_BYTES {
-                let taken = bytes.len().min(PREFIX_BYTES - self.prefix_read);
-                self.prefix[self.prefix_read..self.prefix_read + taken]
-                    .copy_from_slice(&bytes[..taken]);
-                self.prefix_read += taken;
-                self.incomplete += taken;
-                bytes = &bytes[taken..];
+                let count = bytes.len().min(PREFIX_BYTES - self.prefix_read);
+                self.prefix[self.prefix_read..self.prefix_read + count]
+                    .copy_from_slice(&bytes[..count]);
+                self.prefix_read += count;
+                self.incomplete += count;
+                bytes = &bytes[count..];
                 if self.prefix_read < PREFIX_BYTES {
                     return has_completed;
                 }
                 let [_, length @ ..] = self.prefix;
                 self.missing = u32::from_be_bytes(length) as usize;
             }
-            let taken = bytes.len().min(self.missing);
-            self.missing -= taken;
-            self.incomplete += taken;
-            bytes = &bytes[taken..];
+
+            let count = bytes.len().min(self.missing);
+            self.missing -= count;
+            self.incomplete += count;
+            bytes = &bytes[count..];
             if self.missing == 0 {
-                (self.prefix_read, self.incomplete) = (0, 0);
+                self.prefix_read = 0;
+                self.incomplete = 0;
                 has_completed = true;
             }
         }
@@ -70,13 +72,14 @@ impl Framing {
     }
 }
 
-/// The body of a request. It reserves memory for its bytes from when they are read until their message
-/// has been decoded. A message that is not complete in time ends the request.
+/// The body of a request. It reserves memory for its bytes from the time they are read until their message has been
+/// decoded. The request fails if a message does not arrive completely in time.
 pub(crate) struct RequestBody {
     inner: Body,
-    /// `None` for a caller without any permission. It reserves nothing, and its messages may have only 64 KiB (SEC-32).
+    /// `None` for a caller without any permission, which reserves no memory and is limited to 64 KiB per message
+    /// (SEC-32).
     memory: Option<(SharedLimit, Tenant)>,
-    reserved: Option<SharedPermit>,
+    reservation: Option<SharedPermit>,
     framing: Framing,
     /// Received bytes that wait for memory.
     waiting: Option<(Bytes, BoxFuture<'static, Option<SharedPermit>>)>,
@@ -95,7 +98,7 @@ impl RequestBody {
         Self {
             inner,
             memory,
-            reserved: None,
+            reservation: None,
             framing: Framing::default(),
             waiting: None,
             receive_timeout,
@@ -104,25 +107,26 @@ impl RequestBody {
         }
     }
 
-    /// To be called when the service asks for more bytes: it has decoded every complete message.
+    /// Releases the memory of all complete messages. Call this when the service asks for more bytes, because it has
+    /// decoded them by then.
     fn release_decoded(&mut self) {
-        if let Some(reserved) = &mut self.reserved
-            && reserved.units() > self.framing.incomplete
+        if let Some(reservation) = &mut self.reservation
+            && reservation.units() > self.framing.incomplete
         {
-            reserved.shrink_to(self.framing.incomplete);
+            reservation.shrink_to(self.framing.incomplete);
         }
     }
 
     fn accept(&mut self, bytes: Bytes, permit: SharedPermit) -> Bytes {
-        match &mut self.reserved {
-            Some(reserved) => reserved.merge(permit),
+        match &mut self.reservation {
+            Some(reservation) => reservation.merge(permit),
             none => *none = Some(permit),
         }
         self.count(&bytes);
         bytes
     }
 
-    fn accept_of_stranger(&mut self, bytes: Bytes) -> Result<Bytes, Status> {
+    fn accept_unauthorized(&mut self, bytes: Bytes) -> Result<Bytes, Status> {
         self.count(&bytes);
         let size = bytes
             .len()
@@ -148,9 +152,9 @@ impl RequestBody {
         let Some((_, waiting)) = &mut self.waiting else {
             return Poll::Ready(None);
         };
-        let granted = ready!(waiting.as_mut().poll(cx));
-        let received = self.waiting.take().map(|(bytes, _)| bytes);
-        Poll::Ready(match (received, granted) {
+        let permit = ready!(waiting.as_mut().poll(cx));
+        let bytes = self.waiting.take().map(|(bytes, _)| bytes);
+        Poll::Ready(match (bytes, permit) {
             (Some(bytes), Some(permit)) => Some(Ok(self.accept(bytes, permit))),
             _ => {
                 let status = overloaded(
@@ -162,12 +166,13 @@ impl RequestBody {
         })
     }
 
-    /// Ready when the client has taken too long. It may pause only between the messages of a stream. Any other request must
-    /// begin and end in time, because it holds its permit meanwhile.
+    /// Resolves when the client has exceeded the receive timeout. A client may pause only between the messages of a
+    /// stream. Any other request must arrive in time, because it holds a permit while it waits.
     fn poll_deadline(&mut self, cx: &mut Context<'_>) -> Poll<Status> {
         if self.method.streams_requests && self.framing.incomplete == 0 {
             return Poll::Pending;
         }
+
         let receive_timeout = self.receive_timeout;
         let deadline = self
             .deadline
@@ -188,25 +193,27 @@ impl http_body::Body for RequestBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         self.release_decoded();
-        if let Some(accepted) = ready!(self.poll_memory(cx)) {
-            return Poll::Ready(Some(accepted.map(Frame::data).map_err(Into::into)));
+        if let Some(result) = ready!(self.poll_memory(cx)) {
+            return Poll::Ready(Some(result.map(Frame::data).map_err(Into::into)));
         }
+
         let frame = match Pin::new(&mut self.inner).poll_frame(cx) {
             Poll::Pending => {
-                let timed_out = ready!(self.poll_deadline(cx));
-                return Poll::Ready(Some(Err(timed_out.into())));
+                let status = ready!(self.poll_deadline(cx));
+                return Poll::Ready(Some(Err(status.into())));
             }
             Poll::Ready(Some(Ok(frame))) => frame,
             Poll::Ready(Some(Err(error))) => return Poll::Ready(Some(Err(error.into()))),
             Poll::Ready(None) => return Poll::Ready(None),
         };
+
         let bytes = match frame.into_data() {
             Ok(bytes) => bytes,
             Err(other) => return Poll::Ready(Some(Ok(other))),
         };
         let Some((memory, tenant)) = &self.memory else {
-            let accepted = self.accept_of_stranger(bytes);
-            return Poll::Ready(Some(accepted.map(Frame::data).map_err(Into::into)));
+            let result = self.accept_unauthorized(bytes);
+            return Poll::Ready(Some(result.map(Frame::data).map_err(Into::into)));
         };
 
         let size = bytes.len();
@@ -216,12 +223,12 @@ impl http_body::Body for RequestBody {
                 let memory = memory.clone();
                 let tenant = tenant.clone();
                 let waiting = async move {
-                    let acquiring = memory.acquire(&tenant, size);
-                    timeout(MEMORY_TIMEOUT, acquiring).await.ok()
+                    let acquisition = memory.acquire(&tenant, size);
+                    timeout(MEMORY_TIMEOUT, acquisition).await.ok()
                 };
                 self.waiting = Some((bytes, Box::pin(waiting)));
-                let accepted = ready!(self.poll_memory(cx));
-                Poll::Ready(accepted.map(|received| received.map(Frame::data).map_err(Into::into)))
+                let result = ready!(self.poll_memory(cx));
+                Poll::Ready(result.map(|bytes| bytes.map(Frame::data).map_err(Into::into)))
             }
         }
     }
@@ -246,7 +253,8 @@ impl ResponseMemory {
     }
 }
 
-/// The response to an admitted call. It holds the call's permit. A stream ends with an error when its login ends (SEC-33).
+/// The response body of an admitted call, which holds the call's permit. A stream ends with an error when its login
+/// expires or is revoked (SEC-33).
 pub(crate) struct AdmittedBody {
     inner: Body,
     login: Option<LoginWatch>,
@@ -285,8 +293,8 @@ impl http_body::Body for AdmittedBody {
             this.login = None;
             this.inner = Body::empty();
             let mut trailers = http::HeaderMap::new();
-            let added = refused(error).add_header(&mut trailers);
-            let frame = added.map(|()| Frame::trailers(trailers));
+            let result = into_status(error).add_header(&mut trailers);
+            let frame = result.map(|()| Frame::trailers(trailers));
             return Poll::Ready(Some(frame.map_err(axum::Error::new)));
         }
 
@@ -308,10 +316,11 @@ impl http_body::Body for AdmittedBody {
     }
 }
 
-/// The body of a response. It is handed over in chunks, and holds the response's memory until the end.
+/// The body of a response. It is passed to the connection in chunks, and holds the response's memory until it is
+/// dropped.
 pub(crate) struct ResponseBody {
     inner: Body,
-    /// The rest of the frame that is being handed over.
+    /// The part of the current frame that has not been passed on yet.
     rest: Bytes,
     _memory: Option<ResponseMemory>,
     call_metrics: CallMetrics,
@@ -355,6 +364,7 @@ impl http_body::Body for ResponseBody {
                 }
             }
         }
+
         let size = self.rest.len().min(CHUNK_BYTES);
         let chunk = self.rest.split_to(size);
         self.call_metrics.add_sent_bytes(chunk.len());
@@ -492,7 +502,7 @@ mod tests {
         assert!(next(&mut request).await.unwrap().is_err());
     }
 
-    /// Each frame ends one message and begins the next, so that one is always open.
+    /// Each frame ends one message and starts the next, so there is always an incomplete message.
     #[tokio::test(start_paused = true)]
     async fn each_message_has_its_own_deadline() {
         let head = vec![0, 0, 0, 0, 2, 1];

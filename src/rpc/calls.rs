@@ -1,4 +1,5 @@
-//! The first layer of a gRPC port. It finds the method of each call and measures the call. Other HTTP requests are turned away.
+//! The outermost layer of a gRPC port. It identifies the method of each call, records the call's metrics, and rejects
+//! HTTP requests that are not gRPC.
 
 use std::sync::Arc;
 
@@ -12,7 +13,8 @@ use axum::response::{IntoResponse, Response};
 use crate::body::{ResponseBody, ResponseMemory};
 use crate::metrics::{CallMetrics, Methods};
 
-/// Measures the calls of a port's services. They find their [`Method`](crate::metrics::Method) in the request's extensions.
+/// Records metrics for the calls to a port's services. Inner layers find the [`Method`](crate::metrics::Method) in the
+/// request's extensions.
 pub(crate) fn with_call_metrics(services: Router, port: &'static str) -> Router {
     services.layer(from_fn_with_state(Arc::new(Methods::of(port)), measure))
 }
@@ -33,10 +35,10 @@ async fn measure(
     next: Next,
 ) -> Response {
     let method = Arc::clone(methods.get(request.uri().path()));
-    // Over TLS, browsers speak HTTP/2, too.
-    let content = request.headers().get(http::header::CONTENT_TYPE);
+    // Browsers also use HTTP/2 over TLS, so the HTTP version alone does not identify gRPC.
+    let content_type = request.headers().get(http::header::CONTENT_TYPE);
     let is_grpc = method.is_known()
-        || content.is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"));
+        || content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
     if request.version() < http::Version::HTTP_2 || !is_grpc {
         return not_grpc(method.is_known());
     }

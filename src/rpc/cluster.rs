@@ -21,36 +21,38 @@ use tonic::{Request, Response, Status};
 
 use crate::access::caller_of;
 use crate::describe;
-use crate::edge::Edge;
 use crate::forwarding::topic_id_of;
 use crate::history;
 use crate::peers::{DESCRIBE_LOG, NETWORK_TIMEOUT};
-use crate::status::{refused, to_status};
+use crate::services::GrpcServices;
+use crate::status::{into_status, to_status};
 
 const LOG_LEVEL: &str = "/quorate.v1.Cluster/LogLevel";
 
-/// The topics that a request names, that exist and that the caller may describe, sorted by name; or all of those.
+/// Returns the requested topics that exist and that the caller may describe. Topics requested by name are sorted by
+/// name.
 fn requested_topics<'a>(
     image: &'a MetadataImage,
     request: &v1::DescribeClusterRequest,
     caller: &Caller,
 ) -> Vec<&'a Topic> {
-    let is_shown = |topic: &&Topic| caller.topics().shows(topic);
+    let is_visible = |topic: &&Topic| caller.topics().shows(topic);
     if request.all_topics {
-        return image.topics().values().filter(is_shown).collect();
+        return image.topics().values().filter(is_visible).collect();
     }
+
     let names: BTreeSet<&String> = request.topics.iter().collect();
-    let parsed = names
+    let names = names
         .into_iter()
         .filter_map(|name| TopicName::new(name).ok());
-    parsed
+    names
         .filter_map(|name| image.topic_by_name(&name))
-        .filter(is_shown)
+        .filter(is_visible)
         .collect()
 }
 
-/// Checks the rights that a request needs. Everybody may learn the brokers' addresses. Returns the named topics that the
-/// caller may not describe, with the reasons.
+/// Checks the permissions that a request needs. Any caller may learn the brokers' addresses. Returns the requested
+/// topics that the caller may not describe, with the reasons.
 async fn authorize_describe(
     request: &v1::DescribeClusterRequest,
     caller: &Caller,
@@ -59,31 +61,32 @@ async fn authorize_describe(
         caller
             .authorize(Operation::Describe, Resource::CLUSTER)
             .await
-            .map_err(refused)?;
+            .map_err(into_status)?;
     } else if request.all_topics {
-        caller.authorize_list().await.map_err(refused)?;
+        caller.authorize_list().await.map_err(into_status)?;
     }
-    let mut refusals = HashMap::new();
+
+    let mut denials = HashMap::new();
     for name in &request.topics {
         let topic = Resource::topic(name);
-        // One confirmation is enough for all.
-        let allowed = if refusals.is_empty() {
+        // The first denial has confirmed that the image is current, so the other topics need only a local check.
+        let authorization = if denials.is_empty() {
             caller.authorize(Operation::Describe, topic).await
         } else {
             caller.check(Operation::Describe, topic)
         };
-        match allowed {
+        match authorization {
             Err(error) if error.code.is_access_refused() => {
-                drop(refusals.insert(name.clone(), error.message))
+                drop(denials.insert(name.clone(), error.message))
             }
-            other => other.map_err(refused)?,
+            other => other.map_err(into_status)?,
         }
     }
-    Ok(refusals)
+    Ok(denials)
 }
 
-/// What every caller may know: where the brokers are, and the leaders of the topics that it may describe.
-fn for_everybody(full: v1::DescribeClusterResponse) -> v1::DescribeClusterResponse {
+/// Reduces a response to what any caller may see: the brokers' addresses, and the topics that the caller may describe.
+fn public_part(full: v1::DescribeClusterResponse) -> v1::DescribeClusterResponse {
     let address = |broker: v1::BrokerDescription| v1::BrokerDescription {
         node_id: broker.node_id,
         endpoint: broker.endpoint,
@@ -100,7 +103,7 @@ fn for_everybody(full: v1::DescribeClusterResponse) -> v1::DescribeClusterRespon
 }
 
 #[tonic::async_trait]
-impl Cluster for Edge {
+impl Cluster for GrpcServices {
     async fn describe(
         &self,
         request: Request<v1::DescribeClusterRequest>,
@@ -108,29 +111,34 @@ impl Cluster for Edge {
         let caller = caller_of(&request)?;
         let message = request.into_inner();
         let refused_topics = authorize_describe(&message, &caller).await?;
+
         let wants_reports = caller.may_forward() && message.state;
         let reports = OptionFuture::from(wants_reports.then(|| self.insight().reports())).await;
+
         let version = |image: &MetadataImage| {
             LeadersVersion::new(image, requested_topics(image, &message, &caller))
         };
         let image = match message.newer_than {
-            Some(told) => {
-                let known = LeadersVersion {
-                    applied: RaftIndex::from_signed(told.applied_index).unwrap_or(RaftIndex::ZERO),
-                    epochs: told.epochs,
+            Some(requested_version) => {
+                let client_version = LeadersVersion {
+                    applied: RaftIndex::from_signed(requested_version.applied_index)
+                        .unwrap_or(RaftIndex::ZERO),
+                    epochs: requested_version.epochs,
                 };
-                caller.newer_leaders(known, version).await
+                caller.newer_leaders(client_version, version).await
             }
             None => caller.metadata(),
         };
+
         let topics = requested_topics(&image, &message, &caller).into_iter();
-        let described = topics.map(|topic| describe::topic(&caller, &image, topic));
+        let topics = topics.map(|topic| describe::topic(&caller, &image, topic));
         let counts = self.insight().counts(&image);
         let shared = image.shared_addresses();
         let failure_detection = reports.as_ref().map(|_| self.insight().failure_detection());
         let moves = OptionFuture::from(wants_reports.then(|| self.summarize_moves(&image))).await;
-        let found = OptionFuture::from(wants_reports.then(|| self.insight().findings(&image)));
-        let findings = found.await.into_iter().flatten().map(describe::finding);
+        let findings = OptionFuture::from(wants_reports.then(|| self.insight().findings(&image)));
+        let findings = findings.await.into_iter().flatten().map(describe::finding);
+
         let response = v1::DescribeClusterResponse {
             cluster_id: image
                 .cluster_id()
@@ -141,14 +149,16 @@ impl Cluster for Edge {
                 .brokers()
                 .values()
                 .map(|broker| {
-                    let report = reports.as_ref().and_then(|all| all.get(&broker.node));
+                    let report = reports
+                        .as_ref()
+                        .and_then(|reports| reports.get(&broker.node));
                     let state = self.insight().state_of(broker);
-                    describe::broker(&image, &counts, (broker, state), report)
+                    describe::broker(&image, &counts, broker, state, report)
                 })
                 .collect(),
             quorum: Some(describe::quorum(&self.insight().quorum())),
             applied_index: image.applied().index.to_signed(),
-            topics: described.collect(),
+            topics: topics.collect(),
             node_id: self.me().get(),
             feature_level: image.feature_level(),
             not_ready: self.insight().ready().err(),
@@ -163,10 +173,11 @@ impl Cluster for Edge {
             refused_topics,
             moves: moves.unwrap_or_default(),
         };
+
         if caller.may(Operation::Describe, Resource::CLUSTER) {
             return Ok(Response::new(response));
         }
-        Ok(Response::new(for_everybody(response)))
+        Ok(Response::new(public_part(response)))
     }
 
     async fn describe_partitions(
@@ -174,12 +185,10 @@ impl Cluster for Edge {
         request: Request<v1::DescribePartitionsRequest>,
     ) -> Result<Response<v1::DescribePartitionsResponse>, Status> {
         let caller = caller_of(&request)?;
-        let described = self
+        let result = self
             .describe_partitions_of(request.get_ref(), &caller)
             .await;
-        described
-            .map(Response::new)
-            .map_err(|error| to_status(&error))
+        result.map(Response::new).map_err(|error| to_status(&error))
     }
 
     async fn describe_node(
@@ -188,7 +197,7 @@ impl Cluster for Edge {
     ) -> Result<Response<v1::NodeDescription>, Status> {
         let node = request.get_ref().node_id.map_or(self.me(), NodeId::new);
         let report = self.insight().report_of(node).await;
-        Ok(Response::new(describe::node(report.map_err(refused)?)))
+        Ok(Response::new(describe::node(report.map_err(into_status)?)))
     }
 
     async fn read_history(
@@ -197,7 +206,7 @@ impl Cluster for Edge {
     ) -> Result<Response<v1::History>, Status> {
         let query = history::query(request.get_ref());
         let span = query.span;
-        let read = if caller_of(&request)?.may_forward() {
+        let cluster_history = if caller_of(&request)?.may_forward() {
             self.insight().history(query).await
         } else {
             Arc::new(ClusterHistory {
@@ -205,15 +214,18 @@ impl Cluster for Edge {
                 missing: Vec::new(),
             })
         };
-        Ok(Response::new(history::history(&read, span)))
+        Ok(Response::new(history::history(&cluster_history, span)))
     }
 
     async fn list_incidents(
         &self,
         _: Request<v1::ListIncidentsRequest>,
     ) -> Result<Response<v1::ListIncidentsResponse>, Status> {
-        let recorded = self.insight().incidents().lock();
-        let incidents = recorded.newest_first().map(describe::incident).collect();
+        let incident_log = self.insight().incidents().lock();
+        let incidents = incident_log
+            .newest_first()
+            .map(describe::incident)
+            .collect();
         Ok(Response::new(v1::ListIncidentsResponse { incidents }))
     }
 
@@ -224,17 +236,24 @@ impl Cluster for Edge {
         let caller = caller_of(&request)?;
         let mut message = request.into_inner();
         let topic_id = message.topic_id.as_deref();
-        let found =
-            self.find_partition(caller.topics(), &message.topic, topic_id, message.partition);
-        let (partition, logs) = (found.await.map_err(refused)?, caller.logs());
-        if let Route::Remote(leader) = logs.leader(&partition).map_err(refused)? {
+        let partition = self
+            .find_partition(caller.topics(), &message.topic, topic_id, message.partition)
+            .await
+            .map_err(into_status)?;
+        let logs = caller.logs();
+
+        if let Route::Remote(leader) = logs.leader(&partition).map_err(into_status)? {
             message.topic_id = topic_id_of(&partition);
-            let asked = (message, Duration::ZERO);
-            let told = self.to_leader(&leader, DESCRIBE_LOG, asked, &caller).await;
-            return told.map(Response::new).map_err(refused);
+            let result = self
+                .to_leader(&leader, DESCRIBE_LOG, message, Duration::ZERO, &caller)
+                .await;
+            return result.map(Response::new).map_err(into_status);
         }
-        let described = logs.describe_log(&partition).await;
-        Ok(Response::new(describe::log(&described.map_err(refused)?)))
+
+        let description = logs.describe_log(&partition).await;
+        Ok(Response::new(describe::log(
+            &description.map_err(into_status)?,
+        )))
     }
 
     async fn set_feature(
@@ -242,8 +261,8 @@ impl Cluster for Edge {
         request: Request<v1::SetFeatureRequest>,
     ) -> Result<Response<v1::SetFeatureResponse>, Status> {
         let level = request.get_ref().level;
-        let set = caller_of(&request)?.set_feature(level).await;
-        set.map_err(refused)?;
+        let result = caller_of(&request)?.set_feature(level).await;
+        result.map_err(into_status)?;
         Ok(Response::new(v1::SetFeatureResponse { level }))
     }
 
@@ -256,8 +275,9 @@ impl Cluster for Edge {
             caller
                 .authorize(Operation::AlterConfigs, Resource::CLUSTER)
                 .await
-                .map_err(refused)?;
+                .map_err(into_status)?;
         }
+
         let node = request.get_ref().node_id.map_or(self.me(), NodeId::new);
         if node != self.me() && caller.may_forward() {
             let image = caller.metadata();
@@ -266,20 +286,24 @@ impl Cluster for Edge {
                 let code = ErrorCode::BrokerIdNotRegistered;
                 return Err(to_status(&ErrorInfo::new(code, message)));
             };
-            let (message, to) = (request.into_inner(), &broker.internal);
-            let passed = self
-                .peers()
-                .call(to, LOG_LEVEL, message, NETWORK_TIMEOUT, caller.login());
-            let answer = passed.await.map_err(|error| refused(error.of_node(node)));
-            return answer.map(Response::new);
+            let call = self.peers().call(
+                &broker.internal,
+                LOG_LEVEL,
+                request.into_inner(),
+                NETWORK_TIMEOUT,
+                caller.login(),
+            );
+            let result = call.await.map_err(|error| into_status(error.of_node(node)));
+            return result.map(Response::new);
         }
-        let refuse = |code, why: String| to_status(&ErrorInfo::new(code, why));
+
+        let error_status = |code, why: String| to_status(&ErrorInfo::new(code, why));
         let Some(control) = &self.config().log_level else {
             let why = "the log level of this process cannot be changed".to_owned();
-            return Err(refuse(ErrorCode::InvalidRequest, why));
+            return Err(error_status(ErrorCode::InvalidRequest, why));
         };
-        let changed = control(request.get_ref().level.as_deref());
-        let level = changed.map_err(|why| refuse(ErrorCode::InvalidConfig, why))?;
+        let result = control(request.get_ref().level.as_deref());
+        let level = result.map_err(|why| error_status(ErrorCode::InvalidConfig, why))?;
         Ok(Response::new(v1::LogLevelResponse {
             node_id: self.me().get(),
             level,
@@ -292,35 +316,41 @@ impl Cluster for Edge {
         &self,
         request: Request<v1::WatchEventsRequest>,
     ) -> Result<Response<Self::WatchEventsStream>, Status> {
-        let (caller, follow) = (caller_of(&request)?, request.into_inner().follow);
-        // Subscribed before the past events are read, so that none is missed in between.
-        let mut live = self.insight().subscribe_events();
-        let past = self.insight().events();
+        let caller = caller_of(&request)?;
+        let follow = request.into_inner().follow;
+
+        // Subscribe before reading the past events, so that no event is missed in between.
+        let mut live_events = self.insight().subscribe_events();
+        let past_events = self.insight().events();
+
         let (sender, events) = mpsc::channel(64);
-        // Ends after the past events unless the client follows, or when it stops reading.
+        // The task ends after the past events unless the client follows, and whenever the client disconnects.
         tokio::spawn(async move {
-            let last = past.last().map(|event| event.index);
-            for event in &past {
+            let last_index = past_events.last().map(|event| event.index);
+            for event in &past_events {
                 if sender.send(Ok(describe::event(event))).await.is_err() {
                     return;
                 }
             }
+
             if !follow {
                 return;
             }
             loop {
-                let received = tokio::select! {
-                    event = live.recv() => event,
-                    // Without this the task would find out only at the next event.
+                let result = tokio::select! {
+                    event = live_events.recv() => event,
+                    // Without this branch, the task would notice a disconnect only at the next event.
                     () = sender.closed() => return,
                 };
-                let event = match received {
-                    Ok(event) if Some(event.index) <= last => continue,
+                let event = match result {
+                    Ok(event) if Some(event.index) <= last_index => continue,
                     Ok(event) => {
-                        let allowed = caller
+                        let authorization = caller
                             .authorize(Operation::Describe, Resource::CLUSTER)
                             .await;
-                        allowed.map(|()| describe::event(&event)).map_err(refused)
+                        authorization
+                            .map(|()| describe::event(&event))
+                            .map_err(into_status)
                     }
                     Err(broadcast::error::RecvError::Lagged(missed)) => {
                         let message = format!("{missed} events were missed; start a new watch");
@@ -329,8 +359,9 @@ impl Cluster for Edge {
                     }
                     Err(broadcast::error::RecvError::Closed) => return,
                 };
-                let ends = event.is_err();
-                if sender.send(event).await.is_err() || ends {
+
+                let is_last = event.is_err();
+                if sender.send(event).await.is_err() || is_last {
                     return;
                 }
             }

@@ -1,5 +1,5 @@
-//! Keeps sessions and forwarded requests within their cluster (M33). Raft, pulses and replication name the cluster
-//! in their own messages.
+//! Rejects controller sessions and forwarded requests that come from another cluster (M33). Raft, pulses and
+//! replication carry the cluster ID in their own messages.
 
 use axum::Router;
 use axum::extract::{Request, State};
@@ -15,7 +15,8 @@ use crate::status::{invalid_request, to_status};
 /// The gRPC metadata key with the calling node and its cluster, as `NODE@CLUSTER`.
 const CALLING_NODE: &str = "quorate-node";
 
-/// The header that names this node and its cluster in requests to other nodes. Empty until it has a cluster.
+/// The header that identifies this node and its cluster in requests to other nodes. It is empty until the node has
+/// joined a cluster.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ClusterHeader(Option<AsciiMetadataValue>);
 
@@ -47,7 +48,7 @@ async fn check_cluster(
         return next.run(request).await;
     };
 
-    let checked = match parse_caller(header) {
+    let result = match parse_caller(header) {
         Some((node, cluster)) => quorum
             .check_cluster(node, cluster)
             .map_err(|why| ErrorInfo::new(ErrorCode::InconsistentClusterId, why)),
@@ -55,7 +56,7 @@ async fn check_cluster(
             "the header `{CALLING_NODE}` must be NODE@CLUSTER"
         ))),
     };
-    match checked {
+    match result {
         Ok(()) => next.run(request).await,
         Err(error) => to_status(&error).into_http(),
     }

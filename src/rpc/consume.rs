@@ -1,4 +1,5 @@
-//! `Consumer.Consume`: one stream of records from any node, wherever the partitions are led.
+//! `Consumer.Consume`: a single stream of records that any node can serve, regardless of where the partitions' leaders
+//! are.
 
 mod reader;
 mod responses;
@@ -18,34 +19,37 @@ pub(crate) use self::reader::{
     FetchPermits, PartitionReader, ReadyResponse, max_fetch_bytes, read_permits,
 };
 pub(crate) use self::responses::response_limit;
-use crate::edge::Edge;
+use crate::services::GrpcServices;
 use crate::starts::partition_starts;
 use crate::status::{invalid_request, to_status};
 
 pub(crate) type RecordStream = BoxStream<'static, Result<v1::ConsumeResponse, Status>>;
 
-impl Edge {
+impl GrpcServices {
     /// Checks a request and opens its stream.
     pub(crate) async fn consume_stream(
         &self,
         request: &v1::ConsumeRequest,
         caller: &Caller,
     ) -> Result<RecordStream, ErrorInfo> {
-        let parsed = request.topic_id.as_deref().map(quorate_wire::topic_id);
-        let id = parsed.transpose().map_err(invalid_request)?;
+        let id = request.topic_id.as_deref().map(quorate_wire::topic_id);
+        let id = id.transpose().map_err(invalid_request)?;
         let key = TopicKey::new(&request.topic, id);
         let topic = caller.topics().to(Operation::Read).find(key).await?;
-        // The stream reads wherever the partitions are led.
-        let reading = caller.forwarding();
+
+        // The stream fetches from other nodes for the partitions that they lead.
+        let forwarding_caller = caller.forwarding();
         let starts = partition_starts(request, topic.partitions)?;
         let isolation = quorate_wire::isolation(request.isolation).map_err(invalid_request)?;
         let max_bytes = max_fetch_bytes(request.max_bytes);
         let has_permit_each = starts.len() <= READ_PERMITS;
         let read_permits = read_permits();
+
         let readers = starts.into_iter().map(|(partition, start)| {
             let id = TopicPartition::new(topic.id, partition);
             let mut reader = PartitionReader::new(
-                (self, &reading),
+                self,
+                &forwarding_caller,
                 &topic.name,
                 id,
                 start,
@@ -59,13 +63,14 @@ impl Edge {
             reader.has_permit_each = has_permit_each;
             read_partition(reader).boxed()
         });
-        let merged = stream::select_all(readers);
+
+        let responses = stream::select_all(readers);
         // An error ends the stream.
-        let ended = merged.scan(false, |failed, item| {
-            let go_on = !std::mem::replace(failed, *failed || item.is_err());
-            std::future::ready(go_on.then_some(item))
+        let responses = responses.scan(false, |has_failed, item| {
+            let is_open = !std::mem::replace(has_failed, *has_failed || item.is_err());
+            std::future::ready(is_open.then_some(item))
         });
-        Ok(ended.boxed())
+        Ok(responses.boxed())
     }
 }
 
@@ -74,7 +79,7 @@ fn read_partition(
 ) -> impl Stream<Item = Result<v1::ConsumeResponse, Status>> + Send + 'static {
     let first: Option<(PartitionReader, Arc<FetchPermits>)> = Some((reader, Arc::default()));
     stream::unfold(first, |state| async {
-        // The client asks for the next response, so the last one has left this node.
+        // The client is asking for the next response, so the previous one has left this node.
         let (mut reader, permits) = state?;
         drop(permits);
         match reader.next_response().await {

@@ -1,4 +1,4 @@
-//! The `Consumer` service.
+//! The `Consumer` service: fetches records and looks up offsets, on this node or at the partition's leader.
 
 use std::time::Duration;
 
@@ -17,16 +17,16 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::access::caller_of;
 use crate::body::ResponseMemory;
 use crate::consume::RecordStream;
-use crate::edge::Edge;
 use crate::fetch_stream::{self, FetchResponses};
 use crate::forwarding::topic_id_of;
 use crate::peers::{FETCH, LIST_OFFSETS};
-use crate::status::{invalid_request, refused};
+use crate::services::GrpcServices;
+use crate::status::{into_status, invalid_request};
 
-/// Bytes of records in a fetch that asks for no particular number.
+/// The maximum size of a fetch that does not specify one.
 const DEFAULT_FETCH_BYTES: u32 = 1 << 20;
 const MAX_FETCH_BYTES: u32 = 64 << 20;
-/// Most bytes of records from another node, besides one larger batch.
+/// Maximum bytes of records in a forwarded fetch. A single batch may exceed it.
 const MAX_FORWARDED_BYTES: u32 = 512 << 10;
 /// The longest time that a fetch may wait for records.
 const MAX_WAIT: Duration = Duration::from_secs(60);
@@ -36,7 +36,7 @@ fn leader_epoch(number: Option<i32>) -> Result<Option<LeaderEpoch>, ErrorInfo> {
     epoch.transpose().map_err(invalid_request)
 }
 
-impl Edge {
+impl GrpcServices {
     pub(crate) async fn find_partition(
         &self,
         topics: Topics<'_>,
@@ -50,36 +50,40 @@ impl Edge {
         Ok(topics.find_partition(key, number).await?)
     }
 
-    /// Fetches from a partition's leader. Also returns the memory reserved for the answer.
+    /// Fetches from a partition's leader. Also returns the memory that is reserved for the response.
     pub(crate) async fn fetch_once(
         &self,
         mut request: v1::FetchRequest,
         caller: &Caller,
     ) -> Result<(v1::FetchResponse, Option<SharedPermit>), ErrorInfo> {
-        let (topic_id, number) = (request.topic_id.as_deref(), request.partition);
-        let found = self.find_partition(
-            caller.topics().to(Operation::Read),
-            &request.topic,
-            topic_id,
-            number,
-        );
-        let partition = found.await?;
+        let topics = caller.topics().to(Operation::Read);
+        let partition = self
+            .find_partition(
+                topics,
+                &request.topic,
+                request.topic_id.as_deref(),
+                request.partition,
+            )
+            .await?;
         let max_bytes = match request.max_bytes {
             0 => DEFAULT_FETCH_BYTES,
             requested => requested.min(MAX_FETCH_BYTES),
         };
         let max_wait = Duration::from_millis(request.max_wait_ms.into()).min(MAX_WAIT);
+
         if let Route::Remote(leader) = caller.logs().leader(&partition)? {
-            // The answer's size is unknown until it is here, and no memory is reserved for it before. So it has to be small.
+            // No memory is reserved for the response until it has arrived and its size is known, so it must be small.
             request.max_bytes = max_bytes.min(MAX_FORWARDED_BYTES);
             request.topic_id = topic_id_of(&partition);
-            let asked = (request, max_wait);
-            let answer: v1::FetchResponse = self.to_leader(&leader, FETCH, asked, caller).await?;
+            let response: v1::FetchResponse = self
+                .to_leader(&leader, FETCH, request, max_wait, caller)
+                .await?;
             let budget = caller.logs().fetch_memory();
-            let reserved = budget.reserve_exact(answer.batches.len(), Holder::Response);
-            let memory = reserved.await.map_err(|error| fetch_error(&error))?;
-            return Ok((answer, memory));
+            let reservation = budget.reserve_exact(response.batches.len(), Holder::Response);
+            let memory = reservation.await.map_err(|error| fetch_error(&error))?;
+            return Ok((response, memory));
         }
+
         let position = FetchPosition {
             offset: Offset::from_signed(request.offset).map_err(invalid_request)?,
             max_bytes: max_bytes as usize,
@@ -94,9 +98,11 @@ impl Edge {
             max_bytes: position.max_bytes,
             max_wait,
         };
+
         let logs = caller.logs();
         let fetch = logs.fetch(&partition, position, limits, Holder::Response);
         let (fetched, memory) = fetch.await?;
+
         let response = v1::FetchResponse {
             batches: fetched.bytes,
             next_offset: fetched.next.to_signed(),
@@ -118,14 +124,18 @@ impl Edge {
         caller: &Caller,
     ) -> Result<v1::ListOffsetsResponse, ErrorInfo> {
         use v1::list_offsets_request::Position;
-        let (topic_id, number) = (request.topic_id.as_deref(), request.partition);
-        let found = self.find_partition(caller.topics(), &request.topic, topic_id, number);
-        let partition = found.await?;
+
+        let topic_id = request.topic_id.as_deref();
+        let partition = self
+            .find_partition(caller.topics(), &request.topic, topic_id, request.partition)
+            .await?;
         if let Route::Remote(leader) = caller.logs().leader(&partition)? {
             request.topic_id = topic_id_of(&partition);
-            let asked = (request, Duration::ZERO);
-            return self.to_leader(&leader, LIST_OFFSETS, asked, caller).await;
+            return self
+                .to_leader(&leader, LIST_OFFSETS, request, Duration::ZERO, caller)
+                .await;
         }
+
         let position = match &request.position {
             Some(Position::Earliest(_)) => OffsetPosition::Earliest,
             Some(Position::Latest(_)) => OffsetPosition::Latest,
@@ -145,25 +155,26 @@ impl Edge {
             is_confirmed: !request.unconfirmed,
             isolation: isolation(request.isolation).map_err(invalid_request)?,
         };
-        let listed = caller.logs().list_offset(&partition, lookup).await?;
+
+        let entry = caller.logs().list_offset(&partition, lookup).await?;
         Ok(v1::ListOffsetsResponse {
-            offset: listed.offset.map(Offset::to_signed),
-            timestamp_ms: listed.timestamp.map(Timestamp::millis),
-            leader_epoch: listed.leader_epoch.to_signed(),
+            offset: entry.offset.map(Offset::to_signed),
+            timestamp_ms: entry.timestamp.map(Timestamp::millis),
+            leader_epoch: entry.leader_epoch.to_signed(),
         })
     }
 }
 
 #[tonic::async_trait]
-impl Consumer for Edge {
+impl Consumer for GrpcServices {
     async fn fetch(
         &self,
         request: Request<v1::FetchRequest>,
     ) -> Result<Response<v1::FetchResponse>, Status> {
         let caller = caller_of(&request)?;
-        let fetched = self.fetch_once(request.into_inner(), &caller).await;
-        let (answer, memory) = fetched.map_err(refused)?;
-        let mut response = Response::new(answer);
+        let result = self.fetch_once(request.into_inner(), &caller).await;
+        let (message, memory) = result.map_err(into_status)?;
+        let mut response = Response::new(message);
         if let Some(permit) = memory {
             let extensions = response.extensions_mut();
             extensions.insert(ResponseMemory::new(permit));
@@ -190,7 +201,7 @@ impl Consumer for Edge {
     ) -> Result<Response<Self::ConsumeStream>, Status> {
         let caller = caller_of(&request)?;
         let stream = self.consume_stream(request.get_ref(), &caller).await;
-        stream.map(Response::new).map_err(refused)
+        stream.map(Response::new).map_err(into_status)
     }
 
     async fn list_offsets(
@@ -198,7 +209,7 @@ impl Consumer for Edge {
         request: Request<v1::ListOffsetsRequest>,
     ) -> Result<Response<v1::ListOffsetsResponse>, Status> {
         let caller = caller_of(&request)?;
-        let listed = self.list_offset(request.into_inner(), &caller).await;
-        listed.map(Response::new).map_err(refused)
+        let result = self.list_offset(request.into_inner(), &caller).await;
+        result.map(Response::new).map_err(into_status)
     }
 }

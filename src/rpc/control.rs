@@ -1,4 +1,4 @@
-//! Sessions with the active controller, and the probe that checks whether a process is alive.
+//! Both ends of a broker's session with the active controller, and the probe that checks whether a process is alive.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -29,7 +29,7 @@ use crate::cluster_check::ClusterHeader;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Opening a session takes two round trips.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
-/// Heartbeats and answers that may be queued.
+/// Maximum number of queued heartbeats, and of queued answers.
 const QUEUE_LENGTH: usize = 16;
 
 /// Serves `quorate.internal.v1.Controller`.
@@ -64,14 +64,17 @@ impl ControllerService {
             stalled_for: Duration::from_millis(message.stalled_ms),
             wall: (message.wall_ms != 0).then(|| Timestamp::from_millis(message.wall_ms)),
         };
+
         let answer = match self.controller.heartbeat(connection, heartbeat, hash).await {
-            Ok(answered) => {
-                let reply = answered?;
-                let image_differs = reply.image_differs.map(|differs| proto::ImageDifference {
-                    index: differs.index.get(),
-                    controller_hash: differs.controller,
-                    broker_hash: differs.broker,
-                });
+            Ok(reply) => {
+                let reply = reply?;
+                let image_differs = reply
+                    .image_differs
+                    .map(|difference| proto::ImageDifference {
+                        index: difference.index.get(),
+                        controller_hash: difference.controller,
+                        broker_hash: difference.broker,
+                    });
                 proto::HeartbeatAnswer {
                     number,
                     may_stop: reply.answer.may_stop,
@@ -106,27 +109,32 @@ impl Controller for ControllerService {
         let connection = self.controller.open_session();
         let (answers, outgoing) = mpsc::channel(QUEUE_LENGTH);
         let service = self.clone();
-        // Ends with the broker's side of the stream. The controller is told whether it was reset.
+
+        // The task ends with the broker's side of the stream, and tells the controller whether the stream was reset.
         tokio::spawn(async move {
             // An answer takes a round trip to the other voters, which may take longer than the
             // interval between two heartbeats.
             let mut pending = FuturesOrdered::new();
-            let reset = loop {
+            let was_reset = loop {
                 tokio::select! {
-                    received = heartbeats.message(), if pending.len() < QUEUE_LENGTH => match received {
+                    message = heartbeats.message(), if pending.len() < QUEUE_LENGTH => match message {
                         Ok(Some(heartbeat)) => pending.push_back(service.answer(connection, heartbeat)),
                         Ok(None) => break false,
                         Err(_reset) => break true,
                     },
-                    Some(answered) = pending.next() => {
-                        if let Some(answer) = answered && answers.send(Ok(answer)).await.is_err() {
+                    Some(answer) = pending.next() => {
+                        if let Some(answer) = answer && answers.send(Ok(answer)).await.is_err() {
                             break true;
                         }
                     }
                 }
             };
+
             drop(pending);
-            service.controller.session_ended(connection, reset).await;
+            service
+                .controller
+                .session_ended(connection, was_reset)
+                .await;
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(outgoing))))
     }
@@ -139,7 +147,7 @@ pub struct ControlLink {
 }
 
 impl ControlLink {
-    /// Calls with this node's certificate, if it has one.
+    /// Creates a link that connects with this node's certificate, if it has one.
     pub fn new(quorum: QuorumHandle, tls: &NodeTls) -> Self {
         let connector = Connector::between_nodes(tls);
         Self { quorum, connector }
@@ -153,11 +161,12 @@ impl ControllerLink for ControlLink {
         to: NodeId,
         endpoint: &Endpoint,
     ) -> Result<ControllerSession, TransportError> {
-        let failed = |reason: String| TransportError { to, reason };
+        let transport_error = |reason: String| TransportError { to, reason };
         let channel = self
             .connector
             .channel(endpoint)
-            .map_err(|error| failed(error.to_string()))?;
+            .map_err(|error| transport_error(error.to_string()))?;
+
         let (outgoing, mut heartbeats) = mpsc::channel::<Heartbeat>(QUEUE_LENGTH);
         let (to_connection, requests) = mpsc::channel(QUEUE_LENGTH);
         let mut request = Request::new(ReceiverStream::new(requests));
@@ -165,10 +174,11 @@ impl ControllerLink for ControlLink {
         let mut client = ControllerClient::new(channel);
         let answer = timeout(OPEN_TIMEOUT, client.session(request))
             .await
-            .map_err(|_| failed("no response in time".to_owned()))?
-            .map_err(|status| failed(status.message().to_owned()))?;
+            .map_err(|_| transport_error("no response in time".to_owned()))?
+            .map_err(|status| transport_error(status.message().to_owned()))?;
         let mut answers = answer.into_inner();
-        // Both tasks end with the broker's ends of the channels, or with the connection.
+
+        // Both tasks end when the broker drops its ends of the channels, or when the connection closes.
         tokio::spawn(async move {
             while let Some(heartbeat) = heartbeats.recv().await {
                 if to_connection.send(to_proto(&heartbeat)).await.is_err() {
@@ -176,14 +186,15 @@ impl ControllerLink for ControlLink {
                 }
             }
         });
+
         let (sender, incoming) = mpsc::channel(QUEUE_LENGTH);
         tokio::spawn(async move {
             loop {
-                let received = tokio::select! {
+                let message = tokio::select! {
                     answer = answers.message() => answer,
                     () = sender.closed() => return,
                 };
-                let Ok(Some(answer)) = received else { return };
+                let Ok(Some(answer)) = message else { return };
                 if sender.send(from_proto(answer)).await.is_err() {
                     return;
                 }
@@ -217,10 +228,10 @@ fn from_proto(answer: proto::HeartbeatAnswer) -> HeartbeatReply {
         not_controller: answer.not_controller.map(NodeId::new),
         refused: answer.refused.then_some(answer.reason),
         applied: RaftIndex::new(answer.applied_index),
-        image_differs: answer.image_differs.map(|differs| ImageDifference {
-            index: RaftIndex::new(differs.index),
-            controller: differs.controller_hash,
-            broker: differs.broker_hash,
+        image_differs: answer.image_differs.map(|difference| ImageDifference {
+            index: RaftIndex::new(difference.index),
+            controller: difference.controller_hash,
+            broker: difference.broker_hash,
         }),
         stays_fenced: answer.stays_fenced,
         cluster_time: answer.cluster_time_ms.map(Timestamp::from_millis),
@@ -244,7 +255,7 @@ impl Prober for TcpProber {
 }
 
 impl TcpProber {
-    /// Calls with this node's certificate, if it has one.
+    /// Creates a prober that connects with this node's certificate, if it has one.
     pub fn new(tls: &NodeTls) -> Self {
         let connector = Connector::between_nodes(tls);
         Self { connector }
@@ -256,7 +267,8 @@ impl TcpProber {
             Reached::Refused => return ProbeResult::Refused,
             Reached::Silent => return ProbeResult::Silent,
         }
-        // Connect anew: an error on an existing connection may come from the process that ran before.
+
+        // Use a new connection, because an error on an existing one may come from the node's previous process.
         let Ok(channel) = self.connector.connect(to).await else {
             return ProbeResult::Silent;
         };
@@ -264,6 +276,7 @@ impl TcpProber {
         let Ok(answer) = client.identify(proto::IdentifyRequest::default()).await else {
             return ProbeResult::Silent;
         };
+
         let identity = answer.into_inner();
         match identity.id {
             Some(id) => ProbeResult::Alive {

@@ -1,4 +1,4 @@
-//! Converts the metadata image to the descriptions of the protocol.
+//! Converts metadata and node reports to the descriptions of the gRPC API, and back.
 
 use quorate_auth::{Operation, Resource};
 use quorate_broker::LogDescription;
@@ -22,15 +22,16 @@ pub(crate) fn nodes(list: &[NodeId]) -> Vec<u32> {
     list.iter().map(|node| node.get()).collect()
 }
 
-/// A topic with its partitions. The caller fills in the high watermarks.
-/// A topic with its partitions, and with the settings that the caller may read.
+/// Describes a topic with its partitions, and with the settings that the caller may read. The high watermarks and logs
+/// are left empty.
 pub(crate) fn topic(caller: &Caller, image: &MetadataImage, topic: &Topic) -> v1::TopicDescription {
-    let reads_all = caller.topics().to(Operation::DescribeConfigs).shows(topic);
-    // The state of the cluster cannot be judged without this one.
+    let may_read_all = caller.topics().to(Operation::DescribeConfigs).shows(topic);
+    // `min.insync.replicas` is needed to assess the health of the cluster, so describing the cluster includes it.
     let is_shown = |name: &str| {
-        reads_all
+        may_read_all
             || name == "min.insync.replicas" && caller.may(Operation::Describe, Resource::CLUSTER)
     };
+
     let partitions = (0..topic.partitions)
         .map(PartitionId::new)
         .filter_map(|number| {
@@ -39,6 +40,7 @@ pub(crate) fn topic(caller: &Caller, image: &MetadataImage, topic: &Topic) -> v1
                 .partition(&id)
                 .map(|registration| partition(number, registration))
         });
+
     v1::TopicDescription {
         name: topic.name.to_string(),
         topic_id: topic.id.as_bytes().to_vec().into(),
@@ -94,7 +96,7 @@ pub(crate) fn log(log: &LogDescription) -> v1::PartitionLog {
     }
 }
 
-/// Reads what [`log`] of another node has written.
+/// The inverse of [`log`], for another node's response.
 pub(crate) fn log_from_proto(log: &v1::PartitionLog) -> Result<LogDescription, String> {
     let offset = |number| Offset::from_signed(number).map_err(|error| error.to_string());
     Ok(LogDescription {
@@ -170,16 +172,16 @@ pub(crate) fn node(report: NodeReport) -> v1::NodeDescription {
     }
 }
 
-/// Reads what [`node`] of another node has written.
+/// The inverse of [`node`], for another node's response.
 pub(crate) fn node_from_proto(description: v1::NodeDescription) -> NodeReport {
     let entries = description.settings.into_iter();
-    let settings = entries.map(
-        |v1::NodeSetting {
-             name,
-             value,
-             source,
-         }| { (name, Setting { value, source }) },
-    );
+    let settings = entries.map(|entry| {
+        let setting = Setting {
+            value: entry.value,
+            source: entry.source,
+        };
+        (entry.name, setting)
+    });
     NodeReport {
         node: NodeId::new(description.node_id),
         version: description.version,
@@ -200,7 +202,7 @@ pub(crate) fn node_from_proto(description: v1::NodeDescription) -> NodeReport {
     }
 }
 
-/// The node, the topic or the group that something is about.
+/// Splits the subject of a finding or incident into its node, topic and group fields.
 fn subject(subject: &Subject) -> (Option<u32>, Option<String>, Option<String>) {
     match subject {
         Subject::Cluster => (None, None, None),
@@ -243,7 +245,8 @@ pub(crate) fn incident(incident: &Incident) -> v1::Incident {
 pub(crate) fn broker(
     image: &MetadataImage,
     counts: &ClusterCounts,
-    (broker, state): (&Broker, BrokerState),
+    broker: &Broker,
+    state: BrokerState,
     report: Option<&NodeReport>,
 ) -> v1::BrokerDescription {
     let node = counts.node(broker.node);
@@ -262,7 +265,7 @@ pub(crate) fn broker(
         disk: disk_state(broker.disk).into(),
         repairs: count_repairs(image, broker.node, Timestamp::now()),
         storage: report
-            .and_then(|reported| reported.storage.clone())
+            .and_then(|report| report.storage.clone())
             .map(storage),
         mark: broker_mark(broker.mark).into(),
     }
@@ -297,10 +300,10 @@ pub(crate) fn quorum(description: &QuorumDescription) -> v1::QuorumDescription {
     }
 }
 
-/// Reads what [`quorum`] of another node has written.
+/// The inverse of [`quorum`], for another node's response.
 ///
 /// # Errors
-/// What is wrong with it.
+/// A description of the field that is invalid.
 pub(crate) fn quorum_from_proto(
     description: v1::QuorumDescription,
 ) -> Result<QuorumDescription, String> {
@@ -321,12 +324,14 @@ pub(crate) fn quorum_from_proto(
     let members = |members: Vec<v1::QuorumMember>| -> Result<Vec<QuorumMember>, String> {
         members.into_iter().map(member).collect()
     };
+
     let voters = members(description.voters)?;
     let leader_node = description.leader.map(NodeId::new);
     let leader = voters
         .iter()
         .find(|voter| Some(voter.id.node) == leader_node);
     let term = Term::from_signed(description.term).map_err(|error| error.to_string())?;
+
     Ok(QuorumDescription {
         term,
         leader: leader.map(|voter| voter.id),
@@ -347,7 +352,8 @@ pub(crate) fn event(event: &ClusterEvent) -> v1::ClusterEvent {
         EventSubject::Topic(_, topic) => (None, Some(topic), None),
         EventSubject::Partition(id, topic) => (None, Some(topic), Some(id.partition)),
     };
-    let mut described = v1::ClusterEvent {
+
+    let mut message = v1::ClusterEvent {
         index: event.index.to_signed(),
         time_ms: event.time.millis(),
         kind: event.kind.name().to_owned(),
@@ -358,46 +364,49 @@ pub(crate) fn event(event: &ClusterEvent) -> v1::ClusterEvent {
         text: format!("{event} ({})", event.cause),
         ..v1::ClusterEvent::default()
     };
-    let mut led = |epoch: &LeaderEpoch, leader: Option<NodeId>, isr: &[NodeId]| {
-        described.leader_epoch = Some(epoch.to_signed());
-        described.leader = leader.map(NodeId::get);
-        described.isr = nodes(isr);
+
+    let mut set_leadership = |epoch: &LeaderEpoch, leader: Option<NodeId>, isr: &[NodeId]| {
+        message.leader_epoch = Some(epoch.to_signed());
+        message.leader = leader.map(NodeId::get);
+        message.isr = nodes(isr);
     };
     match &event.kind {
-        EventKind::LeaderElected(leader, epoch, isr) => led(epoch, Some(*leader), isr),
-        EventKind::UncleanLeaderElected(leader, epoch) => led(epoch, Some(*leader), &[*leader]),
-        EventKind::PartitionOffline(epoch, isr) => led(epoch, None, isr),
-        EventKind::IsrChanged(leader, epoch, isr) => led(epoch, *leader, isr),
-        EventKind::DataLost(epoch, from, to) => {
-            led(epoch, None, &[]);
-            described.lost_from = Some(from.to_signed());
-            described.lost_to = Some(to.to_signed());
+        EventKind::LeaderElected(leader, epoch, isr) => set_leadership(epoch, Some(*leader), isr),
+        EventKind::UncleanLeaderElected(leader, epoch) => {
+            set_leadership(epoch, Some(*leader), &[*leader])
         }
-        EventKind::ReplicaDamaged(node) => described.node_id = Some(node.get()),
+        EventKind::PartitionOffline(epoch, isr) => set_leadership(epoch, None, isr),
+        EventKind::IsrChanged(leader, epoch, isr) => set_leadership(epoch, *leader, isr),
+        EventKind::DataLost(epoch, from, to) => {
+            set_leadership(epoch, None, &[]);
+            message.lost_from = Some(from.to_signed());
+            message.lost_to = Some(to.to_signed());
+        }
+        EventKind::ReplicaDamaged(node) => message.node_id = Some(node.get()),
         _ => {}
     }
-    described
+    message
 }
 
-/// Groups sorted partitions by topic. Deleted topics have no name.
+/// Groups sorted partitions by topic. The name of a deleted topic is empty.
 pub(crate) fn by_topic(
     image: &MetadataImage,
     partitions: impl Iterator<Item = TopicPartition>,
 ) -> Vec<v1::TopicPartitions> {
     let mut topics: Vec<v1::TopicPartitions> = Vec::new();
-    let mut last = None;
-    for at in partitions {
-        if last != Some(at.topic_id) {
-            last = Some(at.topic_id);
-            let name = image.topic(at.topic_id).map(|topic| topic.name.to_string());
+    let mut last_topic = None;
+    for id in partitions {
+        if last_topic != Some(id.topic_id) {
+            last_topic = Some(id.topic_id);
+            let name = image.topic(id.topic_id).map(|topic| topic.name.to_string());
             topics.push(v1::TopicPartitions {
                 topic: name.unwrap_or_default(),
-                topic_id: at.topic_id.as_bytes().to_vec().into(),
+                topic_id: id.topic_id.as_bytes().to_vec().into(),
                 partitions: Vec::new(),
             });
         }
         if let Some(topic) = topics.last_mut() {
-            topic.partitions.push(at.partition.to_signed());
+            topic.partitions.push(id.partition.to_signed());
         }
     }
     topics

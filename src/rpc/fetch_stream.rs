@@ -1,5 +1,5 @@
-//! Serves `FetchStream`: waits for records of many partitions at once, and answers each fetch as soon as it
-//! is done. A client that reads all partitions of a node needs no other call.
+//! Serves `FetchStream`, which waits for records of many partitions at once and responds to each fetch as soon as it
+//! completes. A client needs only one such call to read all partitions that a node leads.
 
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, FuturesUnordered, StreamExt};
@@ -12,12 +12,12 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
-use crate::edge::Edge;
+use crate::services::GrpcServices;
 use crate::status::stream_error;
 use crate::stream_responses::serve_on_task;
 
-/// Most fetches of one stream in progress.
-const IN_PROGRESS: usize = 8_192;
+/// Maximum number of fetches in progress on one stream.
+const MAX_IN_PROGRESS: usize = 8_192;
 
 pub(crate) type FetchResponses = BoxStream<'static, Result<v1::FetchStreamResponse, Status>>;
 
@@ -26,26 +26,26 @@ type Fetched = (v1::FetchStreamResponse, Option<SharedPermit>);
 
 /// Serves one stream. It ends when the client has closed its side and has all responses, when the client
 /// disconnects, or when it has read no response for
-/// [`EdgeConfig::client_read_timeout`](crate::EdgeConfig::client_read_timeout).
+/// [`GrpcConfig::client_read_timeout`](crate::GrpcConfig::client_read_timeout).
 pub(crate) fn serve(
-    edge: Edge,
+    services: GrpcServices,
     requests: Streaming<v1::FetchStreamRequest>,
     caller: Caller,
 ) -> FetchResponses {
-    let serve = async move |responses| edge.serve_fetches(requests, &caller, &responses).await;
+    let serve = async move |responses| services.serve_fetches(requests, &caller, &responses).await;
     let fetches = serve_on_task(1, serve).boxed();
-    let responses = stream::unfold((fetches, None), |(mut fetched, sent)| async {
-        // The connection asks for the next response, so the last one has left this node.
-        drop(sent);
-        Some(match fetched.next().await? {
-            Ok((response, memory)) => (Ok(response), (fetched, memory)),
-            Err(status) => (Err(status), (fetched, None)),
+    let responses = stream::unfold((fetches, None), |(mut fetches, memory)| async {
+        // The connection is asking for the next response, so the previous one has left this node.
+        drop(memory);
+        Some(match fetches.next().await? {
+            Ok((response, memory)) => (Ok(response), (fetches, memory)),
+            Err(status) => (Err(status), (fetches, None)),
         })
     });
     responses.boxed()
 }
 
-impl Edge {
+impl GrpcServices {
     async fn serve_fetches(
         &self,
         mut requests: Streaming<v1::FetchStreamRequest>,
@@ -54,20 +54,22 @@ impl Edge {
     ) -> Result<(), Status> {
         let read_timeout = self.config().client_read_timeout;
         let mut fetches: FuturesUnordered<BoxFuture<'_, Fetched>> = FuturesUnordered::new();
-        let mut open = true;
-        while open || !fetches.is_empty() {
+        let mut is_open = true;
+
+        while is_open || !fetches.is_empty() {
             let fetched = tokio::select! {
                 biased;
                 Some(fetched) = fetches.next() => fetched,
-                received = requests.message(), if open && fetches.len() < IN_PROGRESS => {
-                    match received? {
+                message = requests.message(), if is_open && fetches.len() < MAX_IN_PROGRESS => {
+                    match message? {
                         Some(request) => fetches.push(Box::pin(self.fetch_one(request, caller))),
-                        None => open = false,
+                        None => is_open = false,
                     }
                     continue;
                 }
                 () = responses.closed() => return Ok(()),
             };
+
             match timeout(read_timeout, responses.send(fetched)).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_disconnected)) => return Ok(()),
@@ -87,7 +89,8 @@ impl Edge {
             request_id,
             request,
         } = request;
-        let fetched = match self.streamed_fetches().try_acquire(&caller.tenant(), 1) {
+
+        let result = match self.streamed_fetches().try_acquire(&caller.tenant(), 1) {
             Some(_permit) => {
                 caller
                     .quotas()
@@ -99,7 +102,8 @@ impl Edge {
                 Err(ErrorInfo::new(ErrorCode::ThrottlingQuotaExceeded, message))
             }
         };
-        let (result, memory) = match fetched {
+
+        let (result, memory) = match result {
             Ok((response, memory)) => (Outcome::Response(response), memory),
             Err(error) => (Outcome::Error(stream_error(error)), None),
         };

@@ -1,5 +1,5 @@
-//! A request that belongs to another node is passed on as it came: the same method with the same message, and the caller in
-//! a header. The other node answers it itself.
+//! Forwards a request to the node that is responsible for it. The method and the message stay the same, and the
+//! caller's identity travels in a header. The receiving node serves the request itself and does not forward it again.
 
 use std::time::Duration;
 
@@ -10,45 +10,56 @@ use quorate_metadata::Shard;
 use quorate_types::{Endpoint, GroupId};
 use quorate_wire::ErrorInfo;
 
-use crate::edge::Edge;
 use crate::peers::NETWORK_TIMEOUT;
+use crate::services::GrpcServices;
 
-/// The id of a partition's topic, as a request names it. With it, another node refuses to take an old topic of the same name
-/// for this one.
+/// Returns the topic ID to put into a forwarded request. It prevents the other node from confusing the topic with an
+/// older one of the same name.
 pub(crate) fn topic_id_of(partition: &PartitionMetadata) -> Option<Bytes> {
     Some(Bytes::copy_from_slice(partition.id.topic_id.as_bytes()))
 }
 
-impl Edge {
-    /// Passes a request on to a partition's leader. The leader may take `wait` to answer.
+/// The coordinator of a group, if it is on another node.
+pub(crate) struct RemoteCoordinator<'a> {
+    pub(crate) endpoint: &'a Endpoint,
+    pub(crate) group: &'a GroupId,
+    /// The state of the group's shard when the coordinator was looked up.
+    pub(crate) shard: Shard,
+}
+
+impl GrpcServices {
+    /// Forwards a request to a partition's leader, where it may wait for up to `wait`.
     pub(crate) async fn to_leader<M: Message + 'static, R: Message + Default + 'static>(
         &self,
         leader: &Endpoint,
         method: &'static str,
-        (message, wait): (M, Duration),
+        message: M,
+        wait: Duration,
         caller: &Caller,
     ) -> Result<R, ErrorInfo> {
-        let answer = self.peers().call(
+        let call = self.peers().call(
             leader,
             method,
             message,
             wait + NETWORK_TIMEOUT,
             caller.login(),
         );
-        let passed = answer.await;
-        passed.map_err(|error| error.of_leader(Retry::Safe).into())
+        let result = call.await;
+        result.map_err(|error| error.of_leader(Retry::Safe).into())
     }
 
-    /// Passes a request on to the coordinator of a group, whose shard has this state.
+    /// Forwards a request to a group's coordinator, where it may wait for up to `wait`.
     pub(crate) async fn to_coordinator<M: Message + 'static, R: Message + Default + 'static>(
         &self,
-        (coordinator, group, shard): (&Endpoint, &GroupId, Shard),
+        coordinator: RemoteCoordinator<'_>,
         method: &'static str,
-        (message, wait, retry): (M, Duration, Retry),
+        message: M,
+        wait: Duration,
+        retry: Retry,
         caller: &Caller,
     ) -> Result<R, ErrorInfo> {
-        let answer = self.peers().call(
-            coordinator,
+        let call = self.peers().call(
+            coordinator.endpoint,
             method,
             message,
             wait + NETWORK_TIMEOUT,
@@ -56,7 +67,7 @@ impl Edge {
         );
         let groups = caller.groups();
         Ok(groups
-            .await_coordinator(group, shard, retry, answer)
+            .await_coordinator(coordinator.group, coordinator.shard, retry, call)
             .await?)
     }
 }

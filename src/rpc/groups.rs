@@ -15,34 +15,48 @@ use quorate_wire::ErrorInfo;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::access::caller_of;
-use crate::edge::Edge;
+use crate::forwarding::RemoteCoordinator;
 use crate::peers::NETWORK_TIMEOUT;
-use crate::status::refused;
+use crate::services::GrpcServices;
+use crate::status::into_status;
 use crate::subscribe;
 
 const DELETE: &str = "/quorate.v1.Groups/Delete";
 
-impl Edge {
+impl GrpcServices {
     async fn delete_group(
         &self,
         request: v1::DeleteGroupRequest,
         caller: &Caller,
     ) -> Result<v1::DeleteGroupResponse, ErrorInfo> {
-        let (id, groups) = (quorate_wire::group_id(&request.group)?, caller.groups());
-        if let (Route::Remote(coordinator), shard) = groups.coordinator(&id)? {
-            let (to, asked) = (
-                (&coordinator, &id, shard),
-                (request, NETWORK_TIMEOUT, Retry::Unsafe),
-            );
-            return self.to_coordinator(to, DELETE, asked, caller).await;
+        let id = quorate_wire::group_id(&request.group)?;
+        let groups = caller.groups();
+
+        if let (Route::Remote(endpoint), shard) = groups.coordinator(&id)? {
+            let coordinator = RemoteCoordinator {
+                endpoint: &endpoint,
+                group: &id,
+                shard,
+            };
+            return self
+                .to_coordinator(
+                    coordinator,
+                    DELETE,
+                    request,
+                    NETWORK_TIMEOUT,
+                    Retry::Unsafe,
+                    caller,
+                )
+                .await;
         }
+
         groups.delete(&id).await?;
         Ok(v1::DeleteGroupResponse {})
     }
 }
 
 #[tonic::async_trait]
-impl Groups for Edge {
+impl Groups for GrpcServices {
     type SubscribeStream =
         Pin<Box<dyn Stream<Item = Result<v1::SubscribeResponse, Status>> + Send>>;
 
@@ -60,8 +74,8 @@ impl Groups for Edge {
         request: Request<v1::HeartbeatRequest>,
     ) -> Result<Response<v1::HeartbeatResponse>, Status> {
         let caller = caller_of(&request)?;
-        let answer = self.group_heartbeat(request.into_inner(), &caller).await;
-        answer.map(Response::new).map_err(refused)
+        let result = self.group_heartbeat(request.into_inner(), &caller).await;
+        result.map(Response::new).map_err(into_status)
     }
 
     async fn commit_offsets(
@@ -69,8 +83,8 @@ impl Groups for Edge {
         request: Request<v1::CommitOffsetsRequest>,
     ) -> Result<Response<v1::CommitOffsetsResponse>, Status> {
         let caller = caller_of(&request)?;
-        let answer = self.commit_group_offsets(request.get_ref(), &caller).await;
-        answer.map(Response::new).map_err(refused)
+        let result = self.commit_group_offsets(request.get_ref(), &caller).await;
+        result.map(Response::new).map_err(into_status)
     }
 
     async fn fetch_offsets(
@@ -78,8 +92,8 @@ impl Groups for Edge {
         request: Request<v1::FetchOffsetsRequest>,
     ) -> Result<Response<v1::FetchOffsetsResponse>, Status> {
         let caller = caller_of(&request)?;
-        let answer = self.fetch_group_offsets(request.get_ref(), &caller).await;
-        answer.map(Response::new).map_err(refused)
+        let result = self.fetch_group_offsets(request.get_ref(), &caller).await;
+        result.map(Response::new).map_err(into_status)
     }
 
     async fn list(
@@ -87,8 +101,8 @@ impl Groups for Edge {
         request: Request<v1::ListGroupsRequest>,
     ) -> Result<Response<v1::ListGroupsResponse>, Status> {
         let caller = caller_of(&request)?;
-        let listed = self.list_groups(request.get_ref(), &caller).await;
-        listed.map(Response::new).map_err(refused)
+        let result = self.list_groups(request.get_ref(), &caller).await;
+        result.map(Response::new).map_err(into_status)
     }
 
     async fn describe(
@@ -96,8 +110,8 @@ impl Groups for Edge {
         request: Request<v1::DescribeGroupRequest>,
     ) -> Result<Response<v1::DescribeGroupResponse>, Status> {
         let caller = caller_of(&request)?;
-        let answer = self.describe_group(request.get_ref(), &caller).await;
-        answer.map(Response::new).map_err(refused)
+        let result = self.describe_group(request.get_ref(), &caller).await;
+        result.map(Response::new).map_err(into_status)
     }
 
     async fn delete(
@@ -105,7 +119,7 @@ impl Groups for Edge {
         request: Request<v1::DeleteGroupRequest>,
     ) -> Result<Response<v1::DeleteGroupResponse>, Status> {
         let caller = caller_of(&request)?;
-        let deleted = self.delete_group(request.into_inner(), &caller).await;
-        deleted.map(Response::new).map_err(refused)
+        let result = self.delete_group(request.into_inner(), &caller).await;
+        result.map(Response::new).map_err(into_status)
     }
 }

@@ -1,4 +1,4 @@
-//! Converts the history of nodes to its messages and back.
+//! Converts metric histories to gRPC messages and back.
 
 use quorate_insight::{ClusterHistory, HistoryPart, HistoryQuery, HistorySpan, Quantity};
 use quorate_proto::v1;
@@ -12,11 +12,11 @@ fn span(span: v1::HistorySpan) -> HistorySpan {
     }
 }
 
-/// Reads a request. Names that are not valid have no history.
+/// Parses a request. Invalid topic and group names are dropped, because they cannot have a history.
 pub(crate) fn query(request: &v1::ReadHistoryRequest) -> HistoryQuery {
     HistoryQuery {
         span: if request.latest {
-            // Topics and groups have no samples by the second.
+            // Topics and groups have no per-second samples.
             HistorySpan::Hour
         } else {
             span(request.span())
@@ -73,7 +73,7 @@ fn series(quantity: &Quantity, samples: &[f32]) -> v1::HistorySeries {
     }
 }
 
-/// What a series shows; `None` for a quantity that only a newer node knows.
+/// Parses the quantity of a series. Returns `None` for a quantity that only a newer node knows.
 fn quantity(series: &v1::HistorySeries) -> Option<Quantity> {
     let topic = || TopicName::new(series.topic.as_ref()?).ok();
     let group = || GroupId::new(series.group.as_ref()?).ok();
@@ -93,11 +93,11 @@ fn quantity(series: &v1::HistorySeries) -> Option<Quantity> {
 }
 
 pub(crate) fn history(history: &ClusterHistory, span: HistorySpan) -> v1::History {
-    let all = history.part.series.iter();
+    let entries = history.part.series.iter();
     v1::History {
         end: history.part.end,
         step_seconds: u32::try_from(span.step()).unwrap_or_default(),
-        series: all
+        series: entries
             .map(|(quantity, samples)| series(quantity, samples))
             .collect(),
         missing_nodes: history
@@ -109,10 +109,10 @@ pub(crate) fn history(history: &ClusterHistory, span: HistorySpan) -> v1::Histor
 }
 
 pub(crate) fn part(history: v1::History) -> HistoryPart {
-    let all = history.series.into_iter();
+    let entries = history.series.into_iter();
     HistoryPart {
         end: history.end,
-        series: all
+        series: entries
             .filter_map(|series| Some((quantity(&series)?, series.samples)))
             .collect(),
     }
@@ -146,13 +146,13 @@ mod tests {
             Quantity::GroupLag(group.clone()),
             Quantity::GroupBehind(group),
         ];
-        let told = ClusterHistory {
+        let original = ClusterHistory {
             part: HistoryPart {
                 end: 9,
                 series: quantities.map(|quantity| (quantity, vec![1.0, 2.5])).into(),
             },
             missing: Vec::new(),
         };
-        assert_eq!(part(history(&told, HistorySpan::Hour)), told.part);
+        assert_eq!(part(history(&original, HistorySpan::Hour)), original.part);
     }
 }

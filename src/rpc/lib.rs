@@ -1,8 +1,8 @@
-//! The gRPC services that clients and other nodes call, and this node's calls to other nodes. This
-//! crate translates requests and carries them; the crates below it decide.
+//! The gRPC frontend: the services that clients and other nodes call, and this node's calls to other nodes. This crate
+//! only translates and transports requests; the crates below it make all decisions.
 //!
-//! Raft, controller sessions, replication and forwarded requests each have connections of their own,
-//! so that a heartbeat never waits behind data.
+//! Raft, controller sessions, replication and forwarded requests each use separate connections, so that a heartbeat
+//! never waits behind records.
 
 mod access;
 mod admin;
@@ -15,7 +15,6 @@ mod consume;
 mod consumer;
 mod control;
 mod describe;
-mod edge;
 mod fetch_stream;
 mod forwarding;
 mod groups;
@@ -36,6 +35,7 @@ mod replication;
 mod retry;
 mod security;
 mod server;
+mod services;
 mod starts;
 mod status;
 mod stream_responses;
@@ -45,9 +45,9 @@ mod transactions;
 mod windows;
 
 pub use control::{ControlLink, ControllerService, TcpProber};
-pub use edge::{Edge, EdgeConfig, LogControl};
 pub use metrics::describe as describe_metrics;
 pub use peers::Peers;
 pub use replication::{Identity, ReplicationLink, ReplicationService};
 pub use server::{ClientServices, NodeServices, serve_clients, serve_nodes};
+pub use services::{GrpcConfig, GrpcServices, LogControl};
 pub use status::{from_status, to_status};

@@ -1,4 +1,4 @@
-//! The loads of brokers, as nodes tell them to each other (OPS-4).
+//! Requests the load of other brokers for the balance planner, and converts it to gRPC messages and back (OPS-4).
 
 use quorate_auth::Login;
 use quorate_balance::{BrokerLoad, DiskUse, ReplicaLoad};
@@ -19,7 +19,8 @@ pub(crate) fn load_to_proto(load: BrokerLoad) -> v1::DescribeLoadResponse {
         written_bytes: replica.written,
         read_bytes: replica.read,
     });
-    let disk = load.disk.map(|it| (it.size, it.free, it.reserve));
+
+    let disk = load.disk.map(|disk| (disk.size, disk.free, disk.reserve));
     let (disk_size, disk_free, disk_reserve) = disk.unwrap_or_default();
     v1::DescribeLoadResponse {
         disk_size,
@@ -32,7 +33,7 @@ pub(crate) fn load_to_proto(load: BrokerLoad) -> v1::DescribeLoadResponse {
 fn load_from_proto(load: &v1::DescribeLoadResponse) -> BrokerLoad {
     let replicas = load.replicas.iter().filter_map(|replica| {
         let topic = TopicId::from_bytes(replica.topic_id[..].try_into().ok()?);
-        let reported = ReplicaLoad {
+        let replica_load = ReplicaLoad {
             bytes: replica.bytes,
             log_end: Offset::new(replica.log_end_offset),
             written: replica.written_bytes,
@@ -40,9 +41,10 @@ fn load_from_proto(load: &v1::DescribeLoadResponse) -> BrokerLoad {
         };
         Some((
             TopicPartition::new(topic, PartitionId::new(replica.partition)),
-            reported,
+            replica_load,
         ))
     });
+
     let disk = DiskUse {
         size: load.disk_size,
         free: load.disk_free,
@@ -56,11 +58,12 @@ fn load_from_proto(load: &v1::DescribeLoadResponse) -> BrokerLoad {
 
 #[tonic::async_trait]
 impl LoadSource for Peers {
-    async fn load(&self, at: &Endpoint) -> Option<BrokerLoad> {
-        let (message, own) = (v1::DescribeLoadRequest {}, &Login::node());
-        let answer = self
-            .call(at, DESCRIBE_LOAD, message, NETWORK_TIMEOUT, own)
+    async fn load(&self, endpoint: &Endpoint) -> Option<BrokerLoad> {
+        let message = v1::DescribeLoadRequest {};
+        let login = Login::node();
+        let result = self
+            .call(endpoint, DESCRIBE_LOAD, message, NETWORK_TIMEOUT, &login)
             .await;
-        Some(load_from_proto(&answer.ok()?))
+        Some(load_from_proto(&result.ok()?))
     }
 }

@@ -1,6 +1,6 @@
-//! The metrics of the gRPC ports: calls, bytes, and refused requests.
+//! The metrics of the gRPC ports: calls, bytes, and rejected requests.
 //!
-//! Labels have few values: the port, a method of the published protocol (or `other`), a gRPC code.
+//! All labels have low cardinality: the port, a method of the public API (or `other`), and a gRPC status code.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ const PRODUCE_METHODS: [&str; 3] = [
     "quorate.v1.Producer/ProduceStream",
 ];
 
-/// Describes the metrics. To be called once, when the recorder is installed.
+/// Registers the descriptions of the metrics. Call this once, after the recorder is installed.
 pub fn describe() {
     describe_counter!(
         "quorate_requests_shed_total",
@@ -96,7 +96,7 @@ impl Method {
         }
     }
 
-    /// Whether this is a method of the protocol, and not the one for all unknown paths.
+    /// Whether this is a real method, as opposed to the placeholder for all unknown paths.
     pub(crate) fn is_known(&self) -> bool {
         self.name != OTHER
     }
@@ -124,12 +124,14 @@ impl Methods {
     pub(crate) fn of(port: &'static str) -> Self {
         let files = prost_types::FileDescriptorSet::decode(FILE_DESCRIPTOR_SET)
             .expect("the descriptors were encoded by the build");
+
         let mut by_path = HashMap::new();
         let mut add = |path: String, streams_requests, streams_responses| {
             let name = path.trim_start_matches('/').to_owned();
             let method = Method::new(port, name, streams_requests, streams_responses);
             by_path.insert(path, Arc::new(method));
         };
+
         for file in &files.file {
             for service in &file.service {
                 for method in &service.method {
@@ -138,12 +140,14 @@ impl Methods {
                 }
             }
         }
+
         add("/grpc.health.v1.Health/Check".to_owned(), false, false);
         add("/grpc.health.v1.Health/Watch".to_owned(), false, true);
         for version in ["v1", "v1alpha"] {
             let service = format!("/grpc.reflection.{version}.ServerReflection");
             add(format!("{service}/ServerReflectionInfo"), true, true);
         }
+
         Self {
             by_path,
             other: Arc::new(Method::new(port, OTHER.to_owned(), false, false)),
@@ -155,7 +159,7 @@ impl Methods {
     }
 }
 
-/// Measures a call from its head to the end of its answer, or until either side gives up.
+/// Measures a call from its request headers to the end of its response, or until either side cancels it.
 pub(crate) struct CallMetrics {
     method: Arc<Method>,
     started: Instant,
@@ -173,7 +177,7 @@ impl CallMetrics {
         }
     }
 
-    /// An answer without a body has its code in the headers.
+    /// A response without a body carries its status code in the headers.
     pub(crate) fn on_response(&mut self, response: &Response) {
         self.on_trailers(response.headers());
     }
@@ -182,7 +186,7 @@ impl CallMetrics {
         self.method.sent.increment(bytes as u64);
     }
 
-    /// Reads the code from headers or trailers that have it.
+    /// Records the status code if these headers or trailers contain one.
     pub(crate) fn on_trailers(&mut self, headers: &http::HeaderMap) {
         if let Some(status) = headers.get("grpc-status") {
             self.code = Some(Code::from_bytes(status.as_bytes()));
@@ -198,7 +202,7 @@ impl Drop for CallMetrics {
         }
         match self.code {
             Some(Code::Ok) => method.ok.increment(1),
-            // Without a code the client went away.
+            // A call without a status code was abandoned by the client.
             other => {
                 let code = other.unwrap_or(Code::Cancelled);
                 requests(method.port, &method.name, code).increment(1);

@@ -1,7 +1,7 @@
-//! `DescribePartitions`: the state of a topic's partitions, and the events that led to it. Any node
-//! answers from its own image, even without a metadata quorum.
+//! `DescribePartitions`: the state of a topic's partitions, and the events that led to it. Any node responds from its
+//! own image, even without a metadata quorum.
 //!
-//! Bounds: `PARTITIONS_PER_PAGE` partitions in a response, each with at most 64 events.
+//! A response has at most `PARTITIONS_PER_PAGE` partitions, each with at most 64 events.
 
 use quorate_gateway::{Caller, TopicKey};
 use quorate_insight::Explanation;
@@ -13,14 +13,14 @@ use quorate_types::{NodeId, Offset, PartitionId, TopicPartition};
 use quorate_wire::ErrorInfo;
 
 use crate::describe;
-use crate::edge::Edge;
+use crate::services::GrpcServices;
 use crate::status::invalid_request;
 
-/// With 64 events of some 600 bytes for each partition, a response stays below the 4 MiB that gRPC
-/// clients accept by default.
+/// With 64 events of about 600 bytes per partition, a response stays below the 4 MiB that gRPC clients accept by
+/// default.
 const PARTITIONS_PER_PAGE: u32 = 64;
 
-impl Edge {
+impl GrpcServices {
     pub(crate) async fn describe_partitions_of(
         &self,
         request: &v1::DescribePartitionsRequest,
@@ -29,8 +29,12 @@ impl Edge {
         let topics = caller.topics();
         let topic = topics.find(TopicKey::Name(&request.topic)).await?;
         let image = caller.metadata();
+
         let (start, count) = match request.partition {
-            Some(only) => (PartitionId::from_signed(only).map_err(invalid_request)?, 1),
+            Some(partition) => (
+                PartitionId::from_signed(partition).map_err(invalid_request)?,
+                1,
+            ),
             None => (
                 PartitionId::from_signed(request.first_partition).map_err(invalid_request)?,
                 PARTITIONS_PER_PAGE,
@@ -44,19 +48,21 @@ impl Edge {
             .get();
         let end = first.saturating_add(count).min(topic.partitions);
         let numbers: Vec<_> = (first..end).map(PartitionId::new).collect();
+
         let high_watermarks = caller.logs().high_watermarks(&topic, &numbers).await;
-        let each = numbers.iter().zip(high_watermarks);
-        let described = each.filter_map(|(number, high_watermark)| {
+        let entries = numbers.iter().zip(high_watermarks);
+        let partitions = entries.filter_map(|(number, high_watermark)| {
             let id = TopicPartition::new(topic.id, *number);
             self.partition_state(&image, &topic, id, request.history, high_watermark)
         });
-        let partitions = described.collect();
-        let more = request.partition.is_none() && end < topic.partitions;
+        let partitions = partitions.collect();
+
+        let has_more = request.partition.is_none() && end < topic.partitions;
         Ok(v1::DescribePartitionsResponse {
             topic: topic.name.to_string(),
             topic_id: topic.id.as_bytes().to_vec().into(),
             partitions,
-            next_partition: more.then(|| PartitionId::new(end).to_signed()),
+            next_partition: has_more.then(|| PartitionId::new(end).to_signed()),
             node_id: self.me().get(),
             applied_index: image.applied().index.to_signed(),
             controller: self.insight().controller().map(NodeId::get),
@@ -78,12 +84,14 @@ impl Edge {
         } else {
             Vec::new()
         };
+
         let replicas = registration.replicas.iter();
         let partition = v1::PartitionDescription {
             high_watermark: high_watermark.map(Offset::to_signed),
             ..describe::partition(id.partition, &registration)
         };
         let explanation = Explanation::of(self.insight(), image, topic, id.partition)?;
+
         Some(v1::PartitionState {
             summary: format!("{}-{} {}", topic.name, id.partition, explanation.summary),
             advice: explanation.advice,
@@ -110,10 +118,17 @@ impl Edge {
     ) -> v1::ReplicaState {
         let node = replica.node;
         let broker = image.broker(node);
-        let state = broker.map_or(BrokerState::Fenced, |known| self.insight().state_of(known));
-        // No event tells of a broker that has failed since the quorum has.
-        let is_recorded = broker.is_none_or(|known| known.state == state);
-        let since = image.broker_history(node).pop().filter(|_| is_recorded);
+        let state = broker.map_or(BrokerState::Fenced, |broker| {
+            self.insight().state_of(broker)
+        });
+        // A broker that failed while there was no quorum has no event for its current state.
+        let is_recorded = broker.is_none_or(|broker| broker.state == state);
+        let since = if is_recorded {
+            image.broker_history(node).pop()
+        } else {
+            None
+        };
+
         v1::ReplicaState {
             node_id: node.get(),
             state: describe::broker_state(state).into(),

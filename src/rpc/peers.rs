@@ -1,4 +1,4 @@
-//! Sends requests of clients to other nodes, which answer them themselves.
+//! The client side of calls to other nodes, both for forwarded requests and for this node's own.
 
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
@@ -35,7 +35,7 @@ use crate::history;
 use crate::open_transactions::partitions_of;
 use crate::status::from_status;
 
-/// The methods that nodes call for themselves, too.
+/// The methods that nodes also call on their own behalf.
 pub(crate) const FETCH: &str = "/quorate.v1.Consumer/Fetch";
 pub(crate) const LIST_OFFSETS: &str = "/quorate.v1.Consumer/ListOffsets";
 pub(crate) const DESCRIBE_LOG: &str = "/quorate.v1.Cluster/DescribeLog";
@@ -44,10 +44,10 @@ const DESCRIBE_NODE: &str = "/quorate.v1.Cluster/DescribeNode";
 const LIST_TRANSACTIONS: &str = "/quorate.v1.Transactions/List";
 const READ_HISTORY: &str = "/quorate.v1.Cluster/ReadHistory";
 
-/// Why a request to a node that was fenced meanwhile has no answer.
-pub(crate) const REPLACED: &str = "the node did not respond, and another node has taken over";
+/// The error message for a request whose target node was fenced before it responded.
+pub(crate) const NODE_FENCED: &str = "the node did not respond, and another node has taken over";
 
-/// How long the network may take, besides the time that a request may wait at the other node.
+/// The time allowed for the network, in addition to the time that a request may wait at the other node.
 pub(crate) const NETWORK_TIMEOUT: Duration = Duration::from_secs(5);
 
 type Addresses = BTreeSet<Endpoint>;
@@ -57,12 +57,12 @@ pub struct Peers {
     quorum: QuorumHandle,
     cluster_header: OnceLock<ClusterHeader>,
     connector: Connector,
-    /// The addresses of the nodes that serve.
+    /// The addresses of the nodes that are not fenced.
     serving: watch::Receiver<Addresses>,
     _follower: AbortOnDropHandle<()>,
 }
 
-/// An answer with a number out of its range.
+/// The error for a response that contains an out-of-range value.
 fn malformed(error: impl std::fmt::Display) -> ForwardError {
     let message = format!("the other node's response is malformed: {error}");
     ForwardError::Refused(RequestError::new(ErrorCode::UnknownServerError, message))
@@ -76,7 +76,7 @@ fn bytes_of(number: usize) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
 
-/// Marks a request as passed on for a client: the node that receives it has to answer it itself.
+/// Marks a request as forwarded on behalf of a client. The receiving node must not forward it again.
 pub(crate) fn mark_forwarded<T>(request: &mut Request<T>, client: &Login, cluster: ClusterHeader) {
     cluster.add_to(request);
     let metadata = request.metadata_mut();
@@ -89,17 +89,15 @@ pub(crate) fn mark_forwarded<T>(request: &mut Request<T>, client: &Login, cluste
     metadata.insert_bin(FORWARDED_LOGIN, quorate_wire::forwarded_login(client));
 }
 
-/// Why a forwarded request failed.
+/// Converts the status of a failed call to another node.
 pub(crate) fn forward_error(status: &Status) -> ForwardError {
     match from_status(status) {
-        // For the client, the node that was meant is down.
-        Some(refused) if refused.code == ErrorCode::InconsistentClusterId => {
-            ForwardError::Unanswered {
-                was_sent: false,
-                why: refused.message,
-            }
-        }
-        Some(refused) => ForwardError::Refused(refused.into()),
+        // Another cluster is using that address, so for the client the intended node is down.
+        Some(error) if error.code == ErrorCode::InconsistentClusterId => ForwardError::Unanswered {
+            was_sent: false,
+            why: error.message,
+        },
+        Some(error) => ForwardError::Refused(error.into()),
         None => ForwardError::Unanswered {
             was_sent: !was_not_sent(status),
             why: status.message().to_owned(),
@@ -115,16 +113,17 @@ fn serving(image: &MetadataImage) -> Addresses {
 }
 
 impl Peers {
-    /// Connects to no node yet. `quorum` tells which nodes serve.
+    /// Creates the pool without connecting to any node. It follows the images of `quorum` to learn which nodes are
+    /// fenced.
     pub fn new(quorum: QuorumHandle, tls: &NodeTls) -> Self {
         let mut images = quorum.images();
         let (sender, receiver) = watch::channel(Addresses::default());
         let follow = async move {
             loop {
                 let newest = serving(&images.borrow_and_update());
-                sender.send_if_modified(|known| {
-                    let is_new = *known != newest;
-                    *known = newest;
+                sender.send_if_modified(|addresses| {
+                    let is_new = *addresses != newest;
+                    *addresses = newest;
                     is_new
                 });
                 if images.changed().await.is_err() {
@@ -132,6 +131,7 @@ impl Peers {
                 }
             }
         };
+
         Self {
             quorum,
             cluster_header: OnceLock::new(),
@@ -141,7 +141,7 @@ impl Peers {
         }
     }
 
-    /// Names this node's cluster, which never changes once it is known.
+    /// Returns the header with this node's cluster ID. It is cached, because the ID never changes once it is known.
     pub(crate) fn cluster_header(&self) -> ClusterHeader {
         if self.cluster_header.get().is_none() && self.quorum.cluster().is_none() {
             return ClusterHeader::default();
@@ -152,13 +152,16 @@ impl Peers {
         header.clone()
     }
 
-    /// Returns when a node that serves is fenced. It may never answer, but others have taken over its partitions and groups.
+    /// Resolves when the node goes from active to fenced. It may then never respond, but other nodes have taken over
+    /// its partitions and groups.
     pub(crate) fn fenced(&self, node: &Endpoint) -> impl Future<Output = ()> + Send + use<> {
-        let (address, mut addresses) = (node.clone(), self.serving.clone());
+        let address = node.clone();
+        let mut addresses = self.serving.clone();
         async move {
             for expected in [true, false] {
-                let seen = addresses.wait_for(|all| all.contains(&address) == expected);
-                if seen.await.is_err() {
+                let change =
+                    addresses.wait_for(|addresses| addresses.contains(&address) == expected);
+                if change.await.is_err() {
                     std::future::pending::<()>().await;
                 }
             }
@@ -179,30 +182,32 @@ impl Peers {
         Ok(ProducerClient::new(self.channel(to)?))
     }
 
-    /// Calls a method of another node. No answer comes after `limit`.
+    /// Calls a unary method on another node. The call fails after `timeout`, or as soon as the node is fenced.
     pub(crate) async fn call<M: Message + 'static, R: Message + Default + 'static>(
         &self,
         to: &Endpoint,
         method: &'static str,
         message: M,
-        limit: Duration,
+        timeout: Duration,
         client: &Login,
     ) -> Result<R, ForwardError> {
         let mut connection = Grpc::new(self.channel(to)?).max_decoding_message_size(MESSAGE_BYTES);
-        let opened = connection.ready().await;
-        opened.map_err(|error| ForwardError::Unanswered {
+        let readiness = connection.ready().await;
+        readiness.map_err(|error| ForwardError::Unanswered {
             was_sent: false,
             why: error.to_string(),
         })?;
+
         let mut request = Request::new(message);
         mark_forwarded(&mut request, client, self.cluster_header());
-        request.set_timeout(limit);
+        request.set_timeout(timeout);
         let path = PathAndQuery::from_static(method);
-        let answer = tokio::select! {
-            answer = connection.unary(request, path, ProstCodec::default()) => answer,
-            () = self.fenced(to) => Err(Status::unavailable(REPLACED)),
+
+        let result = tokio::select! {
+            result = connection.unary(request, path, ProstCodec::default()) => result,
+            () = self.fenced(to) => Err(Status::unavailable(NODE_FENCED)),
         };
-        answer
+        result
             .map(Response::into_inner)
             .map_err(|status| match status.code() {
                 Code::Unimplemented => {
@@ -231,7 +236,7 @@ impl Forward for Peers {
             topic_id: Some(partition.id.topic_id.as_bytes().to_vec().into()),
             partition: partition.id.partition.to_signed(),
             offset: position.offset.to_signed(),
-            // 0 would stand for the default.
+            // 0 would select the default.
             max_bytes: bytes_of(position.max_bytes).max(1),
             min_bytes: bytes_of(limits.min_bytes),
             max_wait_ms: milliseconds(limits.max_wait),
@@ -240,7 +245,8 @@ impl Forward for Peers {
             seen_leader_epoch: position.seen_epoch.map(LeaderEpoch::to_signed),
             isolation: isolation_to_proto(position.isolation),
         };
-        let answer: v1::FetchResponse = self
+
+        let response: v1::FetchResponse = self
             .call(
                 to,
                 FETCH,
@@ -249,21 +255,22 @@ impl Forward for Peers {
                 client,
             )
             .await?;
+
         let offset = |number| Offset::from_signed(number).map_err(malformed);
         let epoch = |number| LeaderEpoch::from_signed(number).map_err(malformed);
-        let diverging = answer
+        let diverging = response
             .diverging
             .map(|common| Ok((epoch(common.epoch)?, offset(common.end_offset)?)));
         Ok(Fetched {
-            bytes: answer.batches,
-            next: offset(answer.next_offset)?,
-            last_epoch: answer.last_epoch.map(epoch).transpose()?,
-            high_watermark: offset(answer.high_watermark)?,
-            // The leader has left out what this reader may not see.
-            last_stable: offset(answer.high_watermark)?,
+            bytes: response.batches,
+            next: offset(response.next_offset)?,
+            last_epoch: response.last_epoch.map(epoch).transpose()?,
+            high_watermark: offset(response.high_watermark)?,
+            // The leader has already filtered out the records that this reader may not see.
+            last_stable: offset(response.high_watermark)?,
             aborted: None,
-            log_start: offset(answer.log_start_offset)?,
-            leader_epoch: epoch(answer.leader_epoch)?,
+            log_start: offset(response.log_start_offset)?,
+            leader_epoch: epoch(response.leader_epoch)?,
             diverging: diverging.transpose()?,
         })
     }
@@ -283,6 +290,7 @@ impl Forward for Peers {
             OffsetPosition::MaxTimestamp => Position::MaxTimestamp(MaxTimestamp {}),
             OffsetPosition::Timestamp(time) => Position::TimestampMs(time.millis()),
         };
+
         let message = v1::ListOffsetsRequest {
             topic: partition.topic.name.to_string(),
             topic_id: Some(partition.id.topic_id.as_bytes().to_vec().into()),
@@ -292,14 +300,15 @@ impl Forward for Peers {
             unconfirmed: !lookup.is_confirmed,
             isolation: isolation_to_proto(lookup.isolation),
         };
-        let answer: v1::ListOffsetsResponse = self
+
+        let response: v1::ListOffsetsResponse = self
             .call(to, LIST_OFFSETS, message, NETWORK_TIMEOUT, client)
             .await?;
-        let offset = answer.offset.map(Offset::from_signed).transpose();
+        let offset = response.offset.map(Offset::from_signed).transpose();
         Ok(ListedOffset {
             offset: offset.map_err(malformed)?,
-            timestamp: answer.timestamp_ms.map(Timestamp::from_millis),
-            leader_epoch: LeaderEpoch::from_signed(answer.leader_epoch).map_err(malformed)?,
+            timestamp: response.timestamp_ms.map(Timestamp::from_millis),
+            leader_epoch: LeaderEpoch::from_signed(response.leader_epoch).map_err(malformed)?,
         })
     }
 
@@ -314,19 +323,24 @@ impl Forward for Peers {
             topic_id: Some(partition.id.topic_id.as_bytes().to_vec().into()),
             partition: partition.id.partition.to_signed(),
         };
-        let answer = self.call(to, DESCRIBE_LOG, message, NETWORK_TIMEOUT, client);
-        describe::log_from_proto(&answer.await?).map_err(malformed)
+        let call = self.call(to, DESCRIBE_LOG, message, NETWORK_TIMEOUT, client);
+        describe::log_from_proto(&call.await?).map_err(malformed)
     }
 
     async fn open_transactions(
         &self,
         to: &Endpoint,
     ) -> Result<Vec<PartitionTransaction>, ForwardError> {
-        let (message, own) = (v1::ListTransactionsRequest { local: true }, &Login::node());
-        let answer: v1::ListTransactionsResponse = self
-            .call(to, LIST_TRANSACTIONS, message, NETWORK_TIMEOUT, own)
+        let message = v1::ListTransactionsRequest { local: true };
+        let login = &Login::node();
+        let response: v1::ListTransactionsResponse = self
+            .call(to, LIST_TRANSACTIONS, message, NETWORK_TIMEOUT, login)
             .await?;
-        Ok(answer.transactions.iter().flat_map(partitions_of).collect())
+        Ok(response
+            .transactions
+            .iter()
+            .flat_map(partitions_of)
+            .collect())
     }
 
     async fn describe_quorum(
@@ -335,38 +349,42 @@ impl Forward for Peers {
         client: &Login,
     ) -> Result<QuorumDescription, ForwardError> {
         let message = v1::DescribeClusterRequest::default();
-        let answer: v1::DescribeClusterResponse = self
+        let response: v1::DescribeClusterResponse = self
             .call(to, DESCRIBE, message, NETWORK_TIMEOUT, client)
             .await?;
-        describe::quorum_from_proto(answer.quorum.unwrap_or_default()).map_err(malformed)
+        describe::quorum_from_proto(response.quorum.unwrap_or_default()).map_err(malformed)
     }
 }
 
 #[tonic::async_trait]
 impl OtherNodes for Peers {
-    async fn open_transactions(&self, at: &Endpoint) -> Option<Vec<PartitionTransaction>> {
-        Forward::open_transactions(self, at).await.ok()
+    async fn open_transactions(&self, endpoint: &Endpoint) -> Option<Vec<PartitionTransaction>> {
+        Forward::open_transactions(self, endpoint).await.ok()
     }
 
-    async fn describe_node(&self, node: NodeId, at: &Endpoint) -> Result<NodeReport, RequestError> {
+    async fn describe_node(
+        &self,
+        node: NodeId,
+        endpoint: &Endpoint,
+    ) -> Result<NodeReport, RequestError> {
         let message = v1::DescribeNodeRequest::default();
-        let own = &Login::node();
-        let answer = self.call(at, DESCRIBE_NODE, message, NETWORK_TIMEOUT, own);
-        let described = answer.await.map_err(|error| error.of_node(node))?;
-        Ok(describe::node_from_proto(described))
+        let login = &Login::node();
+        let call = self.call(endpoint, DESCRIBE_NODE, message, NETWORK_TIMEOUT, login);
+        let description = call.await.map_err(|error| error.of_node(node))?;
+        Ok(describe::node_from_proto(description))
     }
 
     async fn read_history(
         &self,
         node: NodeId,
-        at: &Endpoint,
+        endpoint: &Endpoint,
         query: &HistoryQuery,
     ) -> Result<HistoryPart, RequestError> {
         let message = history::request(query);
-        let own = &Login::node();
-        let answer = self.call(at, READ_HISTORY, message, NETWORK_TIMEOUT, own);
-        let read = answer.await.map_err(|error| error.of_node(node))?;
-        Ok(history::part(read))
+        let login = &Login::node();
+        let call = self.call(endpoint, READ_HISTORY, message, NETWORK_TIMEOUT, login);
+        let response = call.await.map_err(|error| error.of_node(node))?;
+        Ok(history::part(response))
     }
 }
 
@@ -381,7 +399,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_request_that_no_connection_took_did_nothing() {
-        // The kernel has chosen this port, and nobody listens on it any more.
+        // The kernel chose this port, and nothing listens on it any longer.
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         drop(listener);

@@ -1,4 +1,4 @@
-//! Reads produce requests: their topic, partition and batch.
+//! Parses produce requests, chooses their partition, and passes them to its leader.
 
 use std::time::{Duration, Instant};
 
@@ -13,15 +13,15 @@ use quorate_replication::Produced;
 use quorate_types::{ErrorCode, LeaderEpoch, Offset, PartitionId};
 use quorate_wire::ErrorInfo;
 
-use crate::edge::Edge;
 use crate::forwarding::topic_id_of;
 use crate::peers::milliseconds;
 use crate::records::{producer_tag, records_to_batch};
+use crate::services::GrpcServices;
 use crate::status::invalid_request;
 
 const PRODUCE: &str = "/quorate.v1.Producer/Produce";
-/// How long the network may take, besides the time that a batch may wait at its leader. The leader's own timeout is
-/// answered first.
+/// The time allowed for the network, in addition to the time that a batch may wait at its leader. This lets the
+/// leader's own timeout fire first.
 const NETWORK_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(crate) fn produced_to_proto(
@@ -50,25 +50,25 @@ fn has_producer(request: &v1::ProduceRequest) -> Result<bool, ErrorInfo> {
     Ok(producer.is_some())
 }
 
-impl Edge {
-    /// Finds the partition of a request, and names it there: its leader may be on another node. Without a partition, the
-    /// key decides, else round-robin. All records of one request go to one partition.
+impl GrpcServices {
+    /// Finds the partition for a request, and writes it into the request in case that is forwarded. If the request has
+    /// no partition, it is chosen by key, or round-robin without keys. All records of a request go to the same
+    /// partition.
     pub(crate) async fn choose_partition(
         &self,
         request: &mut v1::ProduceRequest,
         caller: &Caller,
     ) -> Result<PartitionMetadata, ErrorInfo> {
-        let parsed = request.topic_id.as_deref().map(quorate_wire::topic_id);
-        let id = parsed.transpose().map_err(invalid_request)?;
-        let (key, topics) = (
-            TopicKey::new(&request.topic, id),
-            caller.topics().to(Operation::Write),
-        );
+        let id = request.topic_id.as_deref().map(quorate_wire::topic_id);
+        let id = id.transpose().map_err(invalid_request)?;
+        let key = TopicKey::new(&request.topic, id);
+        let topics = caller.topics().to(Operation::Write);
         let topic = topics.find(key).await?;
+
         let number = match request.partition {
             Some(number) => PartitionId::from_signed(number).map_err(invalid_request)?,
             None if has_producer(request)? => {
-                // Sequence numbers count per partition: a retry must not reach another one.
+                // Sequence numbers are per partition, so a retry must not reach a different one.
                 let message =
                     "an idempotent producer must specify the `partition` in every produce request";
                 return Err(ErrorInfo::new(ErrorCode::InvalidRequest, message));
@@ -82,6 +82,7 @@ impl Edge {
                 caller.logs().choose_partition(keys, topic.partitions)?
             }
         };
+
         let partition = match topics.known_partition(topic, number) {
             Ok(partition) => partition,
             Err(_missing) => topics.find_partition(key, number).await?,
@@ -101,6 +102,7 @@ impl Edge {
         let acks = quorate_wire::acks(request.acks).map_err(invalid_request)?;
         let epoch = request.current_leader_epoch.map(LeaderEpoch::from_signed);
         let current_epoch = epoch.transpose().map_err(invalid_request)?;
+
         let batch = match &request.payload {
             Some(v1::produce_request::Payload::Batch(bytes)) => {
                 Batch::parse_produced(bytes.clone()).map_err(|error| batch_error(&error))?
@@ -114,6 +116,7 @@ impl Edge {
                 return Err(ErrorInfo::new(ErrorCode::InvalidRequest, message));
             }
         };
+
         if let Some(tag) = &batch.header().producer {
             caller.check_producer(tag)?;
         }
@@ -127,9 +130,9 @@ impl Edge {
         })
     }
 
-    /// Reserves memory for a request that belongs to another node, since it waits here, too. Its records become a batch, which
-    /// takes a small part of their memory. Takes the time that this needs from the request's timeout, and returns how long
-    /// the answer may take.
+    /// Reserves memory for a request that is forwarded, because it waits on this node too. Its records are encoded as a
+    /// batch, which takes much less memory. The time spent waiting for memory is deducted from the request's timeout.
+    /// Returns the memory and the timeout for the forwarded call.
     pub(crate) async fn reserve_memory(
         &self,
         request: &mut v1::ProduceRequest,
@@ -141,47 +144,51 @@ impl Edge {
                 .map_err(invalid_request)?;
             let bytes = batch.bytes().clone();
             request.payload = Some(v1::produce_request::Payload::Batch(bytes));
-            // The batch names the producer.
-            (
-                request.producer_id,
-                request.producer_epoch,
-                request.base_sequence,
-            ) = (None, None, None);
+            // The batch header now identifies the producer.
+            request.producer_id = None;
+            request.producer_epoch = None;
+            request.base_sequence = None;
         }
+
         let timeout = self.gateway().request_timeout(request.timeout_ms);
-        let (began, size, logs) = (Instant::now(), request.encoded_len(), caller.logs());
-        let reserved = logs.reserve_produce_memory(size, timeout, accounted_by);
-        let memory = reserved.await?;
-        let left = timeout.saturating_sub(began.elapsed());
-        request.timeout_ms = milliseconds(left).max(1);
-        Ok((memory, left + NETWORK_TIMEOUT))
+        let wait_start = Instant::now();
+        let size = request.encoded_len();
+        let logs = caller.logs();
+        let reservation = logs.reserve_produce_memory(size, timeout, accounted_by);
+        let memory = reservation.await?;
+
+        let remaining = timeout.saturating_sub(wait_start.elapsed());
+        request.timeout_ms = milliseconds(remaining).max(1);
+        Ok((memory, remaining + NETWORK_TIMEOUT))
     }
 
-    /// Takes a request to the partition's leader. Never repeats it, because the first attempt may have arrived (R11).
+    /// Passes a request to the partition's leader. It is never retried, because the first attempt may have arrived
+    /// (R11).
     pub(crate) async fn produce_one(
         &self,
         mut request: v1::ProduceRequest,
         caller: &Caller,
     ) -> Result<v1::ProduceResponse, ErrorInfo> {
         let partition = self.choose_partition(&mut request, caller).await?;
-        let (logs, accounted_by) = (caller.logs(), AccountedBy::Broker);
+        let logs = caller.logs();
+        let accounted_by = AccountedBy::Broker;
+
         if let Route::Remote(leader) = logs.leader(&partition)? {
-            let reserving = self.reserve_memory(&mut request, accounted_by, caller);
-            let (_memory, limit) = reserving.await?;
-            let produced = self
+            let reservation = self.reserve_memory(&mut request, accounted_by, caller);
+            let (_memory, timeout) = reservation.await?;
+            let call = self
                 .peers()
-                .call(&leader, PRODUCE, request, limit, caller.login());
-            return produced.await.map_err(|error| {
-                let told = error.of_leader(Retry::Unsafe);
-                self.gateway().name_missing_nodes(told).into()
+                .call(&leader, PRODUCE, request, timeout, caller.login());
+            return call.await.map_err(|error| {
+                let error = error.of_leader(Retry::Unsafe);
+                self.gateway().name_missing_nodes(error).into()
             });
         }
-        let (call, number) = (
-            self.read_produce(&request, &partition, caller)?,
-            partition.id.partition,
-        );
+
+        let call = self.read_produce(&request, &partition, caller)?;
+        let number = partition.id.partition;
         drop(request);
-        let started = logs.produce(partition, call, accounted_by).await?;
-        Ok(produced_to_proto(number, &started.wait().await.0?))
+        let submission = logs.produce(partition, call, accounted_by).await?;
+        Ok(produced_to_proto(number, &submission.wait().await.0?))
     }
 }

@@ -1,5 +1,4 @@
-//! Forwards the produce requests of one client to leaders on other nodes: in order, and without waiting
-//! for the response to one request before sending the next.
+//! Forwards one client's produce requests to leaders on other nodes. The requests are pipelined and keep their order.
 //!
 //! Nothing is retried, because a request that was sent and not answered may have arrived (R11). If a
 //! request was not sent, its error says so.
@@ -27,19 +26,19 @@ use tonic::transport::Channel;
 use tonic::{Request, Status, Streaming};
 
 use crate::cluster_check::ClusterHeader;
-use crate::peers::{Peers, REPLACED, forward_error, mark_forwarded};
+use crate::peers::{NODE_FENCED, Peers, forward_error, mark_forwarded};
 
-/// Requests that may wait between two tasks. Their memory is reserved already.
+/// The capacity of the channels between tasks. The memory of the requests in them is already reserved.
 const QUEUE: usize = 64;
-/// How often to look for requests that have timed out.
+/// The interval at which requests are checked for timeouts.
 const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The stream of a tenant is closed after this long without a request.
 const TENANT_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) type ProduceResult = Result<v1::ProduceResponse, ErrorInfo>;
 
-/// Memory for the bytes of a request, until the request has been handed to the connection and has been
-/// answered or has timed out. It does not depend on the client's task, which may be blocked.
+/// The memory for a request, which is held until the request has been passed to the connection and has either been
+/// answered or timed out. Releasing it does not depend on the client's task, which may be blocked.
 type RequestMemory = Arc<SharedPermit>;
 
 /// A request that has not been sent yet.
@@ -57,17 +56,17 @@ struct SentProduce {
     _memory: RequestMemory,
 }
 
-/// What the stream to a leader needs besides its connection.
+/// The parameters of a stream to a leader, other than its connection.
 struct StreamContext {
     requested_by: Login,
-    /// The tenant that the leader charges, if the login does not name it.
+    /// The tenant that the leader should charge, if the login does not determine it.
     charged_to: Option<Tenant>,
     cluster: ClusterHeader,
-    /// Ends when the leader is fenced.
+    /// Resolves when the leader is fenced.
     fenced: BoxFuture<'static, ()>,
 }
 
-/// Forwards requests to any number of leaders. Dropping it ends the tasks that do so.
+/// Forwards requests to any number of leaders. Dropping it aborts the forwarding tasks.
 #[derive(Default)]
 pub(crate) struct ProduceForwarder {
     leaders: Mutex<LeaderForwarders>,
@@ -82,7 +81,7 @@ struct LeaderForwarders {
 }
 
 impl LeaderForwarders {
-    /// The queue to a leader. Starts its task if there is none.
+    /// Returns the queue for a leader, and starts its task if none is running.
     fn queue_to(
         &mut self,
         leader: Endpoint,
@@ -92,6 +91,7 @@ impl LeaderForwarders {
         // A task that has ended has answered all of its requests, so a new one can take over.
         self.queues.retain(|_, queue| !queue.is_closed());
         while self.tasks.try_join_next().is_some() {}
+
         let key = (leader, context.charged_to.clone());
         let queue = self.queues.entry(key).or_insert_with(|| {
             let (sender, requests) = mpsc::channel(QUEUE);
@@ -104,8 +104,9 @@ impl LeaderForwarders {
 }
 
 impl ProduceForwarder {
-    /// A forwarder for the writes that this node makes for many clients, with its own login. Each principal gets its own stream
-    /// to a leader, so that it is charged there and waits for memory behind its own requests only (SEC-31).
+    /// Creates a forwarder for the writes that this node makes with its own login on behalf of many clients. Each
+    /// principal gets its own stream to a leader, so that it is charged there and waits for memory only behind its own
+    /// requests (SEC-31).
     ///
     /// A request that arrives just as an idle stream is closed gets no result, so the requests must be safe to repeat.
     pub(crate) fn per_tenant() -> Self {
@@ -115,29 +116,33 @@ impl ProduceForwarder {
         }
     }
 
-    /// Forwards a request after those before it. The result arrives within the given time. If the channel closes without
-    /// one, the outcome is unknown.
+    /// Forwards a request after all earlier ones. The result arrives within `timeout`. If the channel closes without a
+    /// result, the outcome is unknown.
     pub(crate) async fn send(
         &self,
         peers: &Peers,
         leader: Endpoint,
-        (request, limit, memory): (v1::ProduceRequest, Duration, SharedPermit),
+        request: v1::ProduceRequest,
+        timeout: Duration,
+        memory: SharedPermit,
         caller: &Caller,
     ) -> oneshot::Receiver<ProduceResult> {
         let (result, pending) = oneshot::channel();
         let client = match peers.producer(&leader) {
             Ok(client) => client,
             Err(error) => {
-                let _gone = result.send(Err(error.of_leader(Retry::Unsafe).into()));
+                let _ = result.send(Err(error.of_leader(Retry::Unsafe).into()));
                 return pending;
             }
         };
-        let queued = QueuedProduce {
+
+        let request = QueuedProduce {
             request,
-            deadline: Instant::now() + limit,
+            deadline: Instant::now() + timeout,
             result,
             memory: Arc::new(memory),
         };
+
         let charged_to = match self.is_per_tenant.then(|| caller.tenant()) {
             Some(Tenant::Privileged) => None,
             tenant => tenant,
@@ -148,7 +153,7 @@ impl ProduceForwarder {
             cluster: peers.cluster_header(),
             fenced: peers.fenced(&leader).boxed(),
         };
-        self.queue(leader, client, context, queued).await;
+        self.queue(leader, client, context, request).await;
         pending
     }
 
@@ -160,18 +165,18 @@ impl ProduceForwarder {
         request: QueuedProduce,
     ) {
         let queue = self.leaders.lock().queue_to(leader, client, context);
-        // This does not block for long: the leader's task accepts everything at once. If the task has just
-        // ended, the result's sender is dropped with the request.
-        let _ended = queue.send(request).await;
+        // This does not block for long, because the leader's task accepts requests immediately. If the task has just
+        // ended, the result's sender is dropped together with the request.
+        let _ = queue.send(request).await;
     }
 }
 
 /// Forwards requests to one leader over one gRPC stream.
 struct LeaderForwarder {
     requests: mpsc::Receiver<QueuedProduce>,
-    /// Not sent yet. Bounded by the requests that the client may have in flight.
+    /// The requests that have not been sent yet. Their number is bounded by the client's limit on requests in flight.
     queued: VecDeque<QueuedProduce>,
-    /// By request id.
+    /// The requests that have been sent, by request ID.
     in_flight: BTreeMap<u64, SentProduce>,
     last_request_id: u64,
 }
@@ -190,18 +195,20 @@ impl LeaderForwarder {
     async fn run(mut self, client: ProducerClient<Channel>, context: StreamContext) {
         let status = tokio::select! {
             status = self.forward_requests(client, &context.requested_by, context.charged_to.as_ref(), context.cluster) => status,
-            () = context.fenced => Status::unavailable(REPLACED),
+            () = context.fenced => Status::unavailable(NODE_FENCED),
         };
+
         let error = |retry| ErrorInfo::from(forward_error(&status).of_leader(retry));
         self.requests.close();
-        while let Ok(queued) = self.requests.try_recv() {
-            self.queued.push_back(queued);
+        while let Ok(produce) = self.requests.try_recv() {
+            self.queued.push_back(produce);
         }
-        for unsent in self.queued {
-            let _gone = unsent.result.send(Err(error(Retry::Safe)));
+
+        for produce in self.queued {
+            let _ = produce.result.send(Err(error(Retry::Safe)));
         }
-        for sent in self.in_flight.into_values() {
-            let _gone = sent.result.send(Err(error(Retry::Unsafe)));
+        for produce in self.in_flight.into_values() {
+            let _ = produce.result.send(Err(error(Retry::Unsafe)));
         }
     }
 
@@ -213,9 +220,10 @@ impl LeaderForwarder {
         charged_to: Option<&Tenant>,
         cluster: ClusterHeader,
     ) -> Status {
-        let (outgoing, queued) = mpsc::channel::<(v1::ProduceStreamRequest, RequestMemory)>(QUEUE);
-        // A request that is taken from here goes into the connection's buffers.
-        let stream = ReceiverStream::new(queued).map(|(request, _memory)| request);
+        let (outgoing, receiver) =
+            mpsc::channel::<(v1::ProduceStreamRequest, RequestMemory)>(QUEUE);
+        // Once a request is taken from this stream, it is in the connection's buffers.
+        let stream = ReceiverStream::new(receiver).map(|(request, _memory)| request);
         let mut request = Request::new(stream);
         mark_forwarded(&mut request, requested_by, cluster);
         if let Some(tenant) = charged_to {
@@ -227,25 +235,26 @@ impl LeaderForwarder {
         let mut responses: Option<Streaming<_>> = None;
         let mut tick = interval(TIMEOUT_CHECK_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut open = true;
+        let mut is_open = true;
         let mut last_busy = Instant::now();
+
         loop {
             tokio::select! {
-                opened = &mut opening, if responses.is_none() => match opened {
+                result = &mut opening, if responses.is_none() => match result {
                     Ok(stream) => responses = Some(stream.into_inner()),
                     Err(status) => return status,
                 },
-                Some(received) = next_response(&mut responses) => match received {
+                Some(message) = next_response(&mut responses) => match message {
                     Ok(Some(response)) => self.on_response(response),
                     Ok(None) => return Status::unavailable("the stream ended"),
                     Err(status) => return status,
                 },
-                received = self.requests.recv(), if open => match received {
+                message = self.requests.recv(), if is_open => match message {
                     Some(request) => self.queued.push_back(request),
-                    None => open = false,
+                    None => is_open = false,
                 },
-                reserved = outgoing.reserve(), if responses.is_some() && !self.queued.is_empty() => {
-                    match reserved {
+                reservation = outgoing.reserve(), if responses.is_some() && !self.queued.is_empty() => {
+                    match reservation {
                         Ok(slot) => self.send_next(slot),
                         Err(_) => return Status::unavailable("the stream is closed"),
                     }
@@ -255,10 +264,10 @@ impl LeaderForwarder {
 
             if !self.queued.is_empty() || !self.in_flight.is_empty() {
                 last_busy = Instant::now();
-            } else if !open {
+            } else if !is_open {
                 return Status::cancelled("forwarding has stopped");
             } else if charged_to.is_some() && last_busy.elapsed() >= TENANT_IDLE_TIMEOUT {
-                // Requests that are in the channel already are still forwarded.
+                // Requests that are already in the channel are still forwarded.
                 self.requests.close();
             }
         }
@@ -268,13 +277,15 @@ impl LeaderForwarder {
         let Some(next) = self.queued.pop_front() else {
             return;
         };
+
         self.last_request_id += 1;
-        let sent = SentProduce {
+        let produce = SentProduce {
             deadline: next.deadline,
             result: next.result,
             _memory: Arc::clone(&next.memory),
         };
-        self.in_flight.insert(self.last_request_id, sent);
+        self.in_flight.insert(self.last_request_id, produce);
+
         let request = v1::ProduceStreamRequest {
             request_id: self.last_request_id,
             request: Some(next.request),
@@ -285,11 +296,12 @@ impl LeaderForwarder {
     fn on_response(&mut self, response: v1::ProduceStreamResponse) {
         use v1::produce_stream_response::Result as Outcome;
         // A request that has timed out may still be answered.
-        let Some(sent) = self.in_flight.remove(&response.request_id) else {
+        let Some(produce) = self.in_flight.remove(&response.request_id) else {
             return;
         };
+
         let result = match response.result {
-            Some(Outcome::Response(produced)) => Ok(produced),
+            Some(Outcome::Response(response)) => Ok(response),
             Some(Outcome::Error(error)) => Err(ErrorInfo {
                 code: ErrorCode::from_name(&error.reason).unwrap_or(ErrorCode::UnknownServerError),
                 message: error.message,
@@ -300,34 +312,41 @@ impl LeaderForwarder {
                 Err(ErrorInfo::new(ErrorCode::RequestTimedOut, message))
             }
         };
-        let _gone = sent.result.send(result);
+        let _ = produce.result.send(result);
     }
 
     fn fail_late_requests(&mut self, now: Instant) {
-        let is_late = |(id, sent): (&u64, &SentProduce)| (sent.deadline <= now).then_some(*id);
-        let late: Vec<u64> = self.in_flight.iter().filter_map(is_late).collect();
-        for sent in late.iter().filter_map(|id| self.in_flight.remove(id)) {
+        let expired = self
+            .in_flight
+            .iter()
+            .filter(|(_, produce)| produce.deadline <= now);
+        let expired_ids: Vec<u64> = expired.map(|(id, _)| *id).collect();
+        for produce in expired_ids
+            .iter()
+            .filter_map(|id| self.in_flight.remove(id))
+        {
             let message = "the leader did not respond in time";
             let error = ErrorInfo::new(ErrorCode::RequestTimedOut, message);
-            let _gone = sent.result.send(Err(error));
+            let _ = produce.result.send(Err(error));
         }
-        if self.queued.iter().all(|queued| queued.deadline > now) {
+
+        if self.queued.iter().all(|produce| produce.deadline > now) {
             return;
         }
-        for queued in std::mem::take(&mut self.queued) {
-            if queued.deadline > now {
-                self.queued.push_back(queued);
+        for produce in std::mem::take(&mut self.queued) {
+            if produce.deadline > now {
+                self.queued.push_back(produce);
                 continue;
             }
             let message =
                 "the leader is not accepting more requests, so this one was not sent; try again";
             let error = ErrorInfo::new(ErrorCode::ThrottlingQuotaExceeded, message);
-            let _gone = queued.result.send(Err(error));
+            let _ = produce.result.send(Err(error));
         }
     }
 }
 
-/// The next response, or none at once if the stream is not open yet.
+/// Awaits the next response, or returns `None` immediately if the stream is not open yet.
 async fn next_response(
     responses: &mut Option<Streaming<v1::ProduceStreamResponse>>,
 ) -> Option<Result<Option<v1::ProduceStreamResponse>, Status>> {
@@ -357,7 +376,7 @@ mod tests {
         let memory = SharedLimit::new(100);
         let forwarder = ProduceForwarder::default();
         let mut results = Vec::new();
-        // More than may wait between two tasks.
+        // More requests than the channel between the tasks can hold.
         for _ in 0..100 {
             let (result, pending) = oneshot::channel();
             let request = QueuedProduce {

@@ -1,8 +1,8 @@
-//! Serves `ProduceStream`: starts the requests in order, and answers each one as soon as its batch is
-//! acknowledged or refused.
+//! Serves `ProduceStream`: starts the requests in order, and responds to each as soon as its batch is acknowledged or
+//! rejected.
 //!
-//! A client that does not read its responses blocks nobody else: the memory of its requests is
-//! released all the same, and after a while its stream ends.
+//! A client that does not read its responses does not block other clients. The memory of its requests is still
+//! released, and its stream eventually times out.
 
 use std::pin::pin;
 
@@ -20,38 +20,38 @@ use tokio::sync::mpsc::error::TrySendError;
 use tokio::time::{Instant, sleep};
 use tonic::{Status, Streaming};
 
-use crate::edge::Edge;
 use crate::produce::produced_to_proto;
 use crate::produce_forwarding::{ProduceForwarder, ProduceResult};
+use crate::services::GrpcServices;
 use crate::status::stream_error;
 use crate::stream_responses::serve_on_task;
 
-/// Most requests of one stream in flight. A client has one stream for all partitions that this node leads,
-/// and up to five requests for each: partitions that wait for their followers must not block the others. By default,
-/// the memory for produces limits them earlier.
-const IN_FLIGHT: usize = 32_768;
-/// The same while the client does not read its responses.
-const IN_FLIGHT_UNREAD: usize = 1_024;
-/// Most responses that the client has not read, besides one for each request in flight.
+/// Maximum number of requests in flight on one stream. A client uses one stream for all partitions that this node
+/// leads, with up to five requests each, and partitions that wait for their followers must not block the others. With
+/// the default settings, the produce memory is exhausted before this limit.
+const MAX_IN_FLIGHT: usize = 32_768;
+/// The lower limit that applies while the client is not reading its responses.
+const MAX_IN_FLIGHT_UNREAD: usize = 1_024;
+/// Maximum number of buffered responses that the client has not read, in addition to one for each request in flight.
 const MAX_UNREAD: usize = 64;
 
 pub(crate) type ProduceResponses = BoxStream<'static, Result<v1::ProduceStreamResponse, Status>>;
 
 /// Serves one stream on a task of its own. The task ends when the client has closed its side and
 /// has all responses, when the client disconnects, or when it has read no response for
-/// [`EdgeConfig::client_read_timeout`](crate::EdgeConfig::client_read_timeout). If a request cannot be
+/// [`GrpcConfig::client_read_timeout`](crate::GrpcConfig::client_read_timeout). If a request cannot be
 /// received (too large, too slow), the status of the stream says so, after the responses to earlier
 /// requests.
 pub(crate) fn serve(
-    edge: Edge,
+    services: GrpcServices,
     requests: Streaming<v1::ProduceStreamRequest>,
     caller: Caller,
 ) -> ProduceResponses {
-    let serve = async move |responses| edge.serve_requests(requests, &caller, &responses).await;
+    let serve = async move |responses| services.serve_requests(requests, &caller, &responses).await;
     serve_on_task(MAX_UNREAD, serve).boxed()
 }
 
-impl Edge {
+impl GrpcServices {
     async fn serve_requests(
         &self,
         mut requests: Streaming<v1::ProduceStreamRequest>,
@@ -60,19 +60,24 @@ impl Edge {
     ) -> Result<(), Status> {
         let forwarder = ProduceForwarder::default();
         let mut pending: FuturesUnordered<BoxFuture<'static, _>> = FuturesUnordered::new();
-        // The request that waits for memory. Those behind it are not read meanwhile.
+        // The request that is waiting for memory. No further requests are read until it has started.
         let mut starting: Option<BoxFuture<'_, _>> = None;
         // The response that did not fit into the channel.
         let mut unread = None;
+
         let read_timeout = self.config().client_read_timeout;
         let mut read_deadline = pin!(sleep(read_timeout));
-        let (mut open, mut end) = (true, Ok(()));
-        while open || starting.is_some() || !pending.is_empty() || unread.is_some() {
-            let limit = unread.as_ref().map_or(IN_FLIGHT, |_| IN_FLIGHT_UNREAD);
+        let mut is_open = true;
+        let mut end = Ok(());
+
+        while is_open || starting.is_some() || !pending.is_empty() || unread.is_some() {
+            let limit = unread
+                .as_ref()
+                .map_or(MAX_IN_FLIGHT, |_| MAX_IN_FLIGHT_UNREAD);
             let response = tokio::select! {
                 biased;
-                reserved = responses.reserve(), if unread.is_some() => {
-                    let Ok(slot) = reserved else { return Ok(()) };
+                reservation = responses.reserve(), if unread.is_some() => {
+                    let Ok(slot) = reservation else { return Ok(()) };
                     if let Some(response) = unread.take() {
                         slot.send(response);
                     }
@@ -84,17 +89,17 @@ impl Edge {
                     pending.push(response);
                     continue;
                 }
-                received = requests.message(),
-                    if open && starting.is_none() && pending.len() < limit =>
+                message = requests.message(),
+                    if is_open && starting.is_none() && pending.len() < limit =>
                 {
-                    match received {
+                    match message {
                         Ok(Some(v1::ProduceStreamRequest { request_id, request })) => {
                             let produce = request.unwrap_or_default();
                             let start = self.start_request(request_id, produce, caller, &forwarder);
                             starting = Some(Box::pin(start));
                         }
-                        Ok(None) => open = false,
-                        Err(status) => (open, end) = (false, Err(status)),
+                        Ok(None) => is_open = false,
+                        Err(status) => { is_open = false; end = Err(status); }
                     }
                     continue;
                 }
@@ -104,10 +109,11 @@ impl Edge {
                 }
                 () = responses.closed() => return Ok(()),
             };
+
             match responses.try_send(response) {
                 Ok(()) => {}
-                Err(TrySendError::Full(unsent)) => {
-                    unread = Some(unsent);
+                Err(TrySendError::Full(response)) => {
+                    unread = Some(response);
                     read_deadline.as_mut().reset(Instant::now() + read_timeout);
                 }
                 Err(TrySendError::Closed(_)) => return Ok(()),
@@ -116,8 +122,7 @@ impl Edge {
         end
     }
 
-    /// Hands a request to its leader, here or on another node. The returned future waits for the
-    /// result.
+    /// Submits a request to its leader, on this node or another. The returned future waits for the result.
     async fn start_request(
         &self,
         request_id: u64,
@@ -125,15 +130,13 @@ impl Edge {
         caller: &Caller,
         forwarder: &ProduceForwarder,
     ) -> BoxFuture<'static, v1::ProduceStreamResponse> {
-        let refused =
-            |error| Box::pin(std::future::ready(stream_response(request_id, Err(error)))) as _;
         match caller
             .quotas()
             .metered(self.start_produce(request, caller, forwarder))
             .await
         {
             Ok(pending) => Box::pin(async move { stream_response(request_id, pending.await) }),
-            Err(error) => refused(error),
+            Err(error) => Box::pin(std::future::ready(stream_response(request_id, Err(error)))),
         }
     }
 
@@ -148,12 +151,15 @@ impl Edge {
             .throttle(QuotaKind::ProducerByteRate)
             .await?;
         let partition = self.choose_partition(&mut request, caller).await?;
-        let (logs, accounted_by) = (caller.logs(), AccountedBy::Connection);
+        let logs = caller.logs();
+        let accounted_by = AccountedBy::Connection;
+
         if let Route::Remote(leader) = logs.leader(&partition)? {
-            let reserving = self.reserve_memory(&mut request, accounted_by, caller);
-            let (memory, limit) = reserving.await?;
-            let queued = (request, limit, memory);
-            let pending = forwarder.send(self.peers(), leader, queued, caller).await;
+            let reservation = self.reserve_memory(&mut request, accounted_by, caller);
+            let (memory, timeout) = reservation.await?;
+            let pending = forwarder
+                .send(self.peers(), leader, request, timeout, memory, caller)
+                .await;
             return Ok(Box::pin(async move {
                 pending.await.unwrap_or_else(|_ended| {
                     let message = "the stream to the leader ended without a response";
@@ -161,19 +167,18 @@ impl Edge {
                 })
             }));
         }
-        let (call, number) = (
-            self.read_produce(&request, &partition, caller)?,
-            partition.id.partition,
-        );
+
+        let call = self.read_produce(&request, &partition, caller)?;
+        let number = partition.id.partition;
         drop(request);
-        let started = logs.produce(partition, call, accounted_by).await?;
+        let submission = logs.produce(partition, call, accounted_by).await?;
         Ok(Box::pin(async move {
-            Ok(produced_to_proto(number, &started.wait().await.0?))
+            Ok(produced_to_proto(number, &submission.wait().await.0?))
         }))
     }
 }
 
-/// The value of a future, or none at once if there is no future.
+/// Awaits the future if there is one, and otherwise returns `None` immediately.
 async fn maybe<T>(pending: &mut Option<BoxFuture<'_, T>>) -> Option<T> {
     match pending {
         Some(future) => Some(future.await),

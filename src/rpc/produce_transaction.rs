@@ -1,4 +1,4 @@
-//! A whole transaction in one call: the node is the producer (TX-14).
+//! `ProduceTransaction`: runs a whole transaction in one call, with this node acting as the producer (TX-14).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,18 +14,18 @@ use quorate_wire::ErrorInfo;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use crate::edge::Edge;
 use crate::peers::milliseconds;
 use crate::retry::with_retries;
+use crate::services::GrpcServices;
 use crate::status::invalid_request;
 
-/// The most writes in one call.
+/// Maximum number of writes in one call.
 pub(crate) const MAX_WRITES: usize = 10_000;
 
-/// A checked write, with its place in the call.
+/// A validated write, with its position in the call.
 struct Write {
     index: usize,
-    /// Without records.
+    /// The original request, without its records.
     request: v1::ProduceRequest,
     batch: Batch,
 }
@@ -36,12 +36,12 @@ struct CheckedCall {
     offsets: Option<TransactionOffsets>,
     number: Option<u64>,
     deadline: Instant,
-    /// Set when the client no longer waits.
+    /// Cancelled when the client stops waiting.
     cancel: CancellationToken,
 }
 
-/// The answer to a writer whose number was committed before.
-fn repeat() -> v1::ProduceTransactionResponse {
+/// The response to a writer whose transaction number has already been committed.
+fn already_committed() -> v1::ProduceTransactionResponse {
     v1::ProduceTransactionResponse {
         writes: Vec::new(),
         repeated: true,
@@ -52,38 +52,53 @@ fn timed_out(why: &str) -> ErrorInfo {
     ErrorInfo::new(ErrorCode::RequestTimedOut, why)
 }
 
-impl Edge {
-    /// Makes a transaction for a client. If the call is cancelled, the transaction is ended all the same, so that it holds up
-    /// no reader.
+impl GrpcServices {
+    /// Runs a transaction on behalf of a client. If the call is cancelled, the transaction is still ended, so that it
+    /// does not block readers.
     pub(crate) async fn produce_in_transaction(
         &self,
         request: v1::ProduceTransactionRequest,
         caller: &Caller,
     ) -> Result<v1::ProduceTransactionResponse, ErrorInfo> {
-        let most = self.gateway().config().max_transaction_timeout;
-        let limit = self.gateway().request_timeout(request.timeout_ms).min(most);
-        let (name, bytes) = (request.writer.clone(), request.encoded_len());
-        let (writer, number) = (Some(&*name).filter(|it| !it.is_empty()), request.number);
-        let call = match self.check_call(request, limit, caller).await {
-            // The member may have lost its partitions since the first attempt has committed.
-            Err(_) if caller.transactions().has_written(&name, number).await => return Ok(repeat()),
-            checked => checked?,
+        let max_timeout = self.gateway().config().max_transaction_timeout;
+        let timeout = self
+            .gateway()
+            .request_timeout(request.timeout_ms)
+            .min(max_timeout);
+        let name = request.writer.clone();
+        let bytes = request.encoded_len();
+        let writer = (!name.is_empty()).then_some(name.as_str());
+        let number = request.number;
+
+        let call = match self.check_call(request, timeout, caller).await {
+            // If the first attempt committed, the member may have lost its partitions since then.
+            Err(_) if caller.transactions().has_written(&name, number).await => {
+                return Ok(already_committed());
+            }
+            result => result?,
         };
-        // In whole minutes, since another timeout takes another init.
-        let minutes = Duration::from_secs(limit.as_secs() / 60 * 60 + 60).min(most);
-        let waiting = caller
-            .transactions()
-            .node_producer(writer, milliseconds(minutes), bytes);
-        let busy = |_| match writer {
+
+        // The timeout is rounded up to whole minutes, because changing it requires initializing the producer again.
+        let producer_timeout =
+            Duration::from_secs(timeout.as_secs() / 60 * 60 + 60).min(max_timeout);
+        let acquisition =
+            caller
+                .transactions()
+                .node_producer(writer, milliseconds(producer_timeout), bytes);
+        let busy_error = |_| match writer {
             Some(_) => timed_out("an earlier transaction of this writer has not ended; try again"),
             None => ErrorInfo::new(
                 ErrorCode::ThrottlingQuotaExceeded,
                 "the node has too many transactions in progress; try again",
             ),
         };
-        let producer = timeout_at(call.deadline, waiting).await.map_err(busy)??;
-        let (edge, _cancels) = (self.clone(), call.cancel.clone().drop_guard());
-        let task = tokio::spawn(async move { edge.transact(&call, &producer).await });
+        let producer = timeout_at(call.deadline, acquisition)
+            .await
+            .map_err(busy_error)??;
+
+        let services = self.clone();
+        let _cancel_on_drop = call.cancel.clone().drop_guard();
+        let task = tokio::spawn(async move { services.transact(&call, &producer).await });
         task.await.map_err(|_| {
             timed_out(
                 "the node is shutting down, and the transaction may or may not have been committed",
@@ -94,10 +109,10 @@ impl Edge {
     async fn check_call(
         &self,
         request: v1::ProduceTransactionRequest,
-        limit: Duration,
+        timeout: Duration,
         caller: &Caller,
     ) -> Result<CheckedCall, ErrorInfo> {
-        let deadline = Instant::now() + limit;
+        let deadline = Instant::now() + timeout;
         if request.writer.is_empty() != (request.number == 0) {
             return Err(invalid_request(
                 "`writer` and `number` must be set together, and numbers start at 1",
@@ -110,6 +125,7 @@ impl Edge {
                 "a transaction needs offsets, or 1 to {MAX_WRITES} writes"
             )));
         }
+
         let mut writes = BTreeMap::<_, Vec<_>>::new();
         for (index, mut write) in request.writes.into_iter().enumerate() {
             let partition = self.choose_partition(&mut write, caller).await?;
@@ -123,17 +139,19 @@ impl Edge {
                      node acts as their producer",
                 ));
             }
-            (write.payload, write.current_leader_epoch) = (None, None);
+            write.payload = None;
+            write.current_leader_epoch = None;
             writes.entry(partition.id).or_default().push(Write {
                 index,
                 request: write,
                 batch: call.batch,
             });
         }
+
         let offsets = self
             .transaction_offsets(request.offsets.as_ref(), caller)
             .await?;
-        let number = Some(request.number).filter(|given| *given > 0);
+        let number = (request.number > 0).then_some(request.number);
         Ok(CheckedCall {
             writes,
             offsets,
@@ -153,14 +171,15 @@ impl Edge {
                 .number
                 .is_some_and(|number| producer.has_written(number))
             {
-                return Ok(repeat());
+                return Ok(already_committed());
             }
+
             let key =
                 with_retries(Some(call.deadline), async || Ok(producer.begin().await?)).await?;
-            let node = producer.writer();
-            let writing = self.write_all(call, key, &node);
-            let written = call.cancel.run_until_cancelled(writing).await;
-            let error = match written.unwrap_or_else(|| Err(timed_out("the call was cancelled"))) {
+            let writer = producer.writer();
+            let writes = self.write_all(call, key, &writer);
+            let result = call.cancel.run_until_cancelled(writes).await;
+            let error = match result.unwrap_or_else(|| Err(timed_out("the call was cancelled"))) {
                 Ok(writes) => {
                     let commit = async || {
                         Ok(producer
@@ -174,13 +193,15 @@ impl Edge {
                                 repeated: false,
                             });
                         }
-                        Ok(false) => return Ok(repeat()),
-                        Err(refused) => refused,
+                        Ok(false) => return Ok(already_committed()),
+                        Err(error) => error,
                     }
                 }
-                Err(refused) => refused,
+                Err(error) => error,
             };
-            // The cluster has aborted it, because this node was fenced or another one has taken the writer.
+
+            // These errors mean that the cluster aborted the transaction, because this node was fenced or another node
+            // has taken over the writer.
             let was_aborted = matches!(
                 error.code,
                 ErrorCode::ProducerFenced | ErrorCode::InvalidProducerEpoch
@@ -192,10 +213,11 @@ impl Edge {
                     error.message
                 )));
             }
+
             if !was_aborted || Instant::now() >= call.deadline {
                 return Err(error);
             }
-            // Two nodes that both began anew would fence each other for ever.
+            // If two nodes both started over, they would fence each other forever.
             if producer.is_used_by_another_node() {
                 return Err(timed_out(
                     "another node is running a transaction for this writer; try again",
@@ -204,21 +226,23 @@ impl Edge {
         }
     }
 
-    /// Writes to all partitions at the same time, and to each in order.
+    /// Writes to all partitions concurrently, and to each partition in order.
     async fn write_all(
         &self,
         call: &CheckedCall,
         key: TransactionKey,
-        node: &Caller,
+        writer: &Caller,
     ) -> Result<Vec<v1::ProduceResponse>, ErrorInfo> {
-        let each = call.writes.values().map(async |writes| {
-            let (mut sequence, mut written) = (Sequence::ZERO, Vec::with_capacity(writes.len()));
+        let partition_writes = call.writes.values().map(async |writes| {
+            let mut sequence = Sequence::ZERO;
+            let mut responses = Vec::with_capacity(writes.len());
             for write in writes {
                 let batch = write
                     .batch
                     .clone()
                     .in_transaction(ProducerTag::of(key, sequence));
                 sequence = sequence.plus(batch.header().offset_count());
+
                 let attempt = || {
                     let request = v1::ProduceRequest {
                         payload: Some(v1::produce_request::Payload::Batch(batch.bytes().clone())),
@@ -229,19 +253,24 @@ impl Edge {
                         ..write.request.clone()
                     };
                     async {
-                        self.start_produce(request, node, self.transaction_writes())
+                        self.start_produce(request, writer, self.transaction_writes())
                             .await?
                             .await
                     }
                 };
-                written.push((
+                responses.push((
                     write.index,
                     with_retries(Some(call.deadline), attempt).await?,
                 ));
             }
-            Ok::<_, ErrorInfo>(written)
+            Ok::<_, ErrorInfo>(responses)
         });
-        let by_index: BTreeMap<_, _> = try_join_all(each).await?.into_iter().flatten().collect();
+
+        let by_index: BTreeMap<_, _> = try_join_all(partition_writes)
+            .await?
+            .into_iter()
+            .flatten()
+            .collect();
         Ok(by_index.into_values().collect())
     }
 }

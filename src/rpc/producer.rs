@@ -1,4 +1,4 @@
-//! The `Producer` service.
+//! The `Producer` service: appends records, and assigns producer IDs and epochs.
 
 use quorate_gateway::Caller;
 use quorate_proto::v1;
@@ -8,15 +8,15 @@ use quorate_wire::{ErrorInfo, transaction_key};
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::access::caller_of;
-use crate::edge::Edge;
 use crate::peers::milliseconds;
 use crate::produce_stream::{self, ProduceResponses};
+use crate::services::GrpcServices;
 use crate::status::{invalid_request, to_status};
 
-/// As in Kafka.
+/// The same default as Kafka's `transaction.timeout.ms`.
 const DEFAULT_TRANSACTION_TIMEOUT_MS: u32 = 60_000;
 
-/// The producer id and epoch with which the client wrote until now; none for a new producer.
+/// Returns the producer ID and epoch that the client has used so far, or `None` for a new producer.
 fn previous_id(request: &v1::InitProducerRequest) -> Result<Option<TransactionKey>, ErrorInfo> {
     let (id, epoch) = match (request.producer_id, request.producer_epoch) {
         (None, None) => return Ok(None),
@@ -31,18 +31,19 @@ fn previous_id(request: &v1::InitProducerRequest) -> Result<Option<TransactionKe
         .map_err(invalid_request)
 }
 
-impl Edge {
+impl GrpcServices {
     async fn assign_producer_id(
         &self,
         request: &v1::InitProducerRequest,
         caller: &Caller,
     ) -> Result<(ProducerId, ProducerEpoch), ErrorInfo> {
         let previous = previous_id(request)?;
+
         if let Some(name) = &request.transactional_id {
             let timeout_ms = match request.transaction_timeout_ms {
                 0 => milliseconds(self.gateway().config().max_transaction_timeout)
                     .min(DEFAULT_TRANSACTION_TIMEOUT_MS),
-                chosen => chosen,
+                timeout_ms => timeout_ms,
             };
             let key = caller
                 .transactions()
@@ -50,6 +51,7 @@ impl Edge {
                 .await?;
             return Ok((key.id, key.epoch));
         }
+
         match previous {
             Some(key) => Ok(caller.bump_producer_epoch(key.id, key.epoch).await?),
             None => Ok((caller.allocate_producer_id().await?, ProducerEpoch::ZERO)),
@@ -58,14 +60,14 @@ impl Edge {
 }
 
 #[tonic::async_trait]
-impl Producer for Edge {
+impl Producer for GrpcServices {
     async fn produce(
         &self,
         request: Request<v1::ProduceRequest>,
     ) -> Result<Response<v1::ProduceResponse>, Status> {
         let caller = caller_of(&request)?;
-        let answer = self.produce_one(request.into_inner(), &caller).await;
-        answer.map(Response::new).map_err(|error| to_status(&error))
+        let result = self.produce_one(request.into_inner(), &caller).await;
+        result.map(Response::new).map_err(|error| to_status(&error))
     }
 
     type ProduceStreamStream = ProduceResponses;
@@ -75,8 +77,8 @@ impl Producer for Edge {
         request: Request<Streaming<v1::ProduceStreamRequest>>,
     ) -> Result<Response<Self::ProduceStreamStream>, Status> {
         let caller = caller_of(&request)?;
-        let answers = produce_stream::serve(self.clone(), request.into_inner(), caller);
-        Ok(Response::new(answers))
+        let responses = produce_stream::serve(self.clone(), request.into_inner(), caller);
+        Ok(Response::new(responses))
     }
 
     async fn init_producer(
@@ -84,8 +86,8 @@ impl Producer for Edge {
         request: Request<v1::InitProducerRequest>,
     ) -> Result<Response<v1::InitProducerResponse>, Status> {
         let caller = caller_of(&request)?;
-        let assigned = self.assign_producer_id(request.get_ref(), &caller).await;
-        let (id, epoch) = assigned.map_err(|error| to_status(&error))?;
+        let result = self.assign_producer_id(request.get_ref(), &caller).await;
+        let (id, epoch) = result.map_err(|error| to_status(&error))?;
         Ok(Response::new(v1::InitProducerResponse {
             producer_id: id.to_signed(),
             producer_epoch: epoch.to_signed().into(),

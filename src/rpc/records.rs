@@ -6,13 +6,13 @@ use quorate_record::{Batch, BatchBuilder, BatchError, Compression, ProducerTag, 
 use quorate_types::{Offset, ProducerId, Sequence, Timestamp};
 use quorate_wire::WireError;
 
-/// Most bytes of a batch's decompressed records. A client that wants to read larger batches fetches
-/// them whole and decompresses them itself.
+/// Maximum size of a batch's decompressed records. To read larger batches, a client must fetch them whole and
+/// decompress them itself.
 const MAX_DECOMPRESSED: usize = 64 << 20;
-/// Approximate bytes of a record besides its key, value and headers, encoding included.
+/// The approximate size of a record without its key, value and headers, including its encoding.
 const RECORD_OVERHEAD: usize = 32;
-/// The most headers of a record in a response. A response has at least one record, whose headers are built before their
-/// memory is reserved (SEC-35).
+/// Maximum number of headers of a record in a response. This is needed because a response has at least one record,
+/// whose headers are built before their memory is reserved (SEC-35).
 const MAX_HEADERS: usize = 100_000;
 const TOO_MANY_HEADERS: BatchError = BatchError::Records(
     "a record has more than 100,000 headers, so it can be read only as part of a whole batch",
@@ -22,20 +22,21 @@ const TOO_MANY_HEADERS: BatchError = BatchError::Records(
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct DecodedRecords {
     pub(crate) records: Vec<v1::ConsumedRecord>,
-    /// The offset after the last of them.
+    /// The offset after the last record.
     pub(crate) next: Offset,
     /// Approximate memory of the records.
     pub(crate) bytes: usize,
 }
 
-/// Decodes the records of a batch from `from` on and below `until`, in chunks of about `chunk_bytes`.
-/// Stops after `max_bytes`, but returns at least one record. If records are left, `next` of the last
-/// chunk is below the batch's end. With `copies` the records have memory of their own, so that a few
-/// of them do not keep the whole fetched or decompressed batch in memory.
+/// Decodes the records of a batch with offsets in `from..until`, in chunks of about `chunk_bytes`.
+///
+/// Stops after `max_bytes`, but returns at least one record. If records remain, `next` of the last chunk is below the
+/// batch's end. With `copies`, the records get their own memory, so that a few of them do not keep the whole fetched or
+/// decompressed batch alive.
 ///
 /// # Errors
-/// [`BatchError`] if the first wanted record, or one before it, cannot be read. If a later one
-/// cannot be read, the records before it are returned.
+/// [`BatchError`] if the first requested record, or one before it, cannot be read. If a later record cannot be read,
+/// the records before it are returned.
 pub(crate) fn decode_batch(
     batch: &Batch,
     from: Offset,
@@ -60,17 +61,19 @@ fn decode_chunks(
     chunk_bytes: usize,
     max_bytes: usize,
 ) -> Result<Vec<DecodedRecords>, BatchError> {
-    let (mut chunks, mut total) = (Vec::new(), 0);
+    let mut chunks = Vec::new();
+    let mut total = 0;
     let mut current = DecodedRecords::default();
-    for decoded in batch.iter(MAX_DECOMPRESSED)? {
-        let is_wanted = |offset| offset >= from && until.is_none_or(|limit| offset < limit);
-        let decoded = match decoded {
-            Ok(record) if record.headers.len() > MAX_HEADERS && is_wanted(record.offset) => {
+
+    for record in batch.iter(MAX_DECOMPRESSED)? {
+        let is_requested = |offset| offset >= from && until.is_none_or(|limit| offset < limit);
+        let record = match record {
+            Ok(record) if record.headers.len() > MAX_HEADERS && is_requested(record.offset) => {
                 Err(TOO_MANY_HEADERS)
             }
             other => other,
         };
-        let record = match decoded {
+        let record = match record {
             Ok(record) => record,
             Err(error) if current.records.is_empty() && chunks.is_empty() => return Err(error),
             Err(_) => {
@@ -78,12 +81,14 @@ fn decode_chunks(
                 return Ok(chunks);
             }
         };
+
         if record.offset < from {
             continue;
         }
         if until.is_some_and(|limit| record.offset >= limit) {
             break;
         }
+
         let bytes = record.key.as_ref().map_or(0, |key| key.len())
             + record.value.as_ref().map_or(0, |value| value.len())
             + record.headers.encoded_len()
@@ -96,6 +101,7 @@ fn decode_chunks(
             total += current.bytes;
             chunks.push(std::mem::take(&mut current));
         }
+
         current.bytes += bytes;
         current.next = record.offset.plus(1);
         current.records.push(v1::ConsumedRecord {
@@ -113,6 +119,7 @@ fn decode_chunks(
                 .collect(),
         });
     }
+
     let end = batch.end_offset();
     current.next = until.map_or(end, |limit| end.min(limit)).max(current.next);
     chunks.push(current);
@@ -129,6 +136,7 @@ fn copy_fields(records: &mut [v1::ConsumedRecord]) {
             .flatten()
             .chain(values)
     }
+
     let sizes = records.iter_mut().flat_map(fields).map(|field| field.len());
     let mut memory = BytesMut::with_capacity(sizes.sum());
     for field in records.iter_mut().flat_map(fields) {
@@ -149,11 +157,13 @@ pub(crate) fn records_to_batch(
     if records.is_empty() {
         return Err(WireError::NoRecords);
     }
+
     let mut builder = BatchBuilder::new(Compression::None);
     let producer = producer_tag(request)?;
     if let Some(tag) = producer {
         builder = builder.producer(tag);
     }
+
     for record in records {
         let headers: Vec<RecordHeader> = record
             .headers
@@ -171,6 +181,7 @@ pub(crate) fn records_to_batch(
             &headers,
         );
     }
+
     match producer {
         _ if !request.transactional => Ok(builder.build()),
         Some(tag) => Ok(builder.build().in_transaction(tag)),
@@ -178,7 +189,7 @@ pub(crate) fn records_to_batch(
     }
 }
 
-/// The producer that the fields of a request name.
+/// Parses the producer fields of a request.
 ///
 /// # Errors
 /// [`WireError`] if only some of the fields are set, or one is out of range.
@@ -256,8 +267,7 @@ mod tests {
         let value = chunks[0].records[0].value.clone().unwrap();
         drop(chunks);
         assert_eq!(value, [3; 20][..]);
-        // Nobody else refers to its memory, so that it is taken over, not copied. There is not more
-        // of it.
+        // The value is the only owner of its memory, so `BytesMut::from` reuses it and reveals its small capacity.
         assert!(value.is_unique());
         assert!(BytesMut::from(value).capacity() < 1_000);
     }
@@ -284,9 +294,9 @@ mod tests {
     #[test]
     fn records_that_are_too_large_when_decompressed_are_refused() {
         let large = batch(&[&vec![0; MAX_DECOMPRESSED + 1][..]]);
-        let refused = decode_batch(&large, Offset::ZERO, None, 1, 1, true);
+        let result = decode_batch(&large, Offset::ZERO, None, 1, 1, true);
         assert_eq!(
-            refused,
+            result,
             Err(BatchError::TooLarge {
                 limit: MAX_DECOMPRESSED
             })

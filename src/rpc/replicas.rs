@@ -1,4 +1,4 @@
-//! The `Replicas` service: moves, marks of brokers, and the settings of the cluster.
+//! The `Replicas` service: replica moves, draining of brokers, balancing, and cluster settings.
 
 use quorate_config::Throttle;
 use quorate_gateway::{ReassignOptions, Reassigned, Target};
@@ -11,17 +11,17 @@ use tonic::{Request, Response, Status};
 
 use crate::access::caller_of;
 use crate::describe::{broker_mark, nodes};
-use crate::edge::Edge;
 use crate::loads::load_to_proto;
 use crate::peers::NETWORK_TIMEOUT;
-use crate::status::{invalid_request, refused};
+use crate::services::GrpcServices;
+use crate::status::{into_status, invalid_request};
 
 const DESCRIBE_BALANCE: &str = "/quorate.v1.Replicas/DescribeBalance";
-/// The most moves in one answer.
+/// Maximum number of moves in one response.
 const MAX_LISTED: usize = 1_000;
 
 fn reassignment(topic: &str, partition: i32, outcome: Reassigned) -> v1::Reassignment {
-    let named = v1::Reassignment {
+    let base = v1::Reassignment {
         topic: topic.to_owned(),
         partition,
         ..v1::Reassignment::default()
@@ -30,12 +30,12 @@ fn reassignment(topic: &str, partition: i32, outcome: Reassigned) -> v1::Reassig
         Ok((before, target)) => v1::Reassignment {
             before: nodes(&before),
             target: nodes(&target),
-            ..named
+            ..base
         },
         Err(error) => v1::Reassignment {
             error: Some(error.code.name().to_owned()),
             message: error.message,
-            ..named
+            ..base
         },
     }
 }
@@ -65,8 +65,8 @@ fn drain(drain: Drain) -> v1::Drain {
     }
 }
 
-impl Edge {
-    /// What moves and which brokers drain, in a few lines.
+impl GrpcServices {
+    /// Summarizes the replica moves and the draining brokers in a few lines of text.
     pub(crate) async fn summarize_moves(&self, image: &MetadataImage) -> Vec<String> {
         let mut lines = self.insight().moves(image).await.summary();
         lines.extend(self.insight().drains(image).iter().map(Drain::summary));
@@ -75,40 +75,43 @@ impl Edge {
 }
 
 #[tonic::async_trait]
-impl Replicas for Edge {
+impl Replicas for GrpcServices {
     async fn reassign(
         &self,
         request: Request<v1::ReassignRequest>,
     ) -> Result<Response<v1::ReassignResponse>, Status> {
-        let (caller, asked) = (caller_of(&request)?, request.into_inner());
-        let most = ReplicaChange::MAX_IN_COMMAND;
-        if asked.targets.len() > most {
-            return Err(refused(invalid_request(format!(
-                "a request can have at most {most} targets; split it into several requests"
+        let caller = caller_of(&request)?;
+        let request = request.into_inner();
+        let max_targets = ReplicaChange::MAX_IN_COMMAND;
+        if request.targets.len() > max_targets {
+            return Err(into_status(invalid_request(format!(
+                "a request can have at most {max_targets} targets; split it into several requests"
             ))));
         }
-        let each = asked.targets.into_iter().map(|target| Target {
+
+        let targets = request.targets.into_iter().map(|target| Target {
             topic: target.topic,
             partition: target.partition,
             replicas: (!target.cancel)
                 .then(|| target.replicas.into_iter().map(NodeId::new).collect()),
         });
-        let targets: Vec<_> = each.collect();
+        let targets: Vec<_> = targets.collect();
         let options = ReassignOptions {
-            force: asked.force,
+            force: request.force,
             allows_down: false,
-            dry_run: asked.dry_run,
+            dry_run: request.dry_run,
             keeps_factor: false,
         };
+
         let outcomes = caller
             .replicas()
             .reassign(&targets, options)
             .await
-            .map_err(refused)?;
+            .map_err(into_status)?;
         let results = targets
             .iter()
             .zip(outcomes)
-            .map(|(it, outcome)| reassignment(&it.topic, it.partition, outcome));
+            .map(|(target, outcome)| reassignment(&target.topic, target.partition, outcome));
         Ok(Response::new(v1::ReassignResponse {
             results: results.collect(),
         }))
@@ -118,14 +121,15 @@ impl Replicas for Edge {
         &self,
         request: Request<v1::SetReplicationFactorRequest>,
     ) -> Result<Response<v1::ReassignResponse>, Status> {
-        let (caller, asked) = (caller_of(&request)?, request.get_ref());
-        let changed = caller
+        let caller = caller_of(&request)?;
+        let request = request.get_ref();
+        let result = caller
             .replicas()
-            .set_factor(&asked.topic, asked.replication_factor, asked.dry_run)
+            .set_factor(&request.topic, request.replication_factor, request.dry_run)
             .await;
-        let outcomes = changed.map_err(refused)?.into_iter();
+        let outcomes = result.map_err(into_status)?.into_iter();
         let results = outcomes
-            .map(|(number, outcome)| reassignment(&asked.topic, number.to_signed(), outcome));
+            .map(|(number, outcome)| reassignment(&request.topic, number.to_signed(), outcome));
         Ok(Response::new(v1::ReassignResponse {
             results: results.collect(),
         }))
@@ -142,10 +146,12 @@ impl Replicas for Edge {
             .iter()
             .map(String::as_str)
             .collect();
+
         let mut moves = self.insight().moves(&image).await;
         moves
             .0
-            .retain(|it| topics.is_empty() || topics.contains(it.topic.as_str()));
+            .retain(|progress| topics.is_empty() || topics.contains(progress.topic.as_str()));
+
         let (copied_bytes, bytes) = moves.bytes();
         Ok(Response::new(v1::ListMovesResponse {
             count: u32::try_from(moves.0.len()).unwrap_or(u32::MAX),
@@ -170,25 +176,25 @@ impl Replicas for Edge {
         &self,
         request: Request<v1::MarkBrokerRequest>,
     ) -> Result<Response<v1::Drain>, Status> {
-        let (caller, asked) = (caller_of(&request)?, request.get_ref());
-        let mark = match v1::BrokerMark::try_from(asked.mark)
-            .map_err(|error| refused(invalid_request(error)))?
+        let caller = caller_of(&request)?;
+        let request = request.get_ref();
+        let mark = match v1::BrokerMark::try_from(request.mark)
+            .map_err(|error| into_status(invalid_request(error)))?
         {
             v1::BrokerMark::Stays => BrokerMark::Stays,
             v1::BrokerMark::Drains => BrokerMark::Drains,
             v1::BrokerMark::Leaves => BrokerMark::Leaves,
         };
-        let node = NodeId::new(asked.node_id);
+
+        let node = NodeId::new(request.node_id);
         caller
             .replicas()
-            .mark(node, mark, asked.dry_run)
+            .mark(node, mark, request.dry_run)
             .await
-            .map_err(refused)?;
-        Ok(Response::new(drain(self.insight().drain(
-            &caller.metadata(),
-            node,
-            mark,
-        ))))
+            .map_err(into_status)?;
+
+        let status = self.insight().drain(&caller.metadata(), node, mark);
+        Ok(Response::new(drain(status)))
     }
 
     async fn describe_balance(
@@ -197,30 +203,37 @@ impl Replicas for Edge {
     ) -> Result<Response<v1::DescribeBalanceResponse>, Status> {
         let caller = caller_of(&request)?;
         let image = caller.metadata();
-        let other = self
+
+        let remote_controller = self
             .insight()
             .controller()
             .filter(|node| *node != self.me() && caller.may_forward());
-        if let Some(controller) = other.and_then(|node| image.broker(node)) {
-            let (to, message) = (&controller.internal, request.into_inner());
-            let passed = self
+        if let Some(controller) = remote_controller.and_then(|node| image.broker(node)) {
+            let endpoint = &controller.internal;
+            let message = request.into_inner();
+            let result = self
                 .peers()
                 .call(
-                    to,
+                    endpoint,
                     DESCRIBE_BALANCE,
                     message,
                     NETWORK_TIMEOUT,
                     caller.login(),
                 )
                 .await;
-            return passed
+            return result
                 .map(Response::new)
-                .map_err(|error| refused(error.of_node(controller.node)));
+                .map_err(|error| into_status(error.of_node(controller.node)));
         }
+
         let Some(plan) = self.last_plan().borrow().clone() else {
             let why = "no active controller has run the planner yet; try again";
-            return Err(refused(RequestError::new(ErrorCode::NotController, why)));
+            return Err(into_status(RequestError::new(
+                ErrorCode::NotController,
+                why,
+            )));
         };
+
         let brokers = plan.shares.iter().map(|share| v1::BrokerShare {
             node_id: share.node.get(),
             amounts: share.amounts.into(),
@@ -238,15 +251,17 @@ impl Replicas for Edge {
         &self,
         request: Request<v1::ClusterSettingsRequest>,
     ) -> Result<Response<v1::ClusterSettingsResponse>, Status> {
-        let (caller, asked) = (caller_of(&request)?, request.into_inner());
-        if !asked.set.is_empty() || !asked.unset.is_empty() {
-            let set = asked.set.into_iter().collect();
+        let caller = caller_of(&request)?;
+        let request = request.into_inner();
+        if !request.set.is_empty() || !request.unset.is_empty() {
+            let set = request.set.into_iter().collect();
             caller
                 .replicas()
-                .alter_settings(set, asked.unset, false)
+                .alter_settings(set, request.unset, false)
                 .await
-                .map_err(refused)?;
+                .map_err(into_status)?;
         }
+
         let image = caller.newest_metadata().await;
         let settings = image
             .settings()
@@ -257,7 +272,8 @@ impl Replicas for Edge {
                 is_set: image.config().contains_key(name),
                 help: help.to_owned(),
             });
-        // Kafka's tools may leave throttles behind, so people must be able to see them.
+
+        // Kafka's tools may leave throttles behind, so operators must be able to see them.
         let throttles = image.config().iter().filter_map(|(name, value)| {
             let (throttle, _) = Throttle::from_key(name)?;
             Some(v1::ClusterSetting {
@@ -267,6 +283,7 @@ impl Replicas for Edge {
                 help: throttle.help().to_owned(),
             })
         });
+
         Ok(Response::new(v1::ClusterSettingsResponse {
             settings: settings.into_iter().chain(throttles).collect(),
         }))
@@ -277,6 +294,6 @@ impl Replicas for Edge {
         request: Request<v1::DescribeLoadRequest>,
     ) -> Result<Response<v1::DescribeLoadResponse>, Status> {
         let load = caller_of(&request)?.replicas().own_load().await;
-        Ok(Response::new(load_to_proto(load.map_err(refused)?)))
+        Ok(Response::new(load_to_proto(load.map_err(into_status)?)))
     }
 }

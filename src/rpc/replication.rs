@@ -1,6 +1,5 @@
-//! Replication streams: the service that a leader's node offers, and the link that a follower's
-//! node opens. Each end first sends a greeting with its own identity and the id of the node that it
-//! wants to reach.
+//! Both ends of the replication streams: the service on a leader's node, and the link that a follower's node opens to
+//! it. Each end first sends a greeting with its own identity and the ID of the node that it expects to reach.
 
 mod framing;
 mod messages;
@@ -42,30 +41,30 @@ use tracing::debug;
 
 use self::framing::{MessageBody, MessageReader, WireMessage};
 use self::messages::{
-    copied_from_proto, copied_to_proto, copy_from_proto, copy_request, each_of_follower,
-    each_of_leader, follower_from_proto, follower_messages, follower_to_proto, leader_from_proto,
-    leader_messages, leader_to_proto,
+    copied_from_proto, copied_to_proto, copy_from_proto, copy_request, follower_from_proto,
+    follower_messages, follower_to_proto, leader_from_proto, leader_messages, leader_to_proto,
+    split_follower_message, split_leader_message,
 };
 
 const STREAM_PATH: &str = "/quorate.internal.v1.Replication/Stream";
 const COPY_PATH: &str = "/quorate.internal.v1.Replication/Copy";
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
-/// How long the greeting of the other end may take.
+/// The timeout for the other end's greeting.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a read for a repair may take.
+/// The timeout for reading a range of a log from another replica during a repair.
 const COPY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Messages that may be queued at a follower's node. When a stream opens, each partition that it is for sends one at
-/// once, so this limits the partitions that a node follows at one leader's node.
+/// Maximum number of messages queued at a follower's node. When a stream opens, all of its partitions send a message at
+/// once, so this also limits how many partitions a node can follow from one other node.
 const FOLLOWER_QUEUE: usize = 1 << 17;
-/// Small messages of many partitions that may share one message of the stream. Each takes at most 100 bytes.
-const SEVERAL_MAX: usize = 1_024;
+/// Maximum number of small messages that are combined into one message of the stream. Each takes at most 100 bytes.
+const MAX_COMBINED_MESSAGES: usize = 1_024;
 
 /// How this process introduces itself to other nodes.
 #[derive(Debug, Clone, Copy)]
 pub struct Identity {
     /// The node's id.
     pub node: NodeId,
-    /// Tells this process from earlier ones of the same node.
+    /// Distinguishes this process from earlier runs of the same node.
     pub incarnation: Incarnation,
 }
 
@@ -83,17 +82,17 @@ fn hello(me: Identity, receiver: NodeId, quorum: &QuorumHandle) -> proto::Hello 
     }
 }
 
-/// How many small messages the node with this greeting takes in one.
-fn most_in_one(greeting: &proto::Hello) -> usize {
+/// Returns how many small messages may be combined for the node that sent this greeting.
+fn max_combined(greeting: &proto::Hello) -> usize {
     if greeting.takes_several {
-        SEVERAL_MAX
+        MAX_COMBINED_MESSAGES
     } else {
         1
     }
 }
 
-/// Checks a greeting, and returns its sender. The greeting must be meant for this node and come from the
-/// same cluster. The image must not show a newer process of the sender.
+/// Validates a greeting, and returns its sender. The greeting must be addressed to this node and come from the same
+/// cluster, and the image must not show a newer incarnation of the sender.
 fn check_greeting(
     hello: &proto::Hello,
     me: Identity,
@@ -113,12 +112,13 @@ fn check_greeting(
         random: hello.incarnation_random,
     };
     match image.broker(node) {
-        Some(known)
-            if known.incarnation.start > incarnation.start && known.incarnation != incarnation =>
+        Some(broker)
+            if broker.incarnation.start > incarnation.start
+                && broker.incarnation != incarnation =>
         {
             Err(format!(
                 "node {node} has restarted: its current incarnation is {}, not {incarnation}",
-                known.incarnation
+                broker.incarnation
             ))
         }
         _ => Ok(node),
@@ -163,9 +163,10 @@ impl ReplicationService {
         let message: proto::CopyRequest = first_message(&mut MessageReader::new(body)).await?;
         let greeting = message.hello.clone().unwrap_or_default();
         check_greeting(&greeting, self.me, &self.quorum).map_err(Status::failed_precondition)?;
+
         let (partition, range) = copy_from_proto(&message)?;
-        let answer = self.broker.copy_for_repair(partition, range).await;
-        let copied = answer.map_err(|error| Status::unavailable(error.to_string()))?;
+        let result = self.broker.copy_for_repair(partition, range).await;
+        let copied = result.map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(response(stream::iter([copied_to_proto(copied)])))
     }
 
@@ -175,6 +176,7 @@ impl ReplicationService {
                 "this node is recovering its logs or is blocked",
             ));
         }
+
         let mut reader = MessageReader::new(body);
         let first: proto::FollowerMessage = first_message(&mut reader).await?;
         let Some(proto::follower_message::Message::Hello(greeting)) = first.message else {
@@ -184,17 +186,19 @@ impl ReplicationService {
         };
         let from = check_greeting(&greeting, self.me, &self.quorum)
             .map_err(Status::failed_precondition)?;
-        let incoming = received(reader, from, each_of_follower, follower_from_proto);
+
+        let incoming = incoming_messages(reader, from, split_follower_message, follower_from_proto);
         let outgoing = LeaderMessages {
             queue: self.broker.follower_stream(from, incoming),
-            most_in_one: most_in_one(&greeting),
+            max_combined: max_combined(&greeting),
             next: None,
         };
+
         let message = proto::leader_message::Message::Hello(hello(self.me, from, &self.quorum));
-        let answer = proto::LeaderMessage {
+        let reply = proto::LeaderMessage {
             message: Some(message),
         };
-        Ok(response(stream::iter([answer]).chain(outgoing)))
+        Ok(response(stream::iter([reply]).chain(outgoing)))
     }
 }
 
@@ -211,35 +215,34 @@ fn response(messages: impl Stream<Item: WireMessage> + Send + Unpin + 'static) -
     response
 }
 
-/// The messages of another node, one by one. They end at the first error.
-fn received<M: prost::Message + Default, T>(
+/// Returns the individual messages from another node. The stream ends at the first error.
+fn incoming_messages<M: prost::Message + Default, T>(
     reader: MessageReader<Body>,
     from: NodeId,
     split: fn(M) -> Vec<M>,
     convert: fn(M) -> Result<T, Status>,
 ) -> impl Stream<Item = T> {
     let state = (reader, Vec::new().into_iter());
-    stream::unfold(state, move |(mut source, mut parts)| async move {
+    stream::unfold(state, move |(mut reader, mut parts)| async move {
         let next = loop {
             if let Some(part) = parts.next() {
                 break convert(part);
             }
-            match source.read().await {
+            match reader.read().await {
                 Ok(message) => parts = split(message).into_iter(),
                 Err(status) => break Err(status),
             }
         };
-        let checked =
-            next.inspect_err(|status| debug!(%from, %status, "a replication stream ends"));
-        Some((checked.ok()?, (source, parts)))
+        let next = next.inspect_err(|status| debug!(%from, %status, "a replication stream ends"));
+        Some((next.ok()?, (reader, parts)))
     })
 }
 
 /// The messages of the leaders on this node to one follower's node.
 struct LeaderMessages {
     queue: MessagesToFollower,
-    most_in_one: usize,
-    /// Was taken from the queue and did not fit into the last message of the stream.
+    max_combined: usize,
+    /// A message that was taken from the queue but could not be combined with the previous ones.
     next: Option<ToFollower>,
 }
 
@@ -253,26 +256,29 @@ impl Stream for LeaderMessages {
         let is_small = |message: &ToFollower| {
             !matches!(message, ToFollower::Replica(LeaderMessage::Batches(_)))
         };
+
         let first = match self.next.take() {
-            Some(kept) => kept,
+            Some(message) => message,
             None => match ready!(self.queue.poll_recv(cx)) {
                 Some(message) => message,
                 None => return Poll::Ready(None),
             },
         };
-        let mut ready = vec![first];
-        while is_small(&ready[0])
-            && ready.len() < self.most_in_one
+
+        let mut batch = vec![first];
+        while is_small(&batch[0])
+            && batch.len() < self.max_combined
             && let Poll::Ready(Some(message)) = self.queue.poll_recv(cx)
         {
             if !is_small(&message) {
                 self.next = Some(message);
                 break;
             }
-            ready.push(message);
+            batch.push(message);
         }
-        let encoded = ready.into_iter().map(leader_to_proto).collect();
-        Poll::Ready(Some(leader_messages(encoded)))
+
+        let messages = batch.into_iter().map(leader_to_proto).collect();
+        Poll::Ready(Some(leader_messages(messages)))
     }
 }
 
@@ -284,7 +290,7 @@ pub struct ReplicationLink {
 }
 
 impl ReplicationLink {
-    /// Opens streams in the name of this node.
+    /// Creates a link that opens streams as this node.
     pub fn new(me: Identity, quorum: QuorumHandle, tls: &NodeTls) -> Self {
         Self {
             me,
@@ -293,46 +299,54 @@ impl ReplicationLink {
         }
     }
 
-    /// Opens a connection for this stream alone, which the caller's runtime drives.
+    /// Opens a dedicated connection for this stream, which is driven by the caller's runtime.
     async fn connect(&self, to: NodeId, endpoint: &Endpoint) -> Result<LeaderStream, String> {
-        let connected = self.connector.connect(endpoint).await;
-        let channel = connected.map_err(|error| error.to_string())?;
-        let (outgoing, mut queued) = mpsc::channel(FOLLOWER_QUEUE);
-        // The leader's greeting says how many messages may share one. The queue is empty until then.
+        let channel = self.connector.connect(endpoint).await;
+        let channel = channel.map_err(|error| error.to_string())?;
+
+        let (outgoing, mut queue) = mpsc::channel(FOLLOWER_QUEUE);
+        // The leader's greeting says how many messages may be combined. The queue is empty until it has arrived.
         let limit = Arc::new(AtomicUsize::new(1));
-        let most = Arc::clone(&limit);
+        let shared_limit = Arc::clone(&limit);
         let message = proto::follower_message::Message::Hello(hello(self.me, to, &self.quorum));
         let greeting = proto::FollowerMessage {
             message: Some(message),
         };
-        let later = stream::poll_fn(move |cx| {
+
+        let messages = stream::poll_fn(move |cx| {
             let mut ready = Vec::new();
-            let count = ready!(queued.poll_recv_many(cx, &mut ready, most.load(Ordering::Relaxed)));
-            let encoded = ready.into_iter().map(follower_to_proto).collect();
-            Poll::Ready((count > 0).then(|| follower_messages(encoded)))
+            let count =
+                ready!(queue.poll_recv_many(cx, &mut ready, shared_limit.load(Ordering::Relaxed)));
+            let messages = ready.into_iter().map(follower_to_proto).collect();
+            Poll::Ready((count > 0).then(|| follower_messages(messages)))
         });
-        let body = MessageBody::request(stream::iter([greeting]).chain(later));
+
+        let body = MessageBody::request(stream::iter([greeting]).chain(messages));
         let request = http::Request::post(STREAM_PATH)
             .header(CONTENT_TYPE, GRPC)
             .header(TE, "trailers")
             .body(tonic::body::Body::new(body))
             .map_err(|error| error.to_string())?;
+
         let response = channel.oneshot(request).await;
-        let (head, answers) = response.map_err(|error| error.to_string())?.into_parts();
-        if let Some(refusal) = Status::from_header_map(&head.headers) {
-            return Err(refusal.message().to_owned());
+        let (head, body) = response.map_err(|error| error.to_string())?.into_parts();
+        if let Some(status) = Status::from_header_map(&head.headers) {
+            return Err(status.message().to_owned());
         }
-        let mut reader = MessageReader::new(Body::new(answers));
+
+        let mut reader = MessageReader::new(Body::new(body));
         let first = reader.read::<proto::LeaderMessage>().await;
-        let answer = first.map_err(|status| status.message().to_owned())?;
-        let Some(proto::leader_message::Message::Hello(hello)) = answer.message else {
+        let reply = first.map_err(|status| status.message().to_owned())?;
+        let Some(proto::leader_message::Message::Hello(hello)) = reply.message else {
             return Err("no greeting".to_owned());
         };
         if check_greeting(&hello, self.me, &self.quorum)? != to {
             return Err(format!("node {} responded instead", hello.node_id));
         }
-        limit.store(most_in_one(&hello), Ordering::Relaxed);
-        let incoming = received(reader, to, each_of_leader, leader_from_proto).boxed();
+
+        limit.store(max_combined(&hello), Ordering::Relaxed);
+        let incoming =
+            incoming_messages(reader, to, split_leader_message, leader_from_proto).boxed();
         Ok(LeaderStream { outgoing, incoming })
     }
 }
@@ -346,23 +360,23 @@ impl ReplicationTransport for ReplicationLink {
         partition: TopicPartition,
         range: Range<Offset>,
     ) -> Result<Copied, TransportError> {
-        let failed = |reason: String| TransportError { to: from, reason };
-        let found = self.connector.channel(endpoint);
-        let channel = found.map_err(|error| failed(error.to_string()))?;
+        let transport_error = |reason: String| TransportError { to: from, reason };
+        let channel = self.connector.channel(endpoint);
+        let channel = channel.map_err(|error| transport_error(error.to_string()))?;
         let mut client = ReplicationClient::new(channel).max_decoding_message_size(MESSAGE_BYTES);
         let request = copy_request(hello(self.me, from, &self.quorum), partition, range);
         match timeout(COPY_TIMEOUT, client.copy(request)).await {
             Ok(Ok(response)) => Ok(copied_from_proto(response.into_inner())),
-            Ok(Err(status)) => Err(failed(status.message().to_owned())),
-            Err(_) => Err(failed("no response in time".to_owned())),
+            Ok(Err(status)) => Err(transport_error(status.message().to_owned())),
+            Err(_) => Err(transport_error("no response in time".to_owned())),
         }
     }
 
     async fn open(&self, to: NodeId, endpoint: &Endpoint) -> Result<LeaderStream, TransportError> {
-        let failed = |reason: String| TransportError { to, reason };
+        let transport_error = |reason: String| TransportError { to, reason };
         match timeout(GREETING_TIMEOUT, self.connect(to, endpoint)).await {
-            Ok(opened) => opened.map_err(failed),
-            Err(_) => Err(failed("no response in time".to_owned())),
+            Ok(result) => result.map_err(transport_error),
+            Err(_) => Err(transport_error("no response in time".to_owned())),
         }
     }
 }

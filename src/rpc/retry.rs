@@ -1,4 +1,4 @@
-//! Requests that this node makes for a client, retried while another node takes over as coordinator or leader.
+//! Retries the requests that this node makes on behalf of a client, while a coordinator or leader fails over.
 
 use std::time::Duration;
 
@@ -9,8 +9,7 @@ use tokio::time::{Instant, sleep};
 pub(crate) const MIN_BACKOFF: Duration = Duration::from_millis(20);
 pub(crate) const MAX_BACKOFF: Duration = Duration::from_millis(250);
 
-/// Repeats a request until it succeeds, fails with an error that is not retriable, or the deadline
-/// passes (none: no deadline).
+/// Repeats a request until it succeeds, fails with an error that is not retriable, or the optional deadline passes.
 pub(crate) async fn with_retries<T, F>(
     deadline: Option<Instant>,
     mut attempt: impl FnMut() -> F,
@@ -21,9 +20,10 @@ where
     let mut backoff = MIN_BACKOFF;
     loop {
         let error = match attempt().await {
-            Ok(answer) => return Ok(answer),
+            Ok(response) => return Ok(response),
             Err(error) => error,
         };
+
         let is_last = deadline.is_some_and(|end| Instant::now() + backoff >= end);
         if is_last || !error.code.is_retriable() {
             return Err(error);

@@ -1,4 +1,4 @@
-//! The `Security` service: users, rights, quotas and the mode.
+//! The `Security` service: users, ACLs, quotas and the security mode.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,30 +13,34 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::{Request, Response, Status};
 
 use crate::access::caller_of;
-use crate::edge::Edge;
-use crate::status::{invalid_request, refused};
+use crate::services::GrpcServices;
+use crate::status::{into_status, invalid_request};
 
 const MAX_CHANGES: usize = 1_000;
-/// How long a node may take to report.
+/// The timeout for a node's security report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the switch to `on` waits for nodes to find their new certificates and to try them.
-const TLS_PATIENCE: Duration = Duration::from_secs(5);
-/// Obstacles that an error names.
-const MAX_NAMED: usize = 20;
+/// The time for which turning security on waits for the nodes to load and test their new certificates.
+const TLS_READY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of obstacles that are listed in an error.
+const MAX_LISTED_OBSTACLES: usize = 20;
 
-/// The report of each node; `None` if it does not answer.
+/// The report of each node, or `None` if it did not respond.
 type Reports = BTreeMap<NodeId, Option<SecurityReport>>;
 
-/// Why the nodes could not work together with security on. With `force`, nodes that do not answer do not count.
+/// Returns the reasons why the nodes could not communicate with security on. With `force`, nodes that do not respond
+/// are ignored.
 fn node_obstacles(reports: &Reports, force: bool) -> BTreeSet<String> {
     let mut obstacles = BTreeSet::new();
-    for (node, answer) in reports {
-        let Some(report) = answer else {
-            obstacles.extend((!force).then(|| {
-                format!("node {node} is not responding; use --force to continue without it")
-            }));
+    for (node, report) in reports {
+        let Some(report) = report else {
+            if !force {
+                obstacles.insert(format!(
+                    "node {node} is not responding; use --force to continue without it"
+                ));
+            }
             continue;
         };
+
         if report.certificate.is_none() {
             let why = report.problems.first().map_or(
                 "create its credentials directory with `quorate cert create` and copy it to the node",
@@ -44,18 +48,19 @@ fn node_obstacles(reports: &Reports, force: bool) -> BTreeSet<String> {
             );
             obstacles.insert(format!("node {node} has no certificate: {why}"));
         }
+
         let has_certificate = |other| {
             reports
                 .get(other)
                 .and_then(Option::as_ref)
-                .is_some_and(|it| it.certificate.is_some())
+                .is_some_and(|report| report.certificate.is_some())
         };
-        let unreached = report
+        let unreachable_nodes = report
             .unreached
             .iter()
             .filter(|(other, _)| has_certificate(other));
         obstacles.extend(
-            unreached.map(|(other, why)| {
+            unreachable_nodes.map(|(other, why)| {
                 format!("node {node} cannot reach node {other} over TLS: {why}")
             }),
         );
@@ -63,17 +68,19 @@ fn node_obstacles(reports: &Reports, force: bool) -> BTreeSet<String> {
     obstacles
 }
 
-fn not_switched(headline: &str, obstacles: &BTreeSet<String>) -> Result<(), RequestError> {
+/// Returns an error that lists the obstacles under a headline, if there are any.
+fn fail_on_obstacles(headline: &str, obstacles: &BTreeSet<String>) -> Result<(), RequestError> {
     if obstacles.is_empty() {
         return Ok(());
     }
+
     let more = obstacles
         .len()
-        .checked_sub(MAX_NAMED + 1)
+        .checked_sub(MAX_LISTED_OBSTACLES + 1)
         .map(|rest| format!("and {} more", rest + 1));
     let lines: Vec<String> = obstacles
         .iter()
-        .take(MAX_NAMED)
+        .take(MAX_LISTED_OBSTACLES)
         .cloned()
         .chain(more)
         .collect();
@@ -83,62 +90,67 @@ fn not_switched(headline: &str, obstacles: &BTreeSet<String>) -> Result<(), Requ
     ))
 }
 
-impl Edge {
+impl GrpcServices {
     async fn security_reports(&self, caller: &Caller) -> Reports {
         let image = caller.metadata();
-        let asked = image.brokers().keys().map(async |node| {
+        let requests = image.brokers().keys().map(async |node| {
             let report = timeout(REPORT_TIMEOUT, self.insight().report_of(*node)).await;
             (
                 *node,
-                report.ok().and_then(Result::ok).map(|it| it.security),
+                report
+                    .ok()
+                    .and_then(Result::ok)
+                    .map(|report| report.security),
             )
         });
-        join_all(asked).await.into_iter().collect()
+        join_all(requests).await.into_iter().collect()
     }
 
-    /// Refuses to switch security on if that would split the cluster or shut clients out (SEC-4).
+    /// Fails if turning security on would split the cluster or lock out clients (SEC-4).
     async fn check_switch(&self, caller: &Caller, force: bool) -> Result<(), RequestError> {
-        let deadline = Instant::now() + TLS_PATIENCE;
+        let deadline = Instant::now() + TLS_READY_TIMEOUT;
         let mut reports = self.security_reports(caller).await;
         while !node_obstacles(&reports, true).is_empty() && Instant::now() < deadline {
-            sleep(TLS_PATIENCE / 20).await;
+            sleep(TLS_READY_TIMEOUT / 20).await;
             reports = self.security_reports(caller).await;
         }
-        not_switched(
+        fail_on_obstacles(
             "the nodes are not ready for security to be turned on",
             &node_obstacles(&reports, force),
         )?;
+
         let refusals = reports
             .values()
             .flatten()
             .flat_map(|report| &report.refusals);
-        let shut_out = refusals.filter(|it| it.is_trial && !force);
-        not_switched(
+        let locked_out = refusals.filter(|refusal| refusal.is_trial && !force);
+        fail_on_obstacles(
             "turning security on would lock out these clients, which were active in the last hour (run \
              `quorate security trial` to reset the list, or use --force to continue anyway)",
-            &shut_out
-                .map(|it| format!("{} ({}): {}", it.principal, it.host, it.why))
+            &locked_out
+                .map(|refusal| format!("{} ({}): {}", refusal.principal, refusal.host, refusal.why))
                 .collect(),
         )
     }
 
-    /// Refuses to revoke a certificate that a node uses: the cluster would lose the node.
+    /// Fails if a node uses the certificate, because revoking it would cut that node off from the cluster.
     async fn check_revocation(
         &self,
         caller: &Caller,
         fingerprint: &str,
     ) -> Result<(), RequestError> {
         let reports = self.security_reports(caller).await;
-        let uses_it = |report: &SecurityReport| {
+        let uses_certificate = |report: &SecurityReport| {
             report
                 .certificate
                 .as_ref()
-                .is_some_and(|it| it.fingerprint == fingerprint)
+                .is_some_and(|certificate| certificate.fingerprint == fingerprint)
         };
+
         let users = reports
             .iter()
-            .filter(|(_, report)| report.as_ref().is_some_and(uses_it));
-        not_switched(
+            .filter(|(_, report)| report.as_ref().is_some_and(uses_certificate));
+        fail_on_obstacles(
             "the certificate is in use; replace it first with `quorate cert create --renew`",
             &users
                 .map(|(node, _)| format!("node {node} uses it"))
@@ -151,16 +163,17 @@ impl Edge {
         request: v1::AlterSecurityRequest,
         caller: &Caller,
     ) -> Result<(), RequestError> {
-        let parsed = request
+        let changes = request
             .changes
             .into_iter()
             .map(quorate_wire::security_change);
-        let changes = parsed.collect::<Result<Vec<_>, _>>()?;
+        let changes = changes.collect::<Result<Vec<_>, _>>()?;
         caller
             .check_security_changes(&changes)
             .await?
             .into_iter()
             .collect::<Result<(), _>>()?;
+
         let is_on = self.gateway().security().1 == Mode::On;
         let tls = &self.gateway().config().tls;
         for change in &changes {
@@ -181,12 +194,13 @@ impl Edge {
                 _ => {}
             }
         }
+
         caller.alter_security(&changes).await?.into_iter().collect()
     }
 }
 
 #[tonic::async_trait]
-impl Security for Edge {
+impl Security for GrpcServices {
     async fn describe(
         &self,
         request: Request<v1::DescribeSecurityRequest>,
@@ -199,9 +213,10 @@ impl Security for Edge {
         }
         response.caller = caller.login().principal.to_string();
         response.caller_is_super = image.security().is_super(caller.login());
+
         if request.get_ref().nodes {
-            for (node, answer) in self.security_reports(&caller).await {
-                match answer {
+            for (node, report) in self.security_reports(&caller).await {
+                match report {
                     Some(report) => response
                         .nodes
                         .push(quorate_wire::security_report_to_proto(node, report)),
@@ -218,13 +233,13 @@ impl Security for Edge {
     ) -> Result<Response<v1::AlterSecurityResponse>, Status> {
         let caller = caller_of(&request)?;
         if !(1..=MAX_CHANGES).contains(&request.get_ref().changes.len()) {
-            return Err(refused(invalid_request(format!(
+            return Err(into_status(invalid_request(format!(
                 "a request must have 1 to {MAX_CHANGES} changes"
             ))));
         }
         self.alter_security(request.into_inner(), &caller)
             .await
-            .map_err(refused)?;
+            .map_err(into_status)?;
         Ok(Response::new(v1::AlterSecurityResponse {}))
     }
 }

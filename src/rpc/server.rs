@@ -44,8 +44,8 @@ use crate::admission::{Admission, AdmissionLimits, with_limit_before_login};
 use crate::calls::with_call_metrics;
 use crate::cluster_check::with_cluster_check;
 use crate::control::ControllerService;
-use crate::edge::Edge;
 use crate::replication::ReplicationService;
+use crate::services::GrpcServices;
 use crate::windows::{WINDOWS, WindowBudget, stream_window};
 
 /// A connection is closed after this long without a byte from the client. HTTP/2 clients answer pings, so a
@@ -84,8 +84,8 @@ impl Port {
         }
     }
 
-    /// The port for nodes. A node forwards the requests of many clients over one connection, so a connection
-    /// may have as many streams as the node takes requests.
+    /// The port for other nodes. A node forwards the requests of many clients over one connection, so a single
+    /// connection may have as many streams as the node accepts requests.
     fn internal(settings: &NodeSettings) -> Self {
         let port = Self::new("internal", settings);
         let streams = u32::try_from(settings.max_requests).unwrap_or(u32::MAX);
@@ -101,43 +101,44 @@ impl Port {
 }
 
 /// The services for clients, behind the port's limits. Nodes forward requests to the same services.
-fn client_services(edge: &Edge, port: &Port) -> Router {
+fn client_services(grpc: &GrpcServices, port: &Port) -> Router {
     let mut builder = Routes::builder();
     builder
         .add_service(
-            ProducerServer::new(edge.clone())
+            ProducerServer::new(grpc.clone())
                 .max_decoding_message_size(MESSAGE_BYTES)
                 .max_encoding_message_size(MESSAGE_BYTES),
         )
-        .add_service(ConsumerServer::new(edge.clone()).max_encoding_message_size(MESSAGE_BYTES))
-        .add_service(AdminServer::new(edge.clone()))
-        .add_service(GroupsServer::new(edge.clone()).max_encoding_message_size(MESSAGE_BYTES))
+        .add_service(ConsumerServer::new(grpc.clone()).max_encoding_message_size(MESSAGE_BYTES))
+        .add_service(AdminServer::new(grpc.clone()))
+        .add_service(GroupsServer::new(grpc.clone()).max_encoding_message_size(MESSAGE_BYTES))
         .add_service(
-            TransactionsServer::new(edge.clone())
+            TransactionsServer::new(grpc.clone())
                 .max_decoding_message_size(MESSAGE_BYTES)
                 .max_encoding_message_size(MESSAGE_BYTES),
         )
-        .add_service(ClusterServer::new(edge.clone()))
-        .add_service(ReplicasServer::new(edge.clone()))
-        .add_service(SecurityServer::new(edge.clone()).max_encoding_message_size(MESSAGE_BYTES));
-    let set = || {
+        .add_service(ClusterServer::new(grpc.clone()))
+        .add_service(ReplicasServer::new(grpc.clone()))
+        .add_service(SecurityServer::new(grpc.clone()).max_encoding_message_size(MESSAGE_BYTES));
+
+    let reflection = || {
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
-    const GOOD: &str = "the descriptors were encoded by the build";
+    const VALID_DESCRIPTORS: &str = "the descriptors were encoded by the build";
     let routes = builder
         .routes()
-        .add_service(set().build_v1().expect(GOOD))
-        .add_service(set().build_v1alpha().expect(GOOD));
+        .add_service(reflection().build_v1().expect(VALID_DESCRIPTORS))
+        .add_service(reflection().build_v1alpha().expect(VALID_DESCRIPTORS));
 
     let services = routes.prepare().into_axum_router();
     let admission = Admission::new(port.name, port.admission);
-    let services = with_access_control(services, edge.gateway().clone(), admission);
+    let services = with_access_control(services, grpc.gateway().clone(), admission);
     with_call_metrics(services, port.name)
 }
 
-/// Adds the health service outside the limits: it must answer under any load.
+/// Adds the health service outside of admission control, because it must respond under any load.
 fn with_health<H: Health>(router: Router, health: HealthServer<H>) -> Router {
     let path = format!("/{}/{{*method}}", HealthServer::<H>::NAME);
     router.route_service(&path, health)
@@ -146,8 +147,9 @@ fn with_health<H: Health>(router: Router, health: HealthServer<H>) -> Router {
 /// Keeps `grpc.health.v1` up to date with the node's readiness: for the node as a whole, and for the
 /// services that need a ready node.
 async fn update_health(reporter: HealthReporter, is_ready: impl Fn() -> bool) -> Infallible {
-    let mut reported = None;
+    let mut last_status = None;
     let mut tick = quorate_net::aligned_interval(HEALTH_INTERVAL);
+
     loop {
         tick.tick().await;
         let status = if is_ready() {
@@ -155,28 +157,30 @@ async fn update_health(reporter: HealthReporter, is_ready: impl Fn() -> bool) ->
         } else {
             ServingStatus::NotServing
         };
-        if reported == Some(status) {
+
+        if last_status == Some(status) {
             continue;
         }
-        reported = Some(status);
+        last_status = Some(status);
         for service in [
             "",
-            ProducerServer::<Edge>::NAME,
-            ConsumerServer::<Edge>::NAME,
-            GroupsServer::<Edge>::NAME,
+            ProducerServer::<GrpcServices>::NAME,
+            ConsumerServer::<GrpcServices>::NAME,
+            GroupsServer::<GrpcServices>::NAME,
         ] {
             reporter.set_service_status(service, status).await;
         }
     }
 }
 
-/// A client certificate is a login, even if the client makes no call for a while. Returns the tenant that the connection
-/// counts toward.
+/// Authenticates a connection by its client certificate, without waiting for its first call. Returns the tenant that
+/// the connection counts toward.
 fn log_in_by_certificate(gateway: &Gateway, peer: &Peer) -> Option<Tenant> {
     peer.certificate.as_ref()?;
 
     let caller = gateway.caller(Logins::new(gateway, peer).by_connection(), false);
-    // If the certificate's share is used up, each call gets that error, unless it has another login.
+    // If the certificate's share of connections is exhausted, each call fails with that error, unless it has other
+    // credentials.
     caller.on(peer).claim().ok().flatten()
 }
 
@@ -210,7 +214,7 @@ async fn dispatch_connections(
 /// The services on the port for clients.
 pub struct ClientServices {
     /// The gRPC services.
-    pub edge: Edge,
+    pub grpc: GrpcServices,
     /// The console and the other HTTP endpoints.
     pub console: Router,
     /// Receives the connections on which a client speaks Kafka's protocol.
@@ -233,9 +237,9 @@ pub async fn serve_clients(
     let port = Port::new("clients", &settings);
     let (reporter, health) = health_reporter();
     let others = with_limit_before_login(with_health(services.console, health));
-    let router = client_services(&services.edge, &port).merge(others);
+    let router = client_services(&services.grpc, &port).merge(others);
 
-    let gateway = services.edge.gateway().clone();
+    let gateway = services.grpc.gateway().clone();
     let handshakes = Handshakes::with_clients(gateway.config().tls.clone());
     let incoming = accept(
         listener,
@@ -245,7 +249,8 @@ pub async fn serve_clients(
         Some(services.kafka),
     );
 
-    // All connections of a server have the same window, so there is one server for each size. They share the port's limits.
+    // All connections of a server have the same window, so there is one server for each size. They share the port's
+    // limits.
     let mut senders = Vec::new();
     let mut servers = Vec::new();
     for window in WINDOWS {
@@ -278,18 +283,18 @@ pub async fn serve_clients(
 pub struct NodeServices {
     /// Supplies the cluster id, which every caller must share.
     pub quorum: QuorumHandle,
-    /// Raft's messages.
+    /// The Raft service of the metadata quorum.
     pub raft: RaftService,
     /// Sessions with the active controller.
     pub controller: ControllerService,
     /// Streams between leaders and followers.
     pub replication: ReplicationService,
     /// Client requests that another node has forwarded.
-    pub edge: Edge,
+    pub grpc: GrpcServices,
 }
 
-/// Serves nodes until `cancel`. The limits apply to forwarded requests only. Raft, sessions and replication
-/// keep the cluster together and must work under any load.
+/// Serves other nodes until `cancel`. The limits apply only to forwarded requests, because Raft, controller sessions
+/// and replication must work under any load.
 #[boxed]
 pub async fn serve_nodes(
     listener: TcpListener,
@@ -298,16 +303,17 @@ pub async fn serve_nodes(
     cancel: CancellationToken,
 ) {
     let port = Port::internal(&settings);
-    let forwarded = client_services(&services.edge, &port);
+    let client_routes = client_services(&services.grpc, &port);
     let runtime_choice = services.replication.runtime_choice();
-    let own = Routes::new(services.raft.into_server())
+    let node_routes = Routes::new(services.raft.into_server())
         .add_service(ControllerServer::new(services.controller))
         .prepare()
         .into_axum_router()
         .reset_fallback();
-    let router = with_cluster_check(forwarded.merge(own), services.quorum);
+    let router = with_cluster_check(client_routes.merge(node_routes), services.quorum);
     let router = router.merge(services.replication.router());
-    let handshakes = Handshakes::with_nodes(services.edge.gateway().config().tls.clone());
+
+    let handshakes = Handshakes::with_nodes(services.grpc.gateway().config().tls.clone());
     let incoming = accept(listener, port.name, port.connections, handshakes, None);
     let streams = port.streams_per_connection;
     serve_http2(

@@ -1,4 +1,4 @@
-//! Converts errors to gRPC statuses and back. Nothing else does.
+//! Converts errors to gRPC statuses and back. This is the only place that does so.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -8,11 +8,11 @@ use quorate_wire::{DOMAIN, ErrorInfo, grpc_code};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
-/// The longest message in bytes. It may quote the request, and clients close the connection if the headers are too large.
+/// Maximum length of a status message in bytes. It may quote the request, and clients close the connection if the
+/// headers are too large.
 const MAX_MESSAGE_BYTES: usize = 3_000;
 
-/// The gRPC status of an error. Its code says whether a retry makes sense, its details what went
-/// wrong.
+/// Converts an error to a gRPC status. The status code says whether to retry, and the details say what went wrong.
 pub fn to_status(error: &ErrorInfo) -> Status {
     let metadata: HashMap<String, String> = error.metadata.clone().into_iter().collect();
     let details = ErrorDetails::with_error_info(error.code.name(), DOMAIN, metadata);
@@ -28,12 +28,12 @@ fn shortened(message: &str) -> String {
     }
 }
 
-/// The gRPC status of an error that is told as it is.
-pub(crate) fn refused(error: impl Into<ErrorInfo>) -> Status {
+/// Like [`to_status`], for any error that converts to [`ErrorInfo`].
+pub(crate) fn into_status(error: impl Into<ErrorInfo>) -> Status {
     to_status(&error.into())
 }
 
-/// The same for one request of a stream, which goes on.
+/// Converts the error of a single request on a stream, which stays open.
 pub(crate) fn stream_error(error: ErrorInfo) -> v1::StreamError {
     v1::StreamError {
         reason: error.code.name().to_owned(),
@@ -43,10 +43,14 @@ pub(crate) fn stream_error(error: ErrorInfo) -> v1::StreamError {
     }
 }
 
-/// The error in a status; none if it is not one of ours, but the connection's or a proxy's.
+/// Extracts the error from a status. Returns `None` if the status came from the transport or a proxy instead of a node.
 pub fn from_status(status: &Status) -> Option<ErrorInfo> {
     let details = status.get_details_error_info()?;
-    let code = ErrorCode::from_name(&details.reason).filter(|_| details.domain == DOMAIN)?;
+    if details.domain != DOMAIN {
+        return None;
+    }
+
+    let code = ErrorCode::from_name(&details.reason)?;
     let metadata: BTreeMap<String, String> = details.metadata.into_iter().collect();
     Some(ErrorInfo {
         code,
@@ -55,7 +59,7 @@ pub fn from_status(status: &Status) -> Option<ErrorInfo> {
     })
 }
 
-/// The status of a request that a limit refuses. Clients try again later.
+/// The status for a request that was rejected by a limit. Clients retry it later.
 pub(crate) fn overloaded(what: &str, why: &str) -> Status {
     let message = format!("{what}; try again later ({why})");
     to_status(&ErrorInfo::new(ErrorCode::ThrottlingQuotaExceeded, message))

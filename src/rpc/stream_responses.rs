@@ -1,12 +1,12 @@
-//! Responses of streaming calls that a task of their own serves.
+//! Serves a streaming call on its own task, and turns what that task sends into the response stream.
 
 use futures::stream::{self, Stream, StreamExt};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-/// Runs `serve` on a task. The returned stream has the responses that it sends, of which at most `unread`
-/// wait for the client, and then its error if it fails.
+/// Runs `serve` on a new task. The returned stream yields the responses that it sends, followed by its error if it
+/// fails. At most `unread` responses are buffered for the client.
 pub(crate) fn serve_on_task<T, F>(
     unread: usize,
     serve: impl FnOnce(mpsc::Sender<T>) -> F,
@@ -16,14 +16,15 @@ where
     F: Future<Output = Result<(), Status>> + Send + 'static,
 {
     let (sender, responses) = mpsc::channel(unread);
-    let (failure, reported) = oneshot::channel();
-    let serving = serve(sender);
+    let (error_sender, error_receiver) = oneshot::channel();
+    let task = serve(sender);
     tokio::spawn(async move {
-        if let Err(status) = serving.await {
-            let _gone = failure.send(status);
+        if let Err(status) = task.await {
+            let _ = error_sender.send(status);
         }
     });
-    let failed = stream::once(reported)
+
+    let error = stream::once(error_receiver)
         .filter_map(|status: Result<Status, _>| std::future::ready(status.ok().map(Err)));
-    ReceiverStream::new(responses).map(Ok).chain(failed)
+    ReceiverStream::new(responses).map(Ok).chain(error)
 }

@@ -2,10 +2,9 @@
 //! which joins the group, sends heartbeats, reads the assigned partitions within the client's
 //! credit, commits offsets, and leaves the group when the call ends.
 //!
-//! Bounds: the client's credit limits the records in flight, and this node reads at most a few fetches
-//! ahead. The client's commits in flight and its unread responses are limited in number. The node ends
-//! the call if the client reads nothing for
-//! [`EdgeConfig::client_read_timeout`](crate::EdgeConfig::client_read_timeout).
+//! The client's credit limits the records in flight, and this node reads at most a few fetches ahead. The numbers of
+//! commits in flight and of unread responses are limited too. The node ends the call if the client reads nothing for
+//! [`GrpcConfig::client_read_timeout`](crate::GrpcConfig::client_read_timeout).
 
 mod call;
 mod commits;
@@ -24,30 +23,36 @@ use tokio::sync::{mpsc, oneshot};
 use tonic::{Status, Streaming};
 
 use self::call::QueuedResponse;
-use crate::edge::Edge;
+use crate::services::GrpcServices;
 
 pub(crate) type SubscribeResponses =
     Pin<Box<dyn Stream<Item = Result<v1::SubscribeResponse, Status>> + Send>>;
 
-/// Starts the task of a call. The task ends after the call, when the member has left the group.
+/// Starts the task for a call. The task outlives the call until the member has left the group.
 pub(crate) fn serve(
-    edge: Edge,
+    services: GrpcServices,
     requests: Streaming<v1::SubscribeRequest>,
     caller: Caller,
 ) -> SubscribeResponses {
-    // Capacity 1: responses that the client does not read wait in the call's outbox, which is
-    // bounded.
+    // A capacity of 1 is enough, because unread responses wait in the call's outbox, which is bounded.
     let (sender, receiver) = mpsc::channel(1);
-    let (failure, reported) = oneshot::channel();
-    let calls = edge.subscriptions().calls.clone();
-    calls.spawn(call::task::run(edge, requests, caller, sender, failure));
-    let failed = stream::once(reported)
+    let (error_sender, error_receiver) = oneshot::channel();
+    let calls = services.subscriptions().calls.clone();
+    calls.spawn(call::task::run(
+        services,
+        requests,
+        caller,
+        sender,
+        error_sender,
+    ));
+
+    let error = stream::once(error_receiver)
         .filter_map(|status: Result<Status, _>| std::future::ready(status.ok().map(Err)));
-    let responses = stream::unfold((receiver, None), |(mut queued, last)| async move {
-        // The client asks for the next response, so the last one has left this node.
-        drop(last);
-        let next: QueuedResponse = queued.recv().await?;
-        Some((Ok(next.response), (queued, next.permits)))
+    let responses = stream::unfold((receiver, None), |(mut receiver, permits)| async move {
+        // The client is asking for the next response, so the previous one has left this node.
+        drop(permits);
+        let next: QueuedResponse = receiver.recv().await?;
+        Some((Ok(next.response), (receiver, next.permits)))
     });
-    Box::pin(responses.chain(failed))
+    Box::pin(responses.chain(error))
 }

@@ -1,4 +1,4 @@
-//! The `Transactions` service.
+//! The `Transactions` service: runs, ends, lists and aborts transactions.
 
 use quorate_gateway::Caller;
 use quorate_metadata::EndTransaction;
@@ -9,11 +9,11 @@ use quorate_wire::{ErrorInfo, transaction_key};
 use tonic::{Request, Response, Status};
 
 use crate::access::caller_of;
-use crate::edge::Edge;
 use crate::open_transactions::to_proto;
-use crate::status::{invalid_request, refused};
+use crate::services::GrpcServices;
+use crate::status::{into_status, invalid_request};
 
-impl Edge {
+impl GrpcServices {
     async fn end_for_client(
         &self,
         request: &v1::EndTransactionRequest,
@@ -21,18 +21,26 @@ impl Edge {
     ) -> Result<v1::EndTransactionResponse, ErrorInfo> {
         let key = transaction_key(request.producer_id, request.producer_epoch)
             .map_err(invalid_request)?;
-        let wanted = request.offsets.as_ref().filter(|_| request.commit);
-        // The quorum judges the offsets: for a repeat, the member may have lost the partitions since.
-        let offsets = match self.transaction_offsets(wanted, caller).await {
-            Err(_) if caller.transactions().was_committed(key).await => None,
-            checked => checked?,
+
+        let offsets = if request.commit {
+            request.offsets.as_ref()
+        } else {
+            None
         };
+        // If this is a retry of a successful commit, the check may fail because the member has since lost the
+        // partitions.
+        let offsets = match self.transaction_offsets(offsets, caller).await {
+            Err(_) if caller.transactions().was_committed(key).await => None,
+            result => result?,
+        };
+
         let end = EndTransaction {
             offsets,
             ..EndTransaction::new(key, request.commit)
         };
         let next = match caller.transactions().end(None, end).await {
-            // The answer to the commit was lost, and another instance has taken over since. It has aborted the next one.
+            // The response to the commit was lost, and another instance has since taken over and aborted the next
+            // transaction.
             Err(error)
                 if error.code == ErrorCode::ProducerFenced
                     && request.commit
@@ -40,8 +48,9 @@ impl Edge {
             {
                 key.next()
             }
-            ended => ended?,
+            result => result?,
         };
+
         Ok(v1::EndTransactionResponse {
             producer_id: next.id.to_signed(),
             producer_epoch: next.epoch.to_signed().into(),
@@ -50,26 +59,26 @@ impl Edge {
 }
 
 #[tonic::async_trait]
-impl Transactions for Edge {
+impl Transactions for GrpcServices {
     async fn produce_transaction(
         &self,
         request: Request<v1::ProduceTransactionRequest>,
     ) -> Result<Response<v1::ProduceTransactionResponse>, Status> {
         let caller = caller_of(&request)?;
-        let answer = self
+        let result = self
             .produce_in_transaction(request.into_inner(), &caller)
             .await;
-        answer.map(Response::new).map_err(refused)
+        result.map(Response::new).map_err(into_status)
     }
 
     async fn end_transaction(
         &self,
         request: Request<v1::EndTransactionRequest>,
     ) -> Result<Response<v1::EndTransactionResponse>, Status> {
-        let answer = self
+        let result = self
             .end_for_client(request.get_ref(), &caller_of(&request)?)
             .await;
-        answer.map(Response::new).map_err(refused)
+        result.map(Response::new).map_err(into_status)
     }
 
     async fn list(
@@ -81,13 +90,14 @@ impl Transactions for Edge {
             .transactions()
             .list(request.get_ref().local)
             .await
-            .map_err(refused)?;
+            .map_err(into_status)?;
+
         let image = caller.metadata();
         Ok(Response::new(v1::ListTransactionsResponse {
             transactions: list
                 .transactions
                 .iter()
-                .map(|open| to_proto(open, &image))
+                .map(|transaction| to_proto(transaction, &image))
                 .collect(),
             silent_nodes: list.silent.iter().map(|node| node.get()).collect(),
         }))
@@ -97,13 +107,15 @@ impl Transactions for Edge {
         &self,
         request: Request<v1::AbortTransactionRequest>,
     ) -> Result<Response<v1::AbortTransactionResponse>, Status> {
-        let (caller, asked) = (caller_of(&request)?, request.get_ref());
-        let key = transaction_key(asked.producer_id, asked.producer_epoch).map_err(invalid_request);
+        let caller = caller_of(&request)?;
+        let request = request.get_ref();
+        let key =
+            transaction_key(request.producer_id, request.producer_epoch).map_err(invalid_request);
         caller
             .transactions()
-            .abort(key.map_err(refused)?)
+            .abort(key.map_err(into_status)?)
             .await
-            .map_err(refused)?;
+            .map_err(into_status)?;
         Ok(Response::new(v1::AbortTransactionResponse {}))
     }
 }

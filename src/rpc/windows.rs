@@ -1,8 +1,9 @@
-//! Bounds the sum of the HTTP/2 windows on the port for clients (SEC-31).
+//! Bounds the total size of the HTTP/2 flow-control windows on the client port (SEC-31).
 //!
-//! A client may fill its connection's window before the node reads anything, and no other budget counts those bytes. The HTTP/2
-//! server cannot change a window later, so it is chosen when the connection is accepted: the first connections of a client get
-//! large windows, and further ones get smaller windows. A connection is never refused for lack of a window.
+//! A client can fill its connection's window before the node reads anything, and no other budget accounts for those
+//! bytes. The HTTP/2 server cannot change a window later, so the size is chosen when the connection is accepted. A
+//! client's first connections get large windows, and its later ones get smaller windows. A connection is never rejected
+//! for lack of a window.
 
 use std::net::IpAddr;
 
@@ -13,8 +14,8 @@ use quorate_net::{CONNECTION_WINDOW, SharedLimit, SharedPermit};
 /// The window of each tier in bytes, the largest first. The last tier is available to any number of connections.
 pub(crate) const WINDOWS: [u32; 3] = [CONNECTION_WINDOW, 2 << 20, MIN_WINDOW_BYTES];
 
-/// The window of a stream on a connection with this window. A throttled produce is not read, and small windows would be
-/// filled by two of ordinary size, which would hold up the heartbeats and commits on their connection.
+/// Returns the stream window for a connection with this window. A throttled produce is not read, so two of ordinary
+/// size could otherwise fill a small connection window and block the heartbeats and commits on that connection.
 pub(crate) fn stream_window(window: u32) -> u32 {
     if window < CONNECTION_WINDOW {
         window / 8
@@ -23,9 +24,9 @@ pub(crate) fn stream_window(window: u32) -> u32 {
     }
 }
 
-/// The connections that may have a window above the minimum.
+/// Limits the number of connections that have a window above the minimum.
 pub(crate) struct WindowBudget {
-    /// For each tier but the last, one unit for each connection.
+    /// One limit for each tier except the last, with one unit per connection.
     tiers: [SharedLimit; 2],
 }
 
@@ -38,11 +39,11 @@ impl WindowBudget {
         }
     }
 
-    /// Chooses the largest window that the client's share allows. Returns its index in [`WINDOWS`], and the permit that the
-    /// connection must hold.
+    /// Chooses the largest window that the client's share allows. Returns its index in [`WINDOWS`], and the permit that
+    /// the connection must hold.
     ///
-    /// `tenant` is known only if the client has a certificate. Passwords and tokens arrive after the window has been announced,
-    /// so those clients are told apart by their addresses.
+    /// `tenant` is known only if the client has a certificate. Passwords and tokens arrive after the window has been
+    /// announced, so those clients are distinguished by their addresses.
     pub(crate) fn choose(
         &self,
         tenant: Option<Tenant>,

@@ -164,7 +164,7 @@ async fn recorded_clients_get_the_same_responses() {
 }
 
 /// Changes a request in a few places: flips, numbers at the ends of their ranges, cuts. Keeps its length in front true
-/// more often than not, since the edge closes the connection otherwise.
+/// more often than not, since the server closes the connection otherwise.
 fn damage(random: &mut StdRng, request: &[u8]) -> Vec<u8> {
     let mut bytes = request[4..].to_vec();
     for _ in 0..random.random_range(1..4) {

@@ -1,7 +1,7 @@
 //! Reads one partition for a stream, in a loop of fetches that survives leader changes.
 //!
-//! The reader is ahead of the client by at most one fetch. To fetch records it needs a read permit,
-//! of which a stream has a few; to wait for new records it needs none.
+//! The reader is at most one fetch ahead of the client. Fetching records requires a read permit, of which each stream
+//! has a few. Waiting for new records does not.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use super::responses::{
     BuildResult, BuiltResponses, DEFAULT_FETCH_BYTES, MIN_FETCH_BYTES, ResponseBuilder,
     max_ready_bytes, response_limit,
 };
-use crate::edge::Edge;
+use crate::services::GrpcServices;
 use crate::starts::Start;
 
 /// At most this many partitions of a stream are being read, or have records that the client has not
@@ -35,8 +35,8 @@ use crate::starts::Start;
 pub(super) const READ_PERMITS: usize = 4;
 /// The most bytes that a client may request in one fetch.
 const MAX_FETCH_BYTES: u32 = 8 << 20;
-/// A client that reads the next response within `FAST` keeps up; one that needs longer than `SLOW`
-/// falls behind.
+/// A client that reads the next response within `FAST` is keeping up. One that takes longer than `SLOW` is falling
+/// behind.
 const FAST: Duration = Duration::from_millis(10);
 const SLOW: Duration = Duration::from_millis(200);
 /// How long a leader may wait for records before it answers a fetch.
@@ -51,19 +51,19 @@ struct FetchOutcome {
     /// At most the reader's offset if nothing was returned, so that the next fetch waits for
     /// records.
     high_watermark: Offset,
-    /// The read permit that the fetch took, if the reader had none.
+    /// The read permit that the fetch acquired, if the reader did not have one.
     read_permit: Option<OwnedSemaphorePermit>,
-    /// None if no read permit was free: the reader fetches again when it has one.
+    /// `None` if no read permit was available. The reader then fetches again once it has one.
     responses: Option<Result<BuiltResponses, ErrorInfo>>,
 }
 
-/// What a fetch uses until the client has received all responses made of it: a read permit, memory
-/// for the fetched bytes, and memory for the decoded records.
+/// The resources that a fetch holds until the client has received all of its responses: a read permit, the memory for
+/// the fetched bytes, and the memory for the decoded records.
 #[derive(Debug, Default)]
 pub(crate) struct FetchPermits(Mutex<(Option<OwnedSemaphorePermit>, [Option<SharedPermit>; 2])>);
 
 impl FetchPermits {
-    /// Releases everything now, because nobody reads the responses any more.
+    /// Releases the resources early, because the responses will never be read.
     pub(crate) fn release(&self) {
         *self.0.lock() = Default::default();
     }
@@ -73,11 +73,11 @@ pub(crate) struct ReadyResponse {
     pub(crate) response: v1::ConsumeResponse,
     /// The epoch of the last record up to the response's end (KIP-320).
     pub(crate) last_epoch: Option<LeaderEpoch>,
-    /// To be kept until the client has received the response.
+    /// Must be held until the client has received the response.
     pub(crate) permits: Arc<FetchPermits>,
 }
 
-/// The most bytes of one fetch, for a client that requests this many (0: the default).
+/// Returns the maximum size of a fetch for a client that requests this many bytes. 0 selects the default.
 pub(crate) fn max_fetch_bytes(requested: u32) -> u32 {
     match requested {
         0 => DEFAULT_FETCH_BYTES,
@@ -90,36 +90,36 @@ pub(crate) fn read_permits() -> Arc<Semaphore> {
     Arc::new(Semaphore::new(READ_PERMITS))
 }
 
-/// Reads one partition, fetch after fetch.
+/// Reads one partition in a sequence of fetches.
 pub(crate) struct PartitionReader {
-    edge: Edge,
+    services: GrpcServices,
     caller: Caller,
     topic: String,
     topic_id: TopicId,
     partition: PartitionId,
-    /// Where to start, until the offset is known.
+    /// The start position, until it has been resolved to an offset.
     start: Option<Start>,
     next: Offset,
     last_epoch: Option<LeaderEpoch>,
-    /// The leader epoch when reading began. It lets the leader report records that later unclean
-    /// elections lost (R7).
+    /// The leader epoch at which reading started. It lets the leader report records that were lost in later unclean
+    /// elections (R7).
     seen_epoch: Option<LeaderEpoch>,
-    /// The end offset, if the client wants no records beyond the current ones.
+    /// The offset at which to stop, if the client wants only the records that already exist.
     until: Option<Offset>,
     pub(super) until_end: bool,
     pub(super) as_batches: bool,
     pub(crate) isolation: Isolation,
-    /// Most bytes of records in one response.
+    /// Maximum bytes of records in one response.
     pub(crate) response_limit: usize,
     fetch_bytes: u32,
     max_fetch_bytes: u32,
     /// Responses that the client has not received, each with the epoch of its last record.
     ready: VecDeque<(v1::ConsumeResponse, Option<LeaderEpoch>)>,
-    /// When the last response was handed over, until the client asks for the next one.
+    /// The time at which the last response was returned, until the client asks for the next one.
     sent_at: Option<Instant>,
     /// Whether the client knows the start offset.
     is_announced: bool,
-    /// As of the last fetch: records below it can be read now, later ones are waited for.
+    /// The high watermark of the last fetch. Records below it can be read without waiting.
     high_watermark: Offset,
     /// Shared by the partitions of the stream.
     read_permits: Arc<Semaphore>,
@@ -132,9 +132,10 @@ pub(crate) struct PartitionReader {
 }
 
 impl PartitionReader {
-    /// Reads from `start` on without an end, up to `max_fetch_bytes` in each fetch.
+    /// Creates a reader that starts at `start`, never stops, and fetches at most `max_fetch_bytes` at a time.
     pub(crate) fn new(
-        (edge, caller): (&Edge, &Caller),
+        services: &GrpcServices,
+        caller: &Caller,
         topic: &TopicName,
         id: TopicPartition,
         start: Start,
@@ -142,7 +143,7 @@ impl PartitionReader {
         read_permits: &Arc<Semaphore>,
     ) -> Self {
         Self {
-            edge: edge.clone(),
+            services: services.clone(),
             caller: caller.clone(),
             topic: topic.to_string(),
             topic_id: id.topic_id,
@@ -174,9 +175,9 @@ impl PartitionReader {
     pub(crate) async fn start(&mut self) -> Result<Offset, ErrorInfo> {
         let mut backoff = MIN_BACKOFF;
         loop {
-            let started = self.find_start().await;
+            let result = self.find_start().await;
             self.release_permits();
-            match started {
+            match result {
                 Ok(()) => {
                     self.is_announced = true;
                     return Ok(self.next);
@@ -190,9 +191,10 @@ impl PartitionReader {
         }
     }
 
-    /// The next response; none at the end offset that the client asked for.
+    /// Returns the next response, or `None` once the end offset that the client requested has been reached.
     pub(crate) async fn next_response(&mut self) -> Result<Option<ReadyResponse>, ErrorInfo> {
         self.adapt_fetch_size();
+
         let mut backoff = MIN_BACKOFF;
         loop {
             if let Some((response, last_epoch)) = self.ready.pop_front() {
@@ -209,10 +211,12 @@ impl PartitionReader {
                     permits,
                 }));
             }
+
             self.release_permits();
             if self.is_announced && self.until.is_some_and(|end| self.next >= end) {
                 return Ok(None);
             }
+
             match self.fetch_next().await {
                 Ok(()) => backoff = MIN_BACKOFF,
                 Err(error) if error.code.is_retriable() && self.topic_exists() => {
@@ -226,7 +230,8 @@ impl PartitionReader {
     }
 
     fn release_permits(&mut self) {
-        (self.fetch_permits, self.read_permit) = (Arc::default(), None);
+        self.fetch_permits = Arc::default();
+        self.read_permit = None;
     }
 
     async fn acquire_read_permit(&mut self) {
@@ -236,8 +241,8 @@ impl PartitionReader {
         }
     }
 
-    /// Fetches more at a time for a client that keeps up, and less for one that falls behind, so
-    /// that a client that hangs uses little memory.
+    /// Increases the fetch size for a client that keeps up, and decreases it for one that falls behind, so that a stuck
+    /// client holds little memory.
     fn adapt_fetch_size(&mut self) {
         let Some(sent_at) = self.sent_at.take() else {
             return;
@@ -256,24 +261,25 @@ impl PartitionReader {
         self.caller.metadata().topic(self.topic_id).is_some()
     }
 
-    /// Adds to an error the partition and the offset at which reading ended.
+    /// Adds the partition and the offset at which reading stopped to an error.
     fn with_position(&self, error: ErrorInfo) -> ErrorInfo {
-        // This node's image had the topic, so it is missing only if it was deleted.
+        // The topic was in this node's image, so it can be missing now only because it was deleted.
         let key = TopicKey::Both(&self.topic, self.topic_id);
-        let deleted = self
+        let deletion_error = self
             .caller
             .topics()
             .known(key)
             .err()
-            .filter(|it| !it.code.is_access_refused());
-        let mut reported = deleted.map_or(error, ErrorInfo::from);
+            .filter(|error| !error.code.is_access_refused());
+
+        let mut error = deletion_error.map_or(error, ErrorInfo::from);
         let mut add = |key: &str, value: String| {
-            reported.metadata.entry(key.to_owned()).or_insert(value);
+            error.metadata.entry(key.to_owned()).or_insert(value);
         };
         add("topic", self.topic.clone());
         add("partition", self.partition.to_string());
         add("offset", self.next.to_string());
-        reported
+        error
     }
 
     async fn find_start(&mut self) -> Result<(), ErrorInfo> {
@@ -295,10 +301,11 @@ impl PartitionReader {
     async fn fetch_next(&mut self) -> Result<(), ErrorInfo> {
         self.find_start().await?;
         // The first fetch does not wait for records, because its response announces the start offset.
-        let waits = self.is_announced && self.next >= self.high_watermark;
-        if self.has_permit_each || !waits {
+        let should_wait = self.is_announced && self.next >= self.high_watermark;
+        if self.has_permit_each || !should_wait {
             self.acquire_read_permit().await;
         }
+
         let max_bytes = match self.read_permit {
             Some(_) if !self.is_memory_scarce() => self.fetch_bytes,
             _ => self.fetch_bytes.min(MIN_FETCH_BYTES),
@@ -313,42 +320,49 @@ impl PartitionReader {
             isolation: self.isolation,
         };
         let limits = FetchLimits {
-            min_bytes: usize::from(waits),
+            min_bytes: usize::from(should_wait),
             max_bytes: position.max_bytes,
-            max_wait: if waits { MAX_WAIT } else { Duration::ZERO },
+            max_wait: if should_wait {
+                MAX_WAIT
+            } else {
+                Duration::ZERO
+            },
         };
+
         let has_permit = self.read_permit.is_some();
-        // On a task of its own: if a client does not read, the fetched bytes must not stay on the
-        // connection to another node, where they would block other requests. They are also decoded at
-        // once, because the responses may need less memory.
+        // The fetch runs on its own task. If the client does not read, the fetched bytes must not stay on the
+        // connection to another node, where they would block other requests. They are also decoded right away, because
+        // the responses may need less memory.
         let fetch = Box::pin(self.fetch_and_build(position, limits, has_permit));
         let fetch = tokio::spawn(self.caller.quotas().metered(fetch));
-        let joined = AbortOnDropHandle::new(fetch).await;
-        let fetched = joined.map_err(|error| {
+        let result = AbortOnDropHandle::new(fetch).await;
+        let outcome = result.map_err(|error| {
             if error.is_panic() {
                 ErrorInfo::new(ErrorCode::UnknownServerError, "the fetch has panicked")
             } else {
                 ErrorInfo::new(ErrorCode::LeaderNotAvailable, "the fetch was cancelled")
             }
         })??;
+
         if self.seen_epoch.is_none() {
-            self.seen_epoch = Some(fetched.leader_epoch);
+            self.seen_epoch = Some(outcome.leader_epoch);
         }
-        self.high_watermark = fetched.high_watermark;
-        let Some(built) = fetched.responses else {
+        self.high_watermark = outcome.high_watermark;
+        let Some(responses) = outcome.responses else {
             return Ok(());
         };
-        let responses = built?;
+        let responses = responses?;
+
         self.next = responses.next;
         self.last_epoch = responses.last_epoch;
         self.ready.extend(responses.ready);
-        let read_permit = self.read_permit.take().or(fetched.read_permit);
+        let read_permit = self.read_permit.take().or(outcome.read_permit);
         let memory = [responses.fetch_memory, responses.decoded_memory];
         self.fetch_permits = Arc::new(FetchPermits(Mutex::new((read_permit, memory))));
         Ok(())
     }
 
-    /// Whether memory is scarce. If so, a fetch requests only what the stream's own share can hold;
+    /// Whether fetch memory is scarce. If so, a fetch requests only as much as the stream's own share can hold, because
     /// the rest would be dropped and read again.
     fn is_memory_scarce(&self) -> bool {
         let bytes = usize::try_from(self.fetch_bytes).unwrap_or(usize::MAX);
@@ -362,9 +376,10 @@ impl PartitionReader {
         mut limits: FetchLimits,
         has_permit: bool,
     ) -> impl Future<Output = Result<FetchOutcome, ErrorInfo>> + Send + 'static {
-        let (caller, read_permits) = (self.caller.clone(), Arc::clone(&self.read_permits));
+        let caller = self.caller.clone();
+        let read_permits = Arc::clone(&self.read_permits);
         let mut builder = ResponseBuilder {
-            edge: self.edge.clone(),
+            services: self.services.clone(),
             caller: self.caller.clone(),
             topic: self.topic.clone(),
             partition: self.partition,
@@ -376,51 +391,59 @@ impl PartitionReader {
             max_ready_bytes: max_ready_bytes(self.fetch_bytes),
             response_limit: self.response_limit,
         };
-        let (topic, number) = (TopicKey::Id(self.topic_id), self.partition);
+        let topic = TopicKey::Id(self.topic_id);
+        let number = self.partition;
+
         async move {
             let logs = caller.logs();
-            let (mut read_permit, mut reserved) = (None, None);
+            let mut read_permit = None;
+            let mut reservation = None;
+
             loop {
-                let holder = match reserved {
+                let holder = match reservation {
                     Some(_) => Holder::ReservedStream,
                     None => Holder::Stream,
                 };
-                let readable = caller.topics().to(Operation::Read);
-                let partition = readable.find_partition(topic, number).await?;
+                let topics = caller.topics().to(Operation::Read);
+                let partition = topics.find_partition(topic, number).await?;
                 let fetch = logs.fetch(&partition, position, limits, holder);
-                let (answer, memory) = fetch.await?;
-                let is_empty = answer.bytes.is_empty();
-                let mut fetched = FetchOutcome {
-                    leader_epoch: answer.leader_epoch,
-                    high_watermark: answer.high_watermark,
+                let (fetched, memory) = fetch.await?;
+
+                let is_empty = fetched.bytes.is_empty();
+                let mut outcome = FetchOutcome {
+                    leader_epoch: fetched.leader_epoch,
+                    high_watermark: fetched.high_watermark,
                     read_permit: None,
                     responses: None,
                 };
                 if is_empty {
                     // The next fetch has to wait for records.
-                    fetched.high_watermark = answer.high_watermark.min(answer.next);
+                    outcome.high_watermark = fetched.high_watermark.min(fetched.next);
                 } else if !has_permit && read_permit.is_none() {
                     read_permit = Arc::clone(&read_permits).try_acquire_owned().ok();
                     if read_permit.is_none() {
-                        return Ok(fetched);
+                        return Ok(outcome);
                     }
                 }
-                match builder.build(answer, memory, reserved.take()).await {
+
+                match builder.build(fetched, memory, reservation.take()).await {
                     Ok(BuildResult::NeedsMemory(bytes)) => {
                         let budget = logs.fetch_memory();
                         let memory = budget.reserve_exact(bytes, Holder::Response);
-                        reserved = memory.await.map_err(|error| fetch_error(&error))?;
-                        (position.max_bytes, limits.max_bytes) = (1, 1);
+                        reservation = memory.await.map_err(|error| fetch_error(&error))?;
+                        // Fetch only the first batch, for which the memory has been reserved.
+                        position.max_bytes = 1;
+                        limits.max_bytes = 1;
                         limits.max_wait = Duration::ZERO;
                     }
                     Ok(BuildResult::Ready(responses)) => {
-                        fetched.read_permit = read_permit;
-                        fetched.responses = Some(Ok(responses));
-                        return Ok(fetched);
+                        outcome.read_permit = read_permit;
+                        outcome.responses = Some(Ok(responses));
+                        return Ok(outcome);
                     }
                     Err(error) => {
-                        fetched.responses = Some(Err(error));
-                        return Ok(fetched);
+                        outcome.responses = Some(Err(error));
+                        return Ok(outcome);
                     }
                 }
             }
@@ -449,13 +472,16 @@ impl PartitionReader {
 
     async fn list_offset(&self, position: OffsetPosition) -> Result<Option<Offset>, ErrorInfo> {
         let key = TopicKey::Id(self.topic_id);
-        let found = self.caller.topics().find_partition(key, self.partition);
+        let partition = self
+            .caller
+            .topics()
+            .find_partition(key, self.partition)
+            .await?;
         let lookup = OffsetLookup {
             isolation: self.isolation,
             ..OffsetLookup::of(position)
         };
-        let partition = found.await?;
-        let listed = self.caller.logs().list_offset(&partition, lookup);
-        Ok(listed.await?.offset)
+        let entry = self.caller.logs().list_offset(&partition, lookup).await?;
+        Ok(entry.offset)
     }
 }

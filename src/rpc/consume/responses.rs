@@ -1,5 +1,5 @@
-//! Builds responses from fetched batches. Decodes the batches unless the client asks for whole
-//! ones, and keeps to the memory budget.
+//! Builds `Consume` responses from fetched batches, within the memory budget. The batches are decoded into records
+//! unless the client requests whole batches.
 
 use bytes::Bytes;
 use quorate_broker::Fetched;
@@ -10,29 +10,29 @@ use quorate_record::{Batch, BatchError, Compression};
 use quorate_types::{ErrorCode, LeaderEpoch, Offset, PartitionId};
 use quorate_wire::ErrorInfo;
 
-use crate::edge::Edge;
 use crate::records::{DecodedRecords, decode_batch};
+use crate::services::GrpcServices;
 
-/// Bytes of the first fetch, and of those for a client that falls behind.
+/// The size of the first fetch, and of the fetches for a client that falls behind.
 pub(super) const MIN_FETCH_BYTES: u32 = 64 << 10;
-/// The most bytes of one fetch, unless the client requests another limit.
+/// The maximum size of a fetch, unless the client requests a different limit.
 pub(super) const DEFAULT_FETCH_BYTES: u32 = 512 << 10;
-/// Bytes of records in one response. Common gRPC clients accept messages of 4 MiB by default.
+/// The target size of the records in one response. Common gRPC clients accept messages of 4 MiB by default.
 const RESPONSE_BYTES: usize = 1 << 20;
-/// A partition's part of the stream's own share of memory.
-const OWN_SHARE: usize = MIN_FETCH_BYTES as usize;
-/// Most bytes of responses built from one fetch; the rest is read again.
+/// The memory that a partition may use without reserving it from the shared budget.
+const UNRESERVED_BYTES: usize = MIN_FETCH_BYTES as usize;
+/// Maximum bytes of responses that are built from one fetch. Any remaining records are fetched again.
 const MAX_READY_BYTES: usize = 4 << 20;
 /// Decompressed records may be this many times as large as the fetch that they come from.
 const MAX_EXPANSION: usize = 16;
 
 /// The largest message that gRPC clients accept by default, in bytes.
 const DEFAULT_MESSAGE_LIMIT: u32 = 4 << 20;
-/// Bytes of a response besides its records.
+/// The bytes that a response needs in addition to its records.
 const RESPONSE_OVERHEAD: usize = 1 << 10;
 
-/// Most bytes of records in one response, for a client that accepts messages of this size (0: the
-/// default).
+/// Returns the maximum bytes of records in one response, for a client that accepts messages of this size. 0 selects
+/// gRPC's default.
 pub(crate) fn response_limit(message_limit: u32) -> usize {
     let limit = match message_limit {
         0 => DEFAULT_MESSAGE_LIMIT,
@@ -43,17 +43,17 @@ pub(crate) fn response_limit(message_limit: u32) -> usize {
         .saturating_sub(RESPONSE_OVERHEAD)
 }
 
-/// Most bytes of decoded records that may wait for a client that fetches `fetch_bytes` at a time.
+/// Returns the maximum bytes of decoded records that may wait for a client that fetches `fetch_bytes` at a time.
 pub(super) fn max_ready_bytes(fetch_bytes: u32) -> usize {
     usize::try_from(fetch_bytes)
         .unwrap_or(MAX_READY_BYTES)
         .saturating_mul(MAX_EXPANSION)
-        .clamp(OWN_SHARE, MAX_READY_BYTES)
+        .clamp(UNRESERVED_BYTES, MAX_READY_BYTES)
 }
 
 /// Builds the responses of one fetch.
 pub(super) struct ResponseBuilder {
-    pub(super) edge: Edge,
+    pub(super) services: GrpcServices,
     pub(super) caller: Caller,
     pub(super) topic: String,
     pub(super) partition: PartitionId,
@@ -66,24 +66,24 @@ pub(super) struct ResponseBuilder {
     pub(super) is_announced: bool,
     /// The epoch of the record before `next`, if it is known.
     pub(super) last_epoch: Option<LeaderEpoch>,
-    /// Most bytes of decoded records that may wait for the client.
+    /// Maximum bytes of decoded records that may wait for the client.
     pub(super) max_ready_bytes: usize,
-    /// Most bytes of records in one response.
+    /// Maximum bytes of records in one response.
     pub(super) response_limit: usize,
 }
 
 /// The responses, or the memory that is missing to build them.
 pub(super) enum BuildResult {
     Ready(BuiltResponses),
-    /// Memory for the decompressed records plus the compressed batch, in bytes. Reserve it and
-    /// fetch again.
+    /// The bytes needed for the decompressed records plus the compressed batch. The caller must reserve them and fetch
+    /// again.
     NeedsMemory(usize),
 }
 
-/// Responses for the client, and where to read on.
+/// Responses for the client, and the position at which to continue reading.
 #[derive(Default)]
 pub(super) struct BuiltResponses {
-    /// Each with the epoch of the last record up to its end.
+    /// Each response with the leader epoch of the last record up to its end offset.
     pub(super) ready: Vec<(v1::ConsumeResponse, Option<LeaderEpoch>)>,
     /// Where the next fetch starts.
     pub(super) next: Offset,
@@ -91,7 +91,7 @@ pub(super) struct BuiltResponses {
     pub(super) last_epoch: Option<LeaderEpoch>,
     /// Memory for the fetched bytes, until the client has received the responses.
     pub(super) fetch_memory: Option<SharedPermit>,
-    /// Memory for the decoded records, until then.
+    /// Memory for the decoded records, until the client has received the responses.
     pub(super) decoded_memory: Option<SharedPermit>,
 }
 
@@ -100,8 +100,8 @@ fn is_compressed(batch: &Batch) -> bool {
 }
 
 impl ResponseBuilder {
-    /// Builds the responses of a fetch, for whose bytes `memory` was reserved. If `reserved` is given,
-    /// it covers these bytes and everything decoded from them.
+    /// Builds the responses for a fetch whose bytes are covered by `memory`. If there is a `reservation`, it covers
+    /// both these bytes and everything that is decoded from them.
     ///
     /// # Errors
     /// The log was truncated below the client's offset, or the records cannot be decoded or are too
@@ -110,12 +110,13 @@ impl ResponseBuilder {
         &mut self,
         fetched: Fetched,
         memory: Option<SharedPermit>,
-        reserved: Option<SharedPermit>,
+        reservation: Option<SharedPermit>,
     ) -> Result<BuildResult, ErrorInfo> {
         if let Some((_epoch, end)) = fetched.diverging {
             return Err(self.truncated(end));
         }
-        let mut built = BuiltResponses {
+
+        let mut responses = BuiltResponses {
             next: self.next,
             last_epoch: self.last_epoch,
             fetch_memory: memory,
@@ -129,33 +130,37 @@ impl ResponseBuilder {
             leader_epoch: fetched.leader_epoch.to_signed(),
             ..v1::ConsumeResponse::default()
         };
+
         if fetched.bytes.is_empty() {
             if fetched.next > self.next {
-                // The records up to there were removed from the log.
-                (built.next, built.last_epoch) = (fetched.next, fetched.last_epoch);
+                // The records before the fetch's next offset have been removed from the log.
+                responses.next = fetched.next;
+                responses.last_epoch = fetched.last_epoch;
             }
-            if !self.is_announced || built.next > self.next {
+            if !self.is_announced || responses.next > self.next {
                 let empty = v1::ConsumeResponse {
-                    next_offset: built.next.to_signed(),
+                    next_offset: responses.next.to_signed(),
                     ..template
                 };
-                built.ready.push((empty, built.last_epoch));
+                responses.ready.push((empty, responses.last_epoch));
             }
-            return Ok(BuildResult::Ready(built));
+            return Ok(BuildResult::Ready(responses));
         }
-        let split = Batch::split(Bytes::clone(&fetched.bytes));
-        let batches = split.map_err(|error| self.corrupt(&error.to_string(), None))?;
+
+        let batches = Batch::split(Bytes::clone(&fetched.bytes));
+        let batches = batches.map_err(|error| self.corrupt(&error.to_string(), None))?;
         if self.as_batches {
-            self.add_batches(&mut built, template, &fetched.bytes, &batches)?;
-            return Ok(BuildResult::Ready(built));
+            self.add_batches(&mut responses, template, &fetched.bytes, &batches)?;
+            return Ok(BuildResult::Ready(responses));
         }
-        self.add_records(built, template, batches, reserved).await
+        self.add_records(responses, template, batches, reservation)
+            .await
     }
 
-    /// Adds a response with the whole batches that the client can receive in one message.
+    /// Adds one response with as many whole batches as the client can receive in one message.
     fn add_batches(
         &self,
-        built: &mut BuiltResponses,
+        responses: &mut BuiltResponses,
         template: v1::ConsumeResponse,
         fetched: &Bytes,
         batches: &[Batch],
@@ -166,113 +171,125 @@ impl ResponseBuilder {
                 break;
             }
             bytes += batch.size();
-            built.next = batch.end_offset();
-            built.last_epoch = Some(batch.leader_epoch());
+            responses.next = batch.end_offset();
+            responses.last_epoch = Some(batch.leader_epoch());
         }
-        if let Some(first) = batches.first().filter(|_| bytes == 0) {
+
+        if bytes == 0
+            && let Some(first) = batches.first()
+        {
             return Err(self.too_large("batch", first.base_offset(), first.size()));
         }
+
         let response = v1::ConsumeResponse {
-            next_offset: built.next.to_signed(),
+            next_offset: responses.next.to_signed(),
             batches: fetched.slice(..bytes),
             ..template
         };
-        built.ready.push((response, built.last_epoch));
+        responses.ready.push((response, responses.last_epoch));
         Ok(())
     }
 
-    /// Adds responses with the decoded records of the batches, as far as the memory allows.
+    /// Adds responses with the decoded records of the batches, for as many as the memory allows.
     async fn add_records(
         &mut self,
-        mut built: BuiltResponses,
+        mut responses: BuiltResponses,
         template: v1::ConsumeResponse,
         batches: Vec<Batch>,
-        reserved: Option<SharedPermit>,
+        reservation: Option<SharedPermit>,
     ) -> Result<BuildResult, ErrorInfo> {
-        let fetch_memory = built.fetch_memory.as_ref();
+        let fetch_memory = responses.fetch_memory.as_ref();
         let fetched_bytes = fetch_memory.map_or(0, SharedPermit::units);
-        // If memory is scarce, a large batch is not kept while the client is slow to read. The records
-        // that fit into the budget are copied out, and the rest is read again.
+        // If memory is scarce, a large batch must not stay in memory while a slow client reads it. The records that fit
+        // into the budget are copied out, and the rest are fetched again.
         let caller = self.caller.clone();
         let budget = caller.logs().fetch_memory();
-        let is_scarce = fetched_bytes > OWN_SHARE && budget.is_scarce(fetched_bytes);
+        let is_scarce = fetched_bytes > UNRESERVED_BYTES && budget.is_scarce(fetched_bytes);
         let all_copied = is_scarce || batches.iter().all(is_compressed);
+
         // Copied and decompressed records need memory of their own.
-        let has_reserved = reserved.is_some();
-        let (limit, mut memory) = if has_reserved {
-            (self.max_ready_bytes, reserved)
+        let has_reservation = reservation.is_some();
+        let (limit, mut memory) = if has_reservation {
+            (self.max_ready_bytes, reservation)
         } else if is_scarce || batches.iter().any(is_compressed) {
             budget.try_reserve(self.max_ready_bytes)
         } else {
             (MAX_READY_BYTES, None)
         };
+
         let mut copied = 0;
         for batch in batches {
             if copied >= limit {
                 break;
             }
-            let (left, is_first) = (limit - copied, built.ready.is_empty());
-            let (epoch, end, size) = (batch.leader_epoch(), batch.end_offset(), batch.size());
+            let remaining = limit - copied;
+            let is_first = responses.ready.is_empty();
+            let epoch = batch.leader_epoch();
+            let end = batch.end_offset();
+            let size = batch.size();
             let is_compressed = is_compressed(&batch);
             let copies = is_scarce || is_compressed;
-            let Some(decoded) = self.decode(batch, copies, left, is_first).await? else {
+            let Some(chunks) = self.decode(batch, copies, remaining, is_first).await? else {
                 break;
             };
+
             if copies {
-                let bytes: usize = decoded.iter().map(|chunk| chunk.bytes).sum();
-                if bytes > left && !has_reserved {
+                let bytes: usize = chunks.iter().map(|chunk| chunk.bytes).sum();
+                if bytes > remaining && !has_reservation {
                     // A single record is larger than the budget.
                     if !is_first {
                         break;
                     }
                     if is_compressed {
-                        // A fetch that waits for memory must not keep any.
+                        // A fetch must not hold memory while it waits for more.
                         return Ok(BuildResult::NeedsMemory(bytes.saturating_add(size)));
                     }
-                    memory = built.fetch_memory.take();
+                    memory = responses.fetch_memory.take();
                 }
                 copied += bytes;
             }
-            self.push_records(&mut built, &template, decoded, epoch);
+
+            self.push_records(&mut responses, &template, chunks, epoch);
             if self.next < end {
                 // The next fetch returns the rest of the batch, or reports why it cannot be decoded.
                 break;
             }
         }
+
         shrink(&mut memory, copied);
-        built.decoded_memory = memory;
+        responses.decoded_memory = memory;
         if all_copied {
-            // The records do not refer to the fetched bytes any more.
-            built.fetch_memory = None;
+            // The records no longer refer to the fetched bytes.
+            responses.fetch_memory = None;
         }
-        built.next = self.next;
-        Ok(BuildResult::Ready(built))
+        responses.next = self.next;
+        Ok(BuildResult::Ready(responses))
     }
 
     fn push_records(
         &mut self,
-        built: &mut BuiltResponses,
+        responses: &mut BuiltResponses,
         template: &v1::ConsumeResponse,
-        decoded: Vec<DecodedRecords>,
+        chunks: Vec<DecodedRecords>,
         epoch: LeaderEpoch,
     ) {
-        for DecodedRecords { records, next, .. } in decoded {
+        for DecodedRecords { records, next, .. } in chunks {
             self.next = self.next.max(next);
             let response = v1::ConsumeResponse {
                 records,
                 next_offset: self.next.to_signed(),
                 ..template.clone()
             };
-            built.ready.push((response, Some(epoch)));
+            responses.ready.push((response, Some(epoch)));
         }
-        built.last_epoch = Some(epoch);
+        responses.last_epoch = Some(epoch);
     }
 
-    /// Decodes the wanted records of a batch, up to about `max_bytes`, but at least one record. Stops
-    /// before a record that cannot be decoded or is too large for the client.
+    /// Decodes the requested records of a batch, up to about `max_bytes` but at least one record. Stops before a record
+    /// that cannot be decoded or is too large for the client.
     ///
-    /// If that is the first one, the result is an error for the first batch. For a later batch it is
-    /// none: the client gets the responses built so far, and the next fetch starts with this batch.
+    /// If that is the very first record, the first batch of a fetch returns an error. A later batch returns `None`, so
+    /// that the client gets the responses built so far, and the next fetch starts with that batch.
     async fn decode(
         &self,
         batch: Batch,
@@ -281,43 +298,47 @@ impl ResponseBuilder {
         is_first: bool,
     ) -> Result<Option<Vec<DecodedRecords>>, ErrorInfo> {
         let end = batch.end_offset();
-        let mut decoded = match self.decode_chunks(batch, copies, max_bytes).await {
-            Ok(decoded) => decoded,
+        let mut chunks = match self.decode_chunks(batch, copies, max_bytes).await {
+            Ok(chunks) => chunks,
             Err(_) if !is_first => return Ok(None),
             Err(error) => return Err(self.corrupt(&error.to_string(), Some(end))),
         };
+
         let is_too_large = |chunk: &DecodedRecords| chunk.bytes > self.response_limit;
-        let Some(index) = decoded.iter().position(is_too_large) else {
-            return Ok(Some(decoded));
+        let Some(index) = chunks.iter().position(is_too_large) else {
+            return Ok(Some(chunks));
         };
         if index == 0 && is_first {
-            let chunk = &decoded[0];
+            let chunk = &chunks[0];
             let first = chunk.records.first();
-            let known = first.and_then(|record| Offset::from_signed(record.offset).ok());
-            let offset = known.unwrap_or(self.next);
+            let offset = first.and_then(|record| Offset::from_signed(record.offset).ok());
+            let offset = offset.unwrap_or(self.next);
             return Err(self.too_large("record", offset, chunk.bytes));
         }
-        decoded.truncate(index);
-        Ok(Some(decoded).filter(|chunks| !chunks.is_empty()))
+
+        chunks.truncate(index);
+        Ok((!chunks.is_empty()).then_some(chunks))
     }
 
-    /// Decodes on a thread for blocking work if the batch has to be decompressed.
+    /// Decodes a batch, on a blocking thread if it has to be decompressed.
     async fn decode_chunks(
         &self,
         batch: Batch,
         copies: bool,
         max_bytes: usize,
     ) -> Result<Vec<DecodedRecords>, BatchError> {
-        let (from, until) = (self.next, self.until);
+        let from = self.next;
+        let until = self.until;
         let chunk_bytes = RESPONSE_BYTES.min(max_bytes).min(self.response_limit);
         let is_compressed = is_compressed(&batch);
         let decode = move || decode_batch(&batch, from, until, chunk_bytes, max_bytes, copies);
         if !is_compressed {
             return decode();
         }
-        let decoding = self.edge.decompressions().run(decode);
-        decoding.await.unwrap_or_else(|ended| {
-            Err(BatchError::Records(if ended.is_panic() {
+
+        let decoding = self.services.decompressions().run(decode);
+        decoding.await.unwrap_or_else(|error| {
+            Err(BatchError::Records(if error.is_panic() {
                 "decoding failed"
             } else {
                 "the node is shutting down"
@@ -347,13 +368,14 @@ impl ResponseBuilder {
         ErrorInfo::new(ErrorCode::MessageTooLarge, message)
     }
 
-    /// The error for records that cannot be decoded. With their `end` it says how to skip them.
+    /// The error for records that cannot be decoded. If their `end` is known, it explains how to skip them.
     fn corrupt(&self, why: &str, end: Option<Offset>) -> ErrorInfo {
         let message = format!(
             "{}-{}, offset {}: the records cannot be decoded: {why}",
             self.topic, self.partition, self.next
         );
         let mut error = ErrorInfo::new(ErrorCode::CorruptMessage, message);
+
         if let Some(next) = end {
             let offset = next.to_string();
             error.message = format!(

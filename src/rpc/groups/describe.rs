@@ -1,7 +1,6 @@
-//! Lists and describes groups as the image has them, with the lag of their members.
+//! Lists and describes consumer groups, including their lag.
 //!
-//! Bounds: the groups in a page, the bytes of a page of members or partitions, and the topics whose
-//! logs are looked up at a time.
+//! Responses are paged by number of groups and by size, and only a few topics' logs are looked up at a time.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -20,17 +19,17 @@ use quorate_types::{ErrorCode, GroupEpoch, GroupId, MemberId, Offset, TopicId, T
 use quorate_wire::ErrorInfo;
 
 use super::offsets::image_with_commits;
-use super::pages::{Page, parse_place};
+use super::pages::{Page, parse_page_cursor};
 use crate::describe::by_topic;
-use crate::edge::Edge;
+use crate::services::GrpcServices;
 
-/// Groups in one response, unless their names fill a [`Page`] first.
+/// Maximum number of groups per response. Long names can fill a [`Page`] sooner.
 const GROUPS_PER_PAGE: usize = 1_000;
-/// Approximate bytes of a partition besides names and metadata: numbers, and the ids of the topic
-/// and the member.
+/// The approximate size of a partition's entry without its names and metadata: the numbers, the topic ID and the member
+/// ID.
 const PARTITION_BYTES: usize = 128;
-/// Topics whose logs are looked up at a time.
-const TOPICS_AT_ONCE: usize = 8;
+/// Maximum number of topics whose logs are looked up concurrently.
+const MAX_CONCURRENT_TOPICS: usize = 8;
 
 fn summary(image: &MetadataImage, id: &GroupId, group: &Group) -> v1::GroupSummary {
     let state = match GroupState::of(group) {
@@ -62,10 +61,10 @@ fn shown_partitions(
     )
 }
 
-/// The names that the caller may describe, whether such topics exist or not.
+/// Returns the topic names that the caller may describe, whether or not the topics exist.
 fn shown_topics<'a>(caller: &Caller, names: impl Iterator<Item = &'a str>) -> Vec<String> {
-    let shown = names.filter(|name| caller.may(Operation::Describe, Resource::topic(name)));
-    shown.map(str::to_owned).collect()
+    let visible_names = names.filter(|name| caller.may(Operation::Describe, Resource::topic(name)));
+    visible_names.map(str::to_owned).collect()
 }
 
 fn describe_member(
@@ -112,8 +111,8 @@ fn describe_classic_member(
     }
 }
 
-impl Edge {
-    /// A page of groups, by name. The first page contains every change that was decided before the
+impl GrpcServices {
+    /// Returns one page of groups, sorted by name. The first page reflects every change that was committed before the
     /// request.
     pub(crate) async fn list_groups(
         &self,
@@ -125,13 +124,15 @@ impl Edge {
             Some(last) => Bound::Excluded(last),
             None => Bound::Unbounded,
         };
+
         caller.authorize_list().await?;
         let image = match from {
             Bound::Unbounded => caller.newest_metadata().await,
             _ => caller.metadata(),
         };
-        let rest = image.groups().range((from, Bound::Unbounded));
-        let mut groups = rest.filter(|(id, _)| caller.groups().shows(id));
+
+        let remaining_groups = image.groups().range((from, Bound::Unbounded));
+        let mut groups = remaining_groups.filter(|(id, _)| caller.groups().shows(id));
         let entries = groups.by_ref().take(GROUPS_PER_PAGE);
         let summaries = entries.map(|(id, group)| summary(&image, id, group));
         let mut page = Page::default();
@@ -152,6 +153,7 @@ impl Edge {
             .groups()
             .authorize(Operation::Describe, id.as_str())
             .await?;
+
         let is_first_page = request.after_partition.is_none() && request.after_member.is_none();
         let mut image = if is_first_page {
             caller.newest_metadata().await
@@ -166,10 +168,12 @@ impl Edge {
             let message = format!("there is no group {id}");
             return Err(ErrorInfo::new(ErrorCode::GroupIdNotFound, message));
         };
-        let last_partition = request.after_partition.as_ref().map(parse_place);
+
+        let last_partition = request.after_partition.as_ref().map(parse_page_cursor);
         let after_partition = last_partition.transpose()?;
         let last_member = request.after_member.as_deref().map(quorate_wire::member_id);
         let after_member = last_member.transpose()?;
+
         let mut page = Page::default();
         let mut members = Vec::new();
         if after_partition.is_none() {
@@ -178,23 +182,24 @@ impl Edge {
             match &group.members {
                 GroupMembers::Consumer(consumer) => {
                     let entries = consumer.members.range(range);
-                    let next =
+                    let descriptions =
                         entries.map(|(id, member)| describe_member(caller, &image, id, member));
-                    members.extend(page.take(next, prost::Message::encoded_len));
+                    members.extend(page.take(descriptions, prost::Message::encoded_len));
                 }
                 GroupMembers::Classic(classic) => {
                     let entries = classic.members.range(range);
-                    let next = entries.map(|(id, member)| {
+                    let descriptions = entries.map(|(id, member)| {
                         describe_classic_member(caller, &image, group.epoch, id, member)
                     });
-                    members.extend(page.take(next, prost::Message::encoded_len));
+                    members.extend(page.take(descriptions, prost::Message::encoded_len));
                 }
             }
         }
+
         let offsets = if page.is_full() {
             Vec::new()
         } else {
-            group_lag((&image, &id, group), after_partition, &mut page, caller).await
+            group_lag(&image, &id, group, after_partition, &mut page, caller).await
         };
         Ok(v1::DescribeGroupResponse {
             group: Some(summary(&image, &id, group)),
@@ -205,15 +210,17 @@ impl Edge {
     }
 }
 
-/// The partitions that have a committed offset or an owner, with their lag if the leaders answer.
+/// Returns one page of the partitions that have a committed offset or an owner, with their lag if their leaders
+/// respond.
 async fn group_lag(
-    (image, id, group): (&MetadataImage, &GroupId, &Group),
+    image: &MetadataImage,
+    id: &GroupId,
+    group: &Group,
     after: Option<TopicPartition>,
     page: &mut Page,
     caller: &Caller,
 ) -> Vec<v1::GroupOffset> {
     let committed = &image.offsets(id);
-    let mut topics: BTreeMap<TopicId, Vec<TopicPartition>> = BTreeMap::new();
     let mut partitions: Vec<TopicPartition> = committed.keys().copied().collect();
     let owners = &partition_owners(image, group);
     partitions.extend(owners.keys().copied());
@@ -221,18 +228,21 @@ async fn group_lag(
     let mut partitions = caller.topics().shown_partitions(image, partitions);
     partitions.sort();
     partitions.dedup();
+
     let on_page = page.take(partitions.into_iter(), |id| {
         let metadata = committed.get(id).map_or(0, |offset| offset.metadata.len());
         let name = image.topic(id.topic_id).map(|topic| topic.name.as_str());
         PARTITION_BYTES + metadata + name.map_or(0, str::len)
     });
+    let mut topics: BTreeMap<TopicId, Vec<TopicPartition>> = BTreeMap::new();
     for id in on_page {
         topics.entry(id.topic_id).or_default().push(id);
     }
-    let describe_topic = |(topic_id, partitions): (TopicId, Vec<TopicPartition>)| {
-        let found = image.topic(topic_id);
+
+    let descriptions = stream::iter(topics).map(|(topic_id, partitions)| {
+        let topic = image.topic(topic_id);
         async move {
-            let Some(topic) = found else {
+            let Some(topic) = topic else {
                 return Vec::new();
             };
             let numbers: Vec<_> = partitions.iter().map(|id| id.partition).collect();
@@ -242,12 +252,13 @@ async fn group_lag(
                 logs.log_ranges(topic, &numbers),
             )
             .await;
+
             let ends = ranges.into_iter().zip(lag_ends);
-            let described = partitions.iter().zip(ends).map(|(id, (range, lag_end))| {
+            let offsets = partitions.iter().zip(ends).map(|(id, (range, lag_end))| {
                 let commit = committed.get(id);
-                let both = commit.zip(range.as_ref());
-                let next = both.map(|(last, log)| last.offset.next_in(log));
-                let offset = match commit.map(|last| last.offset) {
+                let commit_and_range = commit.zip(range.as_ref());
+                let next = commit_and_range.map(|(commit, log)| commit.offset.next_in(log));
+                let offset = match commit.map(|commit| commit.offset) {
                     Some(CommittedPosition::Offset(offset)) => Some(offset),
                     _ => next,
                 };
@@ -263,14 +274,11 @@ async fn group_lag(
                     high_watermark: range.map(|log| log.end.to_signed()),
                     lag: lag.and_then(|records| i64::try_from(records).ok()),
                     member_id: owner.map(ToString::to_string),
-                    metadata: commit.map_or_else(String::new, |last| last.metadata.clone()),
+                    metadata: commit.map_or_else(String::new, |commit| commit.metadata.clone()),
                 }
             });
-            described.collect::<Vec<_>>()
+            offsets.collect::<Vec<_>>()
         }
-    };
-    let described = stream::iter(topics)
-        .map(describe_topic)
-        .buffered(TOPICS_AT_ONCE);
-    described.concat().await
+    });
+    descriptions.buffered(MAX_CONCURRENT_TOPICS).concat().await
 }

@@ -1,4 +1,4 @@
-//! Takes the heartbeats of members to the group's coordinator.
+//! Validates the heartbeats of group members, and passes them to the group's coordinator.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,14 +11,15 @@ use quorate_types::{ErrorCode, GroupEpoch, GroupId, PartitionId, TopicName, Topi
 use quorate_wire::ErrorInfo;
 
 use crate::describe::by_topic;
-use crate::edge::Edge;
+use crate::forwarding::RemoteCoordinator;
 use crate::peers::{NETWORK_TIMEOUT, milliseconds};
+use crate::services::GrpcServices;
 use crate::status::invalid_request;
 
 const HEARTBEAT: &str = "/quorate.v1.Groups/Heartbeat";
 const DEFAULT_REBALANCE_TIMEOUT: Duration = Duration::from_secs(300);
 const MAX_REBALANCE_TIMEOUT: Duration = Duration::from_secs(3_600);
-/// Most partitions in one message.
+/// Maximum number of partitions in one message.
 const MAX_PARTITIONS: usize = 100_000;
 
 pub(crate) fn check_profile(
@@ -39,6 +40,7 @@ pub(crate) fn check_profile(
             longest.as_millis()
         )));
     }
+
     let rebalance = match profile.rebalance_timeout_ms {
         0 => DEFAULT_REBALANCE_TIMEOUT,
         requested => Duration::from_millis(requested.into()),
@@ -50,6 +52,7 @@ pub(crate) fn check_profile(
             MAX_REBALANCE_TIMEOUT.as_millis()
         )));
     }
+
     Ok(MemberProfile {
         instance: quorate_wire::instance_id(profile.instance_id.as_deref())?,
         client_id: quorate_wire::client_id(&profile.client_id)?,
@@ -72,34 +75,46 @@ fn parse_leave(number: i32) -> Result<Leave, ErrorInfo> {
     }
 }
 
-impl Edge {
-    /// Takes a heartbeat to the group's coordinator, here or on another node. If too many
-    /// heartbeats wait already, it is answered at once.
+impl GrpcServices {
+    /// Passes a heartbeat to the group's coordinator, on this node or another. If too many heartbeats are already
+    /// waiting for an assignment, this one does not wait.
     pub(crate) async fn group_heartbeat(
         &self,
         mut request: v1::HeartbeatRequest,
         caller: &Caller,
     ) -> Result<v1::HeartbeatResponse, ErrorInfo> {
-        let (id, groups) = (quorate_wire::group_id(&request.group)?, caller.groups());
-        // Checked before it is passed on, so that this node reports what is wrong.
+        let id = quorate_wire::group_id(&request.group)?;
+        let groups = caller.groups();
+
+        // Validate before forwarding, so that this node reports an invalid request.
         let mut heartbeat = parse_heartbeat(id.clone(), &request, caller)?;
         let wait_permit = self.waiting_heartbeats().try_acquire(&caller.tenant(), 1);
         if wait_permit.is_none() {
-            (request.max_wait_ms, heartbeat.wait) = (0, Duration::ZERO);
+            request.max_wait_ms = 0;
+            heartbeat.wait = Duration::ZERO;
         }
+
         let (route, shard) = groups.coordinator(&id)?;
-        if let Route::Remote(coordinator) = route {
+        if let Route::Remote(endpoint) = route {
             let max_wait = heartbeat.wait.min(groups.timing().heartbeat_interval);
-            // Free its memory while the other node answers. That node gets the message as it is: this node's image
-            // may lack partitions that the member owns.
+            // Free the parsed heartbeat while waiting for the other node. That node gets the original message, because
+            // this node's image may lack partitions that the member owns.
             drop(heartbeat);
-            let asked = (request, max_wait + NETWORK_TIMEOUT, Retry::Safe);
-            let to = (&coordinator, &id, shard);
-            return self.to_coordinator(to, HEARTBEAT, asked, caller).await;
+            let coordinator = RemoteCoordinator {
+                endpoint: &endpoint,
+                group: &id,
+                shard,
+            };
+            let wait = max_wait + NETWORK_TIMEOUT;
+            return self
+                .to_coordinator(coordinator, HEARTBEAT, request, wait, Retry::Safe, caller)
+                .await;
         }
+
         let image = caller.metadata();
         heartbeat.wait = heartbeat.wait.min(max_heartbeat_wait(&image, &heartbeat));
         let answer = groups.heartbeat(heartbeat, shard).await?;
+
         let interval = match answer.session_timeout {
             Duration::ZERO => answer.heartbeat_interval,
             session => answer
@@ -129,7 +144,8 @@ fn parse_heartbeat(
     request: &v1::HeartbeatRequest,
     caller: &Caller,
 ) -> Result<Heartbeat, ErrorInfo> {
-    let (timing, image) = (caller.groups().timing(), caller.metadata());
+    let timing = caller.groups().timing();
+    let image = caller.metadata();
     let check = |profile| check_profile(timing, profile, &caller.login().host.to_string());
     let profile = request.profile.as_ref().map(check);
     Ok(Heartbeat {
@@ -145,8 +161,8 @@ fn parse_heartbeat(
     })
 }
 
-/// The partitions that a message names, without those that do not exist in this node's image.
-/// The coordinator's image has every partition that the group has assigned to the member.
+/// Parses the partitions in a message, and omits those that are not in this node's image. The coordinator's image has
+/// every partition that the group has assigned to the member.
 pub(crate) fn existing_partitions(
     caller: &Caller,
     image: &MetadataImage,
@@ -157,8 +173,8 @@ pub(crate) fn existing_partitions(
     Ok(partitions)
 }
 
-/// The partitions that a message names, whether they exist or not. A topic without an id is left
-/// out if this node's image does not have it, or if the caller may not describe it (SEC-26).
+/// Parses the partitions in a message, whether or not they exist. A topic without an ID is omitted if it is not in this
+/// node's image, or if the caller may not describe it (SEC-26).
 pub(crate) fn parse_partitions(
     caller: &Caller,
     image: &MetadataImage,
@@ -170,6 +186,7 @@ pub(crate) fn parse_partitions(
             format!("the request has {count} partitions, but the limit is {MAX_PARTITIONS}");
         return Err(invalid_request(message));
     }
+
     let mut partitions = BTreeSet::new();
     for topic in topics {
         let id = if topic.topic_id.is_empty() {
@@ -183,8 +200,9 @@ pub(crate) fn parse_partitions(
             let id = quorate_wire::topic_id(&topic.topic_id);
             Some(id.map_err(invalid_request)?)
         };
-        for signed in &topic.partitions {
-            let number = PartitionId::from_signed(*signed).map_err(invalid_request)?;
+
+        for number in &topic.partitions {
+            let number = PartitionId::from_signed(*number).map_err(invalid_request)?;
             partitions.extend(id.map(|topic_id| TopicPartition::new(topic_id, number)));
         }
     }
@@ -213,8 +231,8 @@ mod tests {
         assert_eq!(timeouts, (45_000, 300_000));
         assert!(with(1_000, 1).is_ok() && with(1_800_000, 3_600_000).is_ok());
         for (session, rebalance) in [(999, 0), (1_800_001, 0), (0, 3_600_001)] {
-            let refused = with(session, rebalance);
-            assert_eq!(refused.unwrap_err(), ErrorCode::InvalidRequest);
+            let result = with(session, rebalance);
+            assert_eq!(result.unwrap_err(), ErrorCode::InvalidRequest);
         }
         assert!(parse_leave(3).is_err());
     }

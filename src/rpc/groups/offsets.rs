@@ -1,4 +1,4 @@
-//! Commits offsets for groups, and returns what they have committed.
+//! Commits and fetches the offsets of consumer groups.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,9 +16,10 @@ use quorate_types::{
 };
 use quorate_wire::ErrorInfo;
 
-use super::pages::{Page, parse_place};
-use crate::edge::Edge;
+use super::pages::{Page, parse_page_cursor};
+use crate::forwarding::RemoteCoordinator;
 use crate::peers::milliseconds;
+use crate::services::GrpcServices;
 use crate::status::invalid_request;
 
 const COMMIT_OFFSETS: &str = "/quorate.v1.Groups/CommitOffsets";
@@ -35,14 +36,17 @@ pub(crate) fn refused_offset(offset: &v1::OffsetToCommit, code: ErrorCode) -> v1
 fn parse_offset(offset: &v1::OffsetToCommit) -> Result<NamedOffset<'_>, ErrorInfo> {
     let id = offset.topic_id.as_deref().map(quorate_wire::topic_id);
     let epoch = offset.leader_epoch.map(LeaderEpoch::from_signed);
-    let place = format!("{}-{}", offset.topic, offset.partition);
+    let partition_name = format!("{}-{}", offset.topic, offset.partition);
     let number = offset.offset.map(Offset::from_signed).transpose();
     Ok(NamedOffset {
         topic: TopicKey::new(&offset.topic, id.transpose().map_err(invalid_request)?),
         partition: PartitionId::from_signed(offset.partition).map_err(invalid_request)?,
         offset: number
             .map_err(|error| {
-                ErrorInfo::new(ErrorCode::OffsetOutOfRange, format!("{place}: {error}"))
+                ErrorInfo::new(
+                    ErrorCode::OffsetOutOfRange,
+                    format!("{partition_name}: {error}"),
+                )
             })?
             .map(Into::into),
         leader_epoch: epoch.transpose().map_err(invalid_request)?,
@@ -50,76 +54,88 @@ fn parse_offset(offset: &v1::OffsetToCommit) -> Result<NamedOffset<'_>, ErrorInf
     })
 }
 
-impl Edge {
-    /// Takes a commit to the group's coordinator.
+impl GrpcServices {
+    /// Passes a commit to the group's coordinator, on this node or another.
     pub(crate) async fn commit_group_offsets(
         &self,
         request: &v1::CommitOffsetsRequest,
         caller: &Caller,
     ) -> Result<v1::CommitOffsetsResponse, ErrorInfo> {
-        let (id, groups) = (quorate_wire::group_id(&request.group)?, caller.groups());
+        let id = quorate_wire::group_id(&request.group)?;
+        let groups = caller.groups();
         let timeout = self.gateway().request_timeout(request.timeout_ms);
         let committer = parse_committer(request)?;
-        let deletes = request.offsets.iter().any(|offset| offset.offset.is_none());
-        // A coordinator deletes offsets for Kafka's tools in the name of a member of a classic group.
+
+        let has_deletions = request.offsets.iter().any(|offset| offset.offset.is_none());
+        // For Kafka's tools, a coordinator deletes offsets on behalf of a member of a classic group.
         let is_classic = caller.metadata().consumer_members(&id).is_none();
-        if committer.is_some() && deletes && !is_classic {
+        if committer.is_some() && has_deletions && !is_classic {
             let message = "a member cannot delete committed offsets (`offset` is missing); delete them without \
                  `member_id` while the group has no members";
             return Err(invalid_request(message));
         }
-        let parsed = request.offsets.iter().map(parse_offset);
-        let offsets = parsed.collect::<Result<Vec<_>, _>>()?;
-        if let (Route::Remote(coordinator), shard) = groups.coordinator(&id)? {
-            // A commit with a sequence number can be repeated.
-            let is_numbered = committer.is_some_and(|by| by.seq.is_some());
+
+        let offsets = request.offsets.iter().map(parse_offset);
+        let offsets = offsets.collect::<Result<Vec<_>, _>>()?;
+
+        if let (Route::Remote(endpoint), shard) = groups.coordinator(&id)? {
+            // A commit with a sequence number is safe to retry.
+            let is_numbered = committer.is_some_and(|committer| committer.seq.is_some());
             let retry = if is_numbered {
                 Retry::Safe
             } else {
                 Retry::Unsafe
             };
-            let passed = v1::CommitOffsetsRequest {
+            let message = v1::CommitOffsetsRequest {
                 timeout_ms: milliseconds(timeout).max(1),
                 ..request.clone()
             };
-            let (to, asked) = ((&coordinator, &id, shard), (passed, timeout, retry));
-            return self.to_coordinator(to, COMMIT_OFFSETS, asked, caller).await;
+            let coordinator = RemoteCoordinator {
+                endpoint: &endpoint,
+                group: &id,
+                shard,
+            };
+            return self
+                .to_coordinator(coordinator, COMMIT_OFFSETS, message, timeout, retry, caller)
+                .await;
         }
-        let refused = groups.commit(&id, committer, &offsets, timeout).await?;
-        let of_request = |(index, code): (usize, ErrorCode)| {
+
+        let rejections = groups.commit(&id, committer, &offsets, timeout).await?;
+        let rejections = rejections.into_iter().filter_map(|(index, code)| {
             let offset = request.offsets.get(index)?;
             Some(refused_offset(offset, code))
-        };
+        });
         Ok(v1::CommitOffsetsResponse {
-            refused: refused.into_iter().filter_map(of_request).collect(),
+            refused: rejections.collect(),
         })
     }
 
-    /// Checks the offsets of a transaction. If one is refused, all are.
+    /// Validates the offsets of a transaction. If one is rejected, all are.
     pub(crate) async fn transaction_offsets(
         &self,
-        given: Option<&v1::CommitOffsetsRequest>,
+        request: Option<&v1::CommitOffsetsRequest>,
         caller: &Caller,
     ) -> Result<Option<TransactionOffsets>, ErrorInfo> {
-        let Some(request) = given else {
+        let Some(request) = request else {
             return Ok(None);
         };
-        let (group, by) = (
-            quorate_wire::group_id(&request.group)?,
-            parse_committer(request)?,
-        );
-        let named = request
+
+        let group = quorate_wire::group_id(&request.group)?;
+        let committer = parse_committer(request)?;
+        let offsets = request
             .offsets
             .iter()
             .map(parse_offset)
             .collect::<Result<Vec<_>, _>>()?;
-        let (offsets, refused) = caller
+
+        let (offsets, rejections) = caller
             .groups()
-            .check_for_transaction(group, by, &named)
+            .check_for_transaction(group, committer, &offsets)
             .await?;
-        let Some((index, code)) = refused.first() else {
+        let Some((index, code)) = rejections.first() else {
             return Ok(Some(offsets));
         };
+
         let v1::OffsetToCommit {
             topic, partition, ..
         } = &request.offsets[*index];
@@ -131,7 +147,7 @@ impl Edge {
         ))
     }
 
-    /// A page of a group's committed offsets. They are in the metadata, so any node can answer.
+    /// Returns one page of a group's committed offsets. They are part of the metadata, so any node can respond.
     pub(crate) async fn fetch_group_offsets(
         &self,
         request: &v1::FetchOffsetsRequest,
@@ -142,40 +158,44 @@ impl Edge {
             .groups()
             .authorize(Operation::Describe, group.as_str())
             .await?;
+
         let image = image_with_commits(caller).await?;
-        let requested = requested_partitions(&request.partitions, caller)?;
-        let after = request.after.as_ref().map(parse_place).transpose()?;
+        let filter = requested_partitions(&request.partitions, caller)?;
+        let after = request.after.as_ref().map(parse_page_cursor).transpose()?;
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+
         let committed = image.offsets(&group);
         let is_requested = |partition: &TopicPartition| {
-            let numbers = requested.get(&partition.topic_id);
+            let numbers = filter.get(&partition.topic_id);
             let is_among = |numbers: &BTreeSet<_>| {
                 numbers.is_empty() || numbers.contains(&partition.partition)
             };
             let topic = image.topic(partition.topic_id);
-            let is_shown = || topic.is_some_and(|known| caller.topics().shows(known));
-            requested.is_empty() && is_shown() || numbers.is_some_and(is_among)
+            let is_shown = || topic.is_some_and(|topic| caller.topics().shows(topic));
+            filter.is_empty() && is_shown() || numbers.is_some_and(is_among)
         };
         let offsets = committed
             .range((from, Bound::Unbounded))
             .filter(|(partition, _)| is_requested(partition))
             .filter_map(|(partition, offset)| committed_offset(&image, *partition, offset));
-        // The group subscribed to these topics before they were created.
+
+        // A topic is new if the group subscribed to it before it was created.
         let is_new = |id: &&TopicId| {
-            let known = image.group(&group).zip(image.topic(**id));
-            known.is_some_and(|(group, topic)| group.waited_for(topic))
+            let group_and_topic = image.group(&group).zip(image.topic(**id));
+            group_and_topic.is_some_and(|(group, topic)| group.waited_for(topic))
         };
-        let new = requested.keys().filter(is_new);
+        let new_topics = filter.keys().filter(is_new);
+
         let mut page = Page::default();
         Ok(v1::FetchOffsetsResponse {
             offsets: page.take(offsets, prost::Message::encoded_len),
             more: page.is_full(),
-            new_topic_ids: new.map(|id| id.as_bytes().to_vec().into()).collect(),
+            new_topic_ids: new_topics.map(|id| id.as_bytes().to_vec().into()).collect(),
         })
     }
 }
 
-/// The metadata with every offset that was committed before this call.
+/// Returns an image that contains every offset that was committed before this call.
 pub(crate) async fn image_with_commits(caller: &Caller) -> Result<Arc<MetadataImage>, ErrorInfo> {
     caller.fresh_metadata().await.ok_or_else(|| {
         let message = "the metadata quorum could not confirm the committed offsets; try again";
@@ -183,22 +203,22 @@ pub(crate) async fn image_with_commits(caller: &Caller) -> Result<Arc<MetadataIm
     })
 }
 
-/// The requested partitions by topic. An empty set stands for all partitions of the topic.
+/// Returns the requested partitions by topic. An empty set means all partitions of the topic.
 fn requested_partitions(
     topics: &[v1::TopicPartitions],
     caller: &Caller,
 ) -> Result<BTreeMap<TopicId, BTreeSet<PartitionId>>, ErrorInfo> {
-    let known = caller.topics();
+    let topic_api = caller.topics();
     let parse = |requested: &v1::TopicPartitions| -> Result<_, ErrorInfo> {
         let bytes = Some(&requested.topic_id[..]).filter(|id| !id.is_empty());
         let id = bytes.map(quorate_wire::topic_id).transpose();
         let key = TopicKey::new(&requested.topic, id.map_err(invalid_request)?);
-        let topic = known
+        let topic = topic_api
             .known(key)
             .inspect_err(|error| caller.note_refusal(error))?;
-        let numbers = requested.partitions.iter().map(|signed| {
-            let number = PartitionId::from_signed(*signed).map_err(invalid_request)?;
-            let partition = known.known_partition(topic.clone(), number)?;
+        let numbers = requested.partitions.iter().map(|number| {
+            let number = PartitionId::from_signed(*number).map_err(invalid_request)?;
+            let partition = topic_api.known_partition(topic.clone(), number)?;
             Ok(partition.id.partition)
         });
         Ok((
@@ -206,6 +226,7 @@ fn requested_partitions(
             numbers.collect::<Result<BTreeSet<_>, ErrorInfo>>()?,
         ))
     };
+
     if topics.len() > quorate_wire::SUBSCRIPTION_TOPICS {
         return Err(invalid_request(format!(
             "the request has {} topics, but the limit is {}",
@@ -213,19 +234,20 @@ fn requested_partitions(
             quorate_wire::SUBSCRIPTION_TOPICS
         )));
     }
+
     let mut partitions = BTreeMap::<_, BTreeSet<_>>::new();
-    for parsed in topics.iter().map(parse) {
-        let (topic, numbers) = parsed?;
+    for result in topics.iter().map(parse) {
+        let (topic, numbers) = result?;
         match partitions.entry(topic) {
-            Entry::Vacant(new) => {
-                new.insert(numbers);
+            Entry::Vacant(entry) => {
+                entry.insert(numbers);
             }
-            // The topic is named more than once: combine the partitions, or take all.
-            Entry::Occupied(mut known) => {
-                if numbers.is_empty() || known.get().is_empty() {
-                    known.get_mut().clear();
+            // The topic is listed more than once. Merge the partitions, where an empty set means all.
+            Entry::Occupied(mut entry) => {
+                if numbers.is_empty() || entry.get().is_empty() {
+                    entry.get_mut().clear();
                 } else {
-                    known.get_mut().extend(numbers);
+                    entry.get_mut().extend(numbers);
                 }
             }
         }
@@ -233,7 +255,7 @@ fn requested_partitions(
     Ok(partitions)
 }
 
-/// The member that commits; none if the commit comes from outside the group.
+/// Returns the committing member, or `None` if the commit comes from outside the group.
 fn parse_committer(request: &v1::CommitOffsetsRequest) -> Result<Option<Committer>, ErrorInfo> {
     let Some(id) = request.member_id.as_deref() else {
         return Ok(None);
@@ -254,9 +276,11 @@ fn committed_offset(
     let (number, position) = match offset.offset {
         CommittedPosition::Offset(next) => (next.to_signed(), None),
         CommittedPosition::Earliest => (0, Some(v1::Position::Earliest)),
-        // A client that does not know `position` must not read everything again.
+        // A client that does not know the `position` field must not interpret this as offset 0 and read everything
+        // again.
         CommittedPosition::Latest => (-1, Some(v1::Position::Latest)),
     };
+
     Some(v1::CommittedOffset {
         topic: topic.name.to_string(),
         topic_id: id.topic_id.as_bytes().to_vec().into(),

@@ -1,5 +1,4 @@
-//! Splits long answers into pages that every client accepts in one message (4 MiB by gRPC's
-//! default).
+//! Splits long responses into pages that fit into gRPC's default message size limit of 4 MiB.
 
 use quorate_proto::v1;
 use quorate_types::{PartitionId, TopicPartition};
@@ -7,7 +6,7 @@ use quorate_wire::ErrorInfo;
 
 use crate::status::invalid_request;
 
-/// Bytes of a page. The last row may exceed them.
+/// The size of a page in bytes. The last row may exceed it.
 const PAGE_BYTES: usize = 1 << 20;
 
 /// A page that is being filled.
@@ -33,16 +32,16 @@ impl Page {
         rows: impl Iterator<Item = T>,
         bytes: impl Fn(&T) -> usize,
     ) -> Vec<T> {
-        let mut taken = Vec::new();
+        let mut page_rows = Vec::new();
         for row in rows {
             if self.bytes_left == 0 {
                 self.is_full = true;
                 break;
             }
             self.bytes_left = self.bytes_left.saturating_sub(bytes(&row));
-            taken.push(row);
+            page_rows.push(row);
         }
-        taken
+        page_rows
     }
 
     /// Whether a row did not fit.
@@ -51,8 +50,8 @@ impl Page {
     }
 }
 
-/// Where the previous page ended.
-pub(super) fn parse_place(place: &v1::PartitionPlace) -> Result<TopicPartition, ErrorInfo> {
+/// Parses the partition at which the previous page ended.
+pub(super) fn parse_page_cursor(place: &v1::PartitionPlace) -> Result<TopicPartition, ErrorInfo> {
     let topic_id = quorate_wire::topic_id(&place.topic_id).map_err(invalid_request)?;
     let partition = PartitionId::from_signed(place.partition).map_err(invalid_request)?;
     Ok(TopicPartition::new(topic_id, partition))
@@ -72,7 +71,7 @@ mod tests {
         assert_eq!(take(0, 1), (0, false));
         assert_eq!(take(4, PAGE_BYTES / 4), (4, false));
         assert_eq!(take(5, PAGE_BYTES / 4), (4, true));
-        // One that is larger than a page is a page.
+        // A row that is larger than a page gets a page of its own.
         assert_eq!(take(2, PAGE_BYTES * 2), (1, true));
         let mut page = Page::default();
         assert_eq!(page.take(0..1, |_| PAGE_BYTES), [0]);

@@ -1,5 +1,5 @@
-//! gRPC's length-prefixed messages, read and written without copying their batches (S25). tonic's codec would copy each
-//! batch once at the sender and twice at the receiver.
+//! Reads and writes gRPC's length-prefixed messages without copying the batches in them (S25). tonic's codec would copy
+//! each batch once at the sender and twice at the receiver.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -17,17 +17,19 @@ use quorate_net::MESSAGE_BYTES;
 use quorate_proto::internal as proto;
 use tonic::{Code, Status};
 
-/// Bytes before each message: a flag for compression, and the message's length.
+/// The size of the prefix of each message: a compression flag and the message's length.
 const PREFIX_BYTES: usize = 5;
 /// Messages that are ready together share an HTTP/2 frame of about this size. Larger batches get a frame of their own.
 const SHARED_FRAME_BYTES: usize = 32 << 10;
-/// The keys of `LeaderMessage.batches` and `Batches.bytes`: the field's number, and the wire type of what has a length.
+/// The protobuf keys of `LeaderMessage.batches` and `Batches.bytes`: the field number and the length-delimited wire
+/// type.
 const BATCHES_KEY: u8 = (3 << 3) | 2;
 const BYTES_KEY: u8 = (6 << 3) | 2;
 
-/// A message that is sent.
+/// A message that can be written to a replication stream.
 pub(super) trait WireMessage: Message + Sized {
-    /// Appends the message's encoding to `head`. It may return the end of the encoding instead of copying it.
+    /// Appends the message's encoding to `head`. The tail of the encoding may be returned instead, which avoids copying
+    /// it.
     fn write(self, head: &mut BytesMut) -> Bytes {
         self.encode_raw(head);
         Bytes::new()
@@ -44,27 +46,29 @@ impl WireMessage for proto::LeaderMessage {
             self.encode_raw(head);
             return Bytes::new();
         };
-        // Fields may come in any order, so the batches come last.
-        let last = std::mem::take(&mut batches.bytes);
-        let field = 1 + length_delimiter_len(last.len()) + last.len();
+
+        // Protobuf fields may be in any order, so the batches are encoded last.
+        let tail = std::mem::take(&mut batches.bytes);
+        let field_len = 1 + length_delimiter_len(tail.len()) + tail.len();
         let put_key = |out: &mut BytesMut, key, length| {
             out.put_u8(key);
             encode_length_delimiter(length, out).expect("the buffer grows");
         };
-        put_key(head, BATCHES_KEY, batches.encoded_len() + field);
+
+        put_key(head, BATCHES_KEY, batches.encoded_len() + field_len);
         batches.encode_raw(head);
-        put_key(head, BYTES_KEY, last.len());
-        last
+        put_key(head, BYTES_KEY, tail.len());
+        tail
     }
 }
 
-/// The body of a request or response with these messages.
+/// An HTTP request or response body that carries a stream of messages.
 pub(super) struct MessageBody<S> {
     messages: Fuse<S>,
     buffer: BytesMut,
-    /// The end of the last message, which is the next frame.
+    /// The uncopied tail of the last message, which becomes the next frame.
     rest: Bytes,
-    /// A response ends with the status of its call.
+    /// Whether the trailers with the call's status still have to be sent. Only responses have them.
     owes_status: bool,
 }
 
@@ -91,6 +95,7 @@ impl<S: Stream> MessageBody<S> {
         let rest = message.write(&mut self.buffer);
         let length = self.buffer.len() - start - PREFIX_BYTES + rest.len();
         (&mut self.buffer[start + 1..]).put_u32(u32::try_from(length).unwrap_or(u32::MAX));
+
         if rest.len() < SHARED_FRAME_BYTES / 4 {
             self.buffer.put_slice(&rest);
         } else {
@@ -113,6 +118,7 @@ impl<S: Stream<Item: WireMessage> + Unpin> Body for MessageBody<S> {
         {
             self.push(message);
         }
+
         let frame = if !self.buffer.is_empty() {
             Frame::data(self.buffer.split().freeze())
         } else if !self.rest.is_empty() {
@@ -129,7 +135,8 @@ impl<S: Stream<Item: WireMessage> + Unpin> Body for MessageBody<S> {
     }
 }
 
-/// Reads the messages of a body. A field of bytes that lies in one HTTP/2 frame is not copied, and any other once.
+/// Reads the messages of a body. A bytes field is not copied if it lies within one HTTP/2 frame, and is copied once
+/// otherwise.
 pub(super) struct MessageReader<B> {
     body: B,
     frames: SegmentedBuf<Bytes>,
@@ -149,28 +156,30 @@ impl<B: Body<Data = Bytes, Error: ToString> + Unpin> MessageReader<B> {
     /// The body has ended, or the message is compressed, larger than [`MESSAGE_BYTES`] or malformed.
     pub(super) async fn read<M: Message + Default>(&mut self) -> Result<M, Status> {
         self.receive(PREFIX_BYTES).await?;
-        let (flag, length) = (self.frames.get_u8(), self.frames.get_u32() as usize);
+        let flag = self.frames.get_u8();
+        let length = self.frames.get_u32() as usize;
         if flag != 0 || length > MESSAGE_BYTES {
             let why = format!("a message is compressed, or has more than {MESSAGE_BYTES} bytes");
             return Err(Status::invalid_argument(why));
         }
+
         self.receive(length).await?;
-        let decoded = M::decode((&mut self.frames).take(length));
-        decoded.map_err(|error| Status::invalid_argument(error.to_string()))
+        let message = M::decode((&mut self.frames).take(length));
+        message.map_err(|error| Status::invalid_argument(error.to_string()))
     }
 
     async fn receive(&mut self, bytes: usize) -> Result<(), Status> {
-        let ended = || Status::unavailable("the stream has ended");
+        let ended_status = || Status::unavailable("the stream has ended");
         while self.frames.remaining() < bytes {
-            let received = self.body.frame().await.ok_or_else(ended)?;
-            let frame = received.map_err(|error| Status::unavailable(error.to_string()))?;
+            let frame = self.body.frame().await.ok_or_else(ended_status)?;
+            let frame = frame.map_err(|error| Status::unavailable(error.to_string()))?;
             match frame.into_data() {
                 Ok(data) => self.frames.push(data),
-                Err(last) => {
-                    let status = last.trailers_ref().and_then(Status::from_header_map);
+                Err(frame) => {
+                    let status = frame.trailers_ref().and_then(Status::from_header_map);
                     return Err(status
-                        .filter(|it| it.code() != Code::Ok)
-                        .unwrap_or_else(ended));
+                        .filter(|status| status.code() != Code::Ok)
+                        .unwrap_or_else(ended_status));
                 }
             }
         }

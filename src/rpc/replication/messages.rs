@@ -106,8 +106,11 @@ pub(crate) fn follower_to_proto(message: ToLeader) -> proto::FollowerMessage {
             };
         }
     };
+
     let partition = replica.partition();
-    let (topic_id, number) = (id_bytes(partition), partition.partition.get());
+    let topic_id = id_bytes(partition);
+    let number = partition.partition.get();
+
     let encoded = match replica {
         FollowerMessage::Subscribe(subscribe) => Message::Subscribe(proto::Subscribe {
             subscription_id: subscribe.subscription.get(),
@@ -140,7 +143,7 @@ pub(crate) fn follower_to_proto(message: ToLeader) -> proto::FollowerMessage {
     }
 }
 
-/// One message of the stream for all of these, of which there is at least one.
+/// Combines one or more messages into one message of the stream.
 pub(crate) fn follower_messages(
     mut messages: Vec<proto::FollowerMessage>,
 ) -> proto::FollowerMessage {
@@ -153,15 +156,17 @@ pub(crate) fn follower_messages(
     }
 }
 
-/// The messages that one message of the stream stands for.
-pub(crate) fn each_of_follower(message: proto::FollowerMessage) -> Vec<proto::FollowerMessage> {
+/// Splits a message of the stream into the messages that it combines.
+pub(crate) fn split_follower_message(
+    message: proto::FollowerMessage,
+) -> Vec<proto::FollowerMessage> {
     match message.message {
         Some(proto::follower_message::Message::Several(several)) => several.messages,
         _ => vec![message],
     }
 }
 
-/// See [`follower_messages`].
+/// The same as [`follower_messages`], for a leader's messages.
 pub(crate) fn leader_messages(mut messages: Vec<proto::LeaderMessage>) -> proto::LeaderMessage {
     if messages.len() == 1 {
         return messages.remove(0);
@@ -172,8 +177,8 @@ pub(crate) fn leader_messages(mut messages: Vec<proto::LeaderMessage>) -> proto:
     }
 }
 
-/// See [`each_of_follower`].
-pub(crate) fn each_of_leader(message: proto::LeaderMessage) -> Vec<proto::LeaderMessage> {
+/// The same as [`split_follower_message`], for a leader's message.
+pub(crate) fn split_leader_message(message: proto::LeaderMessage) -> Vec<proto::LeaderMessage> {
     match message.message {
         Some(proto::leader_message::Message::Several(several)) => several.messages,
         _ => vec![message],
@@ -182,6 +187,7 @@ pub(crate) fn each_of_leader(message: proto::LeaderMessage) -> Vec<proto::Leader
 
 pub(crate) fn follower_from_proto(message: proto::FollowerMessage) -> Result<ToLeader, Status> {
     use proto::follower_message::Message;
+
     Ok(ToLeader::Replica(match message.message {
         Some(Message::BeatAnswer(answer)) => {
             return Ok(ToLeader::Beat(BeatAnswer {
@@ -234,9 +240,12 @@ pub(crate) fn leader_to_proto(message: ToFollower) -> proto::LeaderMessage {
             };
         }
     };
+
     let id = replica.partition();
     let subscription_id = replica.subscription().get();
-    let (topic_id, partition) = (id_bytes(id), id.partition.get());
+    let topic_id = id_bytes(id);
+    let partition = id.partition.get();
+
     let encoded = match replica {
         LeaderMessage::Accepted(accepted) => Message::Accepted(proto::Accepted {
             subscription_id,
@@ -314,6 +323,7 @@ fn covered(bytes: &Bytes) -> Result<Range<Offset>, Status> {
 
 pub(crate) fn leader_from_proto(message: proto::LeaderMessage) -> Result<ToFollower, Status> {
     use proto::leader_message::Message;
+
     Ok(ToFollower::Replica(match message.message {
         Some(Message::Beat(beat)) => {
             return Ok(ToFollower::Beat(Beat {
@@ -378,8 +388,8 @@ pub(crate) fn leader_from_proto(message: proto::LeaderMessage) -> Result<ToFollo
     }))
 }
 
-/// Copies a small payload out of the stream's buffer. The log keeps its newest batches in memory, and each would keep that whole
-/// buffer, with the megabytes that a copy of another partition has left in it.
+/// Copies a small payload out of the stream's receive buffer. The log caches its newest batches, and each would
+/// otherwise keep that whole buffer alive, including megabytes of another partition's data.
 fn detached(bytes: Bytes) -> Bytes {
     const SMALL: usize = 128 << 10;
     if bytes.len() < SMALL {

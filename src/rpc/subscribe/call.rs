@@ -1,5 +1,5 @@
-//! The state of one `Subscribe` call. Its task handles the client's messages, the coordinator's answers,
-//! records and commits. There is a file for each of them.
+//! The state of one `Subscribe` call. Its task handles the client's messages, heartbeat responses, fetched records and
+//! commits, each in its own submodule.
 
 mod activity;
 mod messages;
@@ -28,65 +28,69 @@ use super::heartbeats::{Heartbeats, new_member_id};
 use super::options::SubscribeOptions;
 use super::readers::PartitionReaders;
 use crate::consume::FetchPermits;
-use crate::edge::Edge;
+use crate::services::GrpcServices;
 use crate::status::invalid_request;
 
-/// A response for the client, and the permits of its records until the client has it.
+/// A response for the client, with the permits that its records hold until the client has received them.
 pub(super) struct QueuedResponse {
     pub(super) response: v1::SubscribeResponse,
     pub(super) permits: Option<Arc<FetchPermits>>,
 }
 
 struct Call {
-    edge: Edge,
-    /// The client. The node reads for it wherever the partitions are led.
+    services: GrpcServices,
+    /// The client's identity, with forwarding enabled so that partitions can be read from any leader.
     caller: Caller,
     options: SubscribeOptions,
-    /// The member's time counts from here.
+    /// The origin of the clock that `member` uses.
     started: Instant,
     member: Member<TopicPartition>,
     heartbeats: Heartbeats,
     credit: Credit,
-    /// When to give up the revoked partitions that the client does not use.
+    /// The time at which to release the revoked partitions that the client is not using.
     give_up_at: Option<Instant>,
     readers: PartitionReaders,
-    /// The names of the topics that the client was told of.
+    /// The names of the topics that have been announced to the client.
     topic_names: BTreeMap<TopicId, String>,
-    /// The newest id of each of these names.
+    /// The most recent topic ID for each of those names.
     topic_ids: BTreeMap<String, TopicId>,
     /// The client's commits in flight.
     commits: FuturesUnordered<BoxFuture<'static, Result<CommitResult, ErrorInfo>>>,
-    /// The last of them that has writes.
+    /// The transaction of the most recent commit with writes.
     last_transaction: Option<MemberTransaction>,
-    /// The partitions that the client has given up, each with the transaction that must end first.
+    /// The partitions that the client has released, each with the transaction that must end first.
     give_ups: BTreeMap<TopicPartition, MemberTransaction>,
-    /// The member has lost a partition with records that were not committed. If it gets them again, nothing tells the client's
-    /// two commits apart, so no commit may have writes any more (I25).
+    /// Whether the member has lost a partition with uncommitted records. If it receives those records again, the
+    /// client's two commits for them cannot be told apart, so no further commit may have writes (I25).
     has_lost_records: bool,
-    /// The size of the requests of `commits`.
+    /// The total size of the requests in `commits`.
     commit_bytes: usize,
-    /// The `auto_commit` commit in flight, for the member's current id: resolves to the offsets if
-    /// the coordinator has decided it.
+    /// The `auto_commit` commit in flight for the member's current ID. It resolves to the offsets if the coordinator
+    /// accepted or rejected them.
     progress_commit: Option<BoxFuture<'static, PartitionOffsets>>,
     /// Responses for the client. Records are added only while it is empty.
     outbox: VecDeque<QueuedResponse>,
-    /// Permits of the records that may be on the way to the client: one message on the wire, and
-    /// one that waits behind it.
+    /// The permits of the records that may be on their way to the client: one message on the wire, and one behind it.
     in_flight: VecDeque<Weak<FetchPermits>>,
 }
 
 impl Call {
-    fn open(edge: Edge, client: &Caller, first: v1::SubscribeRequest) -> Result<Self, ErrorInfo> {
+    fn open(
+        services: GrpcServices,
+        client: &Caller,
+        first: v1::SubscribeRequest,
+    ) -> Result<Self, ErrorInfo> {
         let Some(ClientMessage::Join(join)) = first.message else {
             return Err(invalid_request("the first message must be `join`"));
         };
         let (options, credit) = SubscribeOptions::parse(join, client)?;
         let caller = client.forwarding();
+
         Ok(Self {
             started: Instant::now(),
             member: Member::new(new_member_id(), options.auto_commit, Duration::ZERO),
             heartbeats: Heartbeats::new(&options, &caller),
-            readers: PartitionReaders::new(&edge, &caller),
+            readers: PartitionReaders::new(&services, &caller),
             give_up_at: None,
             topic_names: BTreeMap::new(),
             topic_ids: BTreeMap::new(),
@@ -98,7 +102,7 @@ impl Call {
             progress_commit: None,
             outbox: VecDeque::new(),
             in_flight: VecDeque::new(),
-            edge,
+            services,
             caller,
             options,
             credit,

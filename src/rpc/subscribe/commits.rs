@@ -1,4 +1,4 @@
-//! Commits of a member: those that its client asks for, and those of `auto_commit`.
+//! The offset commits of a member: those that its client requests, and those of `auto_commit`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,25 +16,25 @@ use quorate_wire::ErrorInfo;
 use tokio::time::{Instant, timeout};
 
 use super::options::SubscribeOptions;
-use crate::edge::Edge;
 use crate::groups::offsets::refused_offset;
 use crate::produce_transaction::MAX_WRITES;
 use crate::retry::with_retries;
+use crate::services::GrpcServices;
 use crate::status::invalid_request;
 
 /// How often `auto_commit` commits the client's progress.
 pub(super) const AUTO_COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a client's commit is retried.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long one attempt may take. After that another node may have become the coordinator.
+/// The timeout for one attempt. By then, another node may have become the coordinator.
 const ATTEMPT_TIMEOUT_MS: u32 = 10_000;
 
 pub(super) type PartitionOffsets = Vec<(TopicPartition, OffsetAndEpoch)>;
 
-/// The last transaction of a member. Later commits wait for it: if it fails, they would skip its input.
+/// The most recent transaction of a member. Later commits wait for it, because they would skip its input if it failed.
 #[derive(Clone)]
 pub(super) struct MemberTransaction {
-    /// Its request, until it begins. Further commits join it meanwhile.
+    /// The request, until the transaction begins. Until then, later commits are merged into it.
     waiting: Arc<Mutex<Option<v1::ProduceTransactionRequest>>>,
     outcome: Shared<BoxFuture<'static, Result<(), ErrorInfo>>>,
 }
@@ -44,8 +44,8 @@ impl MemberTransaction {
         self.outcome.peek().is_some()
     }
 
-    /// Takes over the writes and offsets of a later commit. Returns `false` if the transaction has begun, would become too
-    /// large, or is for another epoch of the member.
+    /// Merges the writes and offsets of a later commit into this transaction. Returns `false` if the transaction has
+    /// already begun, would become too large, or belongs to another epoch of the member.
     fn absorb(&self, later: &mut v1::ProduceTransactionRequest) -> bool {
         let mut waiting = self.waiting.lock();
         let Some(request) = waiting.as_mut() else {
@@ -59,13 +59,14 @@ impl MemberTransaction {
         {
             return false;
         }
-        let replaced: BTreeSet<_> = new
+
+        let new_partitions: BTreeSet<_> = new
             .offsets
             .iter()
-            .map(|it| (&it.topic, it.partition))
+            .map(|offset| (&offset.topic, offset.partition))
             .collect();
         old.offsets
-            .retain(|it| !replaced.contains(&(&it.topic, it.partition)));
+            .retain(|offset| !new_partitions.contains(&(&offset.topic, offset.partition)));
         old.offsets.append(&mut new.offsets);
         old.commit_seq = new.commit_seq;
         request.writes.append(&mut later.writes);
@@ -73,7 +74,7 @@ impl MemberTransaction {
     }
 }
 
-/// A commit, as far as this node can check it without the coordinator.
+/// The result of the checks that this node can make on a commit without the coordinator.
 pub(super) struct CheckedCommit {
     /// Offsets for the coordinator, in the order of the request.
     pub(super) accepted: PartitionOffsets,
@@ -83,13 +84,13 @@ pub(super) struct CheckedCommit {
 /// The result of a client's commit.
 pub(super) struct CommitResult {
     pub(super) answer: v1::subscribe_response::Committed,
-    /// Size of the request, which counted against the call's limit until now.
+    /// The size of the request, which has counted against the call's limit until now.
     pub(super) bytes: usize,
     /// The offsets that the coordinator has acknowledged.
     pub(super) committed: PartitionOffsets,
 }
 
-/// A member's next commit. The sequence number makes retries safe.
+/// Builds a member's next commit request. Its sequence number makes retries safe.
 fn next_commit(
     options: &SubscribeOptions,
     member: &mut Member<TopicPartition>,
@@ -110,11 +111,13 @@ fn next_commit(
 /// # Errors
 /// The commit cannot succeed, so the call must end.
 pub(super) fn commit_with_writes(
-    (edge, caller): (&Edge, &Caller),
+    services: &GrpcServices,
+    caller: &Caller,
     options: &SubscribeOptions,
     member: &mut Member<TopicPartition>,
-    (requested, checked): (v1::subscribe_request::Commit, CheckedCommit),
-    last: &mut Option<MemberTransaction>,
+    commit: v1::subscribe_request::Commit,
+    validation: CheckedCommit,
+    last_transaction: &mut Option<MemberTransaction>,
 ) -> Result<BoxFuture<'static, Result<CommitResult, ErrorInfo>>, ErrorInfo> {
     if options.auto_commit {
         return Err(invalid_request(
@@ -126,45 +129,53 @@ pub(super) fn commit_with_writes(
         partition,
         reason,
         ..
-    }) = checked.refused.first()
+    }) = validation.refused.first()
     {
         let why = format!(
             "the offset of {topic}-{partition} cannot be committed ({reason}), so nothing was written; subscribe again"
         );
         return Err(ErrorInfo::new(ErrorCode::PartitionNotOwned, why));
     }
-    let (bytes, request_id) = (requested.encoded_len(), requested.request_id);
+
+    let bytes = commit.encoded_len();
+    let request_id = commit.request_id;
     let mut request = v1::ProduceTransactionRequest {
-        writes: requested.writes,
-        offsets: (!requested.offsets.is_empty())
-            .then(|| next_commit(options, member, requested.offsets)),
+        writes: commit.writes,
+        offsets: (!commit.offsets.is_empty()).then(|| next_commit(options, member, commit.offsets)),
         ..v1::ProduceTransactionRequest::default()
     };
-    let outcome = match last.as_ref().filter(|it| it.absorb(&mut request)) {
-        Some(joined) => joined.outcome.clone(),
+
+    let outcome = match last_transaction
+        .as_ref()
+        .filter(|transaction| transaction.absorb(&mut request))
+    {
+        Some(transaction) => transaction.outcome.clone(),
         None => {
             let waiting = Arc::new(Mutex::new(Some(request)));
-            let (node, by, earlier, own) = (
-                edge.clone(),
-                caller.clone(),
-                last.take(),
-                Arc::clone(&waiting),
-            );
-            let made = async move {
-                if let Some(before) = earlier {
-                    before.outcome.await?;
+            let services = services.clone();
+            let caller = caller.clone();
+            let previous = last_transaction.take();
+            let request_slot = Arc::clone(&waiting);
+            let transaction = async move {
+                if let Some(previous) = previous {
+                    previous.outcome.await?;
                 }
-                let all = own.lock().take().unwrap_or_default();
-                node.produce_in_transaction(all, &by).await.map(drop)
+                let request = request_slot.lock().take().unwrap_or_default();
+                services
+                    .produce_in_transaction(request, &caller)
+                    .await
+                    .map(drop)
             };
-            last.insert(MemberTransaction {
+
+            let outcome = transaction.boxed().shared();
+            *last_transaction = Some(MemberTransaction {
                 waiting,
-                outcome: made.boxed().shared(),
-            })
-            .outcome
-            .clone()
+                outcome: outcome.clone(),
+            });
+            outcome
         }
     };
+
     let answer = v1::subscribe_response::Committed {
         request_id,
         refused: Vec::new(),
@@ -172,67 +183,81 @@ pub(super) fn commit_with_writes(
     let result = CommitResult {
         answer,
         bytes,
-        committed: checked.accepted,
+        committed: validation.accepted,
     };
-    Ok(outcome.map(|done| done.map(|()| result)).boxed())
+    Ok(outcome.map(|outcome| outcome.map(|()| result)).boxed())
 }
 
 /// Commits offsets for a member.
 fn send_commit(
-    (edge, caller): (&Edge, &Caller),
+    services: &GrpcServices,
+    caller: &Caller,
     options: &SubscribeOptions,
     member: &mut Member<TopicPartition>,
     offsets: Vec<v1::OffsetToCommit>,
     max_time: Duration,
 ) -> impl Future<Output = Result<v1::CommitOffsetsResponse, ErrorInfo>> + Send + 'static {
     let request = next_commit(options, member, offsets);
-    let (node, by) = (edge.clone(), caller.clone());
+    let services = services.clone();
+    let caller = caller.clone();
     let deadline = Instant::now() + max_time;
-    async move { with_retries(Some(deadline), || node.commit_group_offsets(&request, &by)).await }
+    async move {
+        with_retries(Some(deadline), || {
+            services.commit_group_offsets(&request, &caller)
+        })
+        .await
+    }
 }
 
-/// Commits for the client. If the whole request fails, each of its offsets is reported as refused.
+/// Commits the offsets that the client requested. If the whole request fails, each of its offsets is reported as
+/// rejected.
 pub(super) fn commit_for_client(
-    (edge, caller): (&Edge, &Caller),
+    services: &GrpcServices,
+    caller: &Caller,
     options: &SubscribeOptions,
     member: &mut Member<TopicPartition>,
-    (requested, checked): (v1::subscribe_request::Commit, CheckedCommit),
-    earlier: Option<MemberTransaction>,
+    commit: v1::subscribe_request::Commit,
+    validation: CheckedCommit,
+    previous: Option<MemberTransaction>,
 ) -> BoxFuture<'static, Result<CommitResult, ErrorInfo>> {
-    let bytes = requested.encoded_len();
+    let bytes = commit.encoded_len();
     let CheckedCommit {
         mut accepted,
         mut refused,
-    } = checked;
+    } = validation;
     let v1::subscribe_request::Commit {
         request_id,
         offsets,
         ..
-    } = requested;
-    let sending = (!offsets.is_empty() || refused.is_empty()).then(|| {
+    } = commit;
+
+    let response = (!offsets.is_empty() || refused.is_empty()).then(|| {
         send_commit(
-            (edge, caller),
+            services,
+            caller,
             options,
             member,
             offsets.clone(),
             COMMIT_TIMEOUT,
         )
     });
+
     Box::pin(async move {
-        if let Some(before) = earlier {
-            before.outcome.await?;
+        if let Some(previous) = previous {
+            previous.outcome.await?;
         }
-        if let Some(response) = sending {
-            let newly_refused = match response.await {
-                Ok(answer) => answer.refused,
-                Err(error) => {
-                    let refused = offsets.iter().map(|it| refused_offset(it, error.code));
-                    refused.collect()
-                }
+        if let Some(response) = response {
+            let rejections = match response.await {
+                Ok(response) => response.refused,
+                Err(error) => offsets
+                    .iter()
+                    .map(|offset| refused_offset(offset, error.code))
+                    .collect(),
             };
-            accepted = acknowledged(accepted, &offsets, &newly_refused);
-            refused.extend(newly_refused);
+            accepted = acknowledged(accepted, &offsets, &rejections);
+            refused.extend(rejections);
         }
+
         let answer = v1::subscribe_response::Committed {
             request_id,
             refused,
@@ -245,25 +270,29 @@ pub(super) fn commit_for_client(
     })
 }
 
-/// The offsets that were not refused.
+/// Returns the offsets that the coordinator did not reject.
 fn acknowledged(
     accepted: PartitionOffsets,
     offsets: &[v1::OffsetToCommit],
     refused: &[v1::RefusedOffset],
 ) -> PartitionOffsets {
-    let places: BTreeSet<_> = refused.iter().map(|it| (&it.topic, it.partition)).collect();
+    let rejected_partitions: BTreeSet<_> = refused
+        .iter()
+        .map(|offset| (&offset.topic, offset.partition))
+        .collect();
     accepted
         .into_iter()
         .zip(offsets)
-        .filter(|(_, it)| !places.contains(&(&it.topic, it.partition)))
+        .filter(|(_, offset)| !rejected_partitions.contains(&(&offset.topic, offset.partition)))
         .map(|(next, _)| next)
         .collect()
 }
 
-/// Commits the client's progress; `None` if there is nothing to commit. Resolves to nothing if the
-/// coordinator has not decided the commit, so that it has to be repeated.
+/// Commits the client's progress, or returns `None` if there is nothing to commit. The future resolves to an empty list
+/// if the outcome is unknown, in which case the commit must be repeated.
 pub(super) fn commit_progress(
-    (edge, caller): (&Edge, &Caller),
+    services: &GrpcServices,
+    caller: &Caller,
     options: &SubscribeOptions,
     member: &mut Member<TopicPartition>,
     next_offsets: PartitionOffsets,
@@ -272,26 +301,30 @@ pub(super) fn commit_progress(
     if next_offsets.is_empty() {
         return None;
     }
+
     let image = caller.metadata();
-    let to_proto = |(partition, (next, epoch)): &(TopicPartition, OffsetAndEpoch)| {
-        let topic = image.topic(partition.topic_id)?;
-        Some(v1::OffsetToCommit {
-            topic: topic.name.to_string(),
-            topic_id: Some(partition.topic_id.as_bytes().to_vec().into()),
-            partition: partition.partition.to_signed(),
-            offset: Some(next.to_signed()),
-            leader_epoch: epoch.map(LeaderEpoch::to_signed),
-            metadata: String::new(),
-        })
-    };
-    let offsets: Vec<_> = next_offsets.iter().filter_map(to_proto).collect();
+    let offsets = next_offsets
+        .iter()
+        .filter_map(|(partition, (next, epoch))| {
+            let topic = image.topic(partition.topic_id)?;
+            Some(v1::OffsetToCommit {
+                topic: topic.name.to_string(),
+                topic_id: Some(partition.topic_id.as_bytes().to_vec().into()),
+                partition: partition.partition.to_signed(),
+                offset: Some(next.to_signed()),
+                leader_epoch: epoch.map(LeaderEpoch::to_signed),
+                metadata: String::new(),
+            })
+        });
+    let offsets: Vec<_> = offsets.collect();
     if offsets.is_empty() {
         return Some(Box::pin(std::future::ready(next_offsets)));
     }
-    let response = send_commit((edge, caller), options, member, offsets, max_time);
+
+    let response = send_commit(services, caller, options, member, offsets, max_time);
     Some(Box::pin(async move {
         match timeout(max_time, response).await {
-            // Refused offsets are not committed again: the member has lost their partitions.
+            // Rejected offsets are not committed again, because the member has lost their partitions.
             Ok(Ok(_)) => next_offsets,
             Ok(Err(error)) if !error.code.is_retriable() => next_offsets,
             _ => Vec::new(),

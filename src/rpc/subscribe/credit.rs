@@ -1,18 +1,18 @@
-//! The client's credit: the bytes that may still be sent to it. With `auto_commit` the credit that the
-//! client returns also tells which records it has finished. Pure.
+//! Credit-based flow control for `Subscribe`: tracks how many bytes may still be sent to the client. With
+//! `auto_commit`, the credit that the client returns also shows which records it has processed. This module performs no
+//! I/O.
 //!
-//! Bound: a response costs a few bytes more than its size, so that the credit also limits the
-//! number of responses.
+//! A response costs a few bytes more than its size, so the credit also limits the number of responses.
 
 use std::collections::VecDeque;
 
 use quorate_group::{AssignmentId, OffsetAndEpoch};
 use quorate_types::TopicPartition;
 
-/// Credit of a client that requests no particular amount, in bytes.
+/// The credit of a client that does not request an amount, in bytes.
 const DEFAULT_CREDIT: u32 = 1 << 20;
 const MAX_CREDIT: u32 = 64 << 20;
-/// Bytes that a response costs besides its records.
+/// The credit that a response costs in addition to its records.
 const RESPONSE_COST: usize = 128;
 
 /// The credit that a response costs, in bytes.
@@ -24,7 +24,7 @@ pub(super) fn cost(length: usize) -> u32 {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Delivery {
     pub(super) assigned: (TopicPartition, AssignmentId),
-    /// Where they end.
+    /// The position after the last record.
     pub(super) end: OffsetAndEpoch,
 }
 
@@ -41,7 +41,7 @@ pub(super) struct Credit {
 }
 
 impl Credit {
-    /// None if the client requests more than `MAX_CREDIT`.
+    /// Returns `None` if the client requests more than `MAX_CREDIT`.
     pub(super) fn new(requested: u32) -> Option<Self> {
         let limit = match requested {
             0 => DEFAULT_CREDIT,
@@ -66,13 +66,13 @@ impl Credit {
         self.used > 0
     }
 
-    /// A delivery of 0 bytes is finished with those before it.
+    /// Spends credit on a response. A delivery of 0 bytes is finished as soon as all earlier ones are.
     pub(super) fn spend(&mut self, bytes: u32, delivery: Delivery) {
         self.used += u64::from(bytes);
         self.sent.push_back((delivery, bytes.into()));
     }
 
-    /// Undoes the last [`Self::spend`] of more than nothing: the response was not sent after all.
+    /// Undoes the last nonzero [`Self::spend`] and any after it, because that response was not sent after all.
     pub(super) fn refund(&mut self) {
         while let Some((_, bytes)) = self.sent.pop_back() {
             self.used = self.used.saturating_sub(bytes);
@@ -82,20 +82,21 @@ impl Credit {
         }
     }
 
-    /// Returns credit, and with it the deliveries that the client has finished, in the order sent.
+    /// Takes back credit from the client, and returns the deliveries that this finishes, in the order sent. Returns
     /// `None` if that is more credit than was used.
     pub(super) fn give_back(&mut self, bytes: u32) -> Option<Vec<Delivery>> {
         self.used = self.used.checked_sub(bytes.into())?;
         self.returned += u64::from(bytes);
-        let mut finished = Vec::new();
+
+        let mut deliveries = Vec::new();
         while let Some((delivery, cost)) = self.sent.front().copied()
             && cost <= self.returned
         {
             self.sent.pop_front();
             self.returned -= cost;
-            finished.push(delivery);
+            deliveries.push(delivery);
         }
-        Some(finished)
+        Some(deliveries)
     }
 }
 

@@ -13,10 +13,10 @@ use uuid::Uuid;
 
 use super::options::SubscribeOptions;
 use crate::describe::by_topic;
-use crate::edge::Edge;
 use crate::retry::{MAX_BACKOFF, MIN_BACKOFF, with_retries};
+use crate::services::GrpcServices;
 
-/// How long an answer may take, besides the time that the heartbeat may wait for a new assignment.
+/// The timeout for a heartbeat response, in addition to the time that the heartbeat may wait for a new assignment.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the member tries to join while no coordinator accepts it.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -31,7 +31,7 @@ pub(super) fn new_member_id() -> MemberId {
 
 /// A heartbeat that was answered or has failed.
 pub(super) struct HeartbeatResult {
-    /// By the member's time.
+    /// The time at which the heartbeat was sent, on the member's clock.
     pub(super) sent: Duration,
     pub(super) result: Result<v1::HeartbeatResponse, ErrorInfo>,
 }
@@ -40,7 +40,7 @@ pub(super) struct Heartbeats {
     backoff: Duration,
     /// How long the member tries to join, or to get its session back.
     join_timeout: Duration,
-    /// The end of the current attempts; none during a session.
+    /// The deadline for the current attempt to join. `None` while the member has a session.
     join_deadline: Option<Instant>,
     pub(super) in_flight: Option<BoxFuture<'static, HeartbeatResult>>,
     /// When the next heartbeat is due.
@@ -54,12 +54,13 @@ impl Heartbeats {
             0 => timing.session.1,
             requested => Duration::from_millis(requested.into()),
         };
-        // A static member's previous instance may not have left: its session has to end first.
+        // A static member's previous instance may not have left, in which case its session has to expire first.
         let join_timeout = if options.is_static() {
             JOIN_TIMEOUT.max(session + timing.heartbeat_interval)
         } else {
             JOIN_TIMEOUT
         };
+
         let now = Instant::now();
         Self {
             backoff: MIN_BACKOFF,
@@ -70,8 +71,8 @@ impl Heartbeats {
         }
     }
 
-    /// The session may have ended. A heartbeat under the same id finds out: after an outage the
-    /// coordinator still has the member, and gives it its partitions back.
+    /// Called when the session may have expired. A heartbeat with the same member ID finds out: after an outage, the
+    /// coordinator still knows the member and returns its partitions to it.
     pub(super) fn on_session_end(&mut self) {
         self.in_flight = None;
         self.backoff = MIN_BACKOFF;
@@ -82,10 +83,10 @@ impl Heartbeats {
         self.due = now;
     }
 
-    /// Sends a heartbeat at `now`, by the member's time.
+    /// Sends a heartbeat. `now` is the time on the member's clock.
     pub(super) fn send(
         &mut self,
-        edge: &Edge,
+        services: &GrpcServices,
         options: &SubscribeOptions,
         caller: &Caller,
         member: &mut Member<TopicPartition>,
@@ -105,6 +106,7 @@ impl Heartbeats {
             leave: v1::Leave::No.into(),
             max_wait_ms: u32::try_from(report.wait.as_millis()).unwrap_or(u32::MAX),
         };
+
         let leave_previous = member.previous_id().map(|id| v1::HeartbeatRequest {
             group: options.group.clone(),
             member_id: id.to_string(),
@@ -112,22 +114,25 @@ impl Heartbeats {
             ..v1::HeartbeatRequest::default()
         });
         member.on_previous_left();
-        let (node, by) = (edge.clone(), caller.clone());
+
+        let services = services.clone();
+        let caller = caller.clone();
         let time_limit = member.answer_timeout(now, ANSWER_TIMEOUT);
         self.in_flight = Some(Box::pin(async move {
             if let Some(leave) = leave_previous {
-                let left = node.group_heartbeat(leave, &by);
-                let _unanswered = timeout(LEAVE_PREVIOUS_TIMEOUT, left).await;
+                let response = services.group_heartbeat(leave, &caller);
+                let _ = timeout(LEAVE_PREVIOUS_TIMEOUT, response).await;
             }
-            let response = node.group_heartbeat(request, &by);
-            let answered = timeout(time_limit.unwrap_or(ANSWER_TIMEOUT), response).await;
-            let late = |_elapsed| {
+
+            let response = services.group_heartbeat(request, &caller);
+            let result = timeout(time_limit.unwrap_or(ANSWER_TIMEOUT), response).await;
+            let timeout_error = |_elapsed| {
                 let message = "the group's coordinator did not respond in time";
                 Err(ErrorInfo::new(ErrorCode::RequestTimedOut, message))
             };
             HeartbeatResult {
                 sent: now,
-                result: answered.unwrap_or_else(late),
+                result: result.unwrap_or_else(timeout_error),
             }
         }));
     }
@@ -139,38 +144,42 @@ impl Heartbeats {
         self.due = Instant::now() + pause;
     }
 
-    /// Repeats a heartbeat that has failed.
+    /// Schedules a retry of a failed heartbeat.
     ///
     /// # Errors
-    /// The error, if the call cannot go on.
+    /// Returns `error` if the call cannot continue.
     pub(super) fn retry(&mut self, error: ErrorInfo, is_joining: bool) -> Result<(), ErrorInfo> {
         let now = Instant::now();
         let is_over = self.join_deadline.is_some_and(|deadline| now >= deadline);
-        // This may come from a former coordinator that is cut off, so the member keeps its
-        // partitions until its session ends.
+        // This error may come from a former coordinator that is cut off, so the member keeps its partitions until its
+        // session expires.
         let is_fenced = error.code == ErrorCode::FencedMemberEpoch && !is_joining;
         if !is_fenced && (is_over || !error.code.is_retriable()) {
             return Err(error);
         }
+
         self.due = now + self.backoff;
         self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
         Ok(())
     }
 
-    /// Leaves the group. If this takes long, it goes on after the call, until the node stops.
+    /// Leaves the group. If that takes too long, it continues in the background until the node stops.
     pub(super) async fn leave(
         &mut self,
-        edge: &Edge,
+        services: &GrpcServices,
         options: &SubscribeOptions,
         caller: &Caller,
         member: &Member<TopicPartition>,
         how: v1::Leave,
     ) {
         let has_joined = member.epoch() > GroupEpoch::ZERO;
-        // If a join is in flight, the member can leave only once the join is decided.
-        if let Some(pending_join) = self.in_flight.take().filter(|_| !has_joined) {
-            let _joined = timeout(LEAVE_TIMEOUT, pending_join).await;
+        if has_joined {
+            self.in_flight = None;
+        } else if let Some(pending_join) = self.in_flight.take() {
+            // The member cannot leave until the coordinator has handled its join.
+            let _ = timeout(LEAVE_TIMEOUT, pending_join).await;
         }
+
         let request = v1::HeartbeatRequest {
             group: options.group.clone(),
             member_id: member.id().to_string(),
@@ -178,16 +187,22 @@ impl Heartbeats {
             leave: how.into(),
             ..v1::HeartbeatRequest::default()
         };
-        let (node, by) = (edge.clone(), caller.clone());
+        let task_services = services.clone();
+        let caller = caller.clone();
         let mut leaving = Box::pin(async move {
-            with_retries(None, || node.group_heartbeat(request.clone(), &by)).await
+            with_retries(None, || {
+                task_services.group_heartbeat(request.clone(), &caller)
+            })
+            .await
         });
         let has_ended = timeout(LEAVE_TIMEOUT, &mut leaving).await.is_ok();
-        // No session ends during an outage, and the client's next member would wait for this one's.
+
+        // Sessions do not expire during an outage, so the client's next member would have to wait for this one. Keep
+        // trying.
         if !has_ended && has_joined {
-            let stopping = edge.subscriptions().stopping.clone();
+            let stopping = services.subscriptions().stopping.clone();
             let until_stopped = async move { stopping.run_until_cancelled(leaving).await };
-            edge.subscriptions().calls.spawn(until_stopped);
+            services.subscriptions().calls.spawn(until_stopped);
         }
     }
 }

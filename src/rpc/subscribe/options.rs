@@ -13,19 +13,19 @@ use crate::groups::heartbeat::check_profile;
 use crate::starts::Start;
 use crate::status::invalid_request;
 
-/// The `join` message of a call, checked.
+/// The validated `join` message of a call.
 pub(super) struct SubscribeOptions {
     pub(super) group: String,
     pub(super) profile: v1::MemberProfile,
-    /// Where to start in partitions without a committed offset.
+    /// The start position for partitions without a committed offset.
     pub(super) start: Start,
     pub(super) isolation: Isolation,
     pub(super) auto_commit: bool,
-    /// The call ends when the client has owed an answer for this long.
+    /// The call ends if the client takes longer than this to return credit or release partitions.
     pub(super) rebalance_timeout: Duration,
-    /// Most bytes of one fetch.
+    /// Maximum size of one fetch in bytes.
     pub(super) max_fetch_bytes: u32,
-    /// Most bytes of records in one response.
+    /// Maximum bytes of records in one response.
     pub(super) response_limit: usize,
 }
 
@@ -35,22 +35,24 @@ impl SubscribeOptions {
         caller: &Caller,
     ) -> Result<(Self, Credit), ErrorInfo> {
         quorate_wire::group_id(&join.group)?;
-        let requested = join.profile.ok_or_else(|| {
+        let requested_profile = join.profile.ok_or_else(|| {
             invalid_request("join requires a profile that lists the topics to read")
         })?;
         let profile = check_profile(
             caller.groups().timing(),
-            &requested,
+            &requested_profile,
             &caller.login().host.to_string(),
         )?;
+
         let position = v1::Position::try_from(join.start);
         let start = position.map_err(|_| invalid_request("start is not a valid position"))?;
-        let granted = Credit::new(join.credit_bytes);
+        let credit = Credit::new(join.credit_bytes);
         let credit =
-            granted.ok_or_else(|| invalid_request("credit_bytes must be at most 64 MiB"))?;
+            credit.ok_or_else(|| invalid_request("credit_bytes must be at most 64 MiB"))?;
+
         let options = Self {
             group: join.group,
-            profile: requested,
+            profile: requested_profile,
             start: Start::Position(start),
             isolation: quorate_wire::isolation(join.isolation).map_err(invalid_request)?,
             auto_commit: join.auto_commit,
@@ -65,7 +67,7 @@ impl SubscribeOptions {
         self.profile.instance_id.is_some()
     }
 
-    /// How a member leaves if its client did not say so: a static member may come back.
+    /// Returns how the member leaves if the call ends without a `leave` message. A static member may come back.
     pub(super) fn implicit_leave(&self) -> v1::Leave {
         if self.is_static() {
             v1::Leave::ForNow

@@ -16,19 +16,19 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::options::SubscribeOptions;
 use crate::consume::{PartitionReader, ReadyResponse, read_permits};
-use crate::edge::Edge;
 use crate::groups::offsets::image_with_commits;
 use crate::retry::with_retries;
+use crate::services::GrpcServices;
 use crate::starts::Start;
 
 /// A partition in one of its assignments to the member.
 pub(super) type AssignmentKey = (TopicPartition, AssignmentId);
 
-/// A change in reading a partition.
+/// An event from the reader of a partition.
 pub(super) enum ReadEvent {
     /// The start offset is known.
     Started(Box<PartitionReader>, StartOffset),
-    /// Reading goes on at another offset, because of this error.
+    /// Reading continues at another offset because of this error.
     Moved(Box<PartitionReader>, Offset, ErrorInfo),
     Records(ReadyResponse),
     Failed(ErrorInfo),
@@ -39,7 +39,7 @@ pub(super) enum ReadEvent {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct StartOffset {
     pub(super) offset: Offset,
-    /// Whether it is the group's committed offset, or else the client's choice.
+    /// Whether this is the group's committed offset, as opposed to the client's default position.
     pub(super) is_committed: bool,
 }
 
@@ -48,7 +48,7 @@ type StartPositions = Vec<(AssignmentKey, Start, bool)>;
 
 /// The readers of one member.
 pub(super) struct PartitionReaders {
-    edge: Edge,
+    services: GrpcServices,
     caller: Caller,
     read_permits: Arc<Semaphore>,
     lookups: FuturesUnordered<BoxFuture<'static, Result<StartPositions, ErrorInfo>>>,
@@ -59,9 +59,9 @@ pub(super) struct PartitionReaders {
 }
 
 impl PartitionReaders {
-    pub(super) fn new(edge: &Edge, caller: &Caller) -> Self {
+    pub(super) fn new(services: &GrpcServices, caller: &Caller) -> Self {
         Self {
-            edge: edge.clone(),
+            services: services.clone(),
             caller: caller.clone(),
             read_permits: read_permits(),
             lookups: FuturesUnordered::new(),
@@ -71,27 +71,31 @@ impl PartitionReaders {
         }
     }
 
-    /// Starts to read partitions at their committed offsets, or where the client chose if there is
-    /// none.
+    /// Starts reading partitions at their committed offsets, or at the client's default position if there are none.
     pub(super) fn start(&mut self, options: &SubscribeOptions, assigned: Vec<AssignmentKey>) {
         if assigned.is_empty() {
             return;
         }
-        let (caller, name, start) = (self.caller.clone(), options.group.clone(), options.start);
+
+        let caller = self.caller.clone();
+        let name = options.group.clone();
+        let start = options.start;
         self.lookups.push(Box::pin(async move {
             let group = quorate_wire::group_id(&name)?;
-            // It has the assigned partitions, too, unless they were deleted meanwhile.
+            // This image also contains the assigned partitions, unless they have been deleted in the meantime.
             let image = with_retries(None, || image_with_commits(&caller)).await?;
             let committed = image.offsets(&group);
-            // The group subscribed before the topic was created, so all of its records are new.
+
+            // If the group subscribed before the topic was created, all of the topic's records are new to it.
             let is_new = |topic| {
-                let known = image.group(&group).zip(image.topic(topic));
-                known.is_some_and(|(group, topic)| group.waited_for(topic))
+                let group_and_topic = image.group(&group).zip(image.topic(topic));
+                group_and_topic.is_some_and(|(group, topic)| group.waited_for(topic))
             };
+
             let start_of = |assigned: AssignmentKey| match (committed.get(&assigned.0), start) {
-                (Some(last), _) => match last.offset {
+                (Some(commit), _) => match commit.offset {
                     CommittedPosition::Offset(offset) => {
-                        (assigned, Start::Offset(offset, last.leader_epoch), true)
+                        (assigned, Start::Offset(offset, commit.leader_epoch), true)
                     }
                     CommittedPosition::Earliest => {
                         (assigned, Start::Position(v1::Position::Earliest), false)
@@ -109,9 +113,8 @@ impl PartitionReaders {
         }));
     }
 
-    /// The next event: a start offset ([`Self::read`] goes on from there), records if `wants_records`,
-    /// or an error. An error without a partition concerns all of them. Pending if nothing is being
-    /// read.
+    /// Returns the next event: a start offset (to be passed to [`Self::read`]), records if `wants_records` is set, or
+    /// an error. An error without a partition applies to all partitions. Stays pending if nothing is being read.
     pub(super) async fn next(
         &mut self,
         options: &SubscribeOptions,
@@ -119,7 +122,7 @@ impl PartitionReaders {
     ) -> (Option<AssignmentKey>, ReadEvent) {
         loop {
             tokio::select! {
-                Some(found) = self.lookups.next() => match found {
+                Some(lookup) = self.lookups.next() => match lookup {
                     Ok(starts) => self.start_readers(options, starts),
                     Err(error) => return (None, ReadEvent::Failed(error)),
                 },
@@ -140,21 +143,22 @@ impl PartitionReaders {
     ) -> Option<PartitionReader> {
         let image = self.caller.metadata();
         let topic = image.topic(partition.topic_id)?;
-        let (reading, read_permits) = ((&self.edge, &self.caller), &self.read_permits);
+
         let mut reader = PartitionReader::new(
-            reading,
+            &self.services,
+            &self.caller,
             &topic.name,
             partition,
             start,
             options.max_fetch_bytes,
-            read_permits,
+            &self.read_permits,
         );
         reader.isolation = options.isolation;
         reader.response_limit = options.response_limit;
         Some(reader)
     }
 
-    /// Looks up another offset to read on from; [`Self::read`] continues there.
+    /// Looks up a new offset after an error. [`Self::read`] then continues from there.
     pub(super) fn restart_at(
         &mut self,
         options: &SubscribeOptions,
@@ -163,7 +167,7 @@ impl PartitionReaders {
         why: ErrorInfo,
     ) {
         self.stop(&assigned.0);
-        // If there is no reader, the topic was deleted: the coordinator will revoke it.
+        // No reader can be created if the topic was deleted. The coordinator will revoke the partition.
         if let Some(mut reader) = self.new_reader(options, assigned.0, start) {
             self.starting.push(Box::pin(async move {
                 let event = match reader.start().await {
@@ -177,9 +181,9 @@ impl PartitionReaders {
 
     fn start_readers(&mut self, options: &SubscribeOptions, starts: StartPositions) {
         for (assigned, start, is_committed) in starts {
-            let opened = self.new_reader(options, assigned.0, start);
+            let reader = self.new_reader(options, assigned.0, start);
             self.starting.push(Box::pin(async move {
-                let Some(mut reader) = opened else {
+                let Some(mut reader) = reader else {
                     return (assigned, ReadEvent::Unknown);
                 };
                 let event = match reader.start().await {
@@ -210,6 +214,7 @@ impl PartitionReaders {
                 Err(error) => Some(((assigned, ReadEvent::Failed(error)), None)),
             }
         });
+
         let until = token.clone().cancelled_owned();
         self.readers.push(records.take_until(until).boxed());
         self.stop_guards.insert(assigned.0, token.drop_guard());
@@ -220,8 +225,8 @@ impl PartitionReaders {
     }
 }
 
-/// Where to read on after this error; none if the partition cannot be read any further. `default` is the
-/// start of partitions without a committed offset.
+/// Returns the position at which to continue after this error, or `None` if the partition cannot be read any further.
+/// `default` is the start position for partitions without a committed offset.
 pub(super) fn resume_position(error: &ErrorInfo, default: Start) -> Option<Start> {
     let current = error.metadata.get("offset")?.parse().ok()?;
     match error.resume_offset(Offset::new(current)) {

@@ -1,4 +1,4 @@
-//! Handles the client's messages.
+//! Handles the messages that the client sends on a `Subscribe` call, and the results of its commits.
 
 use prost::Message;
 use quorate_proto::v1;
@@ -17,6 +17,7 @@ use crate::subscribe::credit::Delivery;
 impl Call {
     pub(super) fn on_message(&mut self, message: ClientMessage) -> Result<(), ErrorInfo> {
         self.member.on_sign_of_life(self.now());
+
         match message {
             ClientMessage::Join(_) => {
                 return Err(invalid_request(
@@ -29,26 +30,37 @@ impl Call {
                     return Err(invalid_request(message));
                 }
             }
-            ClientMessage::Commit(late) if self.has_lost_records && !late.writes.is_empty() => {
+            ClientMessage::Commit(commit) if self.has_lost_records && !commit.writes.is_empty() => {
                 let why = "the member has lost partitions with uncommitted records, so nothing was written; \
                      subscribe again";
                 return Err(ErrorInfo::new(ErrorCode::PartitionNotOwned, why));
             }
-            ClientMessage::Commit(requested) => {
-                let (commit, checked) = self.check_commit(requested)?;
+            ClientMessage::Commit(commit) => {
+                let (commit, validation) = self.check_commit(commit)?;
                 self.commit_bytes += commit.encoded_len();
-                let (edge, options) = ((&self.edge, &self.caller), &self.options);
-                let (member, last) = (&mut self.member, &mut self.last_transaction);
+
+                let member = &mut self.member;
+                let last_transaction = &mut self.last_transaction;
                 let pending = if commit.writes.is_empty() {
                     commits::commit_for_client(
-                        edge,
-                        options,
+                        &self.services,
+                        &self.caller,
+                        &self.options,
                         member,
-                        (commit, checked),
-                        last.clone(),
+                        commit,
+                        validation,
+                        last_transaction.clone(),
                     )
                 } else {
-                    commits::commit_with_writes(edge, options, member, (commit, checked), last)?
+                    commits::commit_with_writes(
+                        &self.services,
+                        &self.caller,
+                        &self.options,
+                        member,
+                        commit,
+                        validation,
+                        last_transaction,
+                    )?
                 };
                 self.commits.push(pending);
             }
@@ -58,8 +70,8 @@ impl Call {
                 {
                     match &self.last_transaction {
                         _ if self.options.auto_commit => self.member.abandon(&partition),
-                        Some(last) if !last.has_ended() => {
-                            self.give_ups.insert(partition, last.clone());
+                        Some(transaction) if !transaction.has_ended() => {
+                            self.give_ups.insert(partition, transaction.clone());
                         }
                         _ => self.give_up(&partition),
                     }
@@ -68,28 +80,31 @@ impl Call {
                     self.give_up_finished();
                 }
             }
-            // The caller has handled it.
+            // `serve` handles this message before it gets here.
             ClientMessage::Leave(_) => {}
         }
         Ok(())
     }
 
-    /// Resolves the topics of a commit to the ids that the client was told of. Refuses offsets that
-    /// belong to an earlier assignment of the partition.
+    /// Resolves the topics of a commit to the IDs that were announced to the client. Rejects offsets that belong to an
+    /// earlier assignment of their partition.
     fn check_commit(
         &mut self,
         mut commit: v1::subscribe_request::Commit,
     ) -> Result<(v1::subscribe_request::Commit, CheckedCommit), ErrorInfo> {
-        let (mut accepted, mut refused) = (Vec::new(), Vec::new());
+        let mut accepted = Vec::new();
+        let mut rejections = Vec::new();
         let mut accepted_offsets = Vec::with_capacity(commit.offsets.len());
+
         for mut offset in commit.offsets {
             let number = PartitionId::from_signed(offset.partition).map_err(invalid_request)?;
-            let parsed = offset.topic_id.as_deref().map(quorate_wire::topic_id);
-            let named = parsed.transpose().map_err(invalid_request)?;
-            let topic_id = named.or_else(|| self.topic_ids.get(&offset.topic).copied());
+            let topic_id = offset.topic_id.as_deref().map(quorate_wire::topic_id);
+            let topic_id = topic_id.transpose().map_err(invalid_request)?;
+            let topic_id = topic_id.or_else(|| self.topic_ids.get(&offset.topic).copied());
             let position = offset.offset.map(Offset::from_signed).transpose();
             let next = position.map_err(invalid_request)?;
-            let checked = match (topic_id, next) {
+
+            let result = match (topic_id, next) {
                 (_, None) => {
                     return Err(invalid_request(
                         "`offset` is missing, and a member cannot delete committed offsets",
@@ -98,31 +113,40 @@ impl Call {
                 (None, _) => Err(ErrorCode::PartitionNotOwned),
                 (Some(id), Some(end)) => {
                     let partition = TopicPartition::new(id, number);
-                    let checked = self.member.check_commit(&partition, end);
-                    checked.map(|()| (partition, (end, None)))
+                    let result = self.member.check_commit(&partition, end);
+                    result.map(|()| (partition, (end, None)))
                 }
             };
-            match checked {
+
+            match result {
                 Ok((partition, next)) => {
                     offset.topic_id = Some(partition.topic_id.as_bytes().to_vec().into());
                     accepted_offsets.push(offset);
                     accepted.push((partition, next));
                 }
-                Err(code) => refused.push(refused_offset(&offset, code)),
+                Err(code) => rejections.push(refused_offset(&offset, code)),
             }
         }
+
         commit.offsets = accepted_offsets;
-        Ok((commit, CheckedCommit { accepted, refused }))
+        Ok((
+            commit,
+            CheckedCommit {
+                accepted,
+                refused: rejections,
+            },
+        ))
     }
 
-    /// With `auto_commit`, the client has processed the responses that this credit was spent on. Returns false if it is more
-    /// than was spent.
+    /// Handles returned credit. With `auto_commit`, it also means that the client has processed the responses on which
+    /// that credit was spent. Returns `false` if the client returned more than was spent.
     pub(super) fn on_credit(&mut self, bytes: u32) -> bool {
-        let Some(finished) = self.credit.give_back(bytes) else {
+        let Some(deliveries) = self.credit.give_back(bytes) else {
             return false;
         };
+
         if self.options.auto_commit {
-            for Delivery { assigned, end } in finished {
+            for Delivery { assigned, end } in deliveries {
                 if self.member.state(&assigned.0, assigned.1).is_some() {
                     self.member.on_processed(&assigned.0, end);
                 }
@@ -134,19 +158,22 @@ impl Call {
 
     pub(super) fn on_commit_result(&mut self, result: CommitResult) {
         self.commit_bytes = self.commit_bytes.saturating_sub(result.bytes);
+
         if self.options.auto_commit {
             // Otherwise the next automatic commit would undo this one.
-            for (partition, upto) in &result.committed {
-                if self.member.check_commit(partition, upto.0).is_ok() {
-                    self.member.on_processed(partition, *upto);
+            for (partition, position) in &result.committed {
+                if self.member.check_commit(partition, position.0).is_ok() {
+                    self.member.on_processed(partition, *position);
                 }
             }
         }
+
         self.member.on_committed(&result.committed);
         if !result.committed.is_empty() {
             self.on_records_committed();
         }
         self.queue(ServerMessage::Committed(result.answer));
+
         for (partition, transaction) in std::mem::take(&mut self.give_ups) {
             if transaction.has_ended() {
                 self.give_up(&partition);

@@ -22,28 +22,30 @@ impl Call {
         });
     }
 
-    /// Adds the partition to the last response if that announces partitions too.
+    /// Announces an assigned partition. It is added to the last queued response if that is also an announcement.
     pub(super) fn queue_assigned(
         &mut self,
         topic: String,
         partition: TopicPartition,
         offset: Offset,
     ) {
-        let assigned = answer::AssignedPartition {
+        let announcement = answer::AssignedPartition {
             topic,
             partition: partition.partition.to_signed(),
             offset: offset.to_signed(),
             topic_id: partition.topic_id.as_bytes().to_vec().into(),
         };
+
         if let Some(ServerMessage::Assigned(last)) = self
             .outbox
             .back_mut()
             .and_then(|last| last.response.message.as_mut())
         {
-            last.partitions.push(assigned);
+            last.partitions.push(announcement);
             return;
         }
-        let partitions = vec![assigned];
+
+        let partitions = vec![announcement];
         self.queue(ServerMessage::Assigned(answer::Assigned { partitions }));
     }
 
@@ -58,8 +60,9 @@ impl Call {
         let text = why.metadata.get("offset");
         let number = text.and_then(|digits| digits.parse().ok());
         let offset = number.map(Offset::new);
+
         self.queue(ServerMessage::Interrupted(answer::Interrupted {
-            topic: topic.map_or_else(String::new, |known| known.name.to_string()),
+            topic: topic.map_or_else(String::new, |topic| topic.name.to_string()),
             partition: partition.partition.to_signed(),
             offset: offset.unwrap_or_default().to_signed(),
             reason: why.code.name().to_owned(),
@@ -79,10 +82,12 @@ impl Call {
         let (Some(topic), Ok(next_offset)) = (image.topic(assigned.0.topic_id), next) else {
             return;
         };
+
         let bytes = cost(records.encoded_len());
         if !self.owes_answer() {
             self.member.on_sign_of_life(self.now());
         }
+
         let end = (next_offset, last_epoch);
         if records.records.is_empty() {
             self.member.on_returned_nothing(&assigned.0, end);
@@ -90,6 +95,7 @@ impl Call {
             self.member.on_returned(&assigned.0, end);
         }
         self.credit.spend(bytes, Delivery { assigned, end });
+
         let message = Some(ServerMessage::Records(answer::Records {
             topic: topic.name.to_string(),
             records: Some(records),
@@ -105,19 +111,17 @@ impl Call {
     /// Tells the client which partitions the member has lost.
     pub(super) fn report_lost(&mut self) {
         self.has_lost_records |= self.member.has_lost_records();
-        let lost = self.member.take_lost();
-        for partition in &lost {
+        let lost_partitions = self.member.take_lost();
+        for partition in &lost_partitions {
             self.readers.stop(partition);
         }
-        if !lost.is_empty() {
-            let mut partitions = by_topic(&self.caller.metadata(), lost.iter().copied());
-            // The image has no name for a deleted topic.
-            for deleted in partitions
-                .iter_mut()
-                .filter(|deleted| deleted.topic.is_empty())
-            {
-                let id = TopicId::from_slice(&deleted.topic_id);
-                deleted.topic = id
+
+        if !lost_partitions.is_empty() {
+            let mut partitions = by_topic(&self.caller.metadata(), lost_partitions.iter().copied());
+            // A deleted topic is no longer in the image, so use the name that was announced to the client.
+            for topic in partitions.iter_mut().filter(|topic| topic.topic.is_empty()) {
+                let id = TopicId::from_slice(&topic.topic_id);
+                topic.topic = id
                     .and_then(|topic_id| self.topic_names.get(&topic_id).cloned())
                     .unwrap_or_default();
             }

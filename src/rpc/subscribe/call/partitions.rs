@@ -1,5 +1,5 @@
-//! Handles what the member gains and loses: the coordinator's answers, partitions that the client
-//! gives up, and the end of the session.
+//! Handles changes to the member's partitions: heartbeat responses, partitions that the client releases, and the end of
+//! the session.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use crate::subscribe::heartbeats::{HeartbeatResult, new_member_id};
 use crate::subscribe::readers::PartitionReaders;
 
 impl Call {
-    /// The member's time.
+    /// The current time on the clock that `member` uses.
     pub(super) fn now(&self) -> Duration {
         self.started.elapsed()
     }
@@ -28,6 +28,7 @@ impl Call {
         if self.check_session() {
             return Ok(());
         }
+
         let former_epoch = self.member.epoch();
         let has_joined = former_epoch > GroupEpoch::ZERO;
         let response = match heartbeat.result {
@@ -39,6 +40,7 @@ impl Call {
             }
             Err(error) => return self.heartbeats.retry(error, !has_joined),
         };
+
         // The coordinator may know a topic that this node's image does not show yet.
         let assigned = parse_partitions(&self.caller, &self.caller.metadata(), &response.assigned)?;
         let answer = Answer {
@@ -47,16 +49,20 @@ impl Call {
             heartbeat_interval: Duration::from_millis(response.heartbeat_interval_ms.into()),
             session_timeout: Duration::from_millis(response.session_timeout_ms.into()),
         };
+
         let owed_answer = self.owes_answer();
-        let (incarnation, sent) = (self.member.incarnation(), heartbeat.sent);
-        let revoked = self.member.on_answer(incarnation, sent, answer);
-        // The coordinator may answer without holding the heartbeat: pause before the next one.
+        let incarnation = self.member.incarnation();
+        let sent_at = heartbeat.sent;
+        let revoked = self.member.on_answer(incarnation, sent_at, answer);
+
+        // If the coordinator responded without holding the heartbeat, pause before the next one to avoid a busy loop.
         let pause = if self.member.epoch() == former_epoch {
-            (sent + self.member.interval() / 2).saturating_sub(self.now())
+            (sent_at + self.member.interval() / 2).saturating_sub(self.now())
         } else {
             Duration::ZERO
         };
         self.heartbeats.on_answer(pause);
+
         if !has_joined {
             let member_id = self.member.id().to_string();
             self.queue(ServerMessage::Joined(answer::Joined { member_id }));
@@ -67,6 +73,7 @@ impl Call {
             }
             self.on_revoked(revoked);
         }
+
         self.start_assigned();
         if self.options.auto_commit {
             self.give_up_finished();
@@ -74,8 +81,7 @@ impl Call {
         Ok(())
     }
 
-    /// Sends the next heartbeat at once, without waiting for the answer to the one in flight. Only
-    /// a join in flight is waited for.
+    /// Sends the next heartbeat immediately, and abandons the one in flight unless it is a join.
     pub(super) fn heartbeat_now(&mut self) {
         if self.member.epoch() > GroupEpoch::ZERO {
             self.heartbeats.in_flight = None;
@@ -88,6 +94,7 @@ impl Call {
         for partition in &partitions {
             self.readers.stop(partition);
         }
+
         let exists = |partition: &TopicPartition| image.partition(partition).is_some();
         let (revoked, deleted): (Vec<_>, Vec<_>) = partitions.into_iter().partition(exists);
         if !revoked.is_empty() {
@@ -103,8 +110,8 @@ impl Call {
         self.readers.start(&self.options, assigned);
     }
 
-    /// With `auto_commit`: commits the client's progress, and gives up the revoked partitions whose
-    /// records are all committed.
+    /// With `auto_commit`, commits the client's progress, and releases the revoked partitions whose records are all
+    /// committed.
     pub(super) fn give_up_finished(&mut self) {
         if self.member.has_revoked() {
             self.commit_progress();
@@ -125,15 +132,20 @@ impl Call {
     pub(super) fn commit_progress(&mut self) {
         if self.progress_commit.is_none() {
             let offsets = self.member.uncommitted_processed();
-            let (edge, options) = ((&self.edge, &self.caller), &self.options);
+            let member = &mut self.member;
             let time_limit = AUTO_COMMIT_INTERVAL * 10;
-            let commit =
-                commits::commit_progress(edge, options, &mut self.member, offsets, time_limit);
-            self.progress_commit = commit;
+            self.progress_commit = commits::commit_progress(
+                &self.services,
+                &self.caller,
+                &self.options,
+                member,
+                offsets,
+                time_limit,
+            );
         }
     }
 
-    /// Removes partitions that the member lost without giving them up.
+    /// Removes partitions that the member lost without releasing them.
     pub(super) fn lose(&mut self, partitions: &[TopicPartition]) {
         for partition in partitions {
             self.member.lose(partition);
@@ -141,8 +153,8 @@ impl Call {
         self.report_lost();
     }
 
-    /// Whether the session may have ended. If so, other members may read the partitions: this one loses
-    /// them all, and sends no more of their records.
+    /// Checks whether the session may have expired. If so, other members may already be reading its partitions, so this
+    /// member loses all of them and sends no more of their records.
     pub(super) fn check_session(&mut self) -> bool {
         let is_over = self.member.expire(self.now());
         if is_over {
@@ -151,18 +163,19 @@ impl Call {
         is_over
     }
 
-    /// Other members may read this one's partitions now, including the records that its client has not
-    /// received yet.
+    /// Drops all reading state. Other members may now read the partitions, including the records that this client has
+    /// not received yet.
     fn on_session_end(&mut self) {
-        self.outbox.retain(|queued| {
-            let is_records = matches!(queued.response.message, Some(ServerMessage::Records(_)));
+        self.outbox.retain(|entry| {
+            let is_records = matches!(entry.response.message, Some(ServerMessage::Records(_)));
             if is_records {
                 self.credit.refund();
             }
             !is_records
         });
-        self.readers = PartitionReaders::new(&self.edge, &self.caller);
-        // A commit from before says nothing about the next assignment.
+
+        self.readers = PartitionReaders::new(&self.services, &self.caller);
+        // The result of an earlier commit does not apply to the next assignment.
         self.progress_commit = None;
         self.report_lost();
         self.heartbeats.on_session_end();

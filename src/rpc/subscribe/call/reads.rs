@@ -1,4 +1,4 @@
-//! Handles what the partitions' readers return.
+//! Handles the events of the partition readers.
 
 use quorate_group::PartitionState;
 use quorate_wire::ErrorInfo;
@@ -18,13 +18,15 @@ impl Call {
         if self.check_session() {
             return Ok(());
         }
+
         let Some(key) = assigned else {
-            // The look-up of the committed offsets.
+            // An event without a partition comes from the lookup of the committed offsets.
             return match event {
                 ReadEvent::Failed(error) => Err(error),
                 _ => Ok(()),
             };
         };
+
         let (partition, id) = key;
         let state = self.member.state(&partition, id);
         let is_reading = state == Some(PartitionState::Reading);
@@ -33,19 +35,19 @@ impl Call {
             ReadEvent::Records(response) if is_reading => self.queue_records(key, response),
             ReadEvent::Moved(reader, next, why) if is_reading => {
                 let end = (next, None);
-                let moved = self.member.skip_to(&partition, end);
+                let new_id = self.member.skip_to(&partition, end);
                 self.queue_interrupted(&partition, &why, Some(next));
-                if let Some(moved_id) = moved {
-                    let assigned = (partition, moved_id);
+                if let Some(new_id) = new_id {
+                    let assigned = (partition, new_id);
                     self.readers.read(assigned, *reader);
-                    // The client gets there once it has processed all responses before this one.
+                    // The client reaches the new offset once it has processed all earlier responses.
                     self.credit.spend(0, Delivery { assigned, end });
                     self.on_credit(0);
                 }
             }
-            // It was revoked or reassigned meanwhile.
+            // The partition has been revoked or reassigned in the meantime.
             _ if !is_reading && state != Some(PartitionState::Starting) => {}
-            // If it is still assigned, it starts again with the coordinator's next answer.
+            // If the partition is still assigned, it starts again after the next heartbeat response.
             ReadEvent::Unknown => self.lose(&[partition]),
             // The topic was deleted.
             ReadEvent::Failed(_) if self.caller.metadata().topic(partition.topic_id).is_none() => {
@@ -57,7 +59,7 @@ impl Call {
         Ok(())
     }
 
-    /// Reads a partition from its start offset, which is known now.
+    /// Starts reading a partition once its start offset is known.
     fn on_started(&mut self, assigned: AssignmentKey, start: StartOffset, reader: PartitionReader) {
         let (partition, id) = assigned;
         let image = self.caller.metadata();
@@ -72,8 +74,8 @@ impl Call {
         }
     }
 
-    /// Reading a partition failed. Restarts its reader if another offset can be read, and tells the
-    /// client in any case. The member's other partitions are not affected.
+    /// Handles a failed read. Restarts the reader if it can continue at another offset, and notifies the client either
+    /// way. The member's other partitions are not affected.
     fn on_read_error(&mut self, assigned: AssignmentKey, is_reading: bool, error: ErrorInfo) {
         let (partition, _) = assigned;
         match resume_position(&error, self.options.start) {

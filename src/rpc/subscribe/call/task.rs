@@ -1,5 +1,5 @@
-//! The task of one `Subscribe` call. Responses wait in the outbox until the client reads them;
-//! everything else goes on meanwhile.
+//! The task of one `Subscribe` call. Responses wait in the outbox until the client reads them, while heartbeats and
+//! commits continue.
 
 use std::pin::pin;
 use std::sync::{Arc, Weak};
@@ -17,20 +17,20 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, tim
 use tonic::{Code, Status, Streaming};
 
 use super::{Call, QueuedResponse};
-use crate::edge::Edge;
+use crate::services::GrpcServices;
 use crate::status::{invalid_request, to_status};
 use crate::subscribe::commits::{self, AUTO_COMMIT_INTERVAL};
 use crate::subscribe::heartbeats::LEAVE_TIMEOUT;
 
-/// How long the client may take to send its first message.
+/// The timeout for the client's first message.
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The node reads no more of the client's messages while this many commits are in flight, or this many
-/// responses wait for the client.
+/// The node stops reading the client's messages while this many commits are in flight, or this many responses are
+/// unread.
 const MAX_WAITING: usize = 64;
-/// The same limit for the bytes of the commits in flight. A single commit may be larger.
+/// It also stops while the commits in flight have this many bytes. A single commit may be larger.
 const MAX_COMMIT_BYTES: usize = 1 << 20;
 
-/// Why a call ends.
+/// The reason why a call ends.
 enum CallEnd {
     /// The client sent `leave`.
     Leave,
@@ -43,18 +43,18 @@ enum CallEnd {
 
 /// Serves one call, from its first message until the member has left the group.
 pub(in crate::subscribe) async fn run(
-    edge: Edge,
+    services: GrpcServices,
     mut requests: Streaming<v1::SubscribeRequest>,
     caller: Caller,
     out: mpsc::Sender<QueuedResponse>,
-    failure: oneshot::Sender<Status>,
+    error_sender: oneshot::Sender<Status>,
 ) {
-    let stopping = edge.subscriptions().stopping.clone();
-    let received = stopping.run_until_cancelled(requests.message());
-    let opened = match timeout(FIRST_MESSAGE_TIMEOUT, received).await {
+    let stopping = services.subscriptions().stopping.clone();
+    let first_message = stopping.run_until_cancelled(requests.message());
+    let call = match timeout(FIRST_MESSAGE_TIMEOUT, first_message).await {
         Ok(None) => Err(to_status(&shutting_down())),
-        Ok(Some(answer)) => answer.and_then(|request| match request {
-            Some(join) => Call::open(edge, &caller, join).map_err(|error| to_status(&error)),
+        Ok(Some(message)) => message.and_then(|request| match request {
+            Some(join) => Call::open(services, &caller, join).map_err(|error| to_status(&error)),
             None => Err(to_status(&invalid_request(
                 "the first message must be `join`",
             ))),
@@ -63,16 +63,18 @@ pub(in crate::subscribe) async fn run(
             "the client did not send `join` in time",
         )),
     };
-    let mut call = match opened {
+
+    let mut call = match call {
         Ok(call) => call,
         Err(status) => {
-            let _gone = failure.send(status);
+            let _ = error_sender.send(status);
             return;
         }
     };
+
     let implicit_leave = call.options.implicit_leave();
     match call.serve(&mut requests, &out).await {
-        // The call ends after the member has left, so that its end confirms the leave.
+        // End the call only after the member has left, so that its end confirms the leave to the client.
         CallEnd::Leave => {
             call.finish_responses(&out).await;
             call.leave(v1::Leave::ForGood).await;
@@ -87,7 +89,7 @@ pub(in crate::subscribe) async fn run(
             call.leave(implicit_leave).await;
         }
         CallEnd::Failed(status) => {
-            let _gone = failure.send(status);
+            let _ = error_sender.send(status);
             drop(out);
             // The client may leave these messages unread for as long as its connection lasts, so
             // release their memory now.
@@ -98,8 +100,9 @@ pub(in crate::subscribe) async fn run(
     }
 }
 
-/// A message above the limit of 4 MiB is the client's fault. Any other error means that the client is gone.
-fn after_unreadable(status: Status) -> CallEnd {
+/// Maps a receive error to the end of the call. A message above the 4 MiB limit is reported to the client. Any other
+/// error means that the client has disconnected.
+fn end_after_receive_error(status: Status) -> CallEnd {
     if status.code() != Code::OutOfRange {
         return CallEnd::Disconnected;
     }
@@ -126,28 +129,32 @@ impl Call {
         requests: &mut Streaming<v1::SubscribeRequest>,
         out: &mpsc::Sender<QueuedResponse>,
     ) -> CallEnd {
-        let read_timeout = self.edge.config().client_read_timeout;
-        let stopping = self.edge.subscriptions().stopping.clone();
+        let read_timeout = self.services.config().client_read_timeout;
+        let stopping = self.services.subscriptions().stopping.clone();
         let mut read_deadline = pin!(sleep(read_timeout));
         let mut tick = interval(AUTO_COMMIT_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
             let has_responses = !self.outbox.is_empty();
             if !has_responses {
                 read_deadline.as_mut().reset(Instant::now() + read_timeout);
             }
+
             let accepts_messages = self.outbox.len() < MAX_WAITING
                 && self.commits.len() < MAX_WAITING
                 && self.commit_bytes < MAX_COMMIT_BYTES;
             let wants_records = !has_responses && self.credit.is_available();
-            let (give_up_at, hang_deadline) = (self.give_up_at, self.hang_deadline());
+            let give_up_at = self.give_up_at;
+            let hang_deadline = self.hang_deadline();
             let next_heartbeat = self.heartbeats.due;
             let session_end = self.member.session_end().map(|end| self.started + end);
             let heartbeat = &mut self.heartbeats.in_flight;
             let is_in_flight = heartbeat.is_some();
-            let handled = tokio::select! {
-                reserved = out.reserve(), if has_responses => {
-                    let Ok(slot) = reserved else { return CallEnd::Disconnected };
+
+            let result = tokio::select! {
+                reservation = out.reserve(), if has_responses => {
+                    let Ok(slot) = reservation else { return CallEnd::Disconnected };
                     self.check_session();
                     if let Some(next) = self.outbox.pop_front() {
                         self.in_flight.extend(next.permits.as_ref().map(Arc::downgrade));
@@ -172,19 +179,19 @@ impl Call {
                 }
                 () = out.closed() => return CallEnd::Disconnected,
                 () = stopping.cancelled() => return CallEnd::Failed(to_status(&shutting_down())),
-                received = requests.message(), if accepts_messages => match received {
+                message = requests.message(), if accepts_messages => match message {
                     Ok(Some(request)) => match request.message {
                         Some(ClientMessage::Leave(_)) => return CallEnd::Leave,
                         Some(message) => self.on_message(message),
                         None => Err(invalid_request("the message is empty")),
                     },
                     Ok(None) => return CallEnd::RequestsClosed,
-                    Err(status) => return after_unreadable(status),
+                    Err(status) => return end_after_receive_error(status),
                 },
                 Some(result) = maybe(heartbeat) => self.on_heartbeat(result),
                 () = sleep_until(next_heartbeat), if !is_in_flight => {
-                    let (edge, options, now) = (&self.edge, &self.options, self.now());
-                    self.heartbeats.send(edge, options, &self.caller, &mut self.member, now);
+                    let now = self.now();
+                    self.heartbeats.send(&self.services, &self.options, &self.caller, &mut self.member, now);
                     Ok(())
                 }
                 () = until(session_end) => {
@@ -194,11 +201,11 @@ impl Call {
                 (assigned, event) = self.readers.next(&self.options, wants_records) => {
                     self.on_read(assigned, event)
                 }
-                Some(result) = self.commits.next() => result.map(|done| self.on_commit_result(done)),
-                Some(decided) = maybe(&mut self.progress_commit) => {
+                Some(result) = self.commits.next() => result.map(|result| self.on_commit_result(result)),
+                Some(offsets) = maybe(&mut self.progress_commit) => {
                     self.progress_commit = None;
-                    self.member.on_committed(&decided);
-                    if !decided.is_empty() {
+                    self.member.on_committed(&offsets);
+                    if !offsets.is_empty() {
                         self.give_up_finished();
                     }
                     Ok(())
@@ -208,15 +215,16 @@ impl Call {
                     Ok(())
                 }
             };
-            if let Err(error) = handled {
+
+            if let Err(error) = result {
                 return CallEnd::Failed(to_status(&error));
             }
         }
     }
 
-    /// Answers the commits in flight and sends the queued responses to a client that sends nothing more.
+    /// Completes the commits in flight and sends the queued responses, after the client has stopped sending.
     async fn finish_responses(&mut self, out: &mpsc::Sender<QueuedResponse>) {
-        let finished = async {
+        let drain = async {
             while let Some(Ok(result)) = self.commits.next().await {
                 self.on_commit_result(result);
             }
@@ -226,32 +234,46 @@ impl Call {
                 }
             }
         };
-        let _late = timeout(LEAVE_TIMEOUT, finished).await;
+        let _ = timeout(LEAVE_TIMEOUT, drain).await;
     }
 
     /// Commits the client's progress and leaves the group.
     async fn leave(&mut self, how: v1::Leave) {
         if self.options.auto_commit && self.member.epoch() > GroupEpoch::ZERO {
             // Only one commit may be in flight: wait for it first.
-            let committed = async {
+            let final_commit = async {
                 if let Some(progress_commit) = self.progress_commit.take() {
                     self.member.on_committed(&progress_commit.await);
                 }
                 let offsets = self.member.uncommitted_processed();
-                let (edge, options) = ((&self.edge, &self.caller), &self.options);
                 let member = &mut self.member;
-                commits::commit_progress(edge, options, member, offsets, LEAVE_TIMEOUT)?.await;
+                commits::commit_progress(
+                    &self.services,
+                    &self.caller,
+                    &self.options,
+                    member,
+                    offsets,
+                    LEAVE_TIMEOUT,
+                )?
+                .await;
                 Some(())
             };
-            let _late = timeout(LEAVE_TIMEOUT, committed).await;
+            let _ = timeout(LEAVE_TIMEOUT, final_commit).await;
         }
+
         self.heartbeats
-            .leave(&self.edge, &self.options, &self.caller, &self.member, how)
+            .leave(
+                &self.services,
+                &self.options,
+                &self.caller,
+                &self.member,
+                how,
+            )
             .await;
     }
 }
 
-/// The value of a future, or none at once if there is no future.
+/// Awaits the future if there is one, and otherwise returns `None` immediately.
 async fn maybe<T>(pending: &mut Option<BoxFuture<'static, T>>) -> Option<T> {
     match pending {
         Some(future) => Some(future.await),
@@ -261,7 +283,7 @@ async fn maybe<T>(pending: &mut Option<BoxFuture<'static, T>>) -> Option<T> {
 
 async fn until(deadline: Option<Instant>) {
     match deadline {
-        Some(at) => sleep_until(at).await,
+        Some(deadline) => sleep_until(deadline).await,
         None => std::future::pending().await,
     }
 }

@@ -1,4 +1,4 @@
-//! The state that all services share: the way to the data, limits, and connections to other nodes.
+//! The state that all client services share: the gateway, the limits, and the connections to other nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,28 +14,28 @@ use crate::peers::Peers;
 use crate::produce_forwarding::ProduceForwarder;
 use crate::subscriptions::Subscriptions;
 
-/// Batches that are decompressed at a time for `Consume` and `Subscribe`. Each may use 64 MiB.
+/// Maximum number of batches that are decompressed concurrently for `Consume` and `Subscribe`. Each may use 64 MiB.
 const MAX_DECOMPRESSIONS: usize = 4;
 
-/// Fetches of `FetchStream` calls in progress. Each takes 2 to 3 KiB.
+/// Maximum number of fetches in progress on all `FetchStream` calls. Each takes 2 to 3 KiB.
 const MAX_STREAMED_FETCHES: usize = 32_768;
 
 /// Timeouts and limits of the services.
 #[derive(Clone)]
-pub struct EdgeConfig {
+pub struct GrpcConfig {
     /// A stream ends when its client has not read a response for this long.
     pub client_read_timeout: Duration,
-    /// Heartbeats of group members that may wait for a new assignment at a time, here or at their coordinators.
-    /// Further ones are answered at once.
+    /// Maximum number of heartbeats that wait for a new assignment, on this node or at their coordinators. Further
+    /// heartbeats are answered immediately.
     pub waiting_members: usize,
     /// Reads and changes the log level, if the process allows it.
     pub log_level: Option<LogControl>,
 }
 
-/// Changes what the process logs if a value is given. Returns the setting that holds now.
+/// Sets the process's log level if a value is passed. Returns the level that is now in effect.
 pub type LogControl = Arc<dyn Fn(Option<&str>) -> Result<String, String> + Send + Sync>;
 
-impl Default for EdgeConfig {
+impl Default for GrpcConfig {
     fn default() -> Self {
         Self {
             client_read_timeout: Duration::from_secs(30),
@@ -45,16 +45,16 @@ impl Default for EdgeConfig {
     }
 }
 
-/// The services for clients, and the state that they share. Cheap to clone.
+/// The implementation of all gRPC services for clients. Cheap to clone.
 #[derive(Clone)]
-pub struct Edge {
-    state: Arc<EdgeState>,
+pub struct GrpcServices {
+    state: Arc<SharedState>,
 }
 
-struct EdgeState {
+struct SharedState {
     gateway: Gateway,
     insight: Insight,
-    config: EdgeConfig,
+    config: GrpcConfig,
     peers: Arc<Peers>,
     /// Heartbeats that wait for a new assignment.
     waiting_heartbeats: SharedLimit,
@@ -65,11 +65,11 @@ struct EdgeState {
     last_plan: LastPlan,
 }
 
-impl Edge {
-    /// The services of one node. `peers` takes heartbeats and streams to other nodes.
-    pub fn new(gateway: Gateway, insight: Insight, peers: Arc<Peers>, config: EdgeConfig) -> Self {
+impl GrpcServices {
+    /// Creates the services of one node. `peers` forwards requests to other nodes.
+    pub fn new(gateway: Gateway, insight: Insight, peers: Arc<Peers>, config: GrpcConfig) -> Self {
         Self {
-            state: Arc::new(EdgeState {
+            state: Arc::new(SharedState {
                 gateway,
                 insight,
                 peers,
@@ -88,12 +88,12 @@ impl Edge {
         self.gateway().me()
     }
 
-    /// The way to the node's data.
+    /// The gateway, through which every request reaches data.
     pub fn gateway(&self) -> &Gateway {
         &self.state.gateway
     }
 
-    /// Where this node's planner leaves its last run.
+    /// The result of the most recent run of this node's balance planner.
     pub fn last_plan(&self) -> &LastPlan {
         &self.state.last_plan
     }
@@ -120,24 +120,24 @@ impl Edge {
         &self.state.subscriptions
     }
 
-    /// Ends the `Subscribe` calls, and returns when their members have left their groups. Otherwise
-    /// nobody would read their partitions until the sessions time out.
+    /// Ends all `Subscribe` calls, and waits until their members have left their groups. Otherwise their partitions
+    /// would not be read until the sessions time out.
     #[boxed]
     pub async fn end_subscriptions(&self) {
         self.state.subscriptions.end().await;
     }
 
-    /// Runs the decompression of batches.
+    /// The work queue on which batches are decompressed.
     pub(crate) fn decompressions(&self) -> &WorkQueue {
         &self.state.decompressions
     }
 
-    /// The streams to leaders for the transactions that this node makes.
+    /// Forwards the writes of the transactions that this node runs on behalf of clients.
     pub(crate) fn transaction_writes(&self) -> &ProduceForwarder {
         &self.state.transaction_writes
     }
 
-    pub(crate) fn config(&self) -> &EdgeConfig {
+    pub(crate) fn config(&self) -> &GrpcConfig {
         &self.state.config
     }
 }
