@@ -1,8 +1,8 @@
-//! Where this node dials each member: at its address in the membership or, after the member has
-//! moved, where it was last seen, until the membership has the new address.
+//! Tracks the address at which to reach each member (M3). Normally that is its address in the membership. After a
+//! member has moved, it is the address at which it was last seen, until the membership is updated.
 //!
-//! Invariant: an address never decides who votes. Every call names its receiver, and any other node
-//! that answers refuses.
+//! Invariant: an address never determines who votes. Every RPC identifies its receiver, and any other node rejects
+//! it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,17 +11,18 @@ use crate::ids::{Membership, Peer, RaftId};
 #[derive(Debug, Default)]
 pub(crate) struct Addresses {
     members: BTreeMap<RaftId, Peer>,
-    /// Addresses from which members have called, or at which they have answered, if they differ
-    /// from the membership.
+    /// The addresses from which members have called or at which they have responded, where these differ from the
+    /// membership.
     observed: BTreeMap<RaftId, String>,
 }
 
 impl Addresses {
-    /// Replaces the membership. Observed addresses stay until the membership names them.
+    /// Replaces the membership. An observed address is kept until the membership contains it.
     pub(crate) fn update_membership(&mut self, membership: &Membership) {
         if self.members.iter().eq(membership.nodes()) {
             return;
         }
+
         let nodes = membership.nodes();
         self.members = nodes.map(|(id, node)| (*id, node.clone())).collect();
         let members = &self.members;
@@ -29,16 +30,21 @@ impl Addresses {
             .retain(|id, address| members.get(id).is_some_and(|node| node.address != *address));
     }
 
-    /// Notes that a member has called from this address or answered there. Returns whether the
-    /// address to dial has changed.
+    /// Records that a member has called from this address or responded there. Returns whether the address to dial has
+    /// changed.
     pub(crate) fn note_address(&mut self, member: RaftId, address: &str) -> bool {
         let Some(registered) = self.members.get(&member) else {
             return false;
         };
+
         if registered.address == address {
             return self.observed.remove(&member).is_some();
         }
-        if self.observed.get(&member).is_some_and(|now| now == address) {
+        if self
+            .observed
+            .get(&member)
+            .is_some_and(|current| current == address)
+        {
             return false;
         }
         self.observed.insert(member, address.to_owned());
@@ -56,22 +62,23 @@ impl Addresses {
         address.map(String::as_str)
     }
 
-    /// Other addresses at which a silent member may be: the one in the membership, `listed` from
-    /// this node's `--controllers`, and those in the other members' lists.
+    /// The other addresses at which an unresponsive member may be: the one in the membership, the one in this node's
+    /// `--controllers` (`listed`), and those in the other members' lists.
     pub(crate) fn alternatives(&self, member: RaftId, listed: Option<&str>) -> BTreeSet<String> {
-        let now = self.of(member);
+        let current = self.of(member);
         let registered = self.members.get(&member).map(|node| &node.address);
         let lists = self
             .members
             .values()
             .filter_map(|node| node.controllers.get(&member.node));
-        let places = registered
+
+        let addresses = registered
             .into_iter()
             .chain(lists)
             .map(String::as_str)
             .chain(listed)
-            .filter(|place| Some(*place) != now);
-        places.map(str::to_owned).collect()
+            .filter(|address| Some(*address) != current);
+        addresses.map(str::to_owned).collect()
     }
 }
 

@@ -1,4 +1,5 @@
-//! One call carries successive appends and heartbeats to a member. A call for each would cost headers and three tasks.
+//! Sends successive appends and heartbeats to a member over one gRPC stream. A separate call for each would cost a
+//! set of headers and three tasks.
 
 use futures::stream::{BoxStream, StreamExt};
 use quorate_proto::internal::raft_server::Raft;
@@ -52,8 +53,8 @@ impl Appender {
     }
 
     async fn receive(&mut self, mut stream: AppendStream) -> Result<RaftReply, Status> {
-        let ended = || Err(Status::unavailable("the member has ended the stream"));
-        let reply = stream.replies.next().await.unwrap_or_else(ended)?;
+        let end_of_stream = || Err(Status::unavailable("the member has ended the stream"));
+        let reply = stream.replies.next().await.unwrap_or_else(end_of_stream)?;
         self.stream = Some(stream);
         Ok(reply)
     }
@@ -62,18 +63,18 @@ impl Appender {
 impl AppendStream {
     async fn open(peers: &Peers, address: &str, first: RaftRequest) -> Result<Self, Status> {
         let (requests, queued) = mpsc::channel(1);
-        let all = futures::stream::iter([first]).chain(ReceiverStream::new(queued));
-        let opened = peers.client(address)?.append_stream(all).await?;
+        let messages = futures::stream::iter([first]).chain(ReceiverStream::new(queued));
+        let response = peers.client(address)?.append_stream(messages).await?;
         Ok(Self {
             address: address.to_owned(),
             requests,
-            replies: opened.into_inner(),
+            replies: response.into_inner(),
         })
     }
 }
 
-/// Answers each append of a stream as `member` answers a single one, until it refuses one or `stop` is cancelled.
-pub(crate) fn answer_appends(
+/// Passes each append of a stream to `member`, until it rejects one or `stop` is canceled.
+pub(crate) fn serve_appends(
     member: impl Raft + Clone,
     call: Request<Streaming<RaftRequest>>,
     stop: &CancellationToken,

@@ -1,8 +1,7 @@
-//! Keeps a second process with a node's id out of the cluster (M32).
+//! The check-in, which keeps a second process with the same node id out of the cluster (M32).
 //!
-//! A process checks in with all members that it knows before it takes part. Each of them, and the process itself,
-//! calls the addresses at which the node is known. [`quorate_liveness::Claims`] makes the decision; this module makes
-//! the calls.
+//! Before a process participates, it checks in with all members that it knows. Each of them, and the process itself,
+//! probes the node's known addresses. This module makes those calls, and [`quorate_liveness::Claims`] decides.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -24,27 +23,27 @@ use crate::ids::RaftId;
 use crate::other_clusters::Expectation;
 use crate::peers::{cluster_id, raft_id, to_proto, within};
 
-/// A member's calls to a frozen process take 2 s.
+/// Must exceed the 2 s that a member may spend probing a frozen process.
 const CHECK_IN_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long the other members may take after the first one that knows the cluster has answered. A member that is
-/// frozen itself must not delay every restart.
+/// How long to wait for the remaining members after the first response from one that knows the cluster. A frozen
+/// member must not delay every restart.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The combined answers to a check-in.
+/// The combined result of all responses to a check-in.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum CheckInResult {
     /// No member objects.
     Admitted {
-        /// Why the data directory must get a new id, if it must.
+        /// Set to the reason if the data directory is an older copy and needs a new id.
         older_copy: Option<String>,
-        /// The leader has answered that this directory is not a member.
+        /// The leader reported that this directory is not a member.
         must_join: bool,
     },
     /// This process must stop, for this reason.
     Refused(String),
-    /// It must ask again, for this reason.
+    /// This process must retry later, for this reason.
     Postponed(String),
-    /// No other member has answered.
+    /// No other member responded.
     Unanswered,
 }
 
@@ -60,6 +59,7 @@ fn incarnation_and_epoch(process: Option<proto::Process>) -> (Incarnation, Optio
 fn candidate(request: &proto::CheckInRequest) -> Result<Candidate, Status> {
     let id = raft_id(request.sender.clone())?;
     let (incarnation, _) = incarnation_and_epoch(request.sender_process);
+
     Ok(Candidate {
         node: id.node,
         directory: id.directory,
@@ -75,7 +75,7 @@ fn is_this_process(core: &Core, candidate: &Candidate) -> bool {
     candidate.node == core.config.node && candidate.incarnation == core.config.incarnation
 }
 
-/// The reason to stop for a process that is no longer the registered one of its node (M14).
+/// If `process` is no longer the registered process of its node, explains why it must stop (M14).
 pub(crate) fn explain_displacement(
     core: &Core,
     node: NodeId,
@@ -84,6 +84,7 @@ pub(crate) fn explain_displacement(
     let (_, epoch) = incarnation_and_epoch(process);
     let image = core.view.image();
     let successor = displaced_by(&image, node, epoch)?;
+
     Some(format!(
         "another process has registered as node {node}, at {} with data directory {}. Make sure that only \
          one process uses this node id. To use this one instead, stop the other one first",
@@ -91,7 +92,7 @@ pub(crate) fn explain_displacement(
     ))
 }
 
-/// Refuses a call if another process acts as the caller's node. The caller then checks in again.
+/// Rejects a call if another process is running as the caller's node. The caller then checks in again.
 pub(crate) fn refuse_other_process(
     core: &Core,
     node: NodeId,
@@ -119,13 +120,13 @@ fn note_duplicate(core: &Core, duplicate: &Candidate, original_address: &str) {
     conflicts.note(ConflictKind::DuplicateNode, duplicate.node, why);
 }
 
-/// Records a conflict if a member has called this process on behalf of a new one with the same node id.
+/// Records a conflict if a member is probing this process on behalf of a new one with the same node id.
 pub(crate) fn note_own_duplicate(core: &Core, request: &proto::CheckInRequest) {
     if let Ok(candidate) = candidate(request)
         && candidate.node == core.config.node
         && candidate.incarnation != core.config.incarnation
         && !candidate.is_admitted
-        && core.peers.standing.is_admitted()
+        && core.peers.admission.is_admitted()
     {
         note_duplicate(core, &candidate, &core.peers.own_address());
     }
@@ -149,31 +150,31 @@ fn locations(core: &Core, candidate: &Candidate) -> BTreeSet<Location> {
     }
     if locations.is_empty() {
         let controllers = core.config.controllers.iter();
-        let listed = controllers.filter(|(node, _)| *node == candidate.node);
-        locations.extend(listed.map(|(_, endpoint)| location(endpoint.to_string(), None)));
+        let own_entries = controllers.filter(|(node, _)| *node == candidate.node);
+        locations.extend(own_entries.map(|(_, endpoint)| location(endpoint.to_string(), None)));
     }
 
-    // With a copied configuration, the candidate's own address leads to the original.
+    // If the configuration was copied, the candidate's advertised address leads to the original process.
     if !candidate.is_admitted {
         locations.insert(location(candidate.address.clone(), None));
     }
     locations
 }
 
-/// Finds out whether a process of the candidate's node runs at an address.
-async fn look_at(core: &Core, address: &str, request: &proto::CheckInRequest) -> Sighting {
-    let question = proto::IdentifyRequest {
+/// Checks whether a process of the candidate's node is running at `address`.
+async fn probe_address(core: &Core, address: &str, request: &proto::CheckInRequest) -> Sighting {
+    let identify = proto::IdentifyRequest {
         candidate: Some(request.clone()),
-        ..core.peers.introduction()
+        ..core.peers.identify_request()
     };
-    let mut answer = core.peers.identify_with(address, question.clone()).await;
-    // The connection may have been one to an earlier process.
-    if matches!(&answer, Err(status) if status.code() != Code::DeadlineExceeded) {
-        answer = core.peers.identify_with(address, question).await;
+    let mut response = core.peers.identify_with(address, identify.clone()).await;
+    // Retry once, because a cached connection may have belonged to an earlier process at this address.
+    if matches!(&response, Err(status) if status.code() != Code::DeadlineExceeded) {
+        response = core.peers.identify_with(address, identify).await;
     }
 
     let node = request.sender.as_ref().map(|id| NodeId::new(id.node_id));
-    match answer {
+    match response {
         Ok(identity) => {
             let clusters = identity.cluster.zip(core.peers.cluster());
             let is_foreign = clusters.is_some_and(|(theirs, ours)| theirs != ours);
@@ -191,7 +192,7 @@ async fn look_at(core: &Core, address: &str, request: &proto::CheckInRequest) ->
     }
 }
 
-/// Why a starting process has an older copy of its directory, as far as this member can tell (M2).
+/// If this member can tell that a starting process has an older copy of its directory, returns the reason (M2).
 fn find_older_copy(core: &Core, id: RaftId, request: &proto::CheckInRequest) -> Option<String> {
     if let Some(why) = core.peers.explain_if_older(id, request.seen) {
         return Some(why);
@@ -210,6 +211,7 @@ fn find_older_copy(core: &Core, id: RaftId, request: &proto::CheckInRequest) -> 
     })
 }
 
+/// Probes all locations of the candidate's node, and decides whether to admit the candidate.
 async fn decide(
     core: &Core,
     candidate: &Candidate,
@@ -222,21 +224,25 @@ async fn decide(
     }
 
     let locations = locations(core, candidate);
-    let addresses: BTreeSet<String> = locations.iter().map(|at| at.address.clone()).collect();
+    let addresses: BTreeSet<String> = locations
+        .iter()
+        .map(|location| location.address.clone())
+        .collect();
     let is_self = is_this_process(core, candidate);
     let calls = addresses.into_iter().map(|address| async move {
-        let sighting = match look_at(core, &address, request).await {
+        let sighting = match probe_address(core, &address, request).await {
             // Some networks do not let a machine reach its own advertised address.
             Sighting::Hangs if is_self && address == candidate.address => Sighting::Absent,
             sighting => sighting,
         };
         (address, sighting)
     });
-    let answers = BTreeMap::from_iter(join_all(calls).await);
+
+    let sighting_by_address = BTreeMap::from_iter(join_all(calls).await);
     let sightings: Vec<_> = locations
         .into_iter()
         .map(|location| {
-            let sighting = answers[&location.address];
+            let sighting = sighting_by_address[&location.address];
             (location, sighting)
         })
         .collect();
@@ -246,8 +252,8 @@ async fn decide(
     claims.decide::<NoFaults>(&image, candidate, &sightings, is_leader)
 }
 
-/// This member's answer to a process that wants to act as a node. That may be this process itself.
-pub(crate) async fn answer_check_in(
+/// Handles the check-in of a process, which may be this process itself.
+pub(crate) async fn handle_check_in(
     core: &Core,
     request: &proto::CheckInRequest,
 ) -> Result<proto::CheckInReply, Status> {
@@ -264,8 +270,9 @@ pub(crate) async fn answer_check_in(
         older_copy = find_older_copy(core, id, request);
         candidate.is_older_copy = older_copy.is_some();
     }
-    // A copy of the only voter elects itself, which proves nothing.
-    let is_leader = core.leadership.borrow().is_self && core.peers.standing.is_admitted();
+
+    // A copy of the only voter elects itself, so leadership counts only after admission.
+    let is_leader = core.leadership.borrow().is_self && core.peers.admission.is_admitted();
 
     let objection = match decide(core, &candidate, request, is_leader).await {
         Admission::Granted => None,
@@ -290,6 +297,7 @@ pub(crate) async fn answer_check_in(
             )))
         }
     };
+
     Ok(proto::CheckInReply {
         objection,
         older_copy,
@@ -299,12 +307,13 @@ pub(crate) async fn answer_check_in(
     })
 }
 
-/// This process as it introduces itself.
+/// Builds this process's check-in request. Returns `None` if Raft has stopped.
 async fn own_request(core: &Core, has_waited: bool) -> Option<proto::CheckInRequest> {
     let last_log = core
         .raft
         .with_raft_state(|state| state.log_ids.last().map(|id| id.index));
     let last_log_index = last_log.await.ok()?;
+
     Some(proto::CheckInRequest {
         sender: Some(to_proto(core.me())),
         sender_process: Some(core.peers.process()),
@@ -312,7 +321,7 @@ async fn own_request(core: &Core, has_waited: bool) -> Option<proto::CheckInRequ
         cluster_id: core.peers.cluster_bytes(),
         seen: core.peers.age.seen.load(Ordering::Acquire),
         last_log_index,
-        admitted: core.peers.standing.is_admitted(),
+        admitted: core.peers.admission.is_admitted(),
         has_waited,
     })
 }
@@ -327,33 +336,39 @@ async fn ask(
     Ok(reply.into_inner())
 }
 
-/// The known addresses of all other nodes, and whether any of them votes.
+/// Returns the known addresses of all other nodes, and whether any of those nodes is a voter.
 fn other_nodes(core: &Core) -> (BTreeSet<String>, bool) {
     let me = core.config.node;
     let membership = core.metrics().membership_config;
-    let mut addresses = core.peers.standing.contacts();
+    let mut addresses = core.peers.admission.contacts();
     for (id, peer) in membership.nodes().filter(|(id, _)| id.node != me) {
         addresses.insert(peer.address.clone());
         addresses.insert(core.peers.address_of(*id, &peer.address));
     }
+
     let controllers = core.config.controllers.iter();
-    let listed: Vec<_> = controllers.filter(|(node, _)| *node != me).collect();
-    addresses.extend(listed.iter().map(|(_, endpoint)| endpoint.to_string()));
+    let other_controllers: Vec<_> = controllers.filter(|(node, _)| *node != me).collect();
+    addresses.extend(
+        other_controllers
+            .iter()
+            .map(|(_, endpoint)| endpoint.to_string()),
+    );
 
     let has_other_voters = match membership.voter_ids().next() {
         Some(_) => membership.voter_ids().any(|id| id.node != me),
-        None => !listed.is_empty(),
+        None => !other_controllers.is_empty(),
     };
     (addresses, has_other_voters)
 }
 
-/// Asks all known members whether this process may act as its node. `has_waited` says whether the
-/// [`takeover_delay`](quorate_liveness::takeover_delay) is over.
+/// Asks all known members whether this process may run as its node. `has_waited` says whether the
+/// [`takeover_delay`](quorate_liveness::takeover_delay) has passed.
 pub(crate) async fn check_in(core: &Core, has_waited: bool) -> CheckInResult {
     let Some(request) = &own_request(core, has_waited).await else {
         return CheckInResult::Unanswered;
     };
     let (addresses, has_other_voters) = other_nodes(core);
+
     let mut calls = FuturesUnordered::new();
     for address in &addresses {
         calls.push(
@@ -363,7 +378,7 @@ pub(crate) async fn check_in(core: &Core, has_waited: bool) -> CheckInResult {
         );
     }
     calls.push(
-        answer_check_in(core, request)
+        handle_check_in(core, request)
             .map(|reply| (reply, false))
             .boxed(),
     );
@@ -373,7 +388,7 @@ pub(crate) async fn check_in(core: &Core, has_waited: bool) -> CheckInResult {
     let mut deadline = Instant::now() + CHECK_IN_TIMEOUT;
     while let Ok(Some((reply, is_remote))) = timeout_at(deadline, calls.next()).await {
         let Ok(reply) = reply else { continue };
-        // The only voter needs no other member, which may all be down.
+        // A sole voter does not need a response from the other members, which may all be down.
         if is_remote || !has_other_voters {
             is_answered = true;
             if reply.knows_cluster {
@@ -382,10 +397,12 @@ pub(crate) async fn check_in(core: &Core, has_waited: bool) -> CheckInResult {
         }
         replies.push(reply);
     }
+
     combine(&replies, is_answered)
 }
 
-/// Any member can refuse a process. Otherwise the leader decides, and without one all members must agree.
+/// Combines the responses. A rejection by any member is final. Otherwise the leader decides, or, if there is no
+/// leader, all members must agree.
 fn combine(replies: &[proto::CheckInReply], is_answered: bool) -> CheckInResult {
     for reply in replies {
         if let Some(Objection::Refusal(why)) = &reply.objection {
@@ -404,6 +421,7 @@ fn combine(replies: &[proto::CheckInReply], is_answered: bool) -> CheckInResult 
             return CheckInResult::Postponed(why.clone());
         }
     }
+
     CheckInResult::Admitted {
         older_copy: replies.iter().find_map(|reply| reply.older_copy.clone()),
         must_join: replies
@@ -412,10 +430,10 @@ fn combine(replies: &[proto::CheckInReply], is_answered: bool) -> CheckInResult 
     }
 }
 
-/// Checks in with the members that have refused a call in favor of another process, which may have ended since.
-/// Their answers do not matter: only the leader stops a process that is already admitted.
+/// Checks in with the members that rejected a call in favor of another process, which may have exited since. Their
+/// responses are ignored, because only the leader can stop a process that has already been admitted.
 pub(crate) async fn check_in_again(core: &Core) {
-    let addresses = core.peers.standing.take_contacts();
+    let addresses = core.peers.admission.take_contacts();
     if !addresses.is_empty()
         && let Some(request) = own_request(core, true).await
     {

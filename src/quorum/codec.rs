@@ -1,5 +1,5 @@
-//! Encodes log entries and Raft's messages, for the disk and for other members. An entry is
-//! protobuf around the envelope's bytes. Rare data is JSON: votes, memberships, snapshot headers.
+//! Encodes log entries and Raft messages for storage and for the network. An entry is a Protobuf message that wraps
+//! the envelope's bytes. Infrequent data (votes, memberships and snapshot headers) is JSON.
 
 use std::io;
 
@@ -32,7 +32,7 @@ struct WireEntry {
 
 #[derive(Clone, PartialEq, prost::Oneof)]
 enum Payload {
-    /// A new leader writes it to commit the entries of earlier terms.
+    /// The empty entry that a new leader writes to commit the entries of earlier terms.
     #[prost(bool, tag = "2")]
     Blank(bool),
     #[prost(bytes = "bytes", tag = "3")]

@@ -1,4 +1,4 @@
-//! The settings of a member of the quorum, and the errors of its start.
+//! The configuration of a quorum member, and the errors that can prevent it from starting.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -28,21 +28,23 @@ pub struct QuorumConfig {
     pub controllers: Vec<(NodeId, Endpoint)>,
     /// Where other nodes reach this one.
     pub advertise: Endpoint,
-    /// How it calls other nodes. A cluster whose first controller has a certificate begins with security on (SEC-3).
+    /// The TLS settings for calls to other nodes. If the controller that bootstraps a cluster has a certificate, the
+    /// cluster starts with security enabled (SEC-3).
     pub tls: NodeTls,
     /// The interval between a Raft leader's heartbeats.
     pub heartbeat: Duration,
-    /// The shortest time without a leader after which a voter starts an election.
+    /// The minimum election timeout.
     pub election_min: Duration,
-    /// The longest such time; must exceed `election_min`.
+    /// The maximum election timeout. Must exceed `election_min`.
     pub election_max: Duration,
-    /// `broker-session-timeout`, from which the times of the pulses follow.
+    /// `broker-session-timeout`, from which the pulse timing is derived.
     pub session_timeout: Duration,
-    /// Entries between two snapshots.
+    /// A snapshot is taken after this many entries.
     pub snapshot_every: u64,
-    /// Bytes of entries between two snapshots, if they come first.
+    /// A snapshot is also taken after this many bytes of entries.
     pub snapshot_every_bytes: u64,
-    /// Entries that stay in the log although a snapshot covers them, for members that lag a little.
+    /// The number of entries that stay in the log although a snapshot covers them, so that a member that lags
+    /// slightly does not need the snapshot.
     pub snapshot_keep: u64,
 }
 
@@ -55,12 +57,12 @@ impl QuorumConfig {
         }
     }
 
-    /// This node as the membership should describe it.
+    /// The membership entry that this node should have.
     pub(crate) fn peer(&self) -> Peer {
         self.peer_at(&self.advertise)
     }
 
-    /// A member at `endpoint` with the same `--controllers` as this node.
+    /// The membership entry of a node at `endpoint` with the same `--controllers` as this node.
     pub(crate) fn peer_at(&self, endpoint: &Endpoint) -> Peer {
         Peer {
             address: endpoint.to_string(),
@@ -82,7 +84,7 @@ impl QuorumConfig {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum QuorumError {
-    /// A setting does not fit the others.
+    /// The settings are inconsistent.
     #[error("the metadata quorum cannot be set up: {0}")]
     Config(String),
     /// The directory could not be opened, read or synced.
@@ -93,7 +95,7 @@ pub enum QuorumError {
         /// The damage or I/O error, and what to do.
         reason: String,
     },
-    /// The directory belongs to one cluster, the metadata in it or a controller to another.
+    /// The data directory belongs to one cluster, but its metadata or the controllers belong to another.
     #[error(
         "this data directory belongs to cluster {ours}, but {who} belongs to cluster {theirs}: \
          check --data-dir and --controllers"
@@ -103,7 +105,7 @@ pub enum QuorumError {
         ours: ClusterId,
         /// The cluster of the metadata or the controller.
         theirs: ClusterId,
-        /// The metadata or the controller, in words.
+        /// A description of what belongs to the other cluster: the metadata or a controller.
         who: String,
     },
     /// `meta.properties` names a cluster, but the Raft log and the vote are missing. The node could

@@ -1,5 +1,5 @@
-//! Remembers the processes that were refused because of their identity, so that the log, `cluster status`,
-//! the console, readiness and the metrics can report them (M32, M33).
+//! Remembers the processes that were rejected because of their identity, so that the server log, `cluster status`,
+//! the console, the readiness check and the metrics can report them (M32, M33).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,20 +8,21 @@ use parking_lot::Mutex;
 use quorate_types::{NodeId, Timestamp};
 use tokio::time::Instant;
 
-/// Bounds the memory and the log, whatever callers claim to be.
+/// Bounds memory use and logging, however many identities callers claim.
 const MAX_CONFLICTS: usize = 64;
-/// A refused process stops, so its conflict must stay long enough to be noticed.
+/// How long a one-time conflict is kept. The rejected process stops, so this must be long enough for an operator to
+/// notice.
 const ATTEMPT_LIFETIME: Duration = Duration::from_secs(60);
-/// The other conflicts are seen again every few seconds for as long as they last.
+/// How long an ongoing conflict is kept. It is observed again every few seconds for as long as it lasts.
 const CONDITION_LIFETIME: Duration = Duration::from_secs(10);
 
 /// The kinds of [`Conflict`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ConflictKind {
-    /// This node has the id and the address of a member that another cluster is missing. It has probably lost
-    /// its disk and founded a second cluster.
+    /// This node has the id and address of a member that another cluster is missing. It has probably lost its disk
+    /// and bootstrapped a second cluster.
     SecondCluster,
-    /// A node of another cluster answers at the address of a member of this cluster.
+    /// A node of another cluster responds at the address of a member of this cluster.
     ForeignMember,
     /// A node of another cluster has called this node.
     ForeignCaller,
@@ -121,13 +122,15 @@ impl Conflicts {
     /// Records a conflict, and logs it unless it is already known.
     pub(crate) fn note(&self, kind: ConflictKind, node: NodeId, why: String) {
         let mut conflicts = self.0.lock();
-        conflicts.retain(|(kind, _), (_, seen)| seen.elapsed() < kind.lifetime());
-        if let Some((conflict, seen)) = conflicts.get_mut(&(kind, node)) {
+        conflicts.retain(|(kind, _), (_, last_seen)| last_seen.elapsed() < kind.lifetime());
+
+        if let Some((conflict, last_seen)) = conflicts.get_mut(&(kind, node)) {
             conflict.why = why;
-            *seen = Instant::now();
+            *last_seen = Instant::now();
             return;
         }
-        // There is at most one conflict of this kind, and readiness depends on it.
+
+        // `SecondCluster` is exempt from the limit, because there is at most one and readiness depends on it.
         if conflicts.len() >= MAX_CONFLICTS && kind != ConflictKind::SecondCluster {
             return;
         }
@@ -147,12 +150,12 @@ impl Conflicts {
         self.0.lock().remove(&(kind, node));
     }
 
-    /// Sorted by kind and node.
+    /// The conflicts that have not expired, sorted by kind and node.
     pub(crate) fn current(&self) -> Vec<Conflict> {
         let conflicts = self.0.lock();
         conflicts
             .values()
-            .filter(|(conflict, seen)| seen.elapsed() < conflict.kind.lifetime())
+            .filter(|(conflict, last_seen)| last_seen.elapsed() < conflict.kind.lifetime())
             .map(|(conflict, _)| conflict.clone())
             .collect()
     }

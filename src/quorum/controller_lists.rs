@@ -1,4 +1,4 @@
-//! Warns of members whose `--controllers` list does not name the voters.
+//! Warns about members whose `--controllers` list does not match the voters (M3).
 //!
 //! The list does not change who votes. If an operator replaces a lost voter only in the list, the
 //! lost one still counts as a voter, and the next failure may leave no quorum. The warning is in
@@ -17,18 +17,20 @@ type Nodes = BTreeSet<NodeId>;
 /// Logs the warning at the start and whenever it changes, until the member is stopped.
 pub(crate) async fn warn_of_differing_lists(core: Arc<Core>) {
     use openraft::async_runtime::WatchReceiver;
+
     let mut metrics = core.raft.server_metrics();
-    let mut warned = None;
+    let mut last_warning = None;
     loop {
         let membership = metrics.borrow_and_update().membership_config.clone();
         let warning = lists_differ(membership.membership());
-        if warning != warned {
+        if warning != last_warning {
             match &warning {
                 Some(text) => tracing::warn!("{text}"),
                 None => tracing::info!("all --controllers lists match the voters again"),
             }
-            warned = warning;
+            last_warning = warning;
         }
+
         tokio::select! {
             () = core.cancel.cancelled() => return,
             changed = metrics.changed() => if changed.is_err() { return },
@@ -50,6 +52,7 @@ pub(crate) fn lists_differ(membership: &Membership) -> Option<String> {
     if nodes_by_list.is_empty() {
         return None;
     }
+
     let unlisted: Nodes = voters
         .iter()
         .filter(|voter| nodes_by_list.keys().any(|list| !list.contains(voter)))
@@ -65,12 +68,14 @@ pub(crate) fn lists_differ(membership: &Membership) -> Option<String> {
             join_nodes(list, ",")
         )
     });
-    let started: Vec<String> = sentences.collect();
+
+    let sentences: Vec<String> = sentences.collect();
     let names = words::nodes(voters.iter().copied(), "and");
     let mut warning = format!(
         "{}, but the metadata quorum consists of {names}. Changing --controllers does not add or remove controllers",
-        started.join(" and ")
+        sentences.join(" and ")
     );
+
     if !unlisted.is_empty() {
         warning.push_str(&format!(
             ". To replace the machine of node {0}, start the new one with --node-id {0} and an \

@@ -1,5 +1,5 @@
-//! The state that all tasks of a running member share, and its two calls to Raft: write an entry,
-//! and confirm that this node leads.
+//! The state that all tasks of a running member share, and the two basic Raft operations: writing an entry and
+//! confirming a read index.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -24,8 +24,8 @@ use crate::peers::Peers;
 use crate::state_machine::Raft;
 use crate::view::View;
 
-/// The largest entry of the metadata log. It holds a classic group at the highest `group-max-bytes` (M23), and fits into a
-/// call between members (`peers::MESSAGE_BYTES`).
+/// The maximum size of a metadata log entry. It is large enough for a classic group at the highest `group-max-bytes`
+/// (M23), and small enough for one message between members (`peers::MESSAGE_BYTES`).
 const MAX_ENVELOPE_BYTES: usize = 12 << 20;
 
 /// The leader of the metadata quorum, as far as this node knows.
@@ -35,7 +35,8 @@ pub struct Leadership {
     pub term: Term,
     /// The leader of that term.
     pub leader: Option<NodeId>,
-    /// This node leads and can propose: it has applied everything that earlier leaders committed.
+    /// Whether this node is the leader and is ready to propose, having applied everything that earlier leaders
+    /// committed.
     pub is_self: bool,
 }
 
@@ -50,30 +51,31 @@ pub struct DeadLeader {
     pub at: Instant,
 }
 
-/// The Raft leader, and where to dial it.
+/// The Raft leader and its address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Leader {
     pub(crate) id: RaftId,
     pub(crate) address: String,
 }
 
-/// When [`QuorumHandle::fresh_image`](crate::QuorumHandle::fresh_image) last asked for a read
-/// index, and whether this node's image reached it.
+/// When [`QuorumHandle::fresh_image`](crate::QuorumHandle::fresh_image) last requested a read index, and whether this
+/// node's image reached that index.
 #[derive(Default)]
 pub(crate) struct LastReadIndex(pub(crate) tokio::sync::Mutex<Option<(Instant, bool)>>);
 
-/// Why there has been no leader for some seconds, or why this node is not a member yet.
+/// Explains why there has been no leader for several seconds, or why this node is not a member yet.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Outage {
     /// The reason, and what to do.
     pub why: String,
-    /// The voters that do not answer this node, or cannot take part for one of the reasons below. Sorted.
+    /// The voters that do not respond to this node, or cannot participate for one of the reasons below. Sorted.
     pub silent: Vec<NodeId>,
-    /// Whether one of them lets calls wait instead of refusing them: its process may be frozen, or cut off.
+    /// Whether calls to a silent voter time out instead of being refused, which suggests that it is frozen or cut
+    /// off.
     pub hangs: bool,
-    /// Those of the silent voters at whose address a node of another cluster answers (M33).
+    /// The silent voters at whose address a node of another cluster responds (M33).
     pub foreign: Vec<NodeId>,
-    /// Those of the silent voters that run on another data directory or on an older copy (M1, M2).
+    /// The silent voters that run on a different data directory or on an older copy (M1, M2).
     pub wrong_directory: Vec<NodeId>,
 }
 
@@ -86,6 +88,7 @@ impl From<String> for Outage {
     }
 }
 
+/// The shared state of a running member.
 pub(crate) struct Core {
     pub(crate) config: QuorumConfig,
     pub(crate) raft: Raft,
@@ -94,43 +97,44 @@ pub(crate) struct Core {
     pub(crate) peers: Peers,
     pub(crate) in_flight: InFlightProposals,
     pub(crate) cancel: CancellationToken,
-    /// Calls of other members to Raft. Closed before Raft is shut down.
+    /// Tracks incoming RPCs that use Raft. Closed before Raft is shut down.
     pub(crate) calls: TaskTracker,
     pub(crate) leadership: watch::Sender<Leadership>,
     pub(crate) leader: watch::Sender<Option<Leader>>,
+    /// Set to the reason when this node must stop.
     pub(crate) failure: watch::Sender<Option<String>>,
     /// Set to an explanation when this node was removed from the cluster (OPS-43).
     pub(crate) removal: watch::Sender<Option<String>>,
-    /// Set if this node's directory is an older copy, once the node has joined again under this id.
+    /// The new directory id under which this node has rejoined because its directory is an older copy (M2).
     pub(crate) new_directory_id: watch::Sender<Option<DirectoryId>>,
-    /// Held while this node, as the leader, changes the membership: Raft allows one change at a
-    /// time.
+    /// Held while this node, as the leader, changes the membership. Raft allows only one change at a time.
     pub(crate) membership_change: tokio::sync::Mutex<()>,
     /// The processes that this member has admitted (M32).
     pub(crate) claims: Mutex<Claims>,
-    /// The last one that this node found.
+    /// The last leader whose process this node found dead.
     pub(crate) dead_leader: watch::Sender<Option<DeadLeader>>,
-    /// The leader that has vanished according to the pulses (M27). `None` once it is heard again or replaced.
+    /// The leader that has vanished according to the pulses (M27). `None` once its pulses resume or it is replaced.
     pub(crate) vanished_leader: watch::Sender<Option<RaftId>>,
     /// Why there is no leader, or why this node is not a member yet. `None` if all is well.
     pub(crate) outage: Mutex<Option<Outage>>,
     pub(crate) last_read_index: LastReadIndex,
-    /// The start of this process's monotonic time, in which pulses are counted.
+    /// The origin of the monotonic clock that pulses use.
     pub(crate) started: Instant,
     pulses: Mutex<Pulses>,
-    /// Changes when an observer begins to echo this node's pulses, or begins again.
+    /// Notified when an observer starts or resumes echoing this node's pulses.
     pub(crate) new_echoes: watch::Sender<()>,
 }
 
+/// The result of one attempt to write an entry.
 #[derive(Debug)]
 pub(crate) enum WriteResult {
-    /// The entry is applied. `outcomes` are encoded.
+    /// The entry was applied. `outcomes` holds its encoded outcomes.
     Applied { outcomes: Bytes, index: RaftIndex },
-    /// Nothing was written. The leader, if known.
+    /// Nothing was written because the node is not the leader. Contains the leader, if known.
     NotLeader(Option<Leader>),
     /// Nothing was written, for this reason.
     NotWritten(String),
-    /// The entry may be committed, now or later.
+    /// The entry may have been committed, or may still be committed later.
     Unknown(String),
 }
 
@@ -152,11 +156,11 @@ impl Core {
         peers: Peers,
         cancel: CancellationToken,
     ) -> Self {
-        let (node, timing) = (config.node, PulseTiming::new(config.session_timeout));
+        let timing = PulseTiming::new(config.session_timeout);
         Self {
             started: Instant::now(),
             pulses: Mutex::new(Pulses::new(
-                node,
+                config.node,
                 config.incarnation,
                 timing,
                 Duration::ZERO,
@@ -188,10 +192,12 @@ impl Core {
         self.peers.me()
     }
 
-    /// Calls a function with the pulses, which have the newest image, and the time on their clock.
+    /// Updates the pulse state from the latest image, then calls `call` with it and the current time on the pulse
+    /// clock.
     pub(crate) fn with_pulses<T>(&self, call: impl FnOnce(&mut Pulses, Duration) -> T) -> T {
         let image = self.view.image();
-        let (mut pulses, now) = (self.pulses.lock(), self.started.elapsed());
+        let mut pulses = self.pulses.lock();
+        let now = self.started.elapsed();
         pulses.take_image(&image, now);
         call(&mut pulses, now)
     }
@@ -216,21 +222,21 @@ impl Core {
             .any(|id| id == me)
     }
 
-    /// Reports that this node must stop. Only the first reason counts.
+    /// Reports that this node must stop. Only the first reason is kept.
     pub(crate) fn fail(&self, reason: String) {
         self.failure.send_if_modified(|failure| {
-            let first = failure.is_none();
-            if first {
+            let is_first = failure.is_none();
+            if is_first {
                 tracing::error!(%reason, "the metadata quorum failed on this node, so the node must stop");
                 *failure = Some(reason);
             }
-            first
+            is_first
         });
     }
 
-    /// Stops taking part because another process acts as this node (M32).
-    pub(crate) fn give_way(&self, reason: String) {
-        self.peers.standing.set_admitted(false);
+    /// Stops participating because another process is running as this node (M32).
+    pub(crate) fn stop_as_duplicate(&self, reason: String) {
+        self.peers.admission.set_admitted(false);
         self.fail(reason);
     }
 
@@ -242,17 +248,18 @@ impl Core {
                 envelope.len()
             ));
         }
-        // A copy of the only voter elects itself. What it wrote would fork the log (M2, M32).
-        if let Err(refusal) = self.peers.may_take_part().await {
+        // A copy of the only voter elects itself, and its writes would fork the log (M2, M32).
+        if let Err(refusal) = self.peers.check_can_participate().await {
             return WriteResult::NotWritten(refusal.message().to_owned());
         }
+
         match self.raft.client_write(Proposal(envelope)).await {
-            Ok(written) => WriteResult::Applied {
-                outcomes: written.data.0.into(),
-                index: RaftIndex::new(written.log_id.index),
+            Ok(response) => WriteResult::Applied {
+                outcomes: response.data.0.into(),
+                index: RaftIndex::new(response.log_id.index),
             },
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
-                WriteResult::NotLeader(self.leader_in(forward))
+                WriteResult::NotLeader(self.leader_from_redirect(forward))
             }
             Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => {
                 WriteResult::Unknown("the leader changed while the entry was replicated".to_owned())
@@ -262,12 +269,13 @@ impl Core {
         }
     }
 
-    /// As the leader, gives the index that a reader must have applied. A quorum confirms it, never
-    /// a lease alone: leases prove nothing after [`crate::failover`] has dropped one.
-    pub(crate) async fn confirm(&self) -> Result<RaftIndex, ConfirmError> {
-        if let Err(refusal) = self.peers.may_take_part().await {
+    /// As the leader, returns the index that a linearizable read must wait for. A quorum always confirms it. A leader
+    /// lease is not enough, because [`crate::failover`] can end a lease early.
+    pub(crate) async fn confirm_read_index(&self) -> Result<RaftIndex, ConfirmError> {
+        if let Err(refusal) = self.peers.check_can_participate().await {
             return Err(ConfirmError::Failed(refusal.message().to_owned()));
         }
+
         match self.raft.get_read_log_id(ReadPolicy::ReadIndex).await {
             Ok((read, _applied)) => Ok(RaftIndex::new(read.index())),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => {
@@ -277,21 +285,21 @@ impl Core {
         }
     }
 
-    fn leader_in(&self, forward: ForwardToLeader<TypeConfig>) -> Option<Leader> {
+    fn leader_from_redirect(&self, forward: ForwardToLeader<TypeConfig>) -> Option<Leader> {
         let id = forward.leader_id?;
         let address = self.peers.address_of(id, &forward.leader_node?.address);
         Some(Leader { id, address })
     }
 
-    /// Notes the address from which a member has called.
+    /// Records the address from which a member has called.
     pub(crate) fn note_address(&self, member: RaftId, address: &str) {
         if !address.is_empty() && self.peers.note_address(member, address) {
             self.on_metrics(&self.metrics());
         }
     }
 
-    /// Updates leadership and addresses, and fails if Raft has failed or the metadata belongs to
-    /// another cluster.
+    /// Updates the leadership and the addresses from Raft's metrics. Stops the node if Raft has failed or the
+    /// metadata belongs to another cluster.
     pub(crate) fn on_metrics(&self, metrics: &Metrics) {
         if let Err(fatal) = &metrics.running_state
             && !self.cancel.is_cancelled()
@@ -306,13 +314,16 @@ impl Core {
                  cluster {theirs}: check --data-dir and --controllers"
             ));
         }
+
         let membership = &metrics.membership_config;
         self.peers.update_membership(membership.membership());
-        // While a voter's disk is replaced, two voters have its node id.
+
+        // While a voter's disk is being replaced, two voters have the same node id.
         let mut voters: Vec<NodeId> = membership.voter_ids().map(|id| id.node).collect();
         voters.sort_unstable();
         voters.dedup();
         self.with_pulses(|pulses, now| pulses.set_voters(&voters, now));
+
         let leader = metrics.current_leader.and_then(|id| {
             let node = membership.get_node(&id)?;
             Some(Leader {
@@ -332,6 +343,7 @@ impl Core {
             leader: metrics.current_leader.map(|id| id.node),
             is_self,
         };
+
         set_if_changed(&self.leader, leader);
         if set_if_changed(&self.leadership, leadership) {
             tracing::info!(
@@ -344,6 +356,7 @@ impl Core {
     }
 }
 
+/// Stores `value`, and notifies the receivers only if it differs from the current one. Returns whether it did.
 pub(crate) fn set_if_changed<T: PartialEq>(watch: &watch::Sender<T>, value: T) -> bool {
     watch.send_if_modified(|current| {
         let changed = *current != value;
@@ -352,18 +365,21 @@ pub(crate) fn set_if_changed<T: PartialEq>(watch: &watch::Sender<T>, value: T) -
     })
 }
 
-/// Follows Raft's metrics until the member is stopped.
+/// Tracks Raft's metrics and triggers size-based snapshots, until the member is stopped.
 pub(crate) async fn follow_raft(core: Arc<Core>) {
     use openraft::async_runtime::WatchReceiver;
+
     let mut metrics = core.raft.metrics();
     loop {
-        let now = metrics.borrow_and_update().clone();
-        core.on_metrics(&now);
-        let unsaved = core.view.bytes_since_snapshot.load(Relaxed);
-        if unsaved >= core.config.snapshot_every_bytes {
-            // Raft ignores this while it takes one. If Raft has stopped, its metrics say so.
+        let latest = metrics.borrow_and_update().clone();
+        core.on_metrics(&latest);
+
+        let unsaved_bytes = core.view.bytes_since_snapshot.load(Relaxed);
+        if unsaved_bytes >= core.config.snapshot_every_bytes {
+            // Raft ignores the trigger while it is taking a snapshot. If Raft has stopped, its metrics report that.
             let _stopped = core.raft.trigger().snapshot().await;
         }
+
         tokio::select! {
             () = core.cancel.cancelled() => return,
             () = core.view.ended.cancelled() => {
@@ -384,10 +400,15 @@ pub(crate) async fn follow_raft(core: Arc<Core>) {
 pub(crate) async fn send_heartbeats(core: Arc<Core>) {
     let mut leadership = core.leadership.subscribe();
     let me = Some(core.config.node);
+
     let send = async {
         let mut ticks = quorate_net::aligned_interval(core.config.heartbeat);
         loop {
-            if leadership.wait_for(|now| now.leader == me).await.is_err() {
+            if leadership
+                .wait_for(|state| state.leader == me)
+                .await
+                .is_err()
+            {
                 return;
             }
             ticks.tick().await;

@@ -1,5 +1,5 @@
-//! How far this node's data directory has seen the metadata log, and whether it is an older copy of
-//! itself.
+//! Tracks how far this node's data directory has seen the metadata log, and whether the directory is an older copy of
+//! itself (M2).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -7,18 +7,18 @@ use quorate_types::RaftIndex;
 use tokio::sync::watch;
 use tonic::Status;
 
-/// Stands for an index above all others: the operator has declared this directory the newest copy.
+/// The seen index of a directory that the operator has declared to be the newest copy.
 const DECLARED_NEWEST: u64 = u64::MAX;
 
 pub(crate) struct DirectoryAge {
-    /// The last index of the metadata log that the directory has durably noted as seen.
+    /// The highest metadata log index that the directory has durably recorded as seen.
     pub(crate) seen: AtomicU64,
     /// Why the directory is an older copy of itself, once that is known.
     pub(crate) older: watch::Sender<Option<String>>,
 }
 
 impl DirectoryAge {
-    /// `seen` is [`QuorumConfig::seen`](crate::QuorumConfig::seen).
+    /// Starts from [`QuorumConfig::seen`](crate::QuorumConfig::seen).
     pub(crate) fn new(seen: Option<RaftIndex>) -> Self {
         Self {
             seen: AtomicU64::new(seen.map_or(DECLARED_NEWEST, RaftIndex::get)),
@@ -26,27 +26,27 @@ impl DirectoryAge {
         }
     }
 
-    /// Records how far the directory has seen the metadata log. A directory that was declared the
-    /// newest stays so until the next start, since members that come back may still know of newer
-    /// copies.
+    /// Updates the seen index. A directory that was declared the newest stays so until the next start, because
+    /// returning members may still know of newer copies.
     pub(crate) fn note_seen(&self, seen: RaftIndex) {
-        let note = |now| (now != DECLARED_NEWEST).then_some(seen.get());
-        let (set, fetch) = (Ordering::Release, Ordering::Acquire);
-        let _declared_newest = self.seen.fetch_update(set, fetch, note);
+        let update = |current| (current != DECLARED_NEWEST).then_some(seen.get());
+        let _declared_newest = self
+            .seen
+            .fetch_update(Ordering::Release, Ordering::Acquire, update);
     }
 
-    /// Treats the directory as an older copy from now on. Only the first reason counts.
+    /// Treats the directory as an older copy from now on. Only the first reason is kept.
     pub(crate) fn mark_older(&self, why: String) {
         self.older.send_if_modified(|older| {
-            let first = older.is_none();
-            if first {
+            let is_first = older.is_none();
+            if is_first {
                 tracing::error!(
                     %why,
                     "this node cannot vote and will rejoin as a new member with a new directory id"
                 );
                 *older = Some(why);
             }
-            first
+            is_first
         });
     }
 

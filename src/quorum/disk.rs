@@ -1,13 +1,12 @@
-//! Keeps the Raft log and the vote in sled, and makes them durable.
+//! Stores the Raft log and the vote durably in sled (M13).
 //!
-//! On Linux sled's `flush` only starts the write-back. So each flush that something relies on is
-//! followed by a sync of a second handle on sled's file, and so is the opening. sled moves large
-//! pages to files of their own, which it never syncs. So entries are stored in chunks that keep
-//! pages below that size.
+//! On Linux, sled's `flush` only starts the write-back. This module therefore syncs a second handle to sled's file
+//! after opening it and after every flush that must be durable. sled also moves large pages to separate files, which
+//! it never syncs, so entries are split into chunks that keep pages below that size.
 //!
-//! When sled opens a file, it silently takes the first damaged byte for the end of its log. So the
-//! vote and the last entry that other members rely on are noted in a second file ([`PromiseFile`]),
-//! and an opening fails if sled has less.
+//! When sled opens a file, it silently treats the first corrupt byte as the end of its log. The vote and the last
+//! entry that other members rely on are therefore also recorded in a second file ([`PromiseFile`]), and opening fails
+//! if sled has less.
 
 use std::cmp::Ordering;
 use std::fs::File;
@@ -23,16 +22,17 @@ use crate::codec::{self, decode_entry};
 use crate::ids::{Entry, RaftLogId, Vote};
 use crate::promise_file::{PROMISE_FILE, Promise, PromiseFile};
 use crate::sled_guard::{SledFailure, run_guarded};
-use crate::sled_tail::{CONF, SEGMENT, is_unfinished, small_file_fault};
+use crate::sled_tail::{CONF, SEGMENT, is_unfinished, small_file_damage};
 
-/// sled splits a page that has more than 16 values, and moves one above `SEGMENT / 4` to its own
-/// file.
+/// The maximum size of a stored value. sled splits a page that has more than 16 values, and moves a page larger than
+/// `SEGMENT / 4` to a separate file.
 pub(crate) const CHUNK_BYTES: usize = 16 << 10;
 const CACHE_BYTES: u64 = 4 << 20;
-/// How long an opening waits for sled's threads to release the file.
+/// How long opening waits for sled's threads to release the file lock.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Keys that [`Disk::remove_purged`] removes at a time. sled reads and rewrites their pages, and the next sync waits for that.
+/// The number of keys that [`Disk::remove_purged`] removes at a time. sled reads and rewrites their pages, which
+/// delays the next sync.
 pub(crate) const PURGE_BATCH: usize = 16;
 
 const VOTE: &[u8] = b"vote";
@@ -44,9 +44,9 @@ pub(crate) struct Disk {
     log: sled::Tree,
     marks: sled::Tree,
     file: File,
-    /// `None` in a copy that is only read.
+    /// `None` in a read-only copy.
     promised: Option<Mutex<PromiseFile>>,
-    /// Tests simulate crashes with it.
+    /// Lets tests simulate crashes.
     #[cfg(test)]
     pub(crate) power: Option<Arc<crate::fault_tests::power::Power>>,
 }
@@ -74,8 +74,8 @@ fn damaged(what: String) -> io::Error {
 const ADVICE: &str = "restore the directory or, if the other controllers have a quorum, empty the whole data \
      directory so that the node joins as a new member";
 
-/// If the error means that the file is damaged, names the file and says what to do. Other errors
-/// may be temporary, and stay as they are.
+/// If the error indicates corruption, adds the file's path and advice. Other errors may be temporary, and are
+/// returned unchanged.
 fn with_advice(path: &Path, error: io::Error) -> io::Error {
     use io::ErrorKind::{InvalidData, Other, UnexpectedEof};
     if !matches!(error.kind(), InvalidData | Other | UnexpectedEof)
@@ -86,7 +86,7 @@ fn with_advice(path: &Path, error: io::Error) -> io::Error {
     damaged(format!("{}: {error}; {ADVICE}", path.display()))
 }
 
-/// Suggests emptying the directory only for damage, not for a slow disk.
+/// Converts a [`SledFailure`]. It suggests emptying the directory only for corruption, not for a slow disk.
 fn sled_failure(path: &Path, why: &SledFailure) -> io::Error {
     match why {
         SledFailure::TimedOut => io::Error::new(
@@ -101,8 +101,8 @@ fn sled_failure(path: &Path, why: &SledFailure) -> io::Error {
     }
 }
 
-/// Removes page tables that sled had not finished when the process ended. sled renames a finished
-/// one, yet would take an unfinished one for the newest.
+/// Removes page tables that sled was still writing when the process exited. sled renames a page table when it is
+/// complete, but would still load an incomplete one as the newest.
 pub(crate) fn remove_unfinished(path: &Path) -> io::Result<()> {
     for result in std::fs::read_dir(path)? {
         let entry = result?;
@@ -113,14 +113,14 @@ pub(crate) fn remove_unfinished(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Checks sled's small files before sled does: its errors about a damaged `conf` or `snap.` name no
-/// file.
+/// Verifies sled's small files before sled opens them, because its own errors about a corrupt `conf` or `snap.*` do
+/// not name the file.
 fn check_small_files(path: &Path) -> io::Result<()> {
     for result in std::fs::read_dir(path)? {
         let entry = result?;
         let name = entry.file_name().to_string_lossy().into_owned();
         if (name == CONF || name.starts_with("snap."))
-            && let Some(why) = small_file_fault(&name, &std::fs::read(entry.path())?)
+            && let Some(why) = small_file_damage(&name, &std::fs::read(entry.path())?)
         {
             return Err(with_advice(
                 &entry.path(),
@@ -139,26 +139,28 @@ fn key(index: u64, chunk: u16) -> [u8; 10] {
 }
 
 fn index_of(key: &[u8]) -> io::Result<u64> {
-    key.first_chunk::<8>()
-        .filter(|_| key.len() == 10)
-        .map(|bytes| u64::from_be_bytes(*bytes))
-        .ok_or_else(|| damaged(format!("the Raft log has a key of {} bytes", key.len())))
+    match key.first_chunk::<8>() {
+        Some(bytes) if key.len() == 10 => Ok(u64::from_be_bytes(*bytes)),
+        _ => Err(damaged(format!(
+            "the Raft log has a key of {} bytes",
+            key.len()
+        ))),
+    }
 }
 
-/// Opens sled, and waits while the file is locked: sled's threads may hold it for a moment after
-/// the last handle was dropped. No other process can, because the data directory has a lock of its
-/// own.
+/// Opens sled, retrying while the file is locked. sled's threads may hold the lock briefly after the last handle is
+/// dropped. No other process can hold it, because the data directory has its own lock.
 fn open_when_free(config: &sled::Config) -> sled::Result<sled::Db> {
-    let until = Instant::now() + RELEASE_TIMEOUT;
+    let deadline = Instant::now() + RELEASE_TIMEOUT;
     loop {
         match config.open() {
             Err(sled::Error::Io(error))
                 if error.to_string().contains("could not acquire lock")
-                    && Instant::now() < until =>
+                    && Instant::now() < deadline =>
             {
                 std::thread::sleep(RELEASE_POLL_INTERVAL);
             }
-            opened => return opened,
+            result => return result,
         }
     }
 }
@@ -170,41 +172,46 @@ impl Disk {
         std::fs::create_dir_all(path)?;
         remove_unfinished(path)?;
         check_small_files(path)?;
-        let (file, opening) = (path.join("db"), path.to_owned());
-        match run_guarded(move || Self::open_unguarded(&opening)) {
-            Ok(opened) => opened,
+
+        let file = path.join("db");
+        let path = path.to_owned();
+        match run_guarded(move || Self::open_unguarded(&path)) {
+            Ok(result) => result,
             Err(why) => Err(sled_failure(&file, &why)),
         }
     }
 
     fn open_unguarded(path: &Path) -> io::Result<(Arc<Self>, LogMarks)> {
         let db = path.join("db");
-        let (mut disk, found) = Self::open_sled(path).map_err(|error| with_advice(&db, error))?;
+        let (mut disk, marks) = Self::open_sled(path).map_err(|error| with_advice(&db, error))?;
+
         // sled writes `conf` once and never syncs it.
         File::open(path.join(CONF))?.sync_all()?;
         File::open(path)?.sync_all()?;
         if let Some(parent) = path.parent().filter(|parent| parent.is_dir()) {
             File::open(parent)?.sync_all()?;
         }
+
         let promise = path.join(PROMISE_FILE);
         if let Some(promised) =
             PromiseFile::read(&promise).map_err(|error| with_advice(&promise, error))?
         {
-            disk.check_promise(&found, &promised)
+            disk.check_promise(&marks, &promised)
                 .map_err(|error| with_advice(&db, error))?;
-        } else if found.vote.is_some() || found.last.is_some() {
+        } else if marks.vote.is_some() || marks.last.is_some() {
             tracing::warn!(
                 file = %promise.display(),
                 "the file that records the last vote and entry is missing; assuming that the Raft log is complete"
             );
         }
-        let now = Promise {
-            vote: found.vote,
-            last: found.last,
+
+        let current = Promise {
+            vote: marks.vote,
+            last: marks.last,
         };
-        disk.promised = Some(Mutex::new(PromiseFile::create(&promise, now)?));
+        disk.promised = Some(Mutex::new(PromiseFile::create(&promise, current)?));
         File::open(path)?.sync_all()?;
-        Ok((Arc::new(disk), found))
+        Ok((Arc::new(disk), marks))
     }
 
     fn open_sled(path: &Path) -> io::Result<(Self, LogMarks)> {
@@ -214,6 +221,7 @@ impl Disk {
             .cache_capacity(CACHE_BYTES)
             .segment_size(SEGMENT);
         let db = open_when_free(&config).map_err(sled_error)?;
+
         let disk = Self {
             log: db.open_tree("log").map_err(sled_error)?,
             marks: db.open_tree("marks").map_err(sled_error)?,
@@ -226,52 +234,54 @@ impl Disk {
             power: crate::fault_tests::power::find(path),
             db,
         };
+
         disk.sync()?;
-        let found = disk.recover()?;
-        Ok((disk, found))
+        let marks = disk.recover()?;
+        Ok((disk, marks))
     }
 
     /// Checks that the store has the promised vote or a newer one, and the promised last entry
     /// unless that was purged.
-    fn check_promise(&self, found: &LogMarks, promised: &Promise) -> io::Result<()> {
-        let shown = |what: Option<String>| what.unwrap_or_else(|| "none".to_owned());
-        // `None` for votes for different members in one term.
-        let order = found.vote.partial_cmp(&promised.vote);
+    fn check_promise(&self, marks: &LogMarks, promised: &Promise) -> io::Result<()> {
+        let or_none = |what: Option<String>| what.unwrap_or_else(|| "none".to_owned());
+        // Votes for different members in the same term are not comparable, which is also an error.
+        let order = marks.vote.partial_cmp(&promised.vote);
         if order.is_none_or(Ordering::is_lt) {
             return Err(damaged(format!(
                 "this member has cast the vote {}, but the file holds {}, so it could vote twice in a term",
-                shown(promised.vote.map(|vote| vote.to_string())),
-                shown(found.vote.map(|vote| vote.to_string())),
+                or_none(promised.vote.map(|vote| vote.to_string())),
+                or_none(marks.vote.map(|vote| vote.to_string())),
             )));
         }
+
         let Some(last) = promised.last else {
             return Ok(());
         };
-        if found
+        if marks
             .purged
             .is_some_and(|purged| purged.index >= last.index)
         {
             return Ok(());
         }
-        let there = self.read(last.index, last.index + 1, usize::MAX)?;
-        if there.first().is_some_and(|entry| entry.log_id == last) {
+
+        let entries = self.read(last.index, last.index + 1, usize::MAX)?;
+        if entries.first().is_some_and(|entry| entry.log_id == last) {
             return Ok(());
         }
         Err(damaged(format!(
             "this member has acknowledged the Raft log up to {last}, but the file ends at {}",
-            shown(found.last.map(|last| last.to_string())),
+            or_none(marks.last.map(|last| last.to_string())),
         )))
     }
 
-    /// Whether [`Self::open`] would find what was promised. Like it, finishes an interrupted purge:
-    /// call this only on a copy.
+    /// Performs the same check as [`Self::open`]. It also completes an interrupted purge, so call it only on a copy.
     pub(crate) fn recover_and_check(&self, promised: &Promise) -> io::Result<()> {
-        let found = self.recover()?;
-        self.check_promise(&found, promised)
+        let marks = self.recover()?;
+        self.check_promise(&marks, promised)
     }
 
-    /// Opens a copy for reading, without checking or syncing it. Never call this on the original:
-    /// sled recovers, and writes to the file while it does.
+    /// Opens a copy for reading, without checking or syncing it. Never call this on the original, because sled's
+    /// recovery writes to the file.
     pub(crate) fn open_copy(path: &Path) -> io::Result<Self> {
         let config = sled::Config::new()
             .path(path)
@@ -279,6 +289,7 @@ impl Disk {
             .cache_capacity(CACHE_BYTES)
             .segment_size(SEGMENT);
         let db = open_when_free(&config).map_err(sled_error)?;
+
         Ok(Self {
             log: db.open_tree("log").map_err(sled_error)?,
             marks: db.open_tree("marks").map_err(sled_error)?,
@@ -290,7 +301,7 @@ impl Disk {
         })
     }
 
-    /// The stored marks. `last` is not among them.
+    /// Reads the stored marks. `last` is not stored, and is left as `None`.
     pub(crate) fn marks(&self) -> io::Result<LogMarks> {
         Ok(LogMarks {
             vote: self.mark(VOTE)?,
@@ -307,26 +318,30 @@ impl Disk {
         mut visit: impl FnMut(u64, usize, io::Result<Entry>) -> bool,
     ) -> io::Result<()> {
         let mut current: Option<(u64, Vec<u8>)> = None;
-        let mut visit_bytes = |index, whole: Vec<u8>| {
-            let size = whole.len();
-            visit(index, size, decode_entry(Bytes::from(whole)))
+        let mut visit_bytes = |index, chunks: Vec<u8>| {
+            let size = chunks.len();
+            visit(index, size, decode_entry(Bytes::from(chunks)))
         };
+
         for pair in self.log.iter() {
-            let (found, value) = pair.map_err(sled_error)?;
-            let index = index_of(&found)?;
+            let (key, value) = pair.map_err(sled_error)?;
+            let index = index_of(&key)?;
             match &mut current {
-                Some((at, whole)) if *at == index => whole.extend_from_slice(&value),
+                Some((current_index, chunks)) if *current_index == index => {
+                    chunks.extend_from_slice(&value)
+                }
                 _ => {
-                    if let Some((at, whole)) = current.replace((index, value.to_vec()))
-                        && !visit_bytes(at, whole)
+                    if let Some((current_index, chunks)) = current.replace((index, value.to_vec()))
+                        && !visit_bytes(current_index, chunks)
                     {
                         return Ok(());
                     }
                 }
             }
         }
-        if let Some((at, whole)) = current {
-            visit_bytes(at, whole);
+
+        if let Some((current_index, chunks)) = current {
+            visit_bytes(current_index, chunks);
         }
         Ok(())
     }
@@ -342,30 +357,32 @@ impl Disk {
     /// Finishes an interrupted purge, checks that the log has no gap, and finds its last entry.
     fn recover(&self) -> io::Result<LogMarks> {
         let purged: Option<RaftLogId> = self.mark(PURGED)?;
-        if let Some(at) = purged {
-            // The mark is written before a purge removes anything.
-            while self.remove_purged(at.index)? {}
+        if let Some(purged) = purged {
+            // The mark is written before any entry is removed, so entries below it may be left over.
+            while self.remove_purged(purged.index)? {}
         }
-        let mut seen = None;
-        let mut expected = purged.map(|at| at.index + 1);
+
+        let mut last_index = None;
+        let mut expected = purged.map(|purged| purged.index + 1);
         for pair in self.log.iter().keys() {
             let index = index_of(&pair.map_err(sled_error)?)?;
-            if seen == Some(index) {
+            if last_index == Some(index) {
                 continue;
             }
             if expected.is_some_and(|next| next != index) {
                 return Err(damaged(format!(
-                    "the Raft log has a gap: entry {index} follows {seen:?}, purged {purged:?}"
+                    "the Raft log has a gap: entry {index} follows {last_index:?}, purged {purged:?}"
                 )));
             }
-            seen = Some(index);
+            last_index = Some(index);
             expected = Some(index + 1);
         }
-        let last = match seen {
+
+        let last = match last_index {
             Some(index) => self
                 .read(index, index + 1, usize::MAX)?
                 .last()
-                .map(|e| e.log_id),
+                .map(|entry| entry.log_id),
             None => purged,
         };
         Ok(LogMarks {
@@ -376,19 +393,22 @@ impl Disk {
         })
     }
 
-    /// Reads entries of `from..end` until they have `max_bytes`, but at least one if there is any.
+    /// Reads entries in `from..end` until they total `max_bytes`. Returns at least one entry if the range has any.
     pub(crate) fn read(&self, from: u64, end: u64, max_bytes: usize) -> io::Result<Vec<Entry>> {
         let mut entries = Vec::new();
         let mut bytes = 0;
         let mut current: Option<(u64, Vec<u8>)> = None;
+
         for pair in self.log.range(key(from, 0)..key(end, 0)) {
-            let (found, value) = pair.map_err(sled_error)?;
-            let index = index_of(&found)?;
+            let (entry_key, value) = pair.map_err(sled_error)?;
+            let index = index_of(&entry_key)?;
             match &mut current {
-                Some((at, chunks)) if *at == index => chunks.extend_from_slice(&value),
+                Some((current_index, chunks)) if *current_index == index => {
+                    chunks.extend_from_slice(&value)
+                }
                 _ => {
-                    if let Some((_, whole)) = current.take() {
-                        entries.push(decode_entry(Bytes::from(whole))?);
+                    if let Some((_, chunks)) = current.take() {
+                        entries.push(decode_entry(Bytes::from(chunks))?);
                     }
                     if bytes >= max_bytes {
                         return Ok(entries);
@@ -398,8 +418,9 @@ impl Disk {
             }
             bytes += value.len();
         }
-        if let Some((_, whole)) = current {
-            entries.push(decode_entry(Bytes::from(whole))?);
+
+        if let Some((_, chunks)) = current {
+            entries.push(decode_entry(Bytes::from(chunks))?);
         }
         Ok(entries)
     }
@@ -415,6 +436,7 @@ impl Disk {
                 batch.insert(&key(entry.log_id.index, number), chunk);
             }
         }
+
         self.log.apply_batch(batch).map_err(sled_error)?;
         if let (Some(promised), Some(last)) = (&self.promised, entries.last()) {
             promised.lock().on_append(last.log_id);
@@ -432,7 +454,7 @@ impl Disk {
 
     pub(crate) fn set_committed(&self, committed: &Option<RaftLogId>) -> io::Result<()> {
         match committed {
-            Some(at) => self.set_mark(COMMITTED, codec::to_json(at)),
+            Some(log_id) => self.set_mark(COMMITTED, codec::to_json(log_id)),
             None => self.marks.remove(COMMITTED).map(drop).map_err(sled_error),
         }
     }
@@ -453,6 +475,7 @@ impl Disk {
                 .map(|entry| entry.log_id);
             promised.lock().on_truncate(from, before)?;
         }
+
         let mut batch = sled::Batch::default();
         for pair in self.log.range(key(from, 0)..).keys() {
             batch.remove(pair.map_err(sled_error)?);
@@ -466,16 +489,16 @@ impl Disk {
         self.set_mark(PURGED, codec::to_json(purged))
     }
 
-    /// Removes some of the entries up to `index`. Returns whether there may be more.
+    /// Removes one batch of the entries up to `index`. Returns whether more may remain.
     pub(crate) fn remove_purged(&self, index: u64) -> io::Result<bool> {
         let mut batch = sled::Batch::default();
-        let mut found = 0;
+        let mut count = 0;
         for pair in self.log.range(..key(index + 1, 0)).keys().take(PURGE_BATCH) {
             batch.remove(pair.map_err(sled_error)?);
-            found += 1;
+            count += 1;
         }
         self.log.apply_batch(batch).map_err(sled_error)?;
-        Ok(found == PURGE_BATCH)
+        Ok(count == PURGE_BATCH)
     }
 
     /// Makes everything written before the call durable.
@@ -484,12 +507,14 @@ impl Disk {
         if let Some(power) = &self.power {
             power.before_sync()?;
         }
+
         self.db.flush().map_err(sled_error)?;
         self.file.sync_data()?;
         #[cfg(test)]
         if let Some(power) = &self.power {
             power.after_sync()?;
         }
+
         match &self.promised {
             Some(promised) => promised.lock().on_synced(),
             None => Ok(()),

@@ -1,6 +1,5 @@
-//! Images that are known to be current. A node's own image may be stale if the node was frozen or
-//! is cut off from the metadata leader. Call [`QuorumHandle::fresh_image`] before refusing a client
-//! because of the image.
+//! Provides an image that is known to be current. A node's own image may be stale if the node was frozen or is cut
+//! off from the metadata leader. Call [`QuorumHandle::fresh_image`] before rejecting a request because of the image.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,37 +10,39 @@ use tokio::time::{Instant, timeout};
 
 use crate::handle::QuorumHandle;
 
-/// Applies to each of the two steps: the quorum confirms a read index, this node applies up to it.
-const STEP_TIMEOUT: Duration = Duration::from_secs(1);
+/// The combined timeout for getting a read index and applying the log up to it.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl QuorumHandle {
-    /// An image with everything that was committed before this call. `None` if no quorum confirms
-    /// that; this takes at most 2 s.
+    /// Returns an image with everything that was committed before this call, or `None` if no quorum confirms it.
+    /// Takes at most 2 s.
     ///
-    /// Only one read index is in progress at a time. Callers that wait meanwhile share the next
-    /// one, so many callers cost the quorum no more than one.
+    /// Only one read index request is in flight at a time. All callers that arrive in the meantime share the next
+    /// one, so the load on the quorum does not grow with the number of callers.
     #[boxed]
     pub async fn fresh_image(&self) -> Option<Arc<MetadataImage>> {
-        let asked = Instant::now();
-        let mut last = self.core.last_read_index.0.lock().await;
-        let shared = last.filter(|(begun, _)| *begun > asked);
-        let reached = match shared {
-            Some((_, reached)) => reached,
+        let called_at = Instant::now();
+        let mut last_read = self.core.last_read_index.0.lock().await;
+
+        let shared = last_read.filter(|(started_at, _)| *started_at > called_at);
+        let is_current = match shared {
+            Some((_, is_current)) => is_current,
             None => {
-                let begun = Instant::now();
-                let reached = timeout(STEP_TIMEOUT, self.catch_up())
+                let started_at = Instant::now();
+                let is_current = timeout(CATCH_UP_TIMEOUT, self.catch_up())
                     .await
                     .unwrap_or(false);
-                *last = Some((begun, reached));
-                reached
+                *last_read = Some((started_at, is_current));
+                is_current
             }
         };
-        drop(last);
-        reached.then(|| self.image())
+
+        drop(last_read);
+        is_current.then(|| self.image())
     }
 
     async fn catch_up(&self) -> bool {
-        let Ok(index) = self.read_index_within(STEP_TIMEOUT).await else {
+        let Ok(index) = self.read_index_within(CATCH_UP_TIMEOUT).await else {
             return false;
         };
         self.wait_applied(index).await;

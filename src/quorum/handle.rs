@@ -17,7 +17,7 @@ use crate::ids::RaftId;
 use crate::propose::{ProposeError, ReadIndexError};
 
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(5);
-/// For each voter that is asked to take over: two round trips, and nodes may be far apart.
+/// How long each voter gets to take over the leadership. Allows for two round trips between distant nodes.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// A handle on this node's running member of the quorum. Cheap to clone.
@@ -55,18 +55,18 @@ pub struct QuorumDescription {
     pub snapshot: Option<RaftIndex>,
     /// The last entry that was removed from its log because a snapshot covers it.
     pub purged: Option<RaftIndex>,
-    /// Why there has been no leader for some seconds, or why this node is not a member yet.
+    /// Why there has been no leader for several seconds, or why this node is not a member yet.
     pub outage: Option<String>,
-    /// Which nodes have a `--controllers` list that does not name the voters, and what to do.
+    /// A warning about the nodes whose `--controllers` list does not match the voters.
     pub lists_differ: Option<String>,
 }
 
 impl QuorumHandle {
-    /// Proposes commands, to be applied all or none, and returns their outcomes. Works on any node.
-    /// Retries until `timeout`, and applies the commands at most once.
+    /// Proposes commands to be applied atomically, and returns their outcomes. Works on any node. Retries until
+    /// `timeout`, and applies the commands at most once.
     ///
     /// # Errors
-    /// [`ProposeError`] says whether the commands may still be, or become, committed.
+    /// [`ProposeError`] says whether the commands may have been committed.
     #[boxed]
     pub async fn propose(
         &self,
@@ -80,7 +80,7 @@ impl QuorumHandle {
     /// if it is committed in another term.
     ///
     /// # Errors
-    /// [`ProposeError`] says whether the commands may still be, or become, committed.
+    /// [`ProposeError`] says whether the commands may have been committed.
     #[boxed]
     pub async fn propose_in_term(
         &self,
@@ -96,7 +96,7 @@ impl QuorumHandle {
         self.core.view.image()
     }
 
-    /// Follows the applied image. The receiver may skip images, but always gets the newest.
+    /// Watches the applied image. The receiver may skip images, but always gets the latest.
     pub fn images(&self) -> watch::Receiver<Arc<MetadataImage>> {
         self.core.view.images()
     }
@@ -110,12 +110,12 @@ impl QuorumHandle {
             .await
             .is_err()
         {
-            // The quorum has stopped: the entry will never come.
+            // The quorum has stopped, so the entry will never be applied.
             std::future::pending::<()>().await;
         }
     }
 
-    /// Follows who leads.
+    /// Watches the leadership of the quorum.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.core.leadership.subscribe()
     }
@@ -125,30 +125,29 @@ impl QuorumHandle {
         self.core.dead_leader.subscribe()
     }
 
-    /// The rolling hash of this node's image after the entry at `index`. Known for the last 4,096
-    /// entries applied here. Two nodes that know it for the same index must agree.
+    /// The rolling hash of this node's image after the entry at `index`, if it is one of the last 4,096 entries
+    /// applied here. All nodes must have the same hash for the same index (M8).
     pub fn hash_at(&self, index: RaftIndex) -> Option<u64> {
         self.core.view.hash_at(index)
     }
 
-    /// Reports that this node must stop ([`Self::failure`]). Only the first reason counts.
+    /// Reports that this node must stop ([`Self::failure`]). Only the first reason is kept.
     pub fn fail(&self, reason: String) {
         self.core.fail(reason);
     }
 
-    /// Set once, when this node must stop, to the reason: a disk error, an unreadable entry,
-    /// controllers of another cluster, or an image that differs from the other nodes'.
+    /// Watches for the reason why this node must stop: a disk error, an unreadable entry, controllers of another
+    /// cluster, or an image that differs from those of the other nodes. It is set at most once.
     pub fn failure(&self) -> watch::Receiver<Option<String>> {
         self.core.failure.subscribe()
     }
 
-    /// Set once, to an explanation, when this node must stop because it was removed from the cluster (OPS-43).
+    /// Watches for the explanation that this node was removed from the cluster and must stop (OPS-43).
     pub fn removal(&self) -> watch::Receiver<Option<String>> {
         self.core.removal.subscribe()
     }
 
-    /// Call this after the data directory has noted durably that it has seen the metadata log up to
-    /// `index` (R9).
+    /// Call this after the data directory has durably recorded that it has seen the metadata log up to `index` (R9).
     pub fn note_seen(&self, index: RaftIndex) {
         self.core.peers.age.note_seen(index);
     }
@@ -165,31 +164,32 @@ impl QuorumHandle {
         self.core.new_directory_id.subscribe()
     }
 
-    /// How long writes to the metadata log have waited without any progress: milliseconds, unless
-    /// the disk blocks. Zero if none waits.
+    /// How long pending writes to the metadata log have made no progress. This is a few milliseconds unless the disk
+    /// is blocked, and zero if no write is pending.
     pub fn write_stall(&self) -> Duration {
         self.core.write_stall.duration()
     }
 
-    /// Calls a function with what this node hears of the others (M27), and with the time since [`Self::started`]. Pulses
-    /// wait meanwhile, so it must be quick.
+    /// Calls `call` with this node's pulse state (M27) and the time since [`Self::started`]. It blocks the processing
+    /// of pulses, so it must be quick.
     pub fn with_pulses<T>(&self, call: impl FnOnce(&Pulses, Duration) -> T) -> T {
         self.core.with_pulses(|pulses, now| call(pulses, now))
     }
 
-    /// How many fencings for silence this process has applied, and how many of them were false alarms (M30).
+    /// The number of times that this process has seen a vanished broker fenced, and how many of those were false
+    /// alarms (M30).
     pub fn silence_counts(&self) -> (u64, u64) {
         let view = &self.core.view;
         (view.vanished.load(Relaxed), view.false_alarms.load(Relaxed))
     }
 
-    /// The moment from which the times of pulses count.
+    /// The origin of the monotonic clock that pulses use.
     pub fn started(&self) -> std::time::Instant {
         self.core.started.into_std()
     }
 
-    /// Changes when an observer begins to echo this node's pulses, or begins again. Its echoes count for this broker's lease
-    /// once the controller has answered a later heartbeat (M29).
+    /// Notifies when an observer starts or resumes echoing this node's pulses. Its echoes count toward this broker's
+    /// lease once the controller has responded to a later heartbeat (M29).
     pub fn new_echoes(&self) -> watch::Receiver<()> {
         self.core.new_echoes.subscribe()
     }
@@ -204,13 +204,13 @@ impl QuorumHandle {
         self.core.view.events()
     }
 
-    /// Calls a function with every event: first with the last 10,000, then with each new one as it is applied, before the
-    /// next entry. So it must be quick. A later call replaces the function.
+    /// Calls `listener` with the last 10,000 events, and then with each new one. It runs on the apply path, so it
+    /// must be quick. A later call replaces the listener.
     pub fn listen_to_events(&self, listener: impl FnMut(&ClusterEvent) + Send + 'static) {
         self.core.view.listen_to_events(Box::new(listener));
     }
 
-    /// Events as they are applied.
+    /// Subscribes to events as they are applied.
     pub fn subscribe_events(&self) -> broadcast::Receiver<ClusterEvent> {
         self.core.view.subscribe_events()
     }
@@ -234,15 +234,15 @@ impl QuorumHandle {
         self.core.read_index(limit).await
     }
 
-    /// If a quorum confirms within `limit` that this node leads, the index up to which the log was committed before.
+    /// Returns the commit index if a quorum confirms within `limit` that this node is the leader.
     #[boxed]
     pub async fn confirm_leadership(&self, limit: Duration) -> Option<RaftIndex> {
-        let confirmed = tokio::time::timeout(limit, self.core.confirm()).await;
-        confirmed.ok()?.ok()
+        let result = tokio::time::timeout(limit, self.core.confirm_read_index()).await;
+        result.ok()?.ok()
     }
 
-    /// If this node leads, hands the leadership over, asking the voter with the longest log first.
-    /// Returns when another node leads, or when no voter took over.
+    /// If this node is the leader, transfers the leadership, trying the voter with the longest log first. Returns
+    /// when another node is the leader, or when all voters have been tried.
     #[boxed]
     pub async fn transfer_leadership(&self) {
         let me = self.core.me();
@@ -250,13 +250,15 @@ impl QuorumHandle {
         if metrics.current_leader != Some(me) {
             return;
         }
+
         let matched = metrics.replication.unwrap_or_default();
         let mut voters: Vec<RaftId> = metrics.membership_config.voter_ids().collect();
         voters.retain(|id| *id != me);
         voters.sort_by_key(|id| std::cmp::Reverse(matched.get(id).copied().flatten()));
+
         let mut leaders = self.core.leader.subscribe();
         for target in voters {
-            let until = Instant::now() + HAND_OVER_TIMEOUT;
+            let deadline = Instant::now() + HAND_OVER_TIMEOUT;
             if self
                 .core
                 .raft
@@ -267,15 +269,17 @@ impl QuorumHandle {
             {
                 return;
             }
-            let other = leaders.wait_for(|now| now.as_ref().is_some_and(|leader| leader.id != me));
-            if tokio::time::timeout_at(until, other).await.is_ok() {
+
+            let new_leader =
+                leaders.wait_for(|leader| leader.as_ref().is_some_and(|leader| leader.id != me));
+            if tokio::time::timeout_at(deadline, new_leader).await.is_ok() {
                 tracing::info!(to = %target, "handed over the metadata leadership");
                 return;
             }
         }
     }
 
-    /// Why there is no leader, if that has lasted for some seconds.
+    /// Why there is no leader, if that has lasted for several seconds.
     pub fn outage(&self) -> Option<Outage> {
         self.core.outage.lock().clone()
     }
@@ -284,7 +288,7 @@ impl QuorumHandle {
     pub fn describe(&self) -> QuorumDescription {
         let metrics = self.core.metrics();
         let membership = &metrics.membership_config;
-        let voters: Vec<RaftId> = membership.voter_ids().collect();
+        let voter_ids: Vec<RaftId> = membership.voter_ids().collect();
         let replication = metrics.replication.as_ref();
         let describe = |id: RaftId, address: &str| QuorumMember {
             id,
@@ -294,15 +298,17 @@ impl QuorumHandle {
                 None => None,
             },
         };
-        let (voting, following) = membership
+
+        let (voters, observers) = membership
             .nodes()
             .map(|(id, node)| describe(*id, &node.address))
-            .partition(|member| voters.contains(&member.id));
+            .partition(|member| voter_ids.contains(&member.id));
+
         QuorumDescription {
             term: Term::new(metrics.current_term),
             leader: metrics.current_leader,
-            voters: voting,
-            observers: following,
+            voters,
+            observers,
             last_log: metrics.last_log_index.map(RaftIndex::new),
             snapshot: metrics.snapshot.map(|id| RaftIndex::new(id.index)),
             purged: metrics.purged.map(|id| RaftIndex::new(id.index)),

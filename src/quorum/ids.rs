@@ -1,7 +1,7 @@
 //! The ids of the quorum's members, and the types that openraft uses.
 //!
-//! Invariant: a [`RaftId`] stands for the same log and votes forever. A node with another disk has
-//! another directory id. So a node that has forgotten its votes cannot vote again under its old id.
+//! Invariant: a [`RaftId`] always refers to the same log and votes. A node with a different disk has a different
+//! directory id, so a node that has forgotten its votes cannot vote again under its old id.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -65,17 +65,17 @@ impl TryFrom<String> for RaftId {
     }
 }
 
-/// A member as the membership describes it. Empty only in openraft's own test suite.
+/// A member's entry in the Raft membership. Only openraft's test suite uses the empty default.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) struct Peer {
     /// Where other nodes reach it, `host:port`.
     pub(crate) address: String,
-    /// The `--controllers` of its last start: addresses by node.
+    /// The `--controllers` list with which the member last started.
     #[serde(default)]
     pub(crate) controllers: BTreeMap<NodeId, String>,
 }
 
-/// An encoded envelope, as an entry of the log carries it.
+/// An encoded envelope, which is the payload of a log entry.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Proposal(pub(crate) Bytes);
 
@@ -108,8 +108,8 @@ impl<'de> Deserialize<'de> for Proposal {
 pub(crate) struct Reply(pub(crate) Vec<u8>);
 
 openraft::declare_raft_types!(
-    /// `leader_id_std` allows one leader per term. So a term identifies a leadership, and a command
-    /// can require one ([`Core::propose_in_term`](crate::core::Core::propose_in_term)).
+    /// `leader_id_std` allows only one leader per term, so a term identifies a leader and a proposal can require one
+    /// ([`Core::propose_in_term`](crate::core::Core::propose_in_term)).
     pub(crate) TypeConfig:
         D = Proposal,
         R = Reply,

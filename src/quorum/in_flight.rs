@@ -1,15 +1,16 @@
-//! Sequence numbers of this node's proposals.
+//! Allocates the sequence numbers of this node's proposals (M5).
 //!
-//! A retry uses the same number and gets the first attempt's outcome from the image, which keeps
-//! the last 1,024 of each origin. Invariant: a number in use is always less than [`WINDOW`] behind
-//! the newest, so its outcome is still there.
+//! A retry reuses its number and gets the first attempt's outcome from the image, which keeps the last 1,024 outcomes
+//! of each origin. Invariant: a number in use is always less than [`WINDOW`] behind the newest one, so its outcome
+//! has not been evicted.
 
 use std::collections::BTreeSet;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// In sequence numbers. Must stay below the outcomes that the image keeps of each origin.
+/// The maximum span of sequence numbers in flight. Must be below the number of outcomes that the image keeps per
+/// origin.
 const WINDOW: u64 = 1_000;
 
 #[derive(Debug, Default)]
@@ -57,6 +58,7 @@ impl InFlightProposals {
         {
             return None;
         }
+
         numbers.last = next;
         numbers.in_use.insert(next);
         Some(next)

@@ -1,8 +1,7 @@
 //! Reads and checks the metadata of a stopped node without changing it.
 //!
-//! sled 0.34 has no read-only mode: it recovers when it opens a file, and writes to the file while
-//! it does. So `DATA/metadata` is copied to a temporary directory (`TMPDIR`), and the copy is
-//! opened.
+//! sled 0.34 has no read-only mode, and its recovery writes to the file that it opens. `DATA/metadata` is therefore
+//! copied to a temporary directory (`TMPDIR`), and the copy is opened instead.
 
 use std::fs;
 use std::io;
@@ -18,13 +17,13 @@ use crate::ids::{RaftId, StoredMembership};
 use crate::inspect_log::{LogCheck, describe_entry};
 use crate::promise_file::{self, PROMISE_FILE, PromiseFile};
 use crate::sled_guard::run_guarded;
-use crate::sled_tail::{CONF, Tail, TailKind, find_ignored_tail, is_unfinished, small_file_fault};
+use crate::sled_tail::{CONF, Tail, TailKind, find_ignored_tail, is_unfinished, small_file_damage};
 use crate::snapshots::Snapshots;
 use crate::state_machine::{StateMachine, to_log_id};
 use crate::summary::{MetadataEntry, MetadataMember, MetadataSummary};
 
 const MAX_COPY_BYTES: u64 = 4 << 30;
-/// Entries that the reading thread may be ahead of [`MetadataEntries`].
+/// The number of entries by which the reader thread may run ahead of [`MetadataEntries`].
 const READ_AHEAD: usize = 64;
 const DB_FILE: &str = "metadata/log/db";
 const UNFINISHED: &str = "was being written when the node stopped: the next start removes it";
@@ -90,71 +89,75 @@ fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 impl MetadataCopy {
-    /// Copies the metadata of the data directory `data`, reads all of it, and adds what is wrong
-    /// with it to `findings`. They name files relative to `data`.
+    /// Copies the metadata of the data directory `data`, reads all of it, and adds any problems to `findings`, with
+    /// paths relative to `data`.
     ///
     /// # Errors
     /// [`InspectError`] if the copy fails. Damage is a finding, not an error.
     pub fn open(data: &Path, findings: &mut Findings) -> Result<Self, InspectError> {
         let path = data.join("metadata");
-        let failed = |source| InspectError::Copy {
+        let copy_error = |source| InspectError::Copy {
             path: path.clone(),
             source,
         };
-        let bytes = size_of(&path).map_err(failed)?;
+
+        let bytes = size_of(&path).map_err(copy_error)?;
         if bytes > MAX_COPY_BYTES {
             return Err(InspectError::TooLarge { path, bytes });
         }
+
         let copy = tempfile::Builder::new()
             .prefix("quorate-metadata-")
             .tempdir()
-            .map_err(failed)?;
-        copy_tree(&path, copy.path()).map_err(failed)?;
+            .map_err(copy_error)?;
+        copy_tree(&path, copy.path()).map_err(copy_error)?;
         let log = copy.path().join("log");
         if log.is_dir() {
-            remove_unfinished(&log).map_err(failed)?;
+            remove_unfinished(&log).map_err(copy_error)?;
         }
+
         check_files(&path, findings);
-        let mut opened = Self {
+        let mut metadata = Self {
             copy,
             summary: MetadataSummary::default(),
             disk: None,
         };
-        opened.read(&path, findings);
-        Ok(opened)
+        metadata.read(&path, findings);
+        Ok(metadata)
     }
 
-    /// The content in short.
+    /// A summary of the metadata.
     pub fn summary(&self) -> &MetadataSummary {
         &self.summary
     }
 
     /// All entries of the Raft log in order, or none if the log cannot be read.
     pub fn entries(&self) -> MetadataEntries {
-        let (lines, received) = mpsc::sync_channel(READ_AHEAD);
+        let (sender, receiver) = mpsc::sync_channel(READ_AHEAD);
         if let Some(disk) = self.disk.clone() {
-            let spawned = std::thread::Builder::new()
+            let thread = std::thread::Builder::new()
                 .name("metadata-reader".to_owned())
                 .spawn(move || {
-                    let read = disk.for_each_entry(|index, bytes, entry| {
-                        lines
+                    let result = disk.for_each_entry(|index, bytes, entry| {
+                        sender
                             .send(describe_entry(index, bytes as u64, entry))
                             .is_ok()
                     });
-                    if let Err(error) = read {
+                    if let Err(error) = result {
                         tracing::error!(%error, "the metadata log can be read only in part");
                     }
                 });
-            if let Err(error) = spawned {
+            if let Err(error) = thread {
                 tracing::error!(%error, "the thread that reads the metadata log did not start");
             }
         }
-        MetadataEntries(received)
+        MetadataEntries(receiver)
     }
 
     fn read(&mut self, original: &Path, findings: &mut Findings) {
         let snapshots = self.copy.path().join("snapshots");
-        let restored = read_snapshots(&snapshots, &mut self.summary, findings);
+        let machine = read_snapshots(&snapshots, &mut self.summary, findings);
+
         let log = self.copy.path().join("log");
         if !log.join("db").is_file() {
             let what = "is missing, and with it the Raft log and the vote. If meta.properties \
@@ -162,23 +165,26 @@ impl MetadataCopy {
             findings.add(Severity::Corruption, DB_FILE, None, None, what);
             return;
         }
-        let Some(machine) = restored else {
+        let Some(machine) = machine else {
             return;
         };
-        let opening = log.clone();
-        let disk = match run_guarded(move || Disk::open_copy(&opening)) {
+
+        let log_path = log.clone();
+        let disk = match run_guarded(move || Disk::open_copy(&log_path)) {
             Ok(Ok(disk)) => Arc::new(disk),
             Ok(Err(error)) => return report_unreadable(findings, &error.to_string()),
             Err(error) => return report_unreadable(findings, &error.to_string()),
         };
+
         match find_ignored_tail(&original.join("log").join("db"), &log) {
             Ok(None) => {}
             Ok(Some(tail)) => report_tail(&tail, findings),
             Err(error) => report_unreadable(findings, &error.to_string()),
         }
-        let reading = disk.clone();
-        match run_guarded(move || check_log(&reading, machine)) {
-            Ok((log, read)) => {
+
+        let log_disk = disk.clone();
+        match run_guarded(move || check_log(&log_disk, machine)) {
+            Ok((log, result)) => {
                 let snapshot = self.summary.snapshot.take();
                 self.summary = MetadataSummary {
                     snapshot,
@@ -187,7 +193,7 @@ impl MetadataCopy {
                 for (severity, what) in log.findings {
                     findings.add(severity, DB_FILE, None, None, what);
                 }
-                if let Err(error) = read {
+                if let Err(error) = result {
                     report_unreadable(findings, &error.to_string());
                 }
                 check_promise_file(&original.join("log").join(PROMISE_FILE), &disk, findings);
@@ -209,11 +215,11 @@ impl Iterator for MetadataEntries {
     }
 }
 
-/// Reads the whole log, and applies all entries known to be committed to `machine`. The error is
-/// the one that ended the reading early.
+/// Reads the whole log, and applies all entries that are known to be committed to `machine`. Also returns the error,
+/// if any, that stopped the scan early.
 fn check_log(disk: &Disk, mut machine: StateMachine) -> (LogCheck, io::Result<()>) {
     let mut log = LogCheck::default();
-    let read = disk.marks().and_then(|marks| {
+    let result = disk.marks().and_then(|marks| {
         log.summary.set_marks(&marks);
         disk.for_each_entry(|index, bytes, entry| {
             log.check_entry(index, bytes as u64, entry, &marks, &mut machine);
@@ -222,9 +228,10 @@ fn check_log(disk: &Disk, mut machine: StateMachine) -> (LogCheck, io::Result<()
         log.finish(&marks, machine.applied());
         Ok(())
     });
+
     log.summary.members = members(machine.membership());
     log.summary.image = machine.image().clone();
-    (log, read)
+    (log, result)
 }
 
 fn report_unreadable(findings: &mut Findings, error: &str) {
@@ -247,8 +254,9 @@ fn check_promise_file(path: &Path, disk: &Arc<Disk>, findings: &mut Findings) {
             return findings.add(Severity::Corruption, &file, 0, None, what);
         }
     };
-    let shared = disk.clone();
-    let why = match run_guarded(move || shared.recover_and_check(&promised)) {
+
+    let disk = disk.clone();
+    let why = match run_guarded(move || disk.recover_and_check(&promised)) {
         Ok(Ok(())) => return,
         Ok(Err(error)) => error.to_string(),
         Err(error) => error.to_string(),
@@ -259,10 +267,10 @@ fn check_promise_file(path: &Path, disk: &Arc<Disk>, findings: &mut Findings) {
 
 fn report_tail(tail: &Tail, findings: &mut Findings) {
     let (severity, what) = match tail.kind {
-        TailKind::Dropped(at) => (
+        TailKind::Dropped(position) => (
             Severity::Corruption,
             format!(
-                "the data here cannot be read, but intact data follows from position {at} on. sled \
+                "the data here cannot be read, but intact data follows from position {position} on. sled \
                  ends its log here: the next start would lose the votes and entries after it"
             ),
         ),
@@ -281,8 +289,8 @@ fn report_tail(tail: &Tail, findings: &mut Findings) {
 /// Checks the checksums of the small files, and reports files that do not belong to the metadata.
 fn check_files(path: &Path, findings: &mut Findings) {
     let names = |folder: &str| -> Vec<String> {
-        let listed = fs::read_dir(path.join(folder));
-        let mut names: Vec<String> = listed
+        let entries = fs::read_dir(path.join(folder));
+        let mut names: Vec<String> = entries
             .into_iter()
             .flatten()
             .flatten()
@@ -291,6 +299,7 @@ fn check_files(path: &Path, findings: &mut Findings) {
         names.sort();
         names
     };
+
     for name in names(".") {
         if name != "log" && name != "snapshots" {
             let file = format!("metadata/{name}");
@@ -303,10 +312,11 @@ fn check_files(path: &Path, findings: &mut Findings) {
             );
         }
     }
+
     for name in names("log") {
-        let known = ["db", CONF, "blobs", PROMISE_FILE].contains(&name.as_str())
+        let is_expected = ["db", CONF, "blobs", PROMISE_FILE].contains(&name.as_str())
             || name.starts_with("snap.");
-        if !known {
+        if !is_expected {
             let file = format!("metadata/log/{name}");
             findings.add(
                 Severity::Note,
@@ -321,22 +331,24 @@ fn check_files(path: &Path, findings: &mut Findings) {
             findings.add(Severity::Note, &file, None, None, UNFINISHED);
             continue;
         }
+
         let content = match name.as_str() {
             "db" | "blobs" => continue,
             _ => fs::read(path.join("log").join(&name)).unwrap_or_default(),
         };
         if name == PROMISE_FILE
-            && let Some((at, why)) = promise_file::find_fault(&content)
+            && let Some((position, why)) = promise_file::find_damage(&content)
         {
             let file = format!("metadata/log/{name}");
-            findings.add(Severity::Corruption, &file, at, None, why);
+            findings.add(Severity::Corruption, &file, position, None, why);
         }
-        if let Some(why) = small_file_fault(&name, &content) {
+        if let Some(why) = small_file_damage(&name, &content) {
             let file = format!("metadata/log/{name}");
             let what = format!("{why}. The node does not start");
             findings.add(Severity::Corruption, &file, 0, None, what);
         }
     }
+
     for name in names("snapshots") {
         let what = match name.as_str() {
             "unfinished" => UNFINISHED,
@@ -356,14 +368,14 @@ fn read_snapshots(
     findings: &mut Findings,
 ) -> Option<StateMachine> {
     const FOLDER: &str = "metadata/snapshots";
-    let checked = Snapshots::open(path.to_owned()).and_then(|snapshots| {
+    let result = Snapshots::open(path.to_owned()).and_then(|snapshots| {
         for (name, result) in snapshots.check()? {
             let file = format!("{FOLDER}/{name}");
             match result {
-                Ok(stored) => {
-                    let covers = stored.meta.last_log_id.as_ref().map(to_log_id);
-                    let intact = (name, covers, stored.image.len() as u64);
-                    summary.snapshot.get_or_insert(intact);
+                Ok(snapshot) => {
+                    let last_log_id = snapshot.meta.last_log_id.as_ref().map(to_log_id);
+                    let description = (name, last_log_id, snapshot.image.len() as u64);
+                    summary.snapshot.get_or_insert(description);
                 }
                 Err(error) => {
                     let what = format!("{error}: the next start uses an older snapshot, or none");
@@ -373,7 +385,8 @@ fn read_snapshots(
         }
         StateMachine::open(snapshots)
     });
-    match checked {
+
+    match result {
         Ok((machine, _view)) => Some(machine),
         Err(error) => {
             let what = format!("{error}. The node does not start");
@@ -391,8 +404,8 @@ impl MetadataSummary {
     }
 }
 
-fn members(stored: &StoredMembership) -> Vec<MetadataMember> {
-    let membership = stored.membership();
+fn members(membership: &StoredMembership) -> Vec<MetadataMember> {
+    let membership = membership.membership();
     let voters: Vec<RaftId> = membership.voter_ids().collect();
     membership
         .nodes()

@@ -1,4 +1,4 @@
-//! Checks the entries of a stopped node's Raft log, applies them, and describes them in words.
+//! Checks, applies and describes the entries of a stopped node's Raft log.
 
 use std::io;
 
@@ -11,16 +11,16 @@ use crate::ids::{Entry, RaftLogId};
 use crate::state_machine::{StateMachine, to_log_id};
 use crate::summary::{MetadataEntry, MetadataSummary};
 
-/// Checks that a log has no gap, that its terms never fall, and that every entry can be read.
+/// Checks that a log has no gaps, that its terms never decrease, and that every entry can be read.
 #[derive(Default)]
 pub(crate) struct LogCheck {
     pub(crate) summary: MetadataSummary,
     pub(crate) findings: Vec<(Severity, String)>,
-    /// An entry could not be applied. Later ones are not: the image would differ from the node's.
+    /// Set when an entry could not be applied. Later entries are then skipped, because the image would be wrong.
     apply_failed: bool,
 }
 
-/// Further findings are dropped: one damaged place can make every later entry wrong.
+/// Limits the findings, because one corrupt spot can cause a finding for every later entry.
 const MAX_FINDINGS: usize = 20;
 
 impl LogCheck {
@@ -30,13 +30,12 @@ impl LogCheck {
         }
     }
 
-    /// Checks the next entry, of `bytes` encoded bytes, and applies it if it is known to be
-    /// committed.
+    /// Checks the next entry, whose encoded size is `bytes`, and applies it if it is known to be committed.
     pub(crate) fn check_entry(
         &mut self,
         index: u64,
         bytes: u64,
-        stored: io::Result<Entry>,
+        entry: io::Result<Entry>,
         marks: &LogMarks,
         machine: &mut StateMachine,
     ) {
@@ -45,6 +44,7 @@ impl LogCheck {
             // Left by an interrupted purge, which the next start finishes.
             return;
         }
+
         let summary = &mut self.summary;
         let expected = summary
             .last
@@ -54,13 +54,15 @@ impl LogCheck {
         summary.first.get_or_insert(index);
         summary.entries += 1;
         summary.bytes += bytes;
+
         if index != expected {
             self.report(format!(
                 "the Raft log has a gap: entry {index} follows instead of entry {expected}. The \
                  node does not start"
             ));
         }
-        let entry = match stored {
+
+        let entry = match entry {
             Ok(entry) if entry.log_id.index == index => entry,
             Ok(entry) => {
                 self.apply_failed = true;
@@ -71,15 +73,17 @@ impl LogCheck {
                 return self.report(format!("entry {index} cannot be read: {error}"));
             }
         };
-        let at = to_log_id(&entry.log_id);
-        if let Some(last) = self.summary.last.filter(|last| at.term < last.term) {
+
+        let log_id = to_log_id(&entry.log_id);
+        if let Some(last) = self.summary.last.filter(|last| log_id.term < last.term) {
             let what = format!(
                 "entry {index} has term {}, but an earlier entry has term {}",
-                at.term, last.term
+                log_id.term, last.term
             );
             self.report(what);
         }
-        self.summary.last = Some(at);
+        self.summary.last = Some(log_id);
+
         if let EntryPayload::Normal(proposal) = &entry.payload
             && let Err(error) = Envelope::decode(&proposal.0)
         {
@@ -88,11 +92,12 @@ impl LogCheck {
                 "entry {index} cannot be read: {error}. The node stops when it applies it"
             ));
         }
+
         let committed = marks.committed.as_ref().map(|committed| committed.index);
         let next = machine.applied().map_or(0, |applied| applied.index + 1);
         if !self.apply_failed && index == next && committed >= Some(index) {
-            let applied = machine.apply_entry(entry.log_id, entry.payload, &mut Vec::new());
-            if let Err(error) = applied {
+            let result = machine.apply_entry(entry.log_id, entry.payload, &mut Vec::new());
+            if let Err(error) = result {
                 self.apply_failed = true;
                 self.report(format!("entry {index} cannot be applied: {error}"));
             }
@@ -104,6 +109,7 @@ impl LogCheck {
         let purged = marks.purged.as_ref().map(to_log_id);
         let last = self.summary.last.or(purged);
         self.summary.last = last;
+
         if marks.vote.is_none() && last.is_some() {
             self.report(
                 "there is a Raft log, but no vote: the node could vote twice in a term".to_owned(),
@@ -128,15 +134,15 @@ impl LogCheck {
     }
 }
 
-fn describe_log_id(at: Option<LogId>) -> String {
-    at.map_or_else(
+fn describe_log_id(log_id: Option<LogId>) -> String {
+    log_id.map_or_else(
         || "nothing".to_owned(),
         |id| format!("entry {} of term {}", id.index, id.term),
     )
 }
 
-/// An entry in words. `bytes` is its encoded size.
-pub(crate) fn describe_entry(index: u64, bytes: u64, stored: io::Result<Entry>) -> MetadataEntry {
+/// Describes an entry for display. `bytes` is its encoded size.
+pub(crate) fn describe_entry(index: u64, bytes: u64, entry: io::Result<Entry>) -> MetadataEntry {
     let line = |term, kind, what| MetadataEntry {
         index,
         term,
@@ -144,10 +150,11 @@ pub(crate) fn describe_entry(index: u64, bytes: u64, stored: io::Result<Entry>) 
         kind,
         what,
     };
-    let entry = match stored {
+    let entry = match entry {
         Ok(entry) => entry,
         Err(error) => return line(None, "unreadable", error.to_string()),
     };
+
     let term = Some(entry.log_id.committed_leader_id().term);
     match entry.payload {
         EntryPayload::Blank => line(term, "blank", "a new leader begins its term".to_owned()),
@@ -164,16 +171,16 @@ pub(crate) fn describe_entry(index: u64, bytes: u64, stored: io::Result<Entry>) 
     }
 }
 
-/// Commands as they are stored, but without keys (SEC-29).
+/// Formats commands as JSON with their secrets redacted (SEC-29).
 fn without_secrets(commands: &[Command]) -> String {
-    let each = commands.iter().map(|command| match command {
+    let results = commands.iter().map(|command| match command {
         Command::AlterSecurity { .. } => serde_json::to_value(command).map(|mut value| {
             quorate_auth::Secret::hide_all(&mut value);
             value.to_string()
         }),
         _ => serde_json::to_string(command),
     });
-    let texts: Vec<String> = each
+    let texts: Vec<String> = results
         .map(|text| text.unwrap_or_else(|error| error.to_string()))
         .collect();
     format!("[{}]", texts.join(","))

@@ -1,5 +1,5 @@
-//! What the leader does for the quorum besides replicating its log: it gives a new cluster its id,
-//! moves the vote of a lost disk to the disk that has replaced it, and drops removed observers.
+//! The leader's tasks besides log replication: it bootstraps a new cluster, moves the vote of a lost disk to its
+//! replacement, and drops removed observers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,12 +16,13 @@ use crate::removal::Removals;
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(5);
 const BOOTSTRAP_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const VOTER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A new disk gets the old one's vote once it lacks at most this many entries.
+/// A new disk takes over the old one's vote once it lags by at most this many entries.
 const CAUGHT_UP_ENTRIES: u64 = 100;
 
-/// Does these duties whenever this node leads, until the member is stopped.
+/// Performs these tasks whenever this node is the leader, until the member is stopped.
 pub(crate) async fn run_leader_duties(core: Arc<Core>) {
-    // A change of voters waits forever if the quorum is lost. The next leader finishes one that was interrupted.
+    // A change of voters blocks forever if the quorum is lost, so it must be cancelable. The next leader completes an
+    // interrupted change.
     core.cancel
         .run_until_cancelled(do_leader_duties(&core))
         .await;
@@ -31,13 +32,13 @@ async fn do_leader_duties(core: &Arc<Core>) {
     let mut leadership = core.leadership.subscribe();
     let mut removals = Removals::default();
     loop {
-        let now = *leadership.borrow_and_update();
+        let state = *leadership.borrow_and_update();
         let mut interval = VOTER_CHECK_INTERVAL;
-        if now.is_self {
+        if state.is_self {
             if core.view.image().cluster_id().is_none() {
                 let commands = bootstrap(core.config.tls.has_certificate());
                 if let Err(error) = core
-                    .propose_in_term(now.term, commands, BOOTSTRAP_TIMEOUT)
+                    .propose_in_term(state.term, commands, BOOTSTRAP_TIMEOUT)
                     .await
                 {
                     tracing::debug!(%error, "the cluster has no id yet");
@@ -48,44 +49,53 @@ async fn do_leader_duties(core: &Arc<Core>) {
                 removals.drop_observers(core).await;
             }
         }
+
         tokio::select! {
             _ = leadership.changed() => {}
-            () = tokio::time::sleep(interval), if now.is_self => {}
+            () = tokio::time::sleep(interval), if state.is_self => {}
         }
     }
 }
 
-/// The first entry of a cluster. With a certificate there is no moment at which the cluster is open (SEC-3).
+/// The commands of a cluster's first proposal. They include the security mode, so that a cluster with a certificate
+/// is never open, even briefly (SEC-3).
 fn bootstrap(has_certificate: bool) -> Vec<Command> {
     let mode = if has_certificate { Mode::On } else { Mode::Off };
     let changes = vec![
         SecurityChange::InitKey(Secret::new(rand::random::<[u8; 32]>())),
         SecurityChange::SetPolicy(Policy::new(mode)),
     ];
-    let (cluster_id, level) = (ClusterId::from(uuid::Uuid::new_v4()), MAX_LEVEL);
+    let cluster_id = ClusterId::from(uuid::Uuid::new_v4());
     vec![
-        Command::BootstrapCluster { cluster_id, level },
+        Command::BootstrapCluster {
+            cluster_id,
+            level: MAX_LEVEL,
+        },
         Command::AlterSecurity { changes },
     ]
 }
 
 async fn repair_voters(core: &Core) {
-    // Does not wait for another change, which may be waiting for a lost quorum.
+    // Do not wait for another change, which may be blocked on a lost quorum.
     let Ok(_one_change) = core.membership_change.try_lock() else {
         return;
     };
+
     let metrics = core.metrics();
     let matched = metrics.replication.unwrap_or_default();
-    let last = metrics.last_log_index.unwrap_or_default();
+    let last_index = metrics.last_log_index.unwrap_or_default();
     let membership = metrics.membership_config.membership();
     let image = core.view.image();
     let is_registered = |id: RaftId| {
         let broker = image.broker(id.node);
         broker.is_some_and(|broker| broker.directory == id.directory)
     };
-    let Some((members, why)) = plan_voter_change(membership, is_registered, &matched, last) else {
+
+    let Some((members, why)) = plan_voter_change(membership, is_registered, &matched, last_index)
+    else {
         return;
     };
+
     tracing::info!(?members, "{why}");
     match core.raft.change_membership(members, false).await {
         Ok(_) => tracing::info!("the voters of the metadata quorum have changed"),
@@ -93,28 +103,30 @@ async fn repair_voters(core: &Core) {
     }
 }
 
-/// The voters that should replace the present ones, and why. `None` if nothing is to change.
-/// `progress` has the last entry that each member shares with the leader, `last` is the leader's
-/// last index. A vote moves only to the directory with which its node is registered (M1).
+/// Returns the new set of voters and the reason for the change, or `None` if no change is needed. `progress` holds
+/// each member's match index, and `last_index` is the end of the leader's log. A vote moves only to the directory
+/// with which its node is registered (M1).
 fn plan_voter_change(
     membership: &Membership,
     is_registered: impl Fn(RaftId) -> bool,
     progress: &BTreeMap<RaftId, Option<RaftLogId>>,
-    last: u64,
+    last_index: u64,
 ) -> Option<(BTreeSet<RaftId>, String)> {
-    // A change has two steps (Raft's joint consensus). If a leader stops between them, every commit
-    // needs a majority of the old voters, with the lost disk among them, and one of the new voters.
+    // Complete an interrupted change first. During joint consensus, every commit needs a majority of both the new
+    // voters and the old voters, which include the lost disk.
     if let [_, .., goal] = &membership.get_joint_config()[..] {
         let why = "finishing the change of voters that an earlier leader began";
         return Some((goal.clone(), why.to_owned()));
     }
+
     let voters: BTreeSet<RaftId> = membership.voter_ids().collect();
     membership.learner_ids().find_map(|new| {
         let old = voters.iter().find(|old| old.node == new.node)?;
         let matched = progress.get(&new).copied().flatten()?;
-        if !is_registered(new) || matched.index + CAUGHT_UP_ENTRIES < last {
+        if !is_registered(new) || matched.index + CAUGHT_UP_ENTRIES < last_index {
             return None;
         }
+
         let mut members = voters.clone();
         members.remove(old);
         members.insert(new);

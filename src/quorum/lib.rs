@@ -1,14 +1,15 @@
-//! The metadata quorum: one Raft group (openraft, its log in sled) that replicates the cluster's
-//! metadata. Other crates use [`QuorumHandle`] to propose commands, read the image and see who
-//! leads. They do not depend on openraft.
+//! The metadata quorum: one Raft group that replicates the cluster's metadata. It uses openraft and stores its log in
+//! sled. Other crates use [`QuorumHandle`] to propose commands, read the image and find the leader, and do not depend
+//! on openraft. The rules (M) are in the README of `quorate-metadata`.
 //!
 //! Invariants:
-//! - A vote or entry is on the disk before anyone relies on it.
-//! - A member is identified by (node id, directory id), and refuses calls for any other member.
-//! - A process takes part only after it has checked in, so that a node has one process at a time.
-//! - Only applied entries change an image.
+//! - A vote or entry is on disk before any member relies on it.
+//! - A member is identified by (node id, directory id), and rejects RPCs that are addressed to any other member.
+//! - A process participates only after it has checked in, so each node has at most one active process.
+//! - The image changes only by applying committed entries.
 
 mod addresses;
+mod admission;
 mod append_stream;
 mod check_in;
 mod codec;
@@ -49,7 +50,6 @@ mod service;
 mod sled_guard;
 mod sled_tail;
 mod snapshots;
-mod standing;
 mod state_machine;
 mod summary;
 mod view;

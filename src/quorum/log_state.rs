@@ -8,8 +8,7 @@ use std::time::Instant;
 use crate::codec::entry_size;
 use crate::ids::{Entry, RaftLogId, Vote};
 
-/// The newest entries stay in memory up to this size. So followers that keep up cost no read from
-/// sled.
+/// The size of the cache of recent entries, which lets followers that keep up be served without reading from sled.
 const CACHED_BYTES: usize = 8 << 20;
 
 #[derive(Debug, Default)]
@@ -21,24 +20,26 @@ pub(crate) struct LogState {
     /// The newest entries by index. Includes all that sled does not have yet.
     pub(crate) cache: BTreeMap<u64, Entry>,
     pub(crate) cached_bytes: usize,
-    /// Since when writes have waited without any progress. `None` if none waits.
+    /// When pending writes last made progress. `None` if no write is pending.
     pub(crate) writing_since: Option<Instant>,
 }
 
 impl LogState {
-    /// Shrinks the cache to [`CACHED_BYTES`]. sled must have all entries up to `index`; later ones
-    /// stay.
+    /// Shrinks the cache to [`CACHED_BYTES`], evicting only entries up to `index`, which sled must already have.
     pub(crate) fn evict_written(&mut self, index: u64) {
         while self.cached_bytes > CACHED_BYTES
-            && let Some(oldest) = self.cache.first_entry().filter(|e| *e.key() <= index)
+            && let Some(oldest) = self
+                .cache
+                .first_entry()
+                .filter(|entry| *entry.key() <= index)
         {
             self.cached_bytes -= entry_size(&oldest.remove());
         }
     }
 
     pub(crate) fn remove_cached(&mut self, range: impl RangeBounds<u64>) {
-        let gone: Vec<u64> = self.cache.range(range).map(|(index, _)| *index).collect();
-        for index in gone {
+        let indexes: Vec<u64> = self.cache.range(range).map(|(index, _)| *index).collect();
+        for index in indexes {
             if let Some(entry) = self.cache.remove(&index) {
                 self.cached_bytes -= entry_size(&entry);
             }

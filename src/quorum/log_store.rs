@@ -1,9 +1,9 @@
-//! The Raft log behind openraft's storage trait. An appended entry can be read at once. It is
-//! durable when openraft's callback is called.
+//! Implements openraft's log storage trait. An appended entry is readable immediately, and is durable once openraft's
+//! callback has been called.
 //!
 //! Invariants:
 //! - One thread does all writes, in order.
-//! - An entry leaves the cache only after sled has it. So a reader finds every entry of the log.
+//! - An entry leaves the cache only after sled has it, so a reader always finds every entry of the log.
 //! - A vote is durable before it can be read.
 
 use std::fmt::Debug;
@@ -25,16 +25,16 @@ use crate::ids::{Entry, RaftLogId, TypeConfig, Vote};
 use crate::log_state::LogState;
 use crate::writer::{self, Write};
 
-/// About the largest append to a follower.
+/// The approximate maximum size of an append to a follower.
 const READ_BYTES: usize = 1 << 20;
 const QUEUED_WRITES: usize = 1024;
 
-/// Measures how long writes have waited. It does not keep the log open.
+/// Measures how long writes have been blocked. Holding it does not keep the log open.
 #[derive(Clone)]
 pub(crate) struct WriteStall(Arc<Mutex<LogState>>);
 
 impl WriteStall {
-    /// How long writes have waited without any progress. Zero if none waits.
+    /// How long pending writes have made no progress. Zero if no write is pending.
     pub(crate) fn duration(&self) -> Duration {
         let writing_since = self.0.lock().writing_since;
         writing_since.map_or(Duration::ZERO, |since| since.elapsed())
@@ -50,7 +50,7 @@ pub(crate) struct LogStore {
     queue: mpsc::Sender<Write>,
 }
 
-/// Tells when the log is closed. That takes a moment after the last [`LogStore`] is dropped.
+/// Detects when the log has been closed, which happens shortly after the last [`LogStore`] is dropped.
 pub(crate) struct LogCloser {
     disk: Arc<Disk>,
     thread: JoinHandle<()>,
@@ -66,21 +66,24 @@ impl LogCloser {
 impl LogStore {
     /// Opens or creates the log in `path`, and starts its writer thread.
     pub(crate) fn open(path: &Path) -> io::Result<(Self, LogCloser)> {
-        let (disk, found) = Disk::open(path)?;
+        let (disk, marks) = Disk::open(path)?;
         let state = Arc::new(Mutex::new(LogState {
-            vote: found.vote,
-            committed: found.committed,
-            purged: found.purged,
-            last: found.last,
+            vote: marks.vote,
+            committed: marks.committed,
+            purged: marks.purged,
+            last: marks.last,
             ..LogState::default()
         }));
+
         let (queue, receiver) = mpsc::channel(QUEUED_WRITES);
         let thread = std::thread::Builder::new()
             .name("raft-log-writer".to_owned())
             .spawn({
-                let (log_disk, log_state) = (disk.clone(), state.clone());
-                move || writer::run(log_disk, log_state, receiver)
+                let disk = disk.clone();
+                let state = state.clone();
+                move || writer::run(disk, state, receiver)
             })?;
+
         let closer = LogCloser {
             disk: disk.clone(),
             thread,
@@ -113,12 +116,12 @@ impl LogStore {
         &self,
         write: impl FnOnce(oneshot::Sender<io::Result<()>>) -> Write,
     ) -> io::Result<()> {
-        let (done, result) = oneshot::channel();
-        self.write(write(done)).await?;
-        result.await.map_err(|_| writer_ended())?
+        let (sender, receiver) = oneshot::channel();
+        self.write(write(sender)).await?;
+        receiver.await.map_err(|_| writer_ended())?
     }
 
-    /// Reads entries of `start..stop` until they have `max_bytes`, but at least one if there is any.
+    /// Reads entries in `start..stop` until they total `max_bytes`. Returns at least one entry if the range has any.
     async fn read(&self, start: u64, stop: u64, max_bytes: usize) -> io::Result<Vec<Entry>> {
         let (from, end, cached, first_cached) = {
             let state = self.state.lock();
@@ -127,9 +130,10 @@ impl LogStore {
             if from >= end {
                 return Ok(Vec::new());
             }
+
             let first_cached = state.cache.keys().next().copied().unwrap_or(u64::MAX);
             let mut bytes = 0;
-            // If the range begins below the cache, the limit is applied to all of them again below.
+            // If the range starts before the cache, the size limit is applied again below, to the combined entries.
             let cached: Vec<Entry> = state
                 .cache
                 .range(from..end)
@@ -146,15 +150,17 @@ impl LogStore {
         if from >= first_cached {
             return Ok(cached);
         }
-        let below = end.min(first_cached);
+
+        let disk_end = end.min(first_cached);
         let disk = self.disk.clone();
-        let read = tokio::task::spawn_blocking(move || disk.read(from, below, max_bytes));
+        let read = tokio::task::spawn_blocking(move || disk.read(from, disk_end, max_bytes));
         let mut entries = read.await.map_err(io::Error::other)??;
-        // Otherwise `max_bytes` ended the read before the cache. No entries at all mean that the
-        // log begins with the cache.
+
+        // Append the cached entries unless `max_bytes` ended the disk read early. An empty result means that the log
+        // starts in the cache.
         let reaches_cache = entries
             .last()
-            .is_none_or(|entry| entry.log_id.index + 1 == below);
+            .is_none_or(|entry| entry.log_id.index + 1 == disk_end);
         let mut bytes: usize = entries.iter().map(entry_size).sum();
         if reaches_cache {
             for entry in cached {
@@ -165,6 +171,7 @@ impl LogStore {
                 entries.push(entry);
             }
         }
+
         check_consecutive(&entries)?;
         Ok(entries)
     }
@@ -236,7 +243,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        self.write_durably(|done| Write::Vote(*vote, done)).await?;
+        self.write_durably(|sender| Write::Vote(*vote, sender))
+            .await?;
         self.state.lock().vote = Some(*vote);
         Ok(())
     }
@@ -252,15 +260,16 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn append<I>(
         &mut self,
-        appended: I,
+        entries: I,
         callback: IOFlushed<TypeConfig>,
     ) -> Result<(), io::Error>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let entries: Vec<Entry> = appended.into_iter().collect();
+        let entries: Vec<Entry> = entries.into_iter().collect();
         check_consecutive(&entries)?;
+
         {
             let mut state = self.state.lock();
             for entry in &entries {
@@ -275,7 +284,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn truncate_after(&mut self, last: Option<RaftLogId>) -> Result<(), io::Error> {
-        let from = last.map_or(0, |at| at.index + 1);
+        let from = last.map_or(0, |log_id| log_id.index + 1);
         {
             let mut state = self.state.lock();
             state.remove_cached(from..);
@@ -283,7 +292,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 state.last = last.max(state.purged);
             }
         }
-        self.write_durably(|done| Write::Truncate(from, done)).await
+        self.write_durably(|sender| Write::Truncate(from, sender))
+            .await
     }
 
     async fn purge(&mut self, purged: RaftLogId) -> Result<(), io::Error> {
@@ -295,6 +305,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 state.last = Some(purged);
             }
         }
-        self.write_durably(|done| Write::Purge(purged, done)).await
+        self.write_durably(|sender| Write::Purge(purged, sender))
+            .await
     }
 }

@@ -1,12 +1,10 @@
-//! How a node becomes a member of the quorum, and how members find each other after they have moved
-//! to new addresses.
+//! Makes a node a member of the quorum, and finds members that have moved to new addresses.
 //!
-//! Every process first checks in (M32). The listed controllers create the quorum. The leader adds
-//! every other node.
+//! Every process first checks in (M32). The listed controllers then bootstrap the quorum (M4), and the leader adds
+//! all other nodes.
 //!
-//! Invariant: a quorum is created only after every listed controller has answered that it has no
-//! log and belongs to no cluster. Only the controller with the lowest id creates it, so there is
-//! one first entry.
+//! Invariant: a quorum is created only after every listed controller has reported that it has no log and belongs to
+//! no cluster. Only the controller with the lowest id creates it, so there is only one initial entry.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -26,11 +24,11 @@ use crate::ids::{Peer, RaftId};
 use crate::peers::{Identity, Peers, to_proto, within};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// The shortest time between two attempts of a member to confirm its membership.
+/// The minimum time between a member's attempts to confirm its membership.
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(500);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The other listed controllers, and the identity of the member that answers at each address.
+/// The other listed controllers, each with the identity of the member that responded at its address, if any.
 type ControllerAnswers = Vec<(NodeId, Endpoint, Option<Identity>)>;
 
 pub(crate) async fn ask_controllers(config: &QuorumConfig, peers: &Peers) -> ControllerAnswers {
@@ -45,8 +43,9 @@ pub(crate) async fn ask_controllers(config: &QuorumConfig, peers: &Peers) -> Con
     .await
 }
 
-/// The cluster and the name of a controller that belongs to another cluster than `ours`, if the remaining ones are no
-/// majority of all `controllers`. A single controller on a wrong volume must not keep the others from starting (M33).
+/// If so many of the listed controllers belong to other clusters that the rest are not a majority, returns the
+/// cluster and a description of one of them. A single controller on the wrong volume must not keep the others from
+/// starting (M33).
 pub(crate) fn find_foreign_controller(
     ours: ClusterId,
     controllers: usize,
@@ -64,8 +63,7 @@ pub(crate) fn find_foreign_controller(
     (!has_majority).then(|| foreign.remove(0))
 }
 
-/// Looks for members that do not answer at their other known addresses, until the member is
-/// stopped.
+/// Searches for unresponsive members at their other known addresses, until this member is stopped.
 pub(crate) async fn find_members(core: Arc<Core>) {
     let search = async {
         loop {
@@ -83,8 +81,8 @@ enum JoinProgress {
     Member,
     /// Not a member yet, for this reason.
     Waiting(String),
-    /// A member, but it has not checked in, or the leader does not know its new address or
-    /// `--controllers` yet.
+    /// Already a member, but it has not checked in, or the leader does not have its new address or `--controllers`
+    /// yet.
     Updating,
 }
 
@@ -94,6 +92,7 @@ pub(crate) async fn join_quorum(core: Arc<Core>) {
         become_member(&core).await;
         confirm_membership(&core).await;
     };
+
     let mut failure = core.failure.subscribe();
     tokio::select! {
         () = core.cancel.cancelled() => {}
@@ -104,38 +103,40 @@ pub(crate) async fn join_quorum(core: Arc<Core>) {
 
 /// Runs until this node is a member and the leader knows its address.
 async fn become_member(core: &Core) {
-    let mut reported = String::new();
+    let mut last_reason = String::new();
     let mut postponed_since = None;
     loop {
         let progress = match try_check_in(core, &mut postponed_since).await {
             Some(progress) => progress,
             None => try_join(core).await,
         };
+
         match progress {
             JoinProgress::Member => {
-                // The explanation of an older copy stays until the node restarts.
-                if !reported.is_empty() && core.peers.age.refuse_older().is_ok() {
+                // Keep the explanation of an older copy until the node restarts.
+                if !last_reason.is_empty() && core.peers.age.refuse_older().is_ok() {
                     core.outage.lock().take();
                 }
                 return;
             }
-            JoinProgress::Waiting(why) if why != reported => {
+            JoinProgress::Waiting(why) if why != last_reason => {
                 tracing::info!(me = %core.me(), %why, "not yet in the metadata quorum");
                 let outage = format!("this node is not a member of the metadata quorum yet: {why}");
                 *core.outage.lock() = Some(outage.into());
-                reported = why;
+                last_reason = why;
             }
             JoinProgress::Waiting(_) | JoinProgress::Updating => {}
         }
+
         sleep(RETRY_INTERVAL).await;
     }
 }
 
-/// Asks the leader again whenever this process may have lost its place. The leader then stops it if another process
+/// Repeats the join request whenever this process may have been replaced. The leader then stops it if another process
 /// has taken over, and otherwise adds it again.
 async fn confirm_membership(core: &Core) {
     loop {
-        core.peers.standing.in_doubt.notified().await;
+        core.peers.admission.recheck_needed.notified().await;
         check_in_again(core).await;
         // An older copy is already joining under a new id.
         if core.peers.age.refuse_older().is_ok() {
@@ -145,16 +146,16 @@ async fn confirm_membership(core: &Core) {
     }
 }
 
-/// Checks in, unless that is done. Returns `None` once this process is admitted.
+/// Checks in if necessary. Returns `None` once this process is admitted.
 async fn try_check_in(core: &Core, postponed_since: &mut Option<Instant>) -> Option<JoinProgress> {
-    let standing = &core.peers.standing;
-    if standing.is_admitted() {
+    let admission = &core.peers.admission;
+    if admission.is_admitted() {
         return None;
     }
 
-    let began = Instant::now();
+    let now = Instant::now();
     let delay = takeover_delay(core.config.session_timeout);
-    let has_waited = postponed_since.is_some_and(|since| began >= since + delay);
+    let has_waited = postponed_since.is_some_and(|since| now >= since + delay);
     let was_member = core.peers.is_member(core.me());
     match check_in(core, has_waited).await {
         CheckInResult::Admitted {
@@ -164,22 +165,22 @@ async fn try_check_in(core: &Core, postponed_since: &mut Option<Instant>) -> Opt
             if let Some(why) = older_copy {
                 core.peers.age.mark_older(why);
             } else if must_join && was_member && !join(core, core.me()).await {
-                // Another directory has replaced this one for a while. The voters would refuse its Raft calls.
+                // Another directory replaced this one in the meantime, so the voters would reject its Raft RPCs.
                 return Some(JoinProgress::Updating);
             }
-            standing.take_contacts();
-            standing.set_admitted(true);
+            admission.take_contacts();
+            admission.set_admitted(true);
             None
         }
         CheckInResult::Refused(why) => {
-            core.give_way(why);
+            core.stop_as_duplicate(why);
             Some(JoinProgress::Updating)
         }
         CheckInResult::Postponed(why) => {
-            postponed_since.get_or_insert(began);
+            postponed_since.get_or_insert(now);
             Some(JoinProgress::Waiting(why))
         }
-        // `outage` explains which voters a member is missing.
+        // For a node that is already a member, the `outage` module reports which voters are missing.
         CheckInResult::Unanswered if was_member => Some(JoinProgress::Updating),
         CheckInResult::Unanswered => {
             let answers = ask_controllers(&core.config, &core.peers).await;
@@ -201,16 +202,18 @@ fn refuse_foreign_controller(core: &Core, answers: &ControllerAnswers) -> Option
 }
 
 async fn try_join(core: &Core) -> JoinProgress {
-    // An older copy joins under a new id instead, and must not remove that one by joining under its old id.
+    // An older copy joins under a new id instead. Joining under its old id would remove the new one.
     if core.peers.age.refuse_older().is_err() {
         return JoinProgress::Member;
     }
+
     let me = core.me();
     let Ok(initialized) = core.raft.is_initialized().await else {
         return JoinProgress::Waiting("Raft has stopped".to_owned());
     };
-    // An uncommitted membership does not count: the next leader may lack it, and would not know
-    // this node.
+
+    // Use only the committed membership. The next leader may lack an uncommitted one, and would then not know this
+    // node.
     let membership = core.metrics().committed_membership_config;
     if let Some(registered) = membership.get_node(&me) {
         let is_up_to_date = *registered == core.config.peer();
@@ -220,18 +223,23 @@ async fn try_join(core: &Core) -> JoinProgress {
             JoinProgress::Updating
         };
     }
+
     let answers = ask_controllers(&core.config, &core.peers).await;
     if let Some(progress) = refuse_foreign_controller(core, &answers) {
         return progress;
     }
+
     let cluster_exists = initialized
         || core.peers.cluster().is_some()
-        || answers
-            .iter()
-            .any(|(_, _, who)| who.as_ref().is_some_and(|id| id.cluster.is_some()));
+        || answers.iter().any(|(_, _, identity)| {
+            identity
+                .as_ref()
+                .is_some_and(|identity| identity.cluster.is_some())
+        });
     if core.config.is_controller() && !cluster_exists {
         return JoinProgress::Waiting(try_create_quorum(core, &answers).await);
     }
+
     if join(core, me).await {
         return JoinProgress::Member;
     }
@@ -241,7 +249,7 @@ async fn try_join(core: &Core) -> JoinProgress {
 fn wait_for_leader(core: &Core, answers: &ControllerAnswers) -> JoinProgress {
     let silent = answers
         .iter()
-        .filter(|(_, _, who)| who.is_none())
+        .filter(|(_, _, identity)| identity.is_none())
         .map(|(node, endpoint, _)| format!("; controller {node} at {endpoint} is not responding"));
     let why = silent.collect::<String>();
     JoinProgress::Waiting(format!(
@@ -250,8 +258,8 @@ fn wait_for_leader(core: &Core, answers: &ControllerAnswers) -> JoinProgress {
     ))
 }
 
-/// The hint to add if controllers are `silent`. A node with an empty disk does not fall back to plaintext (SEC-10), and
-/// it cannot tell a secured controller that refuses it from one that is down.
+/// The hint to append if some controllers are `silent`. A node with an empty disk does not fall back to plaintext
+/// (SEC-10), and it cannot distinguish a secured controller that rejects it from one that is down.
 fn tls_hint(core: &Core, silent: &str) -> &'static str {
     if silent.is_empty() {
         ""
@@ -262,8 +270,8 @@ fn tls_hint(core: &Core, silent: &str) -> &'static str {
     }
 }
 
-/// Creates the quorum if that is up to this node and all controllers are ready. Returns what the
-/// node waits for next.
+/// Creates the quorum if this node is responsible for that and all controllers are ready. Returns a description of
+/// what the node is now waiting for.
 async fn try_create_quorum(core: &Core, answers: &ControllerAnswers) -> String {
     let members = match first_members(core, answers) {
         Ok(members) => members,
@@ -273,6 +281,7 @@ async fn try_create_quorum(core: &Core, answers: &ControllerAnswers) -> String {
     if controllers.any(|(node, _)| *node < core.config.node) {
         return "waiting for the controller with the lowest id to create the quorum".to_owned();
     }
+
     tracing::info!(?members, "creating a new metadata quorum");
     match core.raft.initialize(members).await {
         Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
@@ -305,41 +314,43 @@ fn first_members(
         }
         members.insert(identity.id, core.config.peer_at(endpoint));
     }
+
     members.insert(core.me(), core.config.peer());
     Ok(members)
 }
 
-/// Asks the leader to add this node under `id`, or to note its new address and `--controllers`.
-/// Returns whether the leader has done so. Stops this process if another one acts as its node.
+/// Asks the leader to add this node under `id`, or to update its address and `--controllers`. Returns whether the
+/// leader did so. Stops this process if another one is running as its node.
 ///
-/// Any member can name the leader. So this asks the last known leader, the listed controllers and
-/// the voters.
+/// Any member can redirect to the leader, so this tries the last known leader, the listed controllers and the voters.
 pub(crate) async fn join(core: &Core, id: RaftId) -> bool {
-    let own = core.config.peer();
+    let own_peer = core.config.peer();
     let leader = core.leader.borrow().clone();
-    let listed = core.config.controllers.iter();
+    let controllers = core.config.controllers.iter();
     let membership = core.metrics().membership_config;
     let voters = membership
         .voter_ids()
         .filter(|id| *id != core.me())
         .map(|voter| core.peers.address_of(voter, ""));
-    let mut addresses: VecDeque<String> = leader.map(|known| known.address).into_iter().collect();
-    addresses.extend(listed.map(|(_, endpoint)| endpoint.to_string()));
+    let mut addresses: VecDeque<String> = leader.map(|leader| leader.address).into_iter().collect();
+    addresses.extend(controllers.map(|(_, endpoint)| endpoint.to_string()));
     addresses.extend(voters);
-    let mut asked = BTreeSet::new();
+
+    let mut visited = BTreeSet::new();
     while let Some(address) = addresses.pop_front() {
-        if !asked.insert(address.clone()) {
+        if !visited.insert(address.clone()) {
             continue;
         }
+
         let request = proto::JoinRequest {
             sender: Some(to_proto(id)),
-            address: own.address.clone(),
+            address: own_peer.address.clone(),
             cluster_id: core.peers.cluster_bytes(),
             sender_process: Some(core.peers.process()),
-            controllers: own
+            controllers: own_peer
                 .controllers
                 .iter()
-                .map(|(node, at)| (node.get(), at.clone()))
+                .map(|(node, address)| (node.get(), address.clone()))
                 .collect(),
         };
         let Ok(mut client) = core.peers.client(&address) else {
@@ -349,7 +360,7 @@ pub(crate) async fn join(core: &Core, id: RaftId) -> bool {
             Ok(reply) => {
                 let reply = reply.into_inner();
                 if let Some(why) = reply.refusal {
-                    core.give_way(why);
+                    core.stop_as_duplicate(why);
                     return false;
                 }
                 match reply.leader_address {

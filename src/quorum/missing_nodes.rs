@@ -1,25 +1,25 @@
-//! Too many nodes are down to elect a controller. Nobody can then take them out of the metadata, which still has them as
-//! active, leading and in sync.
+//! Describes an outage in which too many nodes are down to elect a controller. The metadata cannot change then, so it
+//! still shows those nodes as active, leading and in sync (M16).
 
 use quorate_types::NodeId;
 use quorate_types::words::{counted, nodes};
 
 use crate::handle::QuorumHandle;
 
-/// Controllers that are down, too many for the others to elect a leader.
+/// The controllers that are down, when too few remain to elect a leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MissingNodes {
-    /// They are sorted.
+    /// The controllers that are down, sorted by id.
     pub down: Vec<NodeId>,
     /// The number of controllers.
     all: usize,
     /// Whether the cluster has other nodes as well.
     has_others: bool,
-    /// Whether a process may be frozen, or cut off, and need not be started.
+    /// Whether one of them may be frozen or cut off instead of stopped.
     hangs: bool,
-    /// Those of them at whose address a node of another cluster answers (M33).
+    /// The missing controllers at whose address a node of another cluster responds (M33).
     pub foreign: Vec<NodeId>,
-    /// Those of them that run on another data directory or on an older copy (M1, M2).
+    /// The missing controllers that run on a different data directory or on an older copy (M1, M2).
     pub wrong_directory: Vec<NodeId>,
 }
 
@@ -37,13 +37,13 @@ impl MissingNodes {
         })
     }
 
-    /// The same, if one of them `hangs`: its process may be frozen, or cut off.
+    /// Sets whether one of the controllers may be frozen or cut off instead of stopped.
     #[must_use]
     pub fn hanging(self, hangs: bool) -> Self {
         Self { hangs, ..self }
     }
 
-    /// One sentence for people: `2 of 3 nodes are down. Start one of them`.
+    /// A short message for users, such as `2 of 3 nodes are down. Start one of them`.
     pub fn describe(&self) -> String {
         if !self.foreign.is_empty() {
             let foreign = nodes(self.foreign.iter().copied(), "and");
@@ -78,11 +78,13 @@ impl MissingNodes {
             (all, _) if all == down => "them".to_owned(),
             (some, _) => format!("{some} of them"),
         };
+
         let all = counted(self.all as u64, kind, &format!("{kind}s"));
         format!("{down} of {all} {state}. {remedy} {start}")
     }
 
-    /// The same with what follows from it. In a cluster with other nodes, some partitions may still take writes.
+    /// Like [`Self::describe`], but prefixed with the effect if all writes have stopped. In a cluster that also has
+    /// other nodes, some partitions may still accept writes.
     pub fn headline(&self) -> String {
         let effect = if self.has_others { "" } else { "No writes: " };
         format!("{effect}{}", self.describe())
@@ -90,19 +92,24 @@ impl MissingNodes {
 }
 
 impl QuorumHandle {
-    /// The active controller, as far as this node knows; none during an election.
+    /// The active controller, as far as this node knows. `None` during an election.
     pub fn controller(&self) -> Option<NodeId> {
         let leader = self.leadership().borrow().leader;
-        // The leader that Raft knows may be the node that is gone.
-        leader.filter(|_| self.outage().is_none())
+        // During an outage, the leader that Raft reports may be the node that is gone.
+        if self.outage().is_some() {
+            None
+        } else {
+            leader
+        }
     }
 
-    /// The nodes without which no controller can be elected, if they have been down for some seconds.
+    /// The missing nodes that prevent the election of a controller, if they have been down for several seconds.
     pub fn missing_nodes(&self) -> Option<MissingNodes> {
         let outage = self.outage()?;
         let voters = self.describe().voters.len();
         let mut down = outage.silent;
         let mut wrong_directory = outage.wrong_directory;
+
         // If the other voters can elect a leader, it readmits these nodes, and the remedy is to start the others.
         if voters.saturating_sub(wrong_directory.len()) > voters / 2 {
             down.retain(|node| !wrong_directory.contains(node));

@@ -1,7 +1,7 @@
-//! Sends openraft's calls to other members over gRPC. Every call names its sender and its receiver.
+//! Sends openraft's RPCs to other members over gRPC. Every RPC identifies its sender and its receiver.
 //!
-//! A failed call is reported as `Unreachable`, whatever the error: openraft then backs off.
-//! Otherwise it would retry in a busy loop.
+//! Every failure is reported as `Unreachable`, which makes openraft back off. Otherwise it would retry in a busy
+//! loop.
 
 use std::time::Duration;
 
@@ -48,7 +48,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     }
 }
 
-/// Calls one member.
+/// A client for Raft RPCs to one member.
 pub(crate) struct PeerConnection {
     peers: Peers,
     target: RaftId,
@@ -87,8 +87,8 @@ impl PeerConnection {
         F: Future<Output = Result<Response<proto::RaftReply>, Status>>,
     {
         let address = self.peers.address_of(self.target, &self.registered);
-        // This failure is not the member's, so it is not reported as one.
-        let permission = self.peers.may_take_part().await;
+        // A failure here is local, so it is not recorded against the target member.
+        let permission = self.peers.check_can_participate().await;
         permission.map_err(|status| unreachable(&status))?;
 
         let sending = async {
@@ -98,31 +98,32 @@ impl PeerConnection {
         self.on_reply(&address, sending.await.map(Response::into_inner))
     }
 
-    /// Decodes a reply, and notes whether the member has answered.
+    /// Decodes a reply, and records whether the member responded.
     fn on_reply<R: DeserializeOwned>(
         &self,
         address: &str,
         reply: Result<proto::RaftReply, Status>,
     ) -> Result<R, RPCError<TypeConfig>> {
-        let sent = reply.and_then(|received| {
-            codec::from_json(&received.payload).map_err(|error| Status::internal(error.to_string()))
+        let result = reply.and_then(|reply| {
+            codec::from_json(&reply.payload).map_err(|error| Status::internal(error.to_string()))
         });
-        let failed = sent.as_ref().err();
-        if let Some(status) = failed {
+
+        let error = result.as_ref().err();
+        if let Some(status) = error {
             self.on_refusal(address, status);
         }
-        self.peers.on_call_ended(self.target, address, failed);
-        sent.map_err(|status| unreachable(&status))
+        self.peers.on_call_ended(self.target, address, error);
+        result.map_err(|status| unreachable(&status))
     }
 
-    /// Acts on a refusal that concerns the identity of this process or of the receiver.
+    /// Handles a rejection that concerns the identity of this process or of the receiver.
     fn on_refusal(&self, address: &str, status: &Status) {
         let peers = &self.peers;
         match status.code() {
             Code::DataLoss => peers.age.mark_older(status.message().to_owned()),
             Code::AlreadyExists => {
-                peers.standing.add_contact(address);
-                peers.standing.in_doubt.notify_one();
+                peers.admission.add_contact(address);
+                peers.admission.recheck_needed.notify_one();
             }
             _ => {
                 peers.note_if_foreign(self.target.node, address, refusing_cluster(status));
@@ -135,7 +136,8 @@ impl PeerConnection {
             meta,
             snapshot: data,
         } = snapshot;
-        self.peers.may_take_part().await?;
+        self.peers.check_can_participate().await?;
+
         let length = data.len() as u64;
         let head = SnapshotHead { vote, meta, length };
         let first = proto::SnapshotChunk {
@@ -150,6 +152,7 @@ impl PeerConnection {
             (!chunk.data.is_empty()).then_some((chunk, rest))
         });
         let chunks = futures::stream::iter([first]).chain(data_chunks);
+
         let address = self.peers.address_of(self.target, &self.registered);
         let mut client = self.peers.client(&address)?;
         let reply = within(SNAPSHOT_TIMEOUT, client.install_snapshot(chunks)).await?;
@@ -169,7 +172,7 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         let message = self.request(codec::encode_append(&request));
         let address = self.peers.address_of(self.target, &self.registered);
         let sending = async {
-            self.peers.may_take_part().await?;
+            self.peers.check_can_participate().await?;
             let append = self.appender.append(&self.peers, &address, message);
             within(APPEND_TIMEOUT, append).await
         };
@@ -212,7 +215,7 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
-            sent = self.send_snapshot(vote, snapshot) => match sent {
+            result = self.send_snapshot(vote, snapshot) => match result {
                 Ok(vote) => Ok(SnapshotResponse::new(vote)),
                 Err(status) => Err(unreachable(&status).into()),
             },

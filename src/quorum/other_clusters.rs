@@ -1,7 +1,7 @@
-//! Refuses nodes of other clusters, and records the conflict on both sides (M33).
+//! Rejects nodes of other clusters, and records the conflict on both sides (M33).
 //!
-//! A controller that has lost its disk cannot know its former cluster. If no other controller is left, it founds a
-//! second one at the same address, where the remaining nodes continue to call it.
+//! A controller that has lost its disk cannot know its former cluster. If no other controller is left, it bootstraps
+//! a second cluster at the same address, where the remaining nodes continue to call it.
 
 use quorate_metadata::ClusterUptime;
 use quorate_types::{ClusterId, NodeId};
@@ -12,7 +12,7 @@ use crate::conflicts::{Conflict, ConflictKind};
 use crate::handle::QuorumHandle;
 use crate::peers::Peers;
 
-/// The metadata key with which a refusal names the cluster of the node that refuses.
+/// The gRPC metadata key under which a rejection carries the rejecting node's cluster id.
 const REFUSING_CLUSTER: &str = "quorate-refusing-cluster";
 
 /// What a caller expects at this node's address.
@@ -27,7 +27,7 @@ pub(crate) enum Expectation {
 }
 
 impl Peers {
-    /// Refuses a caller that belongs to another cluster. Passes if either side has no cluster yet.
+    /// Rejects a caller that belongs to another cluster. Succeeds if either side has no cluster yet.
     pub(crate) fn refuse_other_cluster(
         &self,
         caller: NodeId,
@@ -44,9 +44,11 @@ impl Peers {
         let me = self.me().node;
         let is_second_cluster = match expectation {
             Expectation::AnyNode => false,
-            // The other cluster works, and addresses are reused. That must not take a node with data out of service.
+            // The other cluster is working and has a stale address. That must not take a node with data out of
+            // service.
             Expectation::Member(node) => node == me && self.image().topics().is_empty(),
-            // A caller with the id of one of this cluster's brokers was started on a wrong directory. It never has a leader.
+            // A caller that has the id of one of this cluster's brokers was started on the wrong directory. Such a
+            // node never has a leader, so its complaint proves nothing.
             Expectation::MissingVoter(node) => node == me && self.image().broker(caller).is_none(),
         };
         if is_second_cluster {
@@ -72,8 +74,8 @@ impl Peers {
         Err(refusal)
     }
 
-    /// Like [`Self::refuse_other_cluster`], but also refuses a caller with a cluster while this node has none: it
-    /// may be about to found another one.
+    /// Like [`Self::refuse_other_cluster`], but also rejects a caller that has a cluster while this node has none,
+    /// because this node may be about to bootstrap a different one.
     pub(crate) fn require_same_cluster(
         &self,
         caller: NodeId,
@@ -87,8 +89,7 @@ impl Peers {
         self.refuse_other_cluster(caller, theirs, Expectation::AnyNode)
     }
 
-    /// Records a conflict if `theirs`, the cluster of the node at a member's address, is another one. Returns
-    /// whether it is.
+    /// Records a conflict and returns true if the node at a member's address belongs to another cluster, `theirs`.
     pub(crate) fn note_if_foreign(
         &self,
         member: NodeId,
@@ -113,7 +114,7 @@ impl Peers {
     }
 }
 
-/// The cluster of a node that has refused a call because it came from another cluster.
+/// If a call was rejected because the receiver belongs to another cluster, returns that cluster.
 pub(crate) fn refusing_cluster(status: &Status) -> Option<ClusterId> {
     let value = status.metadata().get(REFUSING_CLUSTER)?;
     value.to_str().ok()?.parse().ok()
@@ -128,10 +129,10 @@ impl QuorumHandle {
     /// Checks that a calling node belongs to this node's cluster, and records a [`Conflict`] if it does not.
     ///
     /// # Errors
-    /// The reason for the refusal, also if this node has no cluster yet.
+    /// The reason for the rejection. The check also fails if this node has no cluster yet.
     pub fn check_cluster(&self, caller: NodeId, cluster: ClusterId) -> Result<(), String> {
-        let checked = self.core.peers.require_same_cluster(caller, Some(cluster));
-        checked.map_err(|refusal| refusal.message().to_owned())
+        let result = self.core.peers.require_same_cluster(caller, Some(cluster));
+        result.map_err(|refusal| refusal.message().to_owned())
     }
 
     /// The recent conflicts with duplicate processes and other clusters, sorted by kind. There are about 64 at most.
@@ -145,8 +146,8 @@ impl QuorumHandle {
         conflicts.find(|conflict| conflict.kind == ConflictKind::SecondCluster)
     }
 
-    /// Like [`Self::second_cluster`], but only if this cluster has no topics or is in the first step of its uptime. It
-    /// then accepts no topics and no records, which would be lost when the original directory returns.
+    /// Like [`Self::second_cluster`], but only if this cluster has no topics or less than ten minutes of uptime. Such
+    /// a cluster accepts no topics or records, because they would be lost when the original directory returns.
     pub fn accidental_cluster(&self) -> Option<Conflict> {
         let conflict = self.second_cluster()?;
         let image = self.image();

@@ -3,7 +3,7 @@
 //! For example, if one of three voters is down and another has lost its disk, the operator has to
 //! start the first one again: only a leader can give the new disk a vote.
 //!
-//! This only asks the other members and reports. Nothing is decided here.
+//! This module only queries the other members and reports. It makes no decisions.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,7 +20,8 @@ use crate::conflicts::ConflictKind;
 use crate::core::{Core, Outage};
 use crate::ids::RaftId;
 
-/// While enough voters are up to elect a leader, no outage is reported before this: an election takes less.
+/// While enough voters are up to elect a leader, an outage is reported only after this time, which is longer than an
+/// election.
 const REPORT_AFTER: Duration = Duration::from_secs(3);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
@@ -29,13 +30,13 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 enum VoterState {
     Up,
     Silent,
-    /// Silent, and calls to it are not even refused.
+    /// Calls to it time out instead of being refused.
     Hangs,
     /// It does not vote, because its data directory is an older copy.
     OlderCopy,
-    /// Another member answers at its address: the same node with another disk, or another node.
+    /// Another member responds at its address: the same node with a different disk, or another node.
     Replaced(RaftId),
-    /// A node of another cluster answers at its address.
+    /// A node of another cluster responds at its address.
     Foreign,
 }
 
@@ -49,21 +50,23 @@ pub(crate) async fn explain_outages(core: Arc<Core>) {
 }
 
 async fn watch_for_outages(core: &Core) {
-    let mut confirmed = Instant::now();
-    let mut reported: Option<Outage> = None;
+    let mut confirmed_at = Instant::now();
+    let mut reported_outage: Option<Outage> = None;
     let mut ticks = aligned_interval(CHECK_INTERVAL);
     let mut leadership = core.leadership.subscribe();
+
     loop {
         // Readiness depends on the outage, so its end must be noticed at once.
         tokio::select! {
             _ = ticks.tick() => {}
-            Ok(()) = leadership.changed(), if reported.is_some() => {}
+            Ok(()) = leadership.changed(), if reported_outage.is_some() => {}
         }
-        // Raft may still name a leader that is gone, or this node although it has lost its
-        // followers.
+
+        // Ask a quorum, because Raft's metrics may still show a leader that is gone, or show this node as the leader
+        // after it has lost its followers.
         if timeout(CONFIRM_TIMEOUT, core.has_confirmed_leader()).await == Ok(true) {
-            confirmed = Instant::now();
-            if let Some(outage) = reported.take() {
+            confirmed_at = Instant::now();
+            if let Some(outage) = reported_outage.take() {
                 for node in outage.foreign {
                     core.peers
                         .conflicts
@@ -74,24 +77,27 @@ async fn watch_for_outages(core: &Core) {
             }
             continue;
         }
-        // The leader may be refusing this process.
-        core.peers.standing.in_doubt.notify_one();
+
+        // The cause may be that the leader is rejecting this process.
+        core.peers.admission.recheck_needed.notify_one();
 
         let voters = tokio::select! {
             voters = check_voters(core) => voters,
-            Ok(()) = leadership.changed(), if reported.is_some() => {
+            Ok(()) = leadership.changed(), if reported_outage.is_some() => {
                 leadership.mark_changed();
                 continue;
             }
         };
-        // `membership` and `older_copy` report what a node waits for that is no member yet (it
-        // knows no voters), or whose directory is an older copy.
+
+        // `membership` reports on a node that is not a member yet and so knows no voters, and `older_copy` on a node
+        // whose directory is an older copy.
         if voters.is_empty()
             || core.peers.age.refuse_older().is_err()
-            || can_elect(&voters) && confirmed.elapsed() < REPORT_AFTER
+            || can_elect(&voters) && confirmed_at.elapsed() < REPORT_AFTER
         {
             continue;
         }
+
         let foreign = voters
             .iter()
             .filter(|(.., state)| *state == VoterState::Foreign);
@@ -102,12 +108,13 @@ async fn watch_for_outages(core: &Core) {
             wrong_directory: wrong_directory(&voters),
             hangs: voters.iter().any(|(.., state)| *state == VoterState::Hangs),
         };
-        if reported.as_ref() != Some(&outage) {
+
+        if reported_outage.as_ref() != Some(&outage) {
             tracing::warn!(why = %outage.why, "the metadata quorum has no leader");
         }
-        // In every round, because `membership` clears it when this node becomes a member.
+        // Set it in every round, because `membership` clears it when this node becomes a member.
         *core.outage.lock() = Some(outage.clone());
-        reported = Some(outage);
+        reported_outage = Some(outage);
     }
 }
 
@@ -121,13 +128,14 @@ async fn check_voters(core: &Core) -> Vec<VoterCheck> {
         (voter, address)
     });
     let voters: BTreeSet<(RaftId, String)> = addresses.collect();
+
     join_all(voters.into_iter().map(|(voter, address)| async move {
         let state = if voter == core.me() {
             VoterState::Up
         } else {
             let request = proto::IdentifyRequest {
                 missing_voter: Some(voter.node.get()),
-                ..core.peers.introduction()
+                ..core.peers.identify_request()
             };
             match core.peers.identify_with(&address, request).await {
                 Ok(identity)
@@ -151,14 +159,14 @@ async fn check_voters(core: &Core) -> Vec<VoterCheck> {
     .await
 }
 
-/// The voters that cannot take part, as far as this node can tell.
+/// The voters that cannot participate, as far as this node can tell.
 fn silent(voters: &[VoterCheck]) -> Vec<NodeId> {
     let silent = voters.iter().filter(|(.., state)| *state != VoterState::Up);
     let nodes: BTreeSet<NodeId> = silent.map(|(voter, ..)| voter.node).collect();
     nodes.into_iter().collect()
 }
 
-/// The voters that run, but not on the data directory that has their vote.
+/// The voters that are running, but not on the data directory that holds their vote.
 fn wrong_directory(voters: &[VoterCheck]) -> Vec<NodeId> {
     let affected = voters.iter().filter(|(voter, _, state)| match state {
         VoterState::Replaced(other) => other.node == voter.node,
@@ -178,13 +186,15 @@ fn can_elect(voters: &[VoterCheck]) -> bool {
 }
 
 fn explain(voters: &[VoterCheck]) -> String {
-    let (up, all) = (count_up(voters), voters.len());
+    let up = count_up(voters);
+    let all = voters.len();
     let needed = all / 2 + 1;
     if can_elect(voters) {
         return format!(
             "{up} of {all} voters are reachable from this node, but none has been elected leader yet"
         );
     }
+
     let mut why = format!("{up} of {all} voters can vote, but an election needs {needed}");
     let mut down = Vec::new();
     for (voter, address, state) in voters {
@@ -215,6 +225,7 @@ fn explain(voters: &[VoterCheck]) -> String {
             }
         }
     }
+
     if !down.is_empty() {
         why.push_str(&format!(
             ". Start node {} again. If it has a new address, restart this node with that address in --controllers",

@@ -23,8 +23,8 @@ pub(crate) fn encode(outcomes: &[Outcome]) -> Vec<u8> {
 
 pub(crate) fn decode(bytes: &[u8]) -> Result<Vec<Outcome>, UnreadableOutcomes> {
     let list = OutcomeList::decode(bytes).map_err(|error| UnreadableOutcomes(error.to_string()))?;
-    let decoded = list.outcomes.iter().map(|bytes| Outcome::decode(bytes));
-    decoded
+    let outcomes = list.outcomes.iter().map(|bytes| Outcome::decode(bytes));
+    outcomes
         .collect::<Result<_, _>>()
         .map_err(|error| UnreadableOutcomes(error.to_string()))
 }

@@ -1,6 +1,6 @@
-//! Connections to the other members of the quorum. Each address has one channel, for Raft and
-//! control calls only, so that a heartbeat never waits behind data. HTTP/2 keepalive detects a dead
-//! connection long before TCP would.
+//! Connections to the other members of the quorum. Each address has one channel that carries only Raft and control
+//! RPCs, so that a heartbeat never waits behind data. HTTP/2 keepalive detects a dead connection long before TCP
+//! would.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -21,26 +21,25 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use crate::addresses::Addresses;
+use crate::admission::AdmissionState;
 use crate::config::QuorumConfig;
 use crate::conflicts::Conflicts;
 use crate::directory_age::DirectoryAge;
 use crate::ids::{Membership, RaftId};
-use crate::standing::Standing;
 use crate::view::View;
 
-/// Enough for two round trips between nodes that are far apart.
+/// Allows for two round trips between distant nodes.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Two refused connections this far apart mean that the process is gone. It must be short: a
-/// stopped container loses its address about 50 ms after its process, and then nothing refuses
-/// connections.
+/// Two refused connections this far apart mean that the process is gone. The interval must be short, because a
+/// stopped container loses its address about 50 ms after its process exits, and connections then time out instead.
 const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_PROBES: u32 = 10;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The limit of a message between members. An append has about 1 MiB, or up to 13 MiB if it ends
-/// with the largest possible entry.
+/// The maximum size of a message between members. An append is usually at most about 1 MiB, but up to 13 MiB if it
+/// ends with the largest possible entry.
 pub(crate) const MESSAGE_BYTES: usize = 16 << 20;
 
-/// Far more members than a quorum has with its observers.
+/// Bounds the set of unresponsive members. Far more than any quorum has, including its observers.
 const MAX_SILENT: usize = 1_024;
 
 pub(crate) type Client = RaftClient<Channel>;
@@ -53,24 +52,24 @@ pub(crate) struct Peers {
     config: Arc<QuorumConfig>,
     view: Arc<View>,
     pub(crate) age: Arc<DirectoryAge>,
-    pub(crate) standing: Arc<Standing>,
+    pub(crate) admission: Arc<AdmissionState>,
     pub(crate) conflicts: Arc<Conflicts>,
     addresses: Arc<Mutex<Addresses>>,
     connector: Arc<Connector>,
-    /// Members whose last call failed. Logged once, until they answer again.
+    /// The members whose last call failed. A failure is logged only when a member enters this set.
     silent: Arc<Mutex<BTreeSet<RaftId>>>,
     /// Notified when a call has failed, because the member may have moved.
     pub(crate) call_failed: Arc<Notify>,
 }
 
-/// The member that answers at an address.
+/// The identity and state that a member reports in response to `Identify`.
 #[derive(Debug, Clone)]
 pub(crate) struct Identity {
     pub(crate) id: RaftId,
     pub(crate) cluster: Option<ClusterId>,
-    /// It has neither a log nor a vote.
+    /// The member has neither a log nor a vote.
     pub(crate) pristine: bool,
-    /// It does not vote, because its data directory is an older copy of itself.
+    /// The member does not vote, because its data directory is an older copy of itself.
     pub(crate) older_copy: bool,
     pub(crate) incarnation: Incarnation,
     /// The process has passed its check-in (M32).
@@ -85,7 +84,7 @@ impl Peers {
             connector: Arc::new(Connector::between_nodes(&config.tls)),
             config: Arc::new(config),
             view,
-            standing: Arc::default(),
+            admission: Arc::default(),
             conflicts: Arc::default(),
             addresses: Arc::default(),
             silent: Arc::default(),
@@ -111,10 +110,10 @@ impl Peers {
             .map(|id| Bytes::copy_from_slice(id.as_bytes()))
     }
 
-    /// This process as its calls name it.
+    /// The identity of this process that is sent with its RPCs.
     pub(crate) fn process(&self) -> proto::Process {
         let incarnation = self.config.incarnation;
-        let epoch = &self.standing.epoch;
+        let epoch = &self.admission.epoch;
         if epoch.get().is_none()
             && let Some(broker) = self.image().broker(self.me.node)
             && broker.incarnation == incarnation
@@ -131,12 +130,12 @@ impl Peers {
 
     /// Fails if this process must not send or receive Raft calls: it is not admitted (M32), or its directory is an
     /// older copy (M2).
-    pub(crate) async fn may_take_part(&self) -> Result<(), Status> {
-        self.standing.wait_until_admitted().await?;
+    pub(crate) async fn check_can_participate(&self) -> Result<(), Status> {
+        self.admission.wait_until_admitted().await?;
         self.age.refuse_older()
     }
 
-    /// Whether the newest membership that this node knows has this member.
+    /// Whether `id` is in the latest membership that this node knows.
     pub(crate) fn is_member(&self, id: RaftId) -> bool {
         self.addresses.lock().is_member(id)
     }
@@ -146,28 +145,28 @@ impl Peers {
         self.config.advertise.to_string()
     }
 
-    /// The address to dial. `registered` is the one in the membership, for a member that
+    /// The address to dial. Falls back to `registered`, the address in the membership, for a member that
     /// [`Self::update_membership`] has not seen yet.
     pub(crate) fn address_of(&self, member: RaftId, registered: &str) -> String {
         let addresses = self.addresses.lock();
         addresses.of(member).unwrap_or(registered).to_owned()
     }
 
-    /// Notes that a member has called from this address or answered there. Returns whether the
-    /// address to dial has changed.
+    /// Records that a member has called from this address or responded there. Returns whether the address to dial has
+    /// changed.
     pub(crate) fn note_address(&self, member: RaftId, address: &str) -> bool {
-        let moved = self.addresses.lock().note_address(member, address);
-        if moved {
+        let has_moved = self.addresses.lock().note_address(member, address);
+        if has_moved {
             tracing::info!(%member, address, "a quorum member has moved to another address");
         }
-        moved
+        has_moved
     }
 
     /// Looks for silent members at their other known addresses. Returns whether it found one.
     pub(crate) async fn find_silent_members(&self) -> bool {
         let silent: Vec<RaftId> = self.silent.lock().iter().copied().collect();
         let alternatives = |member: RaftId| {
-            let listed = self
+            let configured = self
                 .config
                 .controllers
                 .iter()
@@ -176,38 +175,41 @@ impl Peers {
             let addresses = self
                 .addresses
                 .lock()
-                .alternatives(member, listed.as_deref());
+                .alternatives(member, configured.as_deref());
             addresses.into_iter().map(move |address| (member, address))
         };
-        let asked = silent
-            .into_iter()
-            .flat_map(alternatives)
-            .map(|(member, address)| async move {
-                self.identify(&address)
-                    .await
-                    .is_ok_and(|identity| identity.id == member)
-                    && self.note_address(member, &address)
-            });
-        join_all(asked).await.contains(&true)
+
+        let probes =
+            silent
+                .into_iter()
+                .flat_map(alternatives)
+                .map(|(member, address)| async move {
+                    self.identify(&address)
+                        .await
+                        .is_ok_and(|identity| identity.id == member)
+                        && self.note_address(member, &address)
+                });
+        join_all(probes).await.contains(&true)
     }
 
     /// A client for the member at `address`. Connects on the first call.
     pub(crate) fn client(&self, address: &str) -> Result<Client, Status> {
         let invalid = |why: &dyn Display| Status::invalid_argument(format!("{address}: {why}"));
         let endpoint: Endpoint = address.parse().map_err(|why| invalid(&why))?;
-        let opened = self.connector.channel(&endpoint);
-        let channel = opened.map_err(|why| invalid(&why))?;
+        let channel = self
+            .connector
+            .channel(&endpoint)
+            .map_err(|why| invalid(&why))?;
         Ok(RaftClient::new(channel)
             .max_decoding_message_size(MESSAGE_BYTES)
             .max_encoding_message_size(MESSAGE_BYTES))
     }
 
-    /// Notes whether a call of Raft's failed. Logs one line when a member stops answering and one
-    /// when it answers again. openraft would log every failed call, ten a second while a member is
-    /// down.
-    pub(crate) fn on_call_ended(&self, member: RaftId, address: &str, failed: Option<&Status>) {
+    /// Records the result of a Raft RPC. Logs one line when a member stops responding and one when it recovers,
+    /// whereas openraft would log every failed call, ten per second.
+    pub(crate) fn on_call_ended(&self, member: RaftId, address: &str, error: Option<&Status>) {
         let mut silent = self.silent.lock();
-        match failed {
+        match error {
             Some(status) => {
                 self.call_failed.notify_one();
                 if silent.len() < MAX_SILENT && silent.insert(member) {
@@ -223,7 +225,7 @@ impl Peers {
         }
     }
 
-    /// Learns the members' addresses, and forgets former members.
+    /// Updates the members' addresses, and forgets former members.
     pub(crate) fn update_membership(&self, membership: &Membership) {
         self.addresses.lock().update_membership(membership);
         let is_member = |id: &RaftId| membership.get_node(id).is_some();
@@ -232,11 +234,11 @@ impl Peers {
 
     /// Asks the member at `address` for its id and state.
     pub(crate) async fn identify(&self, address: &str) -> Result<Identity, Status> {
-        self.identify_with(address, self.introduction()).await
+        self.identify_with(address, self.identify_request()).await
     }
 
-    /// A request that names only this node and its cluster.
-    pub(crate) fn introduction(&self) -> proto::IdentifyRequest {
+    /// An `Identify` request that carries only this node's id and cluster.
+    pub(crate) fn identify_request(&self) -> proto::IdentifyRequest {
         proto::IdentifyRequest {
             node_id: self.me.node.get(),
             cluster_id: self.cluster_bytes(),
@@ -244,7 +246,7 @@ impl Peers {
         }
     }
 
-    /// [`Self::identify`] with a request that says why this node asks.
+    /// Like [`Self::identify`], with a custom request that can include the reason for asking.
     pub(crate) async fn identify_with(
         &self,
         address: &str,
@@ -253,6 +255,7 @@ impl Peers {
         let mut client = self.client(address)?;
         let call = client.identify(request);
         let reply = within(IDENTIFY_TIMEOUT, call).await?.into_inner();
+
         Ok(Identity {
             id: raft_id(reply.id)?,
             cluster: cluster_id(reply.cluster_id.as_deref())?,
@@ -280,19 +283,20 @@ pub(crate) async fn within<T>(
     }
 }
 
-/// Whether the process at `address` is gone, which two refused connections prove. Silence proves
-/// nothing. A process that is ending may break its connections before it closes its listener, so
-/// this tries [`MAX_PROBES`] times.
+/// Whether the process at `address` is gone, which two consecutive refused connections prove. A timeout proves
+/// nothing. An exiting process may break its connections before it closes its listener, so this probes up to
+/// [`MAX_PROBES`] times.
 pub(crate) async fn process_is_gone(address: &str) -> bool {
     let Ok(endpoint) = address.parse() else {
         return false;
     };
-    let mut refused = 0;
+
+    let mut refusals = 0;
     for _ in 0..MAX_PROBES {
         match Conn::probe(&endpoint, PROBE_TIMEOUT).await {
-            Reached::Refused if refused == 1 => return true,
-            Reached::Refused => refused += 1,
-            Reached::Accepted => refused = 0,
+            Reached::Refused if refusals == 1 => return true,
+            Reached::Refused => refusals += 1,
+            Reached::Accepted => refusals = 0,
             Reached::Silent => return false,
         }
         tokio::time::sleep(PROBE_INTERVAL).await;
@@ -307,8 +311,8 @@ pub(crate) fn to_proto(id: RaftId) -> proto::RaftId {
     }
 }
 
-pub(crate) fn raft_id(received: Option<proto::RaftId>) -> Result<RaftId, Status> {
-    let id = received.ok_or_else(|| Status::invalid_argument("a member's id is missing"))?;
+pub(crate) fn raft_id(id: Option<proto::RaftId>) -> Result<RaftId, Status> {
+    let id = id.ok_or_else(|| Status::invalid_argument("a member's id is missing"))?;
     Ok(RaftId {
         node: NodeId::new(id.node_id),
         directory: DirectoryId::from_slice(&id.directory_id)
@@ -317,11 +321,11 @@ pub(crate) fn raft_id(received: Option<proto::RaftId>) -> Result<RaftId, Status>
 }
 
 pub(crate) fn cluster_id(bytes: Option<&[u8]>) -> Result<Option<ClusterId>, Status> {
-    let read = |bytes| {
+    let parse = |bytes| {
         ClusterId::from_slice(bytes)
             .ok_or_else(|| Status::invalid_argument("a cluster id must have 16 bytes"))
     };
-    bytes.map(read).transpose()
+    bytes.map(parse).transpose()
 }
 
 /// Whether a call that failed with this status certainly had no effect: the member rejected it, or
@@ -336,6 +340,7 @@ pub(crate) fn had_no_effect(status: &Status) -> bool {
     ) {
         return true;
     }
+
     let mut cause = std::error::Error::source(status);
     while let Some(error) = cause {
         if let Some(io_error) = error.downcast_ref::<io::Error>() {

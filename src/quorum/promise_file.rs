@@ -1,14 +1,14 @@
-//! The file `promised` beside sled's notes the vote and the last entry as of the last sync of the
-//! Raft log: other members rely on both. An opening compares it with the log, because sled silently
-//! drops everything after a damaged byte, and takes a truncated file for a short one.
+//! The file `promised` records the vote and the last entry as of the last sync of the Raft log. Other members rely on
+//! both. It is compared with the log at startup, because sled silently drops everything after a corrupt byte and does
+//! not notice a truncated file (M13).
 //!
-//! The file has two records of [`RECORD_BYTES`], written alternately. The newer intact one counts.
-//! A record is: magic, rising number, length, JSON, CRC-32 of all before it, zeros.
+//! The file has two records of [`RECORD_BYTES`], which are written alternately. The newer intact one is used. A
+//! record consists of a magic number, a sequence number, a length, JSON, a CRC-32 of all that, and zero padding.
 //!
 //! Invariant: the file never promises more than sled holds durably.
-//! - When the promise grows, the file is written after sled's sync, without a sync of its own. So a
-//!   power loss may leave an older promise; a killed process does not.
-//! - Before the log is truncated, the lower promise is written and synced.
+//! - When the promise advances, the file is written after sled's sync and is not synced itself. A power failure may
+//!   therefore leave an older promise, but a killed process does not.
+//! - Before the log is truncated, the lowered promise is written and synced.
 
 use std::fs::{self, File};
 use std::io;
@@ -55,6 +55,7 @@ fn encode(number: u64, promise: &Promise) -> io::Result<[u8; RECORD_BYTES]> {
         );
         return Err(io::Error::other(what));
     }
+
     out[..4].copy_from_slice(MAGIC);
     out[4..12].copy_from_slice(&number.to_be_bytes());
     out[12..HEADER_BYTES].copy_from_slice(&(json.len() as u32).to_be_bytes());
@@ -70,21 +71,24 @@ fn decode(slot: &[u8]) -> Option<(u64, Promise)> {
     let (length_bytes, after_length) = after_number.split_first_chunk::<4>()?;
     let length = usize::try_from(u32::from_be_bytes(*length_bytes)).ok()?;
     let (json, after_json) = after_length.split_at_checked(length)?;
-    let (stored, zeros) = after_json.split_first_chunk::<4>()?;
-    if *stored != crc(&slot[..HEADER_BYTES + length]) || zeros.iter().any(|byte| *byte != 0) {
+    let (stored_crc, zeros) = after_json.split_first_chunk::<4>()?;
+    if *stored_crc != crc(&slot[..HEADER_BYTES + length]) || zeros.iter().any(|byte| *byte != 0) {
         return None;
     }
     Some((u64::from_be_bytes(*number), codec::from_json(json).ok()?))
 }
 
-/// The position of the first damaged record, and a description.
-pub(crate) fn find_fault(file: &[u8]) -> Option<(u64, String)> {
-    let bad = (0..2).find(|number| {
+/// Returns the position of the first damaged record and a description of the damage.
+pub(crate) fn find_damage(file: &[u8]) -> Option<(u64, String)> {
+    let damaged_slot = (0..2).find(|number| {
         let slot = file.get(number * RECORD_BYTES..(number + 1) * RECORD_BYTES);
         slot.and_then(decode).is_none()
     })?;
     let what = "one of the two copies of the last vote and entry is damaged";
-    Some(((bad * RECORD_BYTES).min(file.len()) as u64, what.to_owned()))
+    Some((
+        (damaged_slot * RECORD_BYTES).min(file.len()) as u64,
+        what.to_owned(),
+    ))
 }
 
 impl PromiseFile {
@@ -95,9 +99,10 @@ impl PromiseFile {
     pub(crate) fn read(path: &Path) -> io::Result<Option<Promise>> {
         let bytes = match fs::read(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            read => read?,
+            result => result?,
         };
-        if let Some((position, why)) = find_fault(&bytes) {
+
+        if let Some((position, why)) = find_damage(&bytes) {
             tracing::warn!(file = %path.display(), position, why, "using the other copy");
         }
         let newest = bytes
@@ -113,27 +118,29 @@ impl PromiseFile {
         }
     }
 
-    /// Replaces the file. `now` must be durable in sled. On return the file is synced, but not yet
-    /// its directory.
-    pub(crate) fn create(path: &Path, now: Promise) -> io::Result<Self> {
-        let beside = path.with_extension("tmp");
+    /// Replaces the file. `promise` must already be durable in sled. On return, the file is synced but its directory
+    /// is not.
+    pub(crate) fn create(path: &Path, promise: Promise) -> io::Result<Self> {
+        let temp_path = path.with_extension("tmp");
         let file = File::options()
             .create(true)
             .truncate(true)
             .read(true)
             .write(true)
-            .open(&beside)?;
-        let mut created = Self {
+            .open(&temp_path)?;
+
+        let mut promise_file = Self {
             file,
             number: 0,
-            written: now,
-            pending: now,
+            written: promise,
+            pending: promise,
         };
-        created.write()?;
-        created.write()?;
-        created.file.sync_all()?;
-        fs::rename(&beside, path)?;
-        Ok(created)
+
+        promise_file.write()?;
+        promise_file.write()?;
+        promise_file.file.sync_all()?;
+        fs::rename(&temp_path, path)?;
+        Ok(promise_file)
     }
 
     pub(crate) fn on_vote(&mut self, vote: Vote) {
@@ -144,12 +151,13 @@ impl PromiseFile {
         self.pending.last = Some(last);
     }
 
-    /// Call this before the log is truncated from index `from` on. `before` is its last entry then.
+    /// Call this before the log is truncated from index `from` on. `before` is the last entry that will remain.
     pub(crate) fn on_truncate(&mut self, from: u64, before: Option<RaftLogId>) -> io::Result<()> {
-        let reaches = |last: Option<RaftLogId>| last.is_some_and(|at| at.index >= from);
+        let reaches = |last: Option<RaftLogId>| last.is_some_and(|log_id| log_id.index >= from);
         if reaches(self.pending.last) {
             self.pending.last = before;
         }
+
         if reaches(self.written.last) {
             self.written.last = before;
             self.write()?;
@@ -169,9 +177,9 @@ impl PromiseFile {
 
     fn write(&mut self) -> io::Result<()> {
         self.number += 1;
-        let place = (self.number % 2) * RECORD_BYTES as u64;
+        let position = (self.number % 2) * RECORD_BYTES as u64;
         self.file
-            .write_all_at(&encode(self.number, &self.written)?, place)
+            .write_all_at(&encode(self.number, &self.written)?, position)
     }
 }
 
@@ -201,12 +209,12 @@ mod tests {
         }
         assert_eq!(said[2].last, Some(at(3)));
         let whole = fs::read(&path).unwrap();
-        assert_eq!(find_fault(&whole), None);
+        assert_eq!(find_damage(&whole), None);
         for position in 0..whole.len() {
             let mut flipped = whole.clone();
             flipped[position] ^= 4;
             fs::write(&path, &flipped).unwrap();
-            assert!(find_fault(&flipped).is_some());
+            assert!(find_damage(&flipped).is_some());
             let read = PromiseFile::read(&path).unwrap().unwrap();
             assert!(said[1..].contains(&read), "{position}: {read:?}");
         }

@@ -1,7 +1,7 @@
 //! Sends this node's proposals and reads to the metadata leader.
 //!
-//! Each proposal gets a sequence number, and retries reuse it. The image remembers the outcomes by
-//! number, so it applies a proposal at most once.
+//! Each proposal gets a sequence number, which its retries reuse. The image stores outcomes by sequence number, so a
+//! proposal is applied at most once (M5).
 
 use std::time::Duration;
 
@@ -20,8 +20,8 @@ use crate::outcomes;
 use crate::peers::{had_no_effect, raft_id, to_proto};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
-/// Nodes may name each other as the leader in a circle. So after this many attempts there is a
-/// pause.
+/// Redirects are followed immediately, but with a pause after this many attempts, because nodes may redirect to each
+/// other in a cycle.
 const ATTEMPTS_WITHOUT_PAUSE: u32 = 3;
 
 /// Why a proposal has no outcome.
@@ -31,10 +31,10 @@ pub enum ProposeError {
     /// The commands are not committed, and never will be.
     #[error("the metadata was not changed: {0}")]
     NotCommitted(String),
-    /// The same, because this node lost the leadership.
+    /// The commands are not committed, because this node is no longer the leader.
     #[error("the metadata was not changed: this node is no longer the metadata leader")]
     NotLeader,
-    /// The commands may be committed, now or later.
+    /// The commands may have been committed, or may still be committed later.
     #[error("it is unknown whether the metadata was changed: {0}")]
     Unknown(String),
 }
@@ -83,8 +83,9 @@ impl Core {
         timeout: Duration,
     ) -> Result<Vec<Outcome>, ProposeError> {
         let deadline = Instant::now() + timeout;
-        let reserved = self.reserve_sequence(deadline).await?;
-        let envelope = self.envelope(reserved.sequence, None, commands);
+        let reservation = self.reserve_sequence(deadline).await?;
+        let envelope = self.envelope(reservation.sequence, None, commands);
+
         let mut progress = Progress {
             may_be_committed: false,
             reason: "no leader is known".to_owned(),
@@ -93,8 +94,8 @@ impl Core {
         let mut hint = None;
         let mut attempts = 0;
         loop {
-            let known = leaders.borrow_and_update().clone();
-            if let Some(target) = hint.take().or(known) {
+            let leader = leaders.borrow_and_update().clone();
+            if let Some(target) = hint.take().or(leader) {
                 let attempt = tokio::select! {
                     attempt = self.try_propose_at(&target, envelope.clone()) => attempt,
                     () = wait_for_other_leader(&mut leaders, &target) => {
@@ -108,7 +109,7 @@ impl Core {
                     WriteResult::Applied { outcomes, .. } => return decode(&outcomes),
                     WriteResult::NotLeader(leader) => {
                         progress.reason = format!("node {} is not the leader", target.id.node);
-                        hint = leader.filter(|known| known.id != target.id);
+                        hint = leader.filter(|leader| leader.id != target.id);
                     }
                     WriteResult::NotWritten(reason) => progress.reason = reason,
                     WriteResult::Unknown(reason) => {
@@ -117,6 +118,7 @@ impl Core {
                     }
                 }
             }
+
             if Instant::now() >= deadline {
                 return Err(progress.into_error());
             }
@@ -124,6 +126,7 @@ impl Core {
                 progress.reason = "this node is stopping".to_owned();
                 return Err(progress.into_error());
             }
+
             attempts += 1;
             if hint.is_some() && attempts % ATTEMPTS_WITHOUT_PAUSE != 0 {
                 continue;
@@ -150,8 +153,9 @@ impl Core {
                 "this node is not the leader in term {term}"
             )));
         }
-        let reserved = self.reserve_sequence(deadline).await?;
-        let envelope = self.envelope(reserved.sequence, Some(term), commands);
+
+        let reservation = self.reserve_sequence(deadline).await?;
+        let envelope = self.envelope(reservation.sequence, Some(term), commands);
         match timeout_at(deadline, self.write(envelope)).await {
             Ok(WriteResult::Applied { outcomes, .. }) => decode(&outcomes),
             Ok(WriteResult::NotLeader(_)) => Err(ProposeError::NotLeader),
@@ -168,15 +172,16 @@ impl Core {
         deadline: Instant,
     ) -> Result<ReservedSequence<'_>, ProposeError> {
         let busy = |_| ProposeError::NotCommitted("too many proposals are in flight".to_owned());
-        let reserved = timeout_at(deadline, self.in_flight.reserve_sequence()).await;
-        reserved.map_err(busy)
+        let reservation = timeout_at(deadline, self.in_flight.reserve_sequence()).await;
+        reservation.map_err(busy)
     }
 
     async fn try_propose_at(&self, target: &Leader, envelope: Bytes) -> WriteResult {
-        // One proposal from a copy of a directory would make all later ones of the original stale (M5).
-        if let Err(status) = self.peers.standing.wait_until_admitted().await {
+        // A single proposal from a copy of a directory would make all later proposals of the original stale (M5).
+        if let Err(status) = self.peers.admission.wait_until_admitted().await {
             return WriteResult::NotWritten(status.message().to_owned());
         }
+
         if target.id == self.me() {
             return self.write(envelope).await;
         }
@@ -194,6 +199,7 @@ impl Core {
             envelope,
             sender_process: Some(self.peers.process()),
         };
+
         let mut client = self.peers.client(&target.address)?;
         let reply = client.propose(request).await?.into_inner();
         Ok(match reply.result {
@@ -216,17 +222,18 @@ impl Core {
         let mut reason = "no leader is known".to_owned();
         let mut leaders = self.leader.subscribe();
         loop {
-            let known = leaders.borrow_and_update().clone();
-            if let Some(target) = known {
+            let leader = leaders.borrow_and_update().clone();
+            if let Some(target) = leader {
                 tokio::select! {
-                    index = self.read_index_at(&target) => match index {
-                        Ok(confirmed) => return Ok(confirmed),
+                    result = self.read_index_at(&target) => match result {
+                        Ok(index) => return Ok(index),
                         Err(why) => reason = why,
                     },
                     () = wait_for_other_leader(&mut leaders, &target) => continue,
                     () = sleep_until(deadline) => reason = "no response in time".to_owned(),
                 }
             }
+
             if Instant::now() >= deadline || self.cancel.is_cancelled() {
                 return Err(ReadIndexError(reason));
             }
@@ -256,28 +263,33 @@ impl Core {
 
     async fn read_index_at(&self, target: &Leader) -> Result<RaftIndex, String> {
         if target.id == self.me() {
-            return self.confirm().await.map_err(|error| error.to_string());
+            return self
+                .confirm_read_index()
+                .await
+                .map_err(|error| error.to_string());
         }
+
         let request = self.read_index_request();
-        let text = |status: Status| match status.code() {
+        let describe = |status: Status| match status.code() {
             Code::FailedPrecondition => format!("node {}: {}", target.id.node, status.message()),
             _ => status.to_string(),
         };
-        let mut client = self.peers.client(&target.address).map_err(text)?;
-        let reply = client.read_index(request).await.map_err(text)?;
+
+        let mut client = self.peers.client(&target.address).map_err(describe)?;
+        let reply = client.read_index(request).await.map_err(describe)?;
         Ok(RaftIndex::new(reply.into_inner().index))
     }
 }
 
-/// Returns when another node than `target` leads.
+/// Returns when a node other than `target` is the leader.
 async fn wait_for_other_leader(leaders: &mut watch::Receiver<Option<Leader>>, target: &Leader) {
     while leaders.changed().await.is_ok() {
-        let now = leaders.borrow_and_update();
-        if now.as_ref().is_some_and(|leader| leader.id != target.id) {
+        let leader = leaders.borrow_and_update();
+        if leader.as_ref().is_some_and(|leader| leader.id != target.id) {
             return;
         }
     }
-    // The sender was dropped. The attempt or the deadline decides.
+    // The sender was dropped, so leave it to the attempt or the deadline to end the wait.
     std::future::pending().await
 }
 

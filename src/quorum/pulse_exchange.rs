@@ -20,16 +20,16 @@ use tonic::{Status, Streaming};
 use crate::core::{Core, set_if_changed};
 use crate::peers::cluster_id;
 
-/// Pulses that wait for the connection. More would only be old.
+/// The number of pulses that can wait for the connection. Any more would be stale by the time that they are sent.
 const QUEUE: usize = 2;
-/// The pause before another try to reach a node.
+/// The delay before reconnecting to a node.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// The longest `broker-session-timeout`.
 const MAX_SESSION: Duration = Duration::from_secs(300);
 
-/// The open call to one node.
+/// The open pulse stream to one node.
 struct Link {
-    /// The registration whose address was called.
+    /// The broker epoch of the registration whose address was dialed.
     epoch: BrokerEpoch,
     pulses: mpsc::Sender<proto::PulseMessage>,
     opened: Instant,
@@ -40,15 +40,17 @@ struct Link {
 pub(crate) async fn exchange_pulses(core: Arc<Core>) {
     let connector = Connector::between_nodes(&core.config.tls);
     let mut links = BTreeMap::<NodeId, Link>::new();
-    let (mut leadership, mut images) = (core.leadership.subscribe(), core.view.images());
+    let mut leadership = core.leadership.subscribe();
+    let mut images = core.view.images();
     let mut tick = aligned_interval(PulseTiming::new(core.config.session_timeout).interval);
     let mut term = Term::default();
-    // How soon after the last regular pulse a node becomes silent, if that is before the next one.
+    // The time from the last regular pulse until a node becomes silent, if that happens before the next pulse.
     let mut silence_in = None;
+
     loop {
-        // A new controller counts only pulses of its own term (M28), so it gets one at once.
+        // A new controller counts only pulses from its own term (M28), so send one as soon as the term changes.
         let new_term = async {
-            drop(leadership.wait_for(|known| known.term > term).await);
+            drop(leadership.wait_for(|state| state.term > term).await);
             drop(images.wait_for(|image| image.applied().term > term).await);
         };
         let new_silence = async { sleep(silence_in.unwrap_or_default()).await };
@@ -58,33 +60,36 @@ pub(crate) async fn exchange_pulses(core: Arc<Core>) {
             () = new_term => false,
             () = new_silence, if silence_in.is_some() => false,
         };
+
         let image = core.view.image();
         term = image.applied().term;
-        let (due, soon) =
+        let (due_pulses, next_silence) =
             core.with_pulses(|pulses, now| (pulses.tick(now), pulses.silence_in(now)));
-        silence_in = soon.filter(|_| is_regular);
-        let mut before = std::mem::take(&mut links);
-        for (node, pulse) in due {
+        silence_in = if is_regular { next_silence } else { None };
+
+        let mut old_links = std::mem::take(&mut links);
+        for (node, pulse) in due_pulses {
             let Some(broker) = image.broker(node) else {
                 continue;
             };
-            let kept = before.remove(&node).filter(|link| {
+            let link = old_links.remove(&node).filter(|link| {
                 let has_ended = link.pulses.is_closed() && link.opened.elapsed() >= RETRY_INTERVAL;
                 link.epoch == broker.epoch && !has_ended
             });
-            let link = kept.unwrap_or_else(|| open(&core, &connector, broker));
-            // A full queue means that the other node does not read.
+            let link = link.unwrap_or_else(|| open(&core, &connector, broker));
+            // If the queue is full, the other node is not reading, and the pulse is dropped.
             let _late = link.pulses.try_send(encode(&pulse));
             links.insert(node, link);
         }
+
         watch_leader(&core);
     }
 }
 
-/// Notes whether the leader of the quorum has vanished.
+/// Updates whether the leader of the quorum has vanished.
 fn watch_leader(core: &Core) {
-    let known = core.leader.borrow().as_ref().map(|leader| leader.id);
-    let vanished = known.filter(|leader| {
+    let leader = core.leader.borrow().as_ref().map(|leader| leader.id);
+    let vanished = leader.filter(|leader| {
         core.with_pulses(|pulses, now| pulses.has_leader_vanished(leader.node, now))
     });
     set_if_changed(&core.vanished_leader, vanished);
@@ -126,10 +131,11 @@ fn decode(message: proto::PulseMessage) -> Pulse {
     }
 }
 
-/// Opens a call to a node. Its first message names the sender.
+/// Opens a pulse stream to a node. Its first message identifies the sender.
 fn open(core: &Core, connector: &Connector, to: &Broker) -> Link {
     let (pulses, queued) = mpsc::channel(QUEUE);
-    let (node, incarnation) = (to.node, core.config.incarnation);
+    let node = to.node;
+    let incarnation = core.config.incarnation;
     let first = proto::PulseMessage {
         sender: Some(proto::PulseSender {
             node_id: core.config.node.get(),
@@ -140,8 +146,10 @@ fn open(core: &Core, connector: &Connector, to: &Broker) -> Link {
         }),
         ..proto::PulseMessage::default()
     };
-    // The queue is empty.
+
+    // This cannot fail, because the queue is empty.
     let _sent = pulses.try_send(first);
+
     let channel = connector.channel(&to.internal);
     let call = async move {
         if let Ok(connection) = channel {
@@ -151,6 +159,7 @@ fn open(core: &Core, connector: &Connector, to: &Broker) -> Link {
             }
         }
     };
+
     Link {
         epoch: to.epoch,
         pulses,
@@ -159,10 +168,11 @@ fn open(core: &Core, connector: &Connector, to: &Broker) -> Link {
     }
 }
 
-/// Takes the pulses of another node until they end.
+/// Receives pulses from another node until its stream ends.
 ///
 /// # Errors
-/// The sender is in another cluster, means another node, or is not the registered process of its node.
+/// Fails if the sender belongs to another cluster, has addressed another node, or is not the registered process of
+/// its node.
 pub(crate) async fn receive(
     core: &Core,
     mut messages: Streaming<proto::PulseMessage>,
@@ -175,6 +185,7 @@ pub(crate) async fn receive(
         start: sender.incarnation_start,
         random: sender.incarnation_random,
     };
+
     let cluster = Some(sender.cluster_id).filter(|id: &Bytes| !id.is_empty());
     core.peers
         .require_same_cluster(from, cluster_id(cluster.as_deref())?)?;
@@ -182,9 +193,10 @@ pub(crate) async fn receive(
         let why = "these heartbeats are addressed to another node";
         return Err(Status::failed_precondition(why));
     }
+
     while let Some(message) = messages.message().await? {
         let pulse = decode(message);
-        let accuses = !pulse.silent.is_empty();
+        let reports_silence = !pulse.silent.is_empty();
         match core.with_pulses(|pulses, now| pulses.on_pulse(from, incarnation, pulse, now)) {
             Ok(true) => core.new_echoes.send_replace(()),
             Ok(false) => {}
@@ -193,7 +205,7 @@ pub(crate) async fn receive(
                 return Err(Status::failed_precondition(why));
             }
         }
-        if accuses {
+        if reports_silence {
             watch_leader(core);
         }
     }

@@ -35,15 +35,14 @@ use crate::view::View;
 const PURGE_BATCH: u64 = 64;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// How long a shutdown waits for calls of other members that are in progress.
+/// How long a shutdown waits for incoming RPCs that are in progress.
 const CALLS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A running member of the metadata quorum.
 pub struct Quorum {
-    /// For the rest of the node.
+    /// The handle through which the rest of the node uses the quorum.
     pub handle: QuorumHandle,
-    /// The caller must serve it on the internal listener: until then no other member reaches this
-    /// one.
+    /// The gRPC service. Other members cannot reach this one until the caller serves it on the internal listener.
     pub service: RaftService,
     tasks: Vec<JoinHandle<()>>,
     closer: LogCloser,
@@ -58,9 +57,10 @@ fn storage_error(path: &Path, reason: impl std::fmt::Display) -> QuorumError {
 
 fn raft_config(config: &QuorumConfig) -> Result<Config, QuorumError> {
     let millis = |duration: Duration| duration.as_millis() as u64;
-    // openraft also uses the interval as the heartbeat's time-out, and a leader without answers
-    // accepts no proposals. So it must exceed a round trip. `send_heartbeats` sends more often.
+    // openraft also uses the heartbeat interval as the heartbeat timeout, and a leader without responses accepts no
+    // proposals, so it must exceed a round trip. `send_heartbeats` sends heartbeats more often.
     let heartbeat_timeout = (config.election_min * 4 / 5).max(config.heartbeat);
+
     let raft = Config {
         cluster_name: "quorate".to_owned(),
         heartbeat_interval: millis(heartbeat_timeout),
@@ -89,7 +89,8 @@ fn open_storage(config: &QuorumConfig) -> Result<OpenedStorage, QuorumError> {
     let (log, closer) = LogStore::open(&path.join("log")).map_err(error)?;
     let snapshots = Snapshots::open(path.join("snapshots")).map_err(error)?;
     let (machine, view) = StateMachine::open(snapshots.clone()).map_err(error)?;
-    let index = |id: Option<RaftLogId>| id.map(|at| at.index);
+
+    let index = |id: Option<RaftLogId>| id.map(|log_id| log_id.index);
     if index(log.purged()) > index(machine.applied()) {
         return Err(storage_error(
             path,
@@ -102,6 +103,7 @@ fn open_storage(config: &QuorumConfig) -> Result<OpenedStorage, QuorumError> {
             ),
         ));
     }
+
     if let Some(cluster) = config.cluster_id
         && log.is_pristine()
         && machine.applied().is_none()
@@ -111,6 +113,7 @@ fn open_storage(config: &QuorumConfig) -> Result<OpenedStorage, QuorumError> {
             cluster,
         });
     }
+
     if let (Some(ours), Some(theirs)) = (config.cluster_id, view.image().cluster_id()) {
         check_same_cluster(ours, theirs, || "the metadata in it".to_owned())?;
     }
@@ -119,9 +122,9 @@ fn open_storage(config: &QuorumConfig) -> Result<OpenedStorage, QuorumError> {
 
 /// The damaged snapshot files and their errors, as the end of a message.
 fn list_damaged_snapshots(snapshots: &Snapshots) -> String {
-    let checked = snapshots.check().unwrap_or_default();
-    let damaged = checked.into_iter().filter_map(|(name, read)| {
-        let error = read.err()?;
+    let results = snapshots.check().unwrap_or_default();
+    let damaged = results.into_iter().filter_map(|(name, result)| {
+        let error = result.err()?;
         Some(format!(" (snapshots/{name}: {error})"))
     });
     damaged.collect()
@@ -161,10 +164,10 @@ fn spawn_tasks(core: &Arc<Core>) -> Vec<JoinHandle<()>> {
 }
 
 impl Quorum {
-    /// Opens the metadata and takes part in the quorum until `cancel` or [`Self::shutdown`].
+    /// Opens the metadata and participates in the quorum until `cancel` is triggered or [`Self::shutdown`] is called.
     ///
     /// # Errors
-    /// [`QuorumError`] if this node must not or cannot take part.
+    /// [`QuorumError`] if this node cannot participate safely.
     #[boxed]
     pub async fn start(
         config: QuorumConfig,
@@ -173,10 +176,13 @@ impl Quorum {
         if config.controllers.is_empty() {
             return Err(QuorumError::Config("no controllers are listed".to_owned()));
         }
+
         let raft_config = raft_config(&config)?;
-        let opening = config.clone();
-        let opened = tokio::task::spawn_blocking(move || open_storage(&opening)).await;
-        let (log, closer, machine, view) = opened.map_err(|e| storage_error(&config.path, e))??;
+        let storage_config = config.clone();
+        let storage = tokio::task::spawn_blocking(move || open_storage(&storage_config)).await;
+        let (log, closer, machine, view) =
+            storage.map_err(|error| storage_error(&config.path, error))??;
+
         let peers = Peers::new(config.clone(), view.clone());
         let mut answers = Vec::new();
         if let Some(ours) = peers.cluster() {
@@ -188,6 +194,7 @@ impl Quorum {
                 check_same_cluster(ours, theirs, || who)?;
             }
         }
+
         let write_stall = log.write_stall();
         let raft = Raft::new(
             config.raft_id(),
@@ -198,18 +205,21 @@ impl Quorum {
         )
         .await
         .map_err(|error| storage_error(&config.path, error))?;
+
         // openraft has now applied all entries known to be committed, so the image may have a
         // cluster id that the snapshot did not have.
         if let (Some(ours), Some(theirs)) = (config.cluster_id, view.image().cluster_id())
             && let Err(error) = check_same_cluster(ours, theirs, || "the metadata in it".to_owned())
         {
-            // The first error is the one to report.
+            // Report the cluster mismatch, not an error of the shutdown.
             let _ = raft.shutdown().await;
             return Err(error);
         }
+
         let state = Core::new(config, raft, write_stall, view, peers, cancel.child_token());
         let core = Arc::new(state);
         core.on_metrics(&core.metrics());
+
         // `--controllers` may name newer addresses than the membership.
         for (_, endpoint, answer) in answers {
             if let Some(identity) = answer
@@ -220,6 +230,7 @@ impl Quorum {
                 core.note_address(identity.id, &endpoint.to_string());
             }
         }
+
         Ok(Self {
             tasks: spawn_tasks(&core),
             handle: QuorumHandle { core: core.clone() },
@@ -228,7 +239,7 @@ impl Quorum {
         })
     }
 
-    /// Stops taking part and closes the log. It does not hand the leadership over: call
+    /// Stops participating and closes the log. This does not transfer the leadership, so call
     /// [`QuorumHandle::transfer_leadership`] first.
     #[boxed]
     pub async fn shutdown(self) {
@@ -240,19 +251,22 @@ impl Quorum {
                 tracing::error!(%error, "a task of the metadata quorum had panicked");
             }
         }
-        // openraft logs an error for every call that it gets after its end. Calls that wait for a
-        // lost quorum may not end in time: openraft's shutdown ends them.
+
+        // Drain incoming RPCs, because openraft logs an error for each call after its shutdown. Calls that wait for a
+        // lost quorum may not finish in time, and are ended by the shutdown.
         let _timed_out = timeout(CALLS_TIMEOUT, core.calls.wait()).await;
-        // In a task of its own: openraft panics here if its core died while another call waited for
-        // it.
+
+        // Shut down in a separate task, because openraft panics here if its core died while another call was waiting
+        // for it.
         let raft = core.raft.clone();
-        let ended = tokio::spawn(async move { raft.shutdown().await });
-        if let Err(error) = ended.await.and_then(|result| result) {
+        let shutdown = tokio::spawn(async move { raft.shutdown().await });
+        if let Err(error) = shutdown.await.and_then(|result| result) {
             tracing::error!(%error, "Raft did not stop cleanly");
         }
+
         // openraft's tasks drop the log a moment after its core has ended.
-        let until = Instant::now() + CLOSE_TIMEOUT;
-        while !self.closer.is_closed() && Instant::now() < until {
+        let deadline = Instant::now() + CLOSE_TIMEOUT;
+        while !self.closer.is_closed() && Instant::now() < deadline {
             sleep(CLOSE_POLL_INTERVAL).await;
         }
         if !self.closer.is_closed() {

@@ -1,4 +1,5 @@
-//! Observers whose brokers were removed from the cluster (OPS-43): they leave the quorum, and their processes stop.
+//! Handles observers that were removed from the cluster (OPS-43): the leader drops them from the quorum, and their
+//! processes stop.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,20 +12,21 @@ use crate::core::Core;
 use crate::ids::RaftId;
 use crate::peers::within;
 
-/// A removed observer gets entries for this long, so that it finds its removal in its own image.
-const NOTICE: Duration = Duration::from_secs(10);
-/// How often an observer asks the voters whether it was removed while it was away.
+/// A removed observer keeps receiving entries for this long, so that its own image shows the removal.
+const GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// How often an observer asks the voters whether it was removed while it was disconnected.
 const ASK_INTERVAL: Duration = Duration::from_secs(10);
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Refuses a call of a member whose broker was removed.
+/// Rejects a call from a member whose broker was removed.
 pub(crate) fn refuse_removed(core: &Core, member: RaftId) -> Result<(), Status> {
     let image = core.view.image();
-    let known = image.broker(member.node);
-    let is_registered = known.is_some_and(|broker| broker.directory == member.directory);
+    let broker = image.broker(member.node);
+    let is_registered = broker.is_some_and(|broker| broker.directory == member.directory);
     if is_registered || image.removed_at(member.directory).is_none() {
         return Ok(());
     }
+
     Err(Status::not_found(format!(
         "node {} was removed from the cluster, and its data directory is no longer needed. To add the \
          node again, start it with an empty one",
@@ -32,11 +34,16 @@ pub(crate) fn refuse_removed(core: &Core, member: RaftId) -> Result<(), Status> 
     )))
 }
 
-/// Asks one voter after the other, up to the leader. Returns their refusal of a removed member.
+/// Asks the voters in turn, until the leader responds, whether this observer was removed. Returns their rejection if
+/// so.
 async fn ask_voters(core: &Core) -> Option<Status> {
     let membership = core.metrics().membership_config;
     let voters: Vec<_> = membership.voter_ids().collect();
-    for voter in voters.iter().filter(|_| !voters.contains(&core.me())) {
+    if voters.contains(&core.me()) {
+        return None;
+    }
+
+    for voter in &voters {
         let mut client = core.peers.client(&core.peers.address_of(*voter, "")).ok()?;
         match within(ASK_TIMEOUT, client.read_index(core.read_index_request())).await {
             Ok(_) => return None,
@@ -51,11 +58,10 @@ async fn ask_voters(core: &Core) -> Option<Status> {
 pub(crate) async fn stop_when_removed(core: Arc<Core>) {
     let watch = async {
         loop {
-            let own = refuse_removed(&core, core.me()).err();
-            if let Some(status) = own {
+            if let Err(status) = refuse_removed(&core, core.me()) {
                 return status;
             }
-            // Not with each image: most of them only commit offsets.
+            // Poll instead of checking every new image, because most entries only commit offsets.
             tokio::time::sleep(ASK_TIMEOUT).await;
         }
     };
@@ -67,6 +73,7 @@ pub(crate) async fn stop_when_removed(core: Arc<Core>) {
             tokio::time::sleep(ASK_INTERVAL).await;
         }
     };
+
     let refusal = tokio::select! {
         () = core.cancel.cancelled() => return,
         status = watch => status,
@@ -76,25 +83,27 @@ pub(crate) async fn stop_when_removed(core: Arc<Core>) {
         .send_replace(Some(refusal.message().to_owned()));
 }
 
-/// The removed observers that the leader is about to drop, and since when it knows them.
+/// The removed observers that the leader is about to drop, and when it first saw that set.
 #[derive(Default)]
 pub(crate) struct Removals(Option<(BTreeSet<RaftId>, Instant)>);
 
 impl Removals {
-    /// Takes the observers out of the quorum whose brokers were removed [`NOTICE`] ago.
+    /// Drops removed observers from the quorum once [`GRACE_PERIOD`] has passed.
     pub(crate) async fn drop_observers(&mut self, core: &Core) {
         let membership = core.metrics().membership_config;
         let observers = membership.membership().learner_ids();
         let removed: BTreeSet<_> = observers
             .filter(|id| refuse_removed(core, *id).is_err())
             .collect();
-        let known = self.0.take().filter(|(members, _)| *members == removed);
-        let since = known.map_or_else(Instant::now, |(_, since)| since);
+
+        let previous = self.0.take().filter(|(members, _)| *members == removed);
+        let since = previous.map_or_else(Instant::now, |(_, since)| since);
         if removed.is_empty() {
             return;
         }
+
         self.0 = Some((removed.clone(), since));
-        if since.elapsed() >= NOTICE
+        if since.elapsed() >= GRACE_PERIOD
             && let Ok(_one_change) = core.membership_change.try_lock()
         {
             tracing::info!(?removed, "removing former nodes from the metadata quorum");

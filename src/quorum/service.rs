@@ -1,7 +1,7 @@
 //! The gRPC service that other members call.
 //!
-//! Invariant: Raft never gets a vote, an entry or a snapshot that comes from another cluster or
-//! from a displaced process, or that is meant for another member.
+//! Invariant: Raft never receives a vote, entry or snapshot that comes from another cluster or from a replaced
+//! process, or that is addressed to another member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,9 +20,9 @@ use serde::Serialize;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::append_stream::answer_appends;
+use crate::append_stream::serve_appends;
 use crate::check_in::{
-    answer_check_in, explain_displacement, note_own_duplicate, refuse_other_process,
+    explain_displacement, handle_check_in, note_own_duplicate, refuse_other_process,
 };
 use crate::codec::{self, SnapshotHead};
 use crate::core::{ConfirmError, Core, Leader, WriteResult};
@@ -46,7 +46,8 @@ impl RaftService {
             .max_encoding_message_size(MESSAGE_BYTES)
     }
 
-    /// Refuses the call if this member is stopping. Otherwise Raft runs until the token is dropped.
+    /// Rejects the call if this member is stopping. Otherwise, returns a token that delays Raft's shutdown while it
+    /// is held.
     fn begin_call(&self) -> Result<TaskTrackerToken, Status> {
         let call = self.core.calls.token();
         if self.core.calls.is_closed() {
@@ -73,11 +74,13 @@ impl RaftService {
         Ok(())
     }
 
+    /// Checks the sender and receiver of a Raft RPC, and returns its payload.
     async fn check_request(&self, request: proto::RaftRequest) -> Result<Bytes, Status> {
         let peers = &self.core.peers;
         let sender = raft_id(request.sender.clone())?;
         let receiver = raft_id(request.receiver.clone())?;
         let cluster = cluster_id(request.cluster_id.as_deref())?;
+
         peers.refuse_other_cluster(sender.node, cluster, Expectation::Member(receiver.node))?;
         let me = self.core.me();
         if receiver != me {
@@ -86,10 +89,10 @@ impl RaftService {
             )));
         }
 
-        if !peers.standing.is_admitted() {
+        if !peers.admission.is_admitted() {
             // After all nodes have moved, the caller may be the only member that this process can find.
-            peers.standing.add_contact(&request.sender_address);
-            peers.standing.wait_until_admitted().await?;
+            peers.admission.add_contact(&request.sender_address);
+            peers.admission.wait_until_admitted().await?;
         }
         refuse_other_process(&self.core, sender.node, request.sender_process)?;
 
@@ -100,12 +103,13 @@ impl RaftService {
         self.core
             .peers
             .refuse_older_copies(sender, is_member, &request)?;
+
         self.core.note_address(sender, &request.sender_address);
         Ok(request.payload)
     }
 
-    /// Records why a caller asks for this node's identity, if that shows a conflict. The caller gets its answer
-    /// anyway, and finds the conflict there.
+    /// Records a conflict if an `Identify` request reveals one. The caller still gets a response, from which it
+    /// detects the conflict too.
     fn note_conflicts(&self, request: &proto::IdentifyRequest) -> Result<(), Status> {
         let caller = NodeId::new(request.node_id);
         let cluster = cluster_id(request.cluster_id.as_deref())?;
@@ -130,15 +134,18 @@ impl RaftService {
         if self.core.leadership.borrow().is_self {
             return Ok(None);
         }
-        let other = self
+
+        let leader = self
             .core
             .leader
             .borrow()
             .clone()
             .filter(|leader| leader.id != self.core.me());
-        let unknown =
+        let no_leader =
             || Status::failed_precondition("this node does not know of a metadata leader");
-        other.map(|leader| Some(leader.address)).ok_or_else(unknown)
+        leader
+            .map(|leader| Some(leader.address))
+            .ok_or_else(no_leader)
     }
 
     /// Adds a member as an observer, or updates its address and `--controllers`.
@@ -147,6 +154,7 @@ impl RaftService {
         if peer.address.is_empty() {
             return Err(Status::invalid_argument("a member needs an address"));
         }
+
         self.remove_other_directories(id).await?;
 
         let metrics = self.core.metrics();
@@ -157,17 +165,19 @@ impl RaftService {
                     .committed_membership_config
                     .get_node(&id)
                     .is_some_and(|committed| *committed == peer);
-                let later = || Status::aborted("its membership is not committed yet");
-                return committed.then_some(()).ok_or_else(later);
+                let not_committed = || Status::aborted("its membership is not committed yet");
+                return committed.then_some(()).ok_or_else(not_committed);
             }
+
             tracing::info!(%id, ?peer, was = ?registered, "a quorum member has changed");
             self.core.note_address(id, &peer.address);
-            // A wrong address cannot split the quorum: another member that answers there refuses
-            // calls for `id`.
+            // A wrong address cannot split the quorum, because any other member that responds there rejects RPCs for
+            // `id`.
             let change = ChangeMembers::SetNodes(BTreeMap::from([(id, peer)]));
-            let changed = self.core.raft.change_membership(change, true).await;
-            return changed.map(drop).map_err(membership_error);
+            let result = self.core.raft.change_membership(change, true).await;
+            return result.map(drop).map_err(membership_error);
         }
+
         tracing::info!(%id, address = peer.address, "adding an observer to the metadata quorum");
         self.core
             .raft
@@ -177,8 +187,8 @@ impl RaftService {
         Ok(())
     }
 
-    /// Removes the observers with the node id of `id` and another directory, none of which has a running process.
-    /// A voter stays until `leader_duties` has moved its vote.
+    /// Removes the observers that have the same node id as `id` but a different directory. None of them has a running
+    /// process. A voter is kept until `leader_duties` has moved its vote.
     async fn remove_other_directories(&self, id: RaftId) -> Result<(), Status> {
         let membership = self.core.metrics().membership_config;
         let outdated: BTreeSet<RaftId> = membership
@@ -191,8 +201,8 @@ impl RaftService {
         }
 
         let change = ChangeMembers::RemoveNodes(outdated);
-        let changed = self.core.raft.change_membership(change, false).await;
-        changed.map(drop).map_err(membership_error)
+        let result = self.core.raft.change_membership(change, false).await;
+        result.map(drop).map_err(membership_error)
     }
 }
 
@@ -230,13 +240,13 @@ impl RaftRpc for RaftService {
         let _call = self.begin_call()?;
         let payload = self.check_request(request.into_inner()).await?;
         let append = codec::decode_append(payload).map_err(unreadable)?;
-        let answer = self
+        let response = self
             .core
             .raft
             .append_entries(append)
             .await
             .map_err(raft_stopped)?;
-        Ok(reply(&answer))
+        Ok(reply(&response))
     }
 
     type AppendStreamStream = BoxStream<'static, Result<proto::RaftReply, Status>>;
@@ -245,7 +255,7 @@ impl RaftRpc for RaftService {
         &self,
         request: Request<Streaming<proto::RaftRequest>>,
     ) -> Result<Response<Self::AppendStreamStream>, Status> {
-        Ok(answer_appends(self.clone(), request, &self.core.cancel))
+        Ok(serve_appends(self.clone(), request, &self.core.cancel))
     }
 
     async fn vote(
@@ -279,8 +289,8 @@ impl RaftRpc for RaftService {
         let _call = self.begin_call()?;
         let payload = self.check_request(request.into_inner()).await?;
         let transfer = codec::from_json(&payload).map_err(unreadable)?;
-        let answer = self.core.raft.handle_transfer_leader(transfer).await;
-        Ok(reply(&answer.map_err(raft_stopped)?))
+        let response = self.core.raft.handle_transfer_leader(transfer).await;
+        Ok(reply(&response.map_err(raft_stopped)?))
     }
 
     async fn install_snapshot(
@@ -294,9 +304,11 @@ impl RaftRpc for RaftService {
             .ok_or_else(|| Status::invalid_argument("a snapshot must begin with its head"))?;
         let payload = self.check_request(head).await?;
         let head: SnapshotHead = codec::from_json(&payload).map_err(unreadable)?;
+
         if head.length > MAX_SNAPSHOT_BYTES {
             return Err(Status::invalid_argument("the snapshot is too large"));
         }
+
         let length = head.length as usize;
         let mut data = BytesMut::new();
         while let Some(chunk) = chunks.message().await? {
@@ -311,17 +323,18 @@ impl RaftRpc for RaftService {
                 data.len()
             )));
         }
+
         let snapshot = Snapshot {
             meta: head.meta,
             snapshot: data.freeze(),
         };
         let _call = self.begin_call()?;
-        let installed = self
+        let response = self
             .core
             .raft
             .install_full_snapshot(head.vote, snapshot)
             .await;
-        Ok(reply(&installed.map_err(raft_stopped)?.vote))
+        Ok(reply(&response.map_err(raft_stopped)?.vote))
     }
 
     async fn propose(
@@ -336,9 +349,11 @@ impl RaftRpc for RaftService {
             proposal.cluster_id.as_deref(),
             proposal.sender_process,
         )?;
+
         // Once committed, an unreadable envelope would stop every node.
         quorate_metadata::Envelope::decode(&proposal.envelope)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
+
         match self.core.write(proposal.envelope).await {
             WriteResult::Applied { outcomes, index } => Ok(Response::new(proto::ProposeReply {
                 index: index.get(),
@@ -361,7 +376,7 @@ impl RaftRpc for RaftService {
         let read = request.into_inner();
         let sender = raft_id(read.sender)?;
         self.check_member(sender, read.cluster_id.as_deref(), read.sender_process)?;
-        match self.core.confirm().await {
+        match self.core.confirm_read_index().await {
             Ok(index) => Ok(Response::new(proto::ReadIndexReply { index: index.get() })),
             Err(error @ ConfirmError::NotLeader) => {
                 Err(Status::failed_precondition(error.to_string()))
@@ -383,8 +398,8 @@ impl RaftRpc for RaftService {
         if let Some(why) = explain_displacement(&self.core, id.node, join.sender_process) {
             return Ok(refuse_join(why));
         }
-        // An older copy may still lead until the others elect another leader, and would add itself.
-        self.core.peers.may_take_part().await?;
+        // An older copy may remain the leader until the others elect a new one, and must not add itself.
+        self.core.peers.check_can_participate().await?;
         if let Some(address) = self.other_leader()? {
             return Ok(Response::new(proto::JoinReply {
                 leader_address: Some(address),
@@ -392,7 +407,7 @@ impl RaftRpc for RaftService {
             }));
         }
 
-        // Two processes may have passed their check-ins with different members. The leader decides between them.
+        // Two processes may have passed their check-ins with different members, so the leader decides between them.
         let check_in = proto::CheckInRequest {
             sender: join.sender,
             sender_process: join.sender_process,
@@ -400,7 +415,7 @@ impl RaftRpc for RaftService {
             admitted: true,
             ..proto::CheckInRequest::default()
         };
-        match answer_check_in(&self.core, &check_in).await?.objection {
+        match handle_check_in(&self.core, &check_in).await?.objection {
             Some(Objection::Refusal(why)) => return Ok(refuse_join(why)),
             Some(Objection::Wait(why)) => return Err(Status::aborted(why)),
             None => {}
@@ -410,7 +425,7 @@ impl RaftRpc for RaftService {
         let peer = Peer {
             address: join.address,
             controllers: controllers
-                .map(|(node, at)| (NodeId::new(node), at))
+                .map(|(node, address)| (NodeId::new(node), address))
                 .collect(),
         };
         self.add_or_update_member(id, peer).await?;
@@ -423,7 +438,7 @@ impl RaftRpc for RaftService {
     ) -> Result<Response<proto::CheckInReply>, Status> {
         let _call = self.begin_call()?;
         let check_in = request.into_inner();
-        // The former address of another member may now be the sender's own.
+        // The sender may now have an address that used to belong to another member.
         if check_in.sender == Some(to_proto(self.core.me()))
             && check_in.sender_process == Some(self.core.peers.process())
         {
@@ -432,8 +447,8 @@ impl RaftRpc for RaftService {
             ));
         }
 
-        let answer = answer_check_in(&self.core, &check_in);
-        let reply = self.core.cancel.run_until_cancelled(answer).await;
+        let reply = handle_check_in(&self.core, &check_in);
+        let reply = self.core.cancel.run_until_cancelled(reply).await;
         let reply = reply.ok_or_else(|| Status::unavailable("this node is stopping"))??;
         Ok(Response::new(reply))
     }
@@ -448,13 +463,14 @@ impl RaftRpc for RaftService {
         }
         self.note_conflicts(&request.into_inner())?;
 
-        // In a task of its own, so that it ends even if the caller gives up. Otherwise openraft
-        // logs an error, because nobody receives its answer.
+        // Spawn a task so that the query completes even if the caller disconnects. Otherwise openraft logs an error
+        // because its response has no receiver.
         let raft = self.core.raft.clone();
         let initialized = tokio::spawn(async move { raft.is_initialized().await })
             .await
             .map_err(raft_stopped)?
             .map_err(raft_stopped)?;
+
         Ok(Response::new(proto::IdentifyReply {
             id: Some(to_proto(self.core.me())),
             cluster_id: self.core.peers.cluster_bytes(),
@@ -462,7 +478,7 @@ impl RaftRpc for RaftService {
             incarnation_start: self.core.config.incarnation.start,
             incarnation_random: self.core.config.incarnation.random,
             older_copy: self.core.peers.age.refuse_older().is_err(),
-            admitted: self.core.peers.standing.is_admitted(),
+            admitted: self.core.peers.admission.is_admitted(),
         }))
     }
 
@@ -487,16 +503,16 @@ impl RaftRpc for RaftService {
         &self,
         request: Request<Streaming<proto::PulseMessage>>,
     ) -> Result<Response<proto::PulseReply>, Status> {
-        let received = pulse_exchange::receive(&self.core, request.into_inner());
-        let ended = self.core.cancel.run_until_cancelled(received).await;
-        ended.unwrap_or(Ok(()))?;
+        let receiving = pulse_exchange::receive(&self.core, request.into_inner());
+        let result = self.core.cancel.run_until_cancelled(receiving).await;
+        result.unwrap_or(Ok(()))?;
         Ok(Response::new(proto::PulseReply {}))
     }
 }
 
-fn not_leader(known: Option<Leader>) -> propose_reply::NotLeader {
+fn not_leader(leader: Option<Leader>) -> propose_reply::NotLeader {
     propose_reply::NotLeader {
-        leader: known.as_ref().map(|leader| to_proto(leader.id)),
-        address: known.map(|leader| leader.address).unwrap_or_default(),
+        leader: leader.as_ref().map(|leader| to_proto(leader.id)),
+        address: leader.map(|leader| leader.address).unwrap_or_default(),
     }
 }

@@ -1,17 +1,17 @@
-//! sled 0.34 may panic or loop forever on a damaged file. So anything that may touch one runs in a
-//! thread of its own, with a time limit.
+//! Isolates calls to sled 0.34, which may panic or loop forever on a corrupt file. Anything that may read such a file
+//! runs on its own thread with a time limit.
 
 use std::any::Any;
 use std::sync::mpsc;
 use std::time::Duration;
 
-/// For opening or reading a file.
+/// The time limit for opening or reading a file.
 const TIME_LIMIT: Duration = Duration::from_secs(120);
 
-/// Why sled gave no result.
+/// Why a call to sled returned no result.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SledFailure {
-    /// The disk is slow, or sled loops.
+    /// The disk is slow, or sled is in an endless loop.
     #[error("sled has not read it within {TIME_LIMIT:?}")]
     TimedOut,
     /// sled panicked, or the thread did not start.
@@ -23,15 +23,16 @@ pub(crate) enum SledFailure {
 pub(crate) fn run_guarded<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, SledFailure> {
-    let (done, result) = mpsc::sync_channel(1);
+    let (sender, receiver) = mpsc::sync_channel(1);
     let thread = std::thread::Builder::new()
         .name("metadata-reader".to_owned())
         .spawn(move || {
-            // The caller may have given up.
-            let _ = done.send(work());
+            // The caller may have timed out.
+            let _ = sender.send(work());
         })
         .map_err(|error| SledFailure::Failed(error.to_string()))?;
-    match result.recv_timeout(TIME_LIMIT) {
+
+    match receiver.recv_timeout(TIME_LIMIT) {
         Ok(value) => Ok(value),
         Err(mpsc::RecvTimeoutError::Timeout) => Err(SledFailure::TimedOut),
         Err(mpsc::RecvTimeoutError::Disconnected) => {

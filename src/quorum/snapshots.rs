@@ -1,5 +1,5 @@
-//! Stores snapshots of the image as files. A new one is written and synced under another name, then
-//! renamed. Files with a wrong checksum are ignored.
+//! Stores snapshots of the image as files. A new snapshot is written and synced under a temporary name, then renamed.
+//! Files with a bad checksum are ignored.
 //!
 //! `snapshot-<term>-<index>` contains: magic, length of the header, header (JSON of
 //! [`SnapshotMeta`]), length of the image, image, XXH3-64 of everything before it. Numbers are
@@ -24,7 +24,7 @@ const UNFINISHED: &str = "unfinished";
 #[derive(Debug, Clone)]
 pub(crate) struct StoredSnapshot {
     pub(crate) meta: SnapshotMeta,
-    /// Encoded.
+    /// The encoded image.
     pub(crate) image: Bytes,
 }
 
@@ -32,7 +32,7 @@ pub(crate) struct StoredSnapshot {
 #[derive(Debug, Clone)]
 pub(crate) struct Snapshots {
     path: PathBuf,
-    /// Held while a file is written. A snapshot may arrive from the leader while this node takes
+    /// Held while a file is being written, because a snapshot may arrive from the leader while this node is taking
     /// its own.
     saving: Arc<Mutex<()>>,
 }
@@ -45,6 +45,7 @@ impl Snapshots {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
+
         sync_dir(&path)?;
         if let Some(parent) = path.parent().filter(|parent| parent.is_dir()) {
             sync_dir(parent)?;
@@ -57,15 +58,16 @@ impl Snapshots {
 
     /// The snapshot files, newest first.
     fn files(&self) -> io::Result<Vec<PathBuf>> {
-        let mut found = Vec::new();
+        let mut files = Vec::new();
         for entry in fs::read_dir(&self.path)? {
             let name = entry?.file_name();
             if let Some(position) = name.to_str().and_then(position_in_name) {
-                found.push((position, self.path.join(&name)));
+                files.push((position, self.path.join(&name)));
             }
         }
-        found.sort();
-        Ok(found.into_iter().rev().map(|(_, path)| path).collect())
+
+        files.sort();
+        Ok(files.into_iter().rev().map(|(_, path)| path).collect())
     }
 
     /// Reads every snapshot file, newest first. Returns the names and the contents or errors.
@@ -97,10 +99,9 @@ impl Snapshots {
     /// Writes a snapshot, and removes the older ones once it is durable.
     pub(crate) fn save(&self, snapshot: &StoredSnapshot) -> io::Result<()> {
         let _one_at_a_time = self.saving.lock();
-        let position = position_of(&snapshot.meta);
-        let target = self
-            .path
-            .join(format!("{PREFIX}{:020}-{:020}", position.0, position.1));
+        let (term, index) = position_of(&snapshot.meta);
+        let target = self.path.join(format!("{PREFIX}{term:020}-{index:020}"));
+
         let unfinished = self.path.join(UNFINISHED);
         let mut file = File::create(&unfinished)?;
         write(&mut file, snapshot)?;
@@ -108,6 +109,7 @@ impl Snapshots {
         drop(file);
         fs::rename(&unfinished, &target)?;
         sync_dir(&self.path)?;
+
         for older in self.files()?.into_iter().filter(|path| *path < target) {
             fs::remove_file(older)?;
         }
@@ -143,6 +145,7 @@ fn write(file: &mut File, snapshot: &StoredSnapshot) -> io::Result<()> {
         &(snapshot.image.len() as u64).to_be_bytes(),
         &snapshot.image,
     ];
+
     let mut checksum = Xxh3::new();
     for part in parts {
         checksum.update(part);
@@ -159,6 +162,7 @@ fn parse(bytes: &[u8]) -> io::Result<StoredSnapshot> {
     if hash.digest() != u64::from_be_bytes(*checksum) {
         return Err(torn());
     }
+
     let parts = body.strip_prefix(MAGIC).ok_or_else(torn)?;
     let (head, after_head) = split_part(parts).ok_or_else(torn)?;
     let (image, rest) = split_part(after_head).ok_or_else(torn)?;

@@ -1,8 +1,8 @@
 //! The metadata image as Raft's state machine: applies committed entries, takes and installs
 //! snapshots.
 //!
-//! Invariant: an entry that this version cannot read, or a feature level that it does not support,
-//! stops the node. If it went on, its image would differ from the other nodes'.
+//! Invariant: an entry that this version cannot read, or a feature level that it does not support, stops the node.
+//! Otherwise its image would diverge from those of the other nodes (M7).
 
 use std::io;
 use std::sync::Arc;
@@ -51,9 +51,10 @@ impl StateMachine {
     pub(crate) fn open(snapshots: Snapshots) -> io::Result<(Self, Arc<View>)> {
         let newest = snapshots.load()?;
         let (image, meta) = match newest {
-            Some(stored) => (decode_image(&stored.image)?, stored.meta),
+            Some(snapshot) => (decode_image(&snapshot.image)?, snapshot.meta),
             None => (MetadataImage::new(), SnapshotMeta::default()),
         };
+
         let view = Arc::new(View::new(&image));
         let machine = Self {
             image,
@@ -70,8 +71,8 @@ impl StateMachine {
         self.applied
     }
 
-    /// Applies an entry that Raft wrote itself. The very first one creates the quorum at index 0,
-    /// which an empty image already has as its index.
+    /// Applies an entry that Raft wrote itself. The entry that creates the quorum is skipped, because it has index 0,
+    /// which is already the index of an empty image.
     fn apply_raft_entry(&mut self, id: &RaftLogId) {
         if id.index > 0 {
             self.image.apply_blank(to_log_id(id));
@@ -112,13 +113,14 @@ impl StateMachine {
                 self.view.bytes_since_snapshot.fetch_add(size, Relaxed);
             }
         }
+
         self.applied = Some(id);
         Ok(reply)
     }
 }
 
-/// If the state machine panics, openraft's core goes on without it. [`crate::core::follow_raft`]
-/// then stops the node.
+/// If the state machine panics, openraft's core keeps running without it. This signal lets
+/// [`crate::core::follow_raft`] stop the node.
 impl Drop for StateMachine {
     fn drop(&mut self) {
         self.view.ended.cancel();
@@ -139,15 +141,16 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     {
         let mut events = Vec::new();
         let mut hashes = Vec::new();
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         while let Some((entry, responder)) = entries.try_next().await? {
             let reply = self.apply_entry(entry.log_id, entry.payload, &mut events)?;
             hashes.push(hash_of(&self.image));
-            answers.extend(responder.map(|caller| (caller, reply)));
+            responses.extend(responder.map(|caller| (caller, reply)));
         }
-        // Publish before answering: a proposer must find its change in the image.
+
+        // Publish before responding, so that a proposer finds its change in the image.
         self.view.publish(&self.image, events, hashes);
-        for (responder, reply) in answers {
+        for (responder, reply) in responses {
             responder.send(reply);
         }
         Ok(())
@@ -172,6 +175,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     ) -> Result<(), io::Error> {
         let image = decode_image(&snapshot)?;
         save(self.snapshots.clone(), meta.clone(), snapshot).await?;
+
         self.image = image;
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
@@ -182,10 +186,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
         let snapshots = self.snapshots.clone();
-        let stored = tokio::task::spawn_blocking(move || snapshots.load())
+        let snapshot = tokio::task::spawn_blocking(move || snapshots.load())
             .await
             .map_err(io::Error::other)??;
-        Ok(stored.map(|snapshot| Snapshot {
+        Ok(snapshot.map(|snapshot| Snapshot {
             meta: snapshot.meta,
             snapshot: snapshot.image,
         }))
@@ -193,8 +197,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 }
 
 async fn save(snapshots: Snapshots, meta: SnapshotMeta, image: Bytes) -> io::Result<()> {
-    let stored = StoredSnapshot { meta, image };
-    tokio::task::spawn_blocking(move || snapshots.save(&stored))
+    let snapshot = StoredSnapshot { meta, image };
+    tokio::task::spawn_blocking(move || snapshots.save(&snapshot))
         .await
         .map_err(io::Error::other)?
 }

@@ -1,10 +1,10 @@
-//! Describes the metadata of a stopped node, for the commands that read it.
+//! The types that describe a stopped node's metadata, for the offline inspection commands.
 
 use quorate_metadata::{LogId, MetadataImage};
 
 use crate::ids::RaftId;
 
-/// A member of the quorum, by the metadata of a stopped node.
+/// A member of the quorum, according to the metadata of a stopped node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MetadataMember {
     /// Node id and directory id.
@@ -15,7 +15,7 @@ pub struct MetadataMember {
     pub voter: bool,
 }
 
-/// The metadata of a stopped node in short.
+/// A summary of a stopped node's metadata.
 #[derive(Debug, Clone, Default)]
 pub struct MetadataSummary {
     /// The last vote as openraft prints it: the term, the candidate, and whether a quorum elected
@@ -53,6 +53,6 @@ pub struct MetadataEntry {
     pub bytes: u64,
     /// `blank`, `membership`, `commands` or `unreadable`.
     pub kind: &'static str,
-    /// The content in words, or the error if it cannot be read.
+    /// A description of the content, or the error if it cannot be read.
     pub what: String,
 }

@@ -12,11 +12,11 @@ use quorate_types::RaftIndex;
 use tokio::sync::{broadcast, watch};
 use tokio_util::sync::CancellationToken;
 
-/// Events that are kept for later queries.
+/// The number of recent events that are kept for queries.
 const MAX_EVENTS: usize = 10_000;
-/// Events that a subscriber may lag behind. It misses older ones, and learns how many.
+/// The number of events by which a subscriber may lag. Beyond that it misses events, and is told how many.
 const MAX_EVENT_LAG: usize = 1_024;
-/// Entries whose rolling hashes are kept, to compare them with those of brokers that lag.
+/// The number of recent entries whose rolling hashes are kept for comparison with lagging brokers.
 const MAX_HASHES: usize = 4_096;
 
 /// An entry's index, and the rolling hash of the image after it.
@@ -26,7 +26,7 @@ pub(crate) fn hash_of(image: &MetadataImage) -> HashAt {
     (image.applied().index, image.rolling_hash())
 }
 
-/// A function that gets every event.
+/// A callback for every event.
 pub(crate) type EventListener = Box<dyn FnMut(&ClusterEvent) + Send>;
 
 pub(crate) struct View {
@@ -38,11 +38,11 @@ pub(crate) struct View {
     hashes: Mutex<VecDeque<HashAt>>,
     /// Bytes of the entries that were applied since the last snapshot.
     pub(crate) bytes_since_snapshot: AtomicU64,
-    /// Fencings for silence among the events of this process.
+    /// The number of events applied by this process in which a vanished broker was fenced.
     pub(crate) vanished: AtomicU64,
-    /// False alarms among them.
+    /// The number of those fencings that turned out to be false alarms.
     pub(crate) false_alarms: AtomicU64,
-    /// Cancelled when the state machine has ended, so that the image never changes again.
+    /// Canceled when the state machine has stopped, after which the image never changes again.
     pub(crate) ended: CancellationToken,
 }
 
@@ -69,16 +69,18 @@ impl View {
         hashes: Vec<HashAt>,
     ) {
         {
-            let mut kept = self.hashes.lock();
-            kept.extend(hashes);
-            let surplus = kept.len().saturating_sub(MAX_HASHES);
-            kept.drain(..surplus);
+            let mut recent_hashes = self.hashes.lock();
+            recent_hashes.extend(hashes);
+            let surplus = recent_hashes.len().saturating_sub(MAX_HASHES);
+            recent_hashes.drain(..surplus);
         }
+
         self.images.send_replace(Arc::new(image.clone()));
         if events.is_empty() {
             return;
         }
-        let mut kept = self.events.lock();
+
+        let mut recent_events = self.events.lock();
         let mut listener = self.listener.lock();
         for event in events {
             if event.kind == EventKind::FalseAlarm {
@@ -86,16 +88,18 @@ impl View {
             } else if event.kind == EventKind::BrokerFenced && event.cause.starts_with(VANISHED) {
                 self.vanished.fetch_add(1, Relaxed);
             }
+
             if let Some(notify) = &mut *listener {
                 notify(&event);
             }
-            if kept.len() == MAX_EVENTS {
-                kept.pop_front();
+
+            if recent_events.len() == MAX_EVENTS {
+                recent_events.pop_front();
             }
             if self.live_events.receiver_count() > 0 {
                 let _unsubscribed = self.live_events.send(event.clone());
             }
-            kept.push_back(event);
+            recent_events.push_back(event);
         }
     }
 
@@ -107,22 +111,21 @@ impl View {
         self.images.subscribe()
     }
 
-    /// The rolling hash after the entry at `index`, or `None` if this node no longer or never knew
-    /// it.
+    /// The rolling hash after the entry at `index`, or `None` if this node does not have it.
     pub(crate) fn hash_at(&self, index: RaftIndex) -> Option<u64> {
         let hashes = self.hashes.lock();
-        let found = hashes.binary_search_by_key(&index, |(at, _)| *at);
-        found.ok().map(|place| hashes[place].1)
+        let position = hashes.binary_search_by_key(&index, |(index, _)| *index);
+        position.ok().map(|position| hashes[position].1)
     }
 
     pub(crate) fn events(&self) -> Vec<ClusterEvent> {
         self.events.lock().iter().cloned().collect()
     }
 
-    /// Calls a function with every event: first with the kept ones, then with each new one. One function can listen.
+    /// Sets the single event listener. It is called first with the retained events, then with each new one.
     pub(crate) fn listen_to_events(&self, mut listener: EventListener) {
-        let kept = self.events.lock();
-        kept.iter().for_each(&mut listener);
+        let events = self.events.lock();
+        events.iter().for_each(&mut listener);
         *self.listener.lock() = Some(listener);
     }
 

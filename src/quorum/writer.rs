@@ -1,6 +1,6 @@
-//! The thread that writes the Raft log. It does all writes in order, and makes those that wait
-//! durable with one sync (group commit). It removes purged entries in small steps between them: a
-//! purge may have hundreds of megabytes, and an election must not wait for that.
+//! The thread that writes the Raft log. It performs all writes in order, and makes the queued ones durable with a
+//! single sync (group commit). Between groups, it removes purged entries in small steps, because a purge can cover
+//! hundreds of megabytes and must not delay an election.
 
 use std::io;
 use std::sync::Arc;
@@ -17,18 +17,18 @@ use crate::disk::{CHUNK_BYTES, Disk, PURGE_BATCH};
 use crate::ids::{Entry, RaftLogId, TypeConfig, Vote};
 use crate::log_state::LogState;
 
-/// Writes that share a sync.
+/// The maximum number of writes that share one sync.
 const MAX_GROUP: usize = 256;
-/// Time between two steps of a purge, unless appends call for more. At full speed, a purge of 64 MB on three nodes made
-/// commits take 100 ms.
+/// The pause between two steps of a purge, unless the append rate requires more steps. Without a pause, purging 64 MB
+/// on three nodes raised the commit latency to 100 ms.
 const PURGE_PAUSE: Duration = Duration::from_millis(20);
-/// How often the thread looks for writes while a purge pauses.
+/// The polling interval for new writes while a purge is paused.
 const PURGE_POLL: Duration = Duration::from_millis(1);
 
 pub(crate) enum Write {
     Append(Vec<Entry>, IOFlushed<TypeConfig>),
     Vote(Vote, ResultSender),
-    /// Nobody waits for it to be durable: it only saves work after a restart.
+    /// Saves the commit index. It need not be durable, because it only saves work after a restart.
     Committed(Option<RaftLogId>),
     /// Removes all entries from this index on.
     Truncate(u64, ResultSender),
@@ -48,8 +48,8 @@ impl Waiter {
     fn complete(self, result: io::Result<()>) {
         match self {
             Self::Append(callback) => callback.io_completed(result),
-            // The caller may have given up. Then nobody relies on the write.
-            Self::Caller(done) => drop(done.send(result)),
+            // The caller may have stopped waiting, in which case nothing relies on the write.
+            Self::Caller(sender) => drop(sender.send(result)),
         }
     }
 }
@@ -59,8 +59,8 @@ fn clone_error(error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), error.to_string())
 }
 
-/// Runs until every sender is dropped. After an error it writes nothing more (R13): nobody knows
-/// what the disk holds then, so the node has to restart.
+/// Runs until every sender is dropped. After an error, it writes nothing more (R13), because the state of the disk is
+/// unknown and the node has to restart.
 pub(crate) fn run(disk: Arc<Disk>, state: Arc<Mutex<LogState>>, mut queue: mpsc::Receiver<Write>) {
     let mut writer = Writer {
         disk,
@@ -71,23 +71,25 @@ pub(crate) fn run(disk: Arc<Disk>, state: Arc<Mutex<LogState>>, mut queue: mpsc:
         failed: None,
     };
     let mut group = Vec::with_capacity(MAX_GROUP);
+
     loop {
         let first = if writer.purged.is_none() {
             match queue.blocking_recv() {
                 None => break,
-                received => received,
+                result => result,
             }
         } else {
             match queue.try_recv() {
-                // The next opening removes the rest.
+                // The remaining purged entries are removed at the next start.
                 Err(TryRecvError::Disconnected) => break,
-                received => received.ok(),
+                result => result.ok(),
             }
         };
         if first.is_none() && !writer.is_removal_due() {
             thread::sleep(PURGE_POLL);
             continue;
         }
+
         #[cfg(test)]
         let power = writer.disk.power.clone();
         #[cfg(test)]
@@ -103,8 +105,10 @@ pub(crate) fn run(disk: Arc<Disk>, state: Arc<Mutex<LogState>>, mut queue: mpsc:
             writer.write(&mut group);
             writer.state.lock().writing_since = (!queue.is_empty()).then(Instant::now);
         }
+
         writer.remove_purged();
     }
+
     if writer.failed.is_none()
         && let Err(error) = writer.disk.sync()
     {
@@ -115,18 +119,18 @@ pub(crate) fn run(disk: Arc<Disk>, state: Arc<Mutex<LogState>>, mut queue: mpsc:
 struct Writer {
     disk: Arc<Disk>,
     state: Arc<Mutex<LogState>>,
-    /// Entries up to this index are marked as removed, and some are still there.
+    /// The index up to which entries are marked as purged, while some of them remain to be removed.
     purged: Option<u64>,
-    /// Keys that were appended since the last step of that removal.
+    /// The number of keys appended since the last removal step.
     appended_keys: usize,
     removed_at: Instant,
     failed: Option<io::Error>,
 }
 
 impl Writer {
-    /// Does the writes of a group, syncs them, and tells those who wait.
+    /// Performs a group of writes, syncs them, and notifies their waiters.
     fn write(&mut self, group: &mut Vec<Write>) {
-        let mut waiting = Vec::with_capacity(group.len());
+        let mut waiters = Vec::with_capacity(group.len());
         let mut purged = None;
         for write in group.drain(..) {
             if self.failed.is_none()
@@ -138,27 +142,32 @@ impl Writer {
                 Write::Append(entries, callback) => {
                     let keys = |entry| entry_size(entry) / CHUNK_BYTES + 1;
                     self.appended_keys += entries.iter().map(keys).sum::<usize>();
-                    waiting.push(Waiter::Append(callback));
+                    waiters.push(Waiter::Append(callback));
                 }
-                Write::Vote(_, done) | Write::Truncate(_, done) => {
-                    waiting.push(Waiter::Caller(done));
+                Write::Vote(_, sender) | Write::Truncate(_, sender) => {
+                    waiters.push(Waiter::Caller(sender));
                 }
-                Write::Purge(up_to, done) => {
+                Write::Purge(up_to, sender) => {
                     purged = Some(up_to.index);
-                    waiting.push(Waiter::Caller(done));
+                    waiters.push(Waiter::Caller(sender));
                 }
                 Write::Committed(_) => {}
             }
         }
+
         if self.failed.is_none()
-            && !waiting.is_empty()
+            && !waiters.is_empty()
             && let Err(error) = self.disk.sync()
         {
             self.failed = Some(error);
         }
-        let purging = purged.or(self.purged);
-        self.purged = purging.filter(|_| self.failed.is_none());
-        for waiter in waiting {
+
+        self.purged = if self.failed.is_none() {
+            purged.or(self.purged)
+        } else {
+            None
+        };
+        for waiter in waiters {
             let result = self.failed.as_ref().map(clone_error);
             waiter.complete(result.map_or(Ok(()), Err));
         }
@@ -170,17 +179,20 @@ impl Writer {
 
     /// Removes purged entries, at least twice as fast as new ones are appended.
     fn remove_purged(&mut self) {
-        while let Some(index) = self.purged.filter(|_| self.is_removal_due()) {
-            let removed = self.disk.remove_purged(index);
+        while let Some(index) = self.purged
+            && self.is_removal_due()
+        {
+            let result = self.disk.remove_purged(index);
             self.appended_keys = self.appended_keys.saturating_sub(PURGE_BATCH / 2);
             self.removed_at = Instant::now();
-            if !matches!(removed, Ok(true)) {
+            if !matches!(result, Ok(true)) {
                 self.purged = None;
             }
-            if let Err(error) = removed {
+            if let Err(error) = result {
                 self.failed = Some(error);
             }
         }
+
         if self.purged.is_none() {
             self.appended_keys = 0;
         }

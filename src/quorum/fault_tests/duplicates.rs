@@ -144,7 +144,7 @@ async fn a_replaced_directory_that_returns_without_a_leader_keeps_its_id() {
     script.start(1).await;
     let returned = script.handle(0);
     eventually("the returned voter to be admitted", || {
-        returned.core.peers.standing.is_admitted()
+        returned.core.peers.admission.is_admitted()
     })
     .await;
     drop(returned);

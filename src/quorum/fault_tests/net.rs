@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::record::Record;
-use crate::append_stream::answer_appends;
+use crate::append_stream::serve_appends;
 use crate::codec;
 use crate::ids::{RaftId, TypeConfig};
 use crate::service::RaftService;
@@ -131,7 +131,7 @@ impl RaftRpc for InterceptedService {
         &self,
         request: Request<Streaming<proto::RaftRequest>>,
     ) -> Result<Response<Self::AppendStreamStream>, Status> {
-        Ok(answer_appends(
+        Ok(serve_appends(
             self.clone(),
             request,
             &self.inner.core.cancel,

@@ -1,5 +1,5 @@
-//! Whether this process may act as its node (M32). Until it has passed its check-in, it sends and receives no
-//! Raft calls and proposes nothing.
+//! Tracks whether this process has been admitted as its node (M32). Until it passes its check-in, it sends and
+//! accepts no Raft RPCs and proposes nothing.
 
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
@@ -13,21 +13,21 @@ use tonic::Status;
 
 /// How long a call waits for the check-in, which normally takes two round trips.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(1);
-/// More members than a process needs for its check-in.
+/// Bounds the set of contacts. A check-in needs far fewer.
 const MAX_CONTACTS: usize = 16;
 
 #[derive(Default)]
-pub(crate) struct Standing {
+pub(crate) struct AdmissionState {
     admitted: watch::Sender<bool>,
     /// The broker epoch of this process, once an image has shown it.
     pub(crate) epoch: OnceLock<BrokerEpoch>,
-    /// Further addresses for the next check-in.
+    /// Additional addresses to contact at the next check-in.
     contacts: Mutex<BTreeSet<String>>,
-    /// Notified when this process may have lost its place in the cluster.
-    pub(crate) in_doubt: Notify,
+    /// Notified when this process may have been replaced or removed from the quorum.
+    pub(crate) recheck_needed: Notify,
 }
 
-impl Standing {
+impl AdmissionState {
     pub(crate) fn is_admitted(&self) -> bool {
         *self.admitted.borrow()
     }
@@ -43,7 +43,12 @@ impl Standing {
         }
 
         let mut admitted = self.admitted.subscribe();
-        match timeout(ADMISSION_TIMEOUT, admitted.wait_for(|now| *now)).await {
+        match timeout(
+            ADMISSION_TIMEOUT,
+            admitted.wait_for(|is_admitted| *is_admitted),
+        )
+        .await
+        {
             Ok(Ok(_)) => Ok(()),
             _ => Err(Status::failed_precondition(
                 "this process has not been admitted as its node",
@@ -51,8 +56,8 @@ impl Standing {
         }
     }
 
-    /// Notes a member to check in with: it has called this process before its admission, or has refused a call
-    /// in favor of another process.
+    /// Adds a member to contact at the next check-in: one that called this process before it was admitted, or that
+    /// rejected a call in favor of another process.
     pub(crate) fn add_contact(&self, address: &str) {
         let mut contacts = self.contacts.lock();
         if contacts.len() < MAX_CONTACTS {
