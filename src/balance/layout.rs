@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate_metadata::{Broker, DiskState, MetadataImage, MoveReason, Registration, ReplicaChange};
-use quorate_types::{NodeId, TopicPartition};
+use quorate_types::{Bug, NodeId, TopicPartition, is_injected};
 
 use crate::finding::Finding;
 use crate::loads::{DiskUse, Loads};
@@ -105,8 +105,7 @@ pub(crate) struct Layout<'a> {
 }
 
 impl<'a> Layout<'a> {
-    /// `forgets_moves` is a planted fault.
-    pub(crate) fn new(image: &'a MetadataImage, loads: &Loads, forgets_moves: bool) -> Self {
+    pub(crate) fn new(image: &'a MetadataImage, loads: &Loads) -> Self {
         let brokers = image.brokers().values().map(|broker| PlannedBroker {
             broker,
             amounts: [0.0; 4],
@@ -124,7 +123,7 @@ impl<'a> Layout<'a> {
             means: [0.0; 4],
         };
         for (id, registration) in image.partitions() {
-            let nodes: Vec<_> = if forgets_moves {
+            let nodes: Vec<_> = if is_injected(Bug::ForgetMoves) {
                 registration.nodes_before().collect()
             } else {
                 registration.target().collect()

@@ -7,7 +7,7 @@ use quorate_config::BalanceMode;
 use quorate_metadata::{
     BrokerMark, DiskState, MOVES_LEVEL, MetadataImage, MoveReason, ReplicaChange,
 };
-use quorate_types::{BrokerEpoch, Fault, Faults, NoFaults, NodeId, Timestamp};
+use quorate_types::{BrokerEpoch, NodeId, Timestamp};
 
 use crate::balance::{Balancer, Progress};
 use crate::drain::{Outage, obstacles};
@@ -97,23 +97,16 @@ pub struct Planner {
     /// Since when brokers have been gone without a break, as far as this controller knows.
     gone_since: BTreeMap<NodeId, (BrokerEpoch, Duration)>,
     is_balancing: bool,
-    fault: Option<Fault>,
 }
 
 impl Planner {
     /// A planner that knows nothing yet.
     pub fn new(timing: BalanceTiming) -> Self {
-        Self::new_with::<NoFaults>(timing)
-    }
-
-    /// The same with a planted fault, for the simulator.
-    pub fn new_with<F: Faults>(timing: BalanceTiming) -> Self {
         Self {
             loads: Loads::default(),
             timing,
             gone_since: BTreeMap::new(),
             is_balancing: false,
-            fault: F::planted(),
         }
     }
 
@@ -122,7 +115,7 @@ impl Planner {
     pub fn plan(&mut self, image: &MetadataImage, now: Duration, wall: Timestamp) -> Plan {
         self.loads.prune(image);
         let dead = self.find_dead(image, now);
-        let mut layout = Layout::new(image, &self.loads, self.fault == Some(Fault::ForgetMoves));
+        let mut layout = Layout::new(image, &self.loads);
         let shares = layout.shares();
         let stop = match image.settings().balance {
             _ if image.feature_level() < MOVES_LEVEL => Some(Pause::OldLevel),

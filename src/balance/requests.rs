@@ -33,7 +33,7 @@ pub fn with_factor(
             "replication factor {factor} is not possible with {brokers}; choose a value from 1 to {count}"
         )));
     }
-    let mut layout = Layout::new(image, loads, false);
+    let mut layout = Layout::new(image, loads);
     for number in 0..layout.partitions.len() {
         let partition = &layout.partitions[number];
         let mut target = partition.target.clone();
@@ -64,7 +64,7 @@ pub fn check_room(
     loads: &Loads,
     changes: &[ReplicaChange],
 ) -> Vec<Option<Refusal>> {
-    let mut layout = Layout::new(image, loads, false);
+    let mut layout = Layout::new(image, loads);
     let check = |change: &ReplicaChange| {
         let partitions = &layout.partitions;
         let found = partitions.binary_search_by_key(&change.partition, |it| it.id);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use quorate_metadata::{MetadataImage, Shard};
 use quorate_replication::Tenure;
-use quorate_types::{ErrorCode, GroupId, NoFaults, RequestError};
+use quorate_types::{ErrorCode, GroupId, RequestError};
 
 use crate::caller::Caller;
 use crate::calls::PartitionMetadata;
@@ -89,7 +89,7 @@ impl Gateway {
             return Err(RequestError::new(ErrorCode::NotLeaderOrFollower, message));
         };
         let tenure = Tenure::Leader(partition.id, partition.registration.leader_epoch);
-        if tenure.holds::<NoFaults>(self.me(), Some(&image)) {
+        if tenure.holds(self.me(), Some(&image)) {
             Ok(image)
         } else {
             Err(self.not_leader(partition))
@@ -107,7 +107,7 @@ impl Gateway {
     ) -> Result<(), RequestError> {
         let fresh = self.fresh_image().await;
         let tenure = Tenure::Coordinator(group.clone(), shard);
-        if tenure.holds::<NoFaults>(self.me(), fresh.as_deref()) {
+        if tenure.holds(self.me(), fresh.as_deref()) {
             return Ok(());
         }
         let code = match fresh {

@@ -12,7 +12,7 @@ use quorate_metadata::{
 };
 use quorate_replication::{ClientConnection, KeptEpochError, KeptEpochs, KeptRequest};
 use quorate_types::words::duration;
-use quorate_types::{ErrorCode, GroupId, NoFaults, RequestError, TransactionKey, TransactionalId};
+use quorate_types::{ErrorCode, GroupId, RequestError, TransactionKey, TransactionalId};
 use tokio::time::timeout;
 
 use crate::caller::Transactions;
@@ -327,7 +327,7 @@ impl<'a> Transactions<'a> {
         self,
         client: KeptClient<'_>,
     ) -> Result<Option<TransactionKey>, RequestError> {
-        let resolve = KeptEpochs::resolve_records::<NoFaults>;
+        let resolve = KeptEpochs::resolve_records;
         match self.resolve(client, resolve).await? {
             Ok(key) => Ok(Some(key)),
             Err(KeptEpochError::Superseded) => Ok(None),
@@ -346,7 +346,7 @@ impl<'a> Transactions<'a> {
         group: &GroupId,
     ) -> Result<TransactionKey, RequestError> {
         self.resolve(client, |epochs, request| {
-            epochs.resolve_offsets::<NoFaults>(request, group)
+            epochs.resolve_offsets(request, group)
         })
         .await?
         .map_err(kept_epoch_error)
@@ -363,7 +363,7 @@ impl<'a> Transactions<'a> {
         commits: bool,
     ) -> Result<EndTransaction, RequestError> {
         self.resolve(client, |epochs, request| {
-            epochs.resolve_end::<NoFaults>(request, commits)
+            epochs.resolve_end(request, commits)
         })
         .await?
         .map_err(kept_epoch_error)

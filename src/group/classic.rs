@@ -320,7 +320,7 @@ impl ClassicState {
         }
     }
 
-    /// Takes a proposed generation as if it were stored: an injected fault.
+    /// Treats a proposed generation as if it were stored. Only the injected bug `ReuseGeneration` does this.
     pub(crate) fn show_early(
         &mut self,
         at: &Surroundings<'_>,

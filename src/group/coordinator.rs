@@ -16,14 +16,12 @@ use quorate_metadata::{
     AlterGroup, ClusterUptime, GROUP_SHARDS, Group, GroupMembers, Ledger, MemberChange,
     MetadataImage, Tenant, group_shard,
 };
-use quorate_types::{
-    CoordinatorEpoch, ErrorCode, Fault, Faults, GroupId, GroupShard, NoFaults, NodeId,
-};
+use quorate_types::{Bug, CoordinatorEpoch, ErrorCode, GroupId, GroupShard, NodeId, is_injected};
 
 use crate::by_time::ByTime;
 use crate::classic::{ClassicState, Surroundings};
 use crate::events::{Action, Context, GroupError, ProposalId, ProposalResult, RequestId};
-use crate::plan::{next_change_with, without_growth};
+use crate::plan::{next_change, without_growth};
 use crate::sessions::{GroupSessions, ProposalInFlight};
 use crate::timing::GroupTiming;
 
@@ -71,17 +69,11 @@ pub struct Coordinator {
     last_event: Duration,
     /// Sessions have been extended for pauses before this time.
     extended_at: Duration,
-    fault: Option<Fault>,
 }
 
 impl Coordinator {
     /// The coordinator of node `me`. It coordinates nothing until it has an image.
     pub fn new(me: NodeId, timing: GroupTiming, now: Duration) -> Self {
-        Self::new_with::<NoFaults>(me, timing, now)
-    }
-
-    /// The same with a planted fault, for the simulator.
-    pub fn new_with<F: Faults>(me: NodeId, timing: GroupTiming, now: Duration) -> Self {
         Self {
             me,
             timing,
@@ -101,7 +93,6 @@ impl Coordinator {
             last_tick: now,
             last_event: now,
             extended_at: now,
-            fault: F::planted(),
         }
     }
 
@@ -149,7 +140,7 @@ impl Coordinator {
                 continue;
             }
             let state = self.groups.entry(id.clone()).or_default();
-            state.update_from_image(group, cx.now, &self.timing, self.fault);
+            state.update_from_image(group, cx.now, &self.timing);
             self.advance(cx, &id, out);
         }
         // Retention is counted in the cluster's uptime, which rises in steps of ten minutes.
@@ -254,7 +245,7 @@ impl Coordinator {
         let silent = cx.now.saturating_sub(cx.controller_contact);
         let cut_off =
             silent > self.timing.controller_timeout || cx.controller_contact < self.started_at;
-        cut_off && self.fault != Some(Fault::AnswerCutOff)
+        cut_off && !is_injected(Bug::AnswerCutOff)
     }
 
     fn new_proposal_id(&mut self) -> ProposalId {
@@ -368,11 +359,11 @@ impl Coordinator {
         let Some(state) = self.groups.get_mut(id) else {
             return;
         };
-        state.update_sessions(&self.timing, self.fault, group, cx.now, out);
+        state.update_sessions(&self.timing, group, cx.now, out);
         state.clear_applied_proposal(version);
         if state.dirty && state.in_flight.is_none() && state.not_before <= cx.now {
             state.dirty = false;
-            let mut change = next_change_with(&image, id, &state.pending, self.fault);
+            let mut change = next_change(&image, id, &state.pending);
             if std::mem::take(&mut state.must_not_grow) {
                 change = change.and_then(without_growth);
                 state.dirty = true;

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_types::{
-    CommitSeq, ErrorCode, Fault, Faults, GroupEpoch, LeaderEpoch, MemberId, NoFaults, Offset,
+    Bug, CommitSeq, ErrorCode, GroupEpoch, LeaderEpoch, MemberId, Offset, is_injected,
 };
 
 use crate::events::Answer;
@@ -144,17 +144,11 @@ pub struct Member<P> {
     silent_since: Option<Duration>,
     last_assignment: u64,
     last_commit: u64,
-    fault: Option<Fault>,
 }
 
 impl<P: Ord + Clone> Member<P> {
     /// Makes a member that has not joined yet.
     pub fn new(id: MemberId, auto_commit: bool, now: Duration) -> Self {
-        Self::new_with::<NoFaults>(id, auto_commit, now)
-    }
-
-    /// The same with a planted fault, for the simulator.
-    pub fn new_with<F: Faults>(id: MemberId, auto_commit: bool, now: Duration) -> Self {
         Self {
             id,
             incarnation: 0,
@@ -171,7 +165,6 @@ impl<P: Ord + Clone> Member<P> {
             silent_since: Some(now),
             last_assignment: 0,
             last_commit: 0,
-            fault: F::planted(),
         }
     }
 
@@ -197,7 +190,7 @@ impl<P: Ord + Clone> Member<P> {
 
     /// Whether the member has a session at this time.
     pub fn is_in_session(&self, now: Duration) -> bool {
-        let outlives = self.fault == Some(Fault::OutliveSession);
+        let outlives = is_injected(Bug::OutliveSession);
         self.session_end.is_some_and(|end| now < end || outlives)
     }
 
@@ -209,7 +202,7 @@ impl<P: Ord + Clone> Member<P> {
     /// What the next heartbeat says.
     pub fn report(&self, now: Duration) -> MemberReport<P> {
         let hides = |owned: &OwnedPartition| {
-            self.fault == Some(Fault::HideRevoked) && owned.state == PartitionState::Revoked
+            is_injected(Bug::HideRevoked) && owned.state == PartitionState::Revoked
         };
         let is_silent = self.is_silent_for(SILENT_AFTER, now);
         // The program will soon release what it is finishing.

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_metadata::{AlterGroup, ConsumerMembers, MemberChange, MemberProfile, MetadataImage};
-use quorate_types::{Assignor, Fault, GroupId, MemberId, TopicId, TopicPartition};
+use quorate_types::{Assignor, Bug, GroupId, MemberId, TopicId, TopicPartition, is_injected};
 
 use crate::assign::{Subscriber, assign};
 
@@ -50,15 +50,6 @@ pub fn next_change(
     id: &GroupId,
     pending: &PendingChanges,
 ) -> Option<AlterGroup> {
-    next_change_with(image, id, pending, None)
-}
-
-pub(crate) fn next_change_with(
-    image: &MetadataImage,
-    id: &GroupId,
-    pending: &PendingChanges,
-    fault: Option<Fault>,
-) -> Option<AlterGroup> {
     let current = image.group(id);
     let empty = ConsumerMembers::default();
     let known = match current {
@@ -87,7 +78,7 @@ pub(crate) fn next_change_with(
         let surplus = member.owned.difference(assigned).copied();
         member.change.revoke.extend(surplus);
         let own = assigned.intersection(&member.revoking);
-        let owned = if fault == Some(Fault::AssignBeforeRelease) {
+        let owned = if is_injected(Bug::AssignBeforeRelease) {
             &member.owned
         } else {
             &owned_by_any

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_metadata::{ConsumerMembers, GroupVersion, Member, MemberProfile};
-use quorate_types::{Fault, GroupEpoch, InstanceId, MemberId, TopicPartition};
+use quorate_types::{Bug, GroupEpoch, InstanceId, MemberId, TopicPartition, is_injected};
 
 use crate::events::{Action, GroupError, Heartbeat, ProposalId, RequestId};
 use crate::memory::{ITEM_MEMORY, MEMBER_MEMORY};
@@ -105,13 +105,12 @@ impl GroupSessions {
         known: Option<&ConsumerMembers>,
         now: Duration,
         timing: &GroupTiming,
-        fault: Option<Fault>,
     ) {
         let empty = ConsumerMembers::default();
         let group = known.unwrap_or(&empty);
         for (id, member) in &group.members {
             let session = self.sessions.entry(id.clone()).or_insert_with(|| {
-                Session::new(if fault == Some(Fault::NoSessionAtTakeover) {
+                Session::new(if is_injected(Bug::NoSessionAtTakeover) {
                     now
                 } else {
                     now + timing.takeover_grace() + session_timeout(member)
@@ -163,12 +162,7 @@ impl GroupSessions {
 
     /// Adds what a heartbeat reports to the pending changes: a changed profile, partitions in use
     /// and revoked partitions.
-    pub(crate) fn add_reported_changes(
-        &mut self,
-        member: &Member,
-        mut beat: Heartbeat,
-        fault: Option<Fault>,
-    ) {
+    pub(crate) fn add_reported_changes(&mut self, member: &Member, mut beat: Heartbeat) {
         let pending = &mut self.pending;
         if let Some(mut profile) = beat.profile
             && restore_fixed_fields(&mut profile, member)
@@ -188,7 +182,7 @@ impl GroupSessions {
             pending.in_use.insert(beat.member.clone(), beat.in_use);
         }
         // A heartbeat with an older member epoch does not say what the member owns now.
-        if beat.epoch == member.epoch || fault == Some(Fault::AcceptOldEpochRelease) {
+        if beat.epoch == member.epoch || is_injected(Bug::AcceptOldEpochRelease) {
             let released: BTreeSet<_> = member
                 .revoking()
                 .filter(|at| !beat.owned.contains(at))
@@ -205,7 +199,6 @@ impl GroupSessions {
     pub(crate) fn update_sessions(
         &mut self,
         timing: &GroupTiming,
-        fault: Option<Fault>,
         group: Option<&ConsumerMembers>,
         now: Duration,
         out: &mut Vec<Action>,
@@ -231,12 +224,12 @@ impl GroupSessions {
                 ended.push(id.clone());
                 continue;
             };
-            let expired = session.has_expired(now, fault);
+            let expired = session.has_expired(now);
             if expired && self.pending.removed.insert(id.clone()) {
                 self.dirty = true;
             }
             session.being_removed |= (expired || session.is_revocation_overdue(now))
-                && fault != Some(Fault::AnswerRemovedMember);
+                && !is_injected(Bug::AnswerRemovedMember);
             if session.being_removed
                 && let Some(waiting) = session.waiting.take()
             {
@@ -334,9 +327,9 @@ impl Session {
     }
 
     /// Whether the member can be removed: the session that it was last promised is over.
-    pub(crate) fn has_expired(&self, now: Duration, fault: Option<Fault>) -> bool {
+    pub(crate) fn has_expired(&self, now: Duration) -> bool {
         self.expires_at <= now
-            || fault == Some(Fault::ExpireOverdueAtOnce) && self.is_revocation_overdue(now)
+            || is_injected(Bug::ExpireOverdueAtOnce) && self.is_revocation_overdue(now)
     }
 }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_metadata::{Broker, MetadataImage};
-use quorate_types::{BrokerEpoch, DirectoryId, Fault, Faults, Incarnation, NodeId};
+use quorate_types::{BrokerEpoch, Bug, DirectoryId, Incarnation, NodeId, is_injected};
 
 /// Far more nodes than start at the same time.
 const MAX_CLAIMS: usize = 1_024;
@@ -159,7 +159,7 @@ impl Claims {
 
     /// Judges a candidate by the answers from its node's locations, and remembers it if it is admitted.
     /// `is_leader` says whether this member leads the quorum.
-    pub fn decide<F: Faults>(
+    pub fn decide(
         &mut self,
         image: &MetadataImage,
         candidate: &Candidate,
@@ -175,7 +175,7 @@ impl Claims {
             return Admission::Postponed { address };
         }
 
-        let admission = if F::has(Fault::AdmitDuplicate) {
+        let admission = if is_injected(Bug::AdmitDuplicate) {
             Admission::Granted
         } else {
             judge(candidate, sightings, is_leader)
@@ -261,8 +261,6 @@ fn judge(candidate: &Candidate, sightings: &[(Location, Sighting)], is_leader: b
 
 #[cfg(test)]
 mod tests {
-    use quorate_types::NoFaults;
-
     use super::*;
 
     const HOME: &str = "home:1";
@@ -376,20 +374,20 @@ mod tests {
         let first = candidate(2, ORIGINAL, ELSEWHERE);
         let second = candidate(3, ORIGINAL, "third:1");
         let mut sightings = vec![at_home(Sighting::Absent)];
-        let admission = claims.decide::<NoFaults>(&image, &first, &sightings, true);
+        let admission = claims.decide(&image, &first, &sightings, true);
         assert_eq!(admission, Admission::Granted);
         assert!(claims.is_taken(&image, second.node, second.incarnation));
 
         // The calls for the second process were made before the first one was admitted.
-        let admission = claims.decide::<NoFaults>(&image, &second, &sightings, true);
+        let admission = claims.decide(&image, &second, &sightings, true);
         assert_eq!(admission, postponed(ELSEWHERE));
         let claimed = claims.locations(&image, first.node).remove(0);
         sightings.push((claimed, answer_of(&first, false)));
-        let admission = claims.decide::<NoFaults>(&image, &second, &sightings, true);
+        let admission = claims.decide(&image, &second, &sightings, true);
         assert!(matches!(admission, Admission::Duplicate { .. }));
 
         let original = candidate(1, ORIGINAL, HOME);
-        let admission = claims.decide::<NoFaults>(&image, &original, &sightings, true);
+        let admission = claims.decide(&image, &original, &sightings, true);
         assert_eq!(admission, Admission::Granted);
         assert!(claims.is_taken(&image, first.node, first.incarnation));
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_metadata::{
     Broker, BrokerState, ClusterUptime, Command, MetadataImage, PROCESS_GONE, VANISHED,
 };
-use quorate_types::{BrokerEpoch, Fault, Faults, NoFaults, NodeId, Timestamp};
+use quorate_types::{BrokerEpoch, Bug, NodeId, Timestamp, is_injected};
 
 use crate::messages::{
     Action, ConnectionId, Heartbeat, HeartbeatAnswer, LivenessTiming, Probe, ProbeResult,
@@ -28,7 +28,6 @@ const CLOCK_TOLERANCE_MS: i64 = 60_000;
 
 /// The sessions of all brokers with this controller.
 pub struct Liveness {
-    fault: Option<Fault>,
     timing: LivenessTiming,
     image: Arc<MetadataImage>,
     sessions: BTreeMap<NodeId, Session>,
@@ -43,17 +42,7 @@ impl Liveness {
     /// For a node that has just become the active controller. Every broker gets a full session. A broker that
     /// does not open its stream within [`LivenessTiming::first_contact`] is probed.
     pub fn new(timing: LivenessTiming, image: Arc<MetadataImage>, now: Duration) -> Self {
-        Self::new_with::<NoFaults>(timing, image, now)
-    }
-
-    /// [`Self::new`] with a planted fault, for the simulator.
-    pub fn new_with<F: Faults>(
-        timing: LivenessTiming,
-        image: Arc<MetadataImage>,
-        now: Duration,
-    ) -> Self {
         let mut liveness = Self {
-            fault: F::planted(),
             timing,
             image: Arc::clone(&image),
             sessions: BTreeMap::new(),
@@ -125,7 +114,7 @@ impl Liveness {
         if beat.broker_epoch != Some(broker.epoch) || beat.incarnation != broker.incarnation {
             return HeartbeatAnswer::default();
         }
-        let stalled_for = if self.fault == Some(Fault::IgnoreStalls) {
+        let stalled_for = if is_injected(Bug::IgnoreStalls) {
             Duration::ZERO
         } else {
             beat.stalled_for
@@ -139,8 +128,7 @@ impl Liveness {
         session.clock_ahead = beat.wall.map(|wall| wall.millis() - millis(now));
         let reached = beat.applied.get() >= broker.epoch.get();
         let mut stays_fenced = None;
-        let is_withheld =
-            session.fencing.is_some() && self.fault != Some(Fault::AnswerWhileFencing);
+        let is_withheld = session.fencing.is_some() && !is_injected(Bug::AnswerWhileFencing);
         match broker.state {
             // A stalled broker stays fenced. It reports the reason itself.
             BrokerState::Fenced
@@ -344,9 +332,10 @@ impl Liveness {
             else {
                 continue;
             };
-            let last_heartbeat = match self.fault {
-                Some(Fault::ForgetSilence) => session.last_heartbeat.unwrap_or(self.active_since),
-                _ => session.last_heartbeat.unwrap_or_default(),
+            let last_heartbeat = if is_injected(Bug::ForgetSilence) {
+                session.last_heartbeat.unwrap_or(self.active_since)
+            } else {
+                session.last_heartbeat.unwrap_or_default()
             };
             if broker.state == BrokerState::Active
                 && pulses.roster.is_active(node)
@@ -377,7 +366,7 @@ impl Liveness {
         let all = members
             .values()
             .filter(|member| pulses.may_be_active(member, now));
-        fenced.count() * 2 < all.count() || self.fault == Some(Fault::FenceWithoutBound)
+        fenced.count() * 2 < all.count() || is_injected(Bug::FenceWithoutBound)
     }
 
     fn fence(&mut self, broker: &Broker, cause: String, now: Duration, out: &mut Vec<Action>) {

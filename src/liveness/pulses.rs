@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_metadata::{MetadataImage, PULSES_LEVEL};
-use quorate_types::{Fault, Faults, Incarnation, NoFaults, NodeId};
+use quorate_types::{Bug, Incarnation, NodeId, is_injected};
 
 use crate::roster::{Member, Roster};
 use crate::sender::{Echo, Pulse, PulseTiming, Sender};
@@ -24,7 +24,6 @@ pub struct UnknownSender;
 /// What this node hears of the others. Bounded by the registered brokers.
 #[derive(Debug)]
 pub struct Pulses {
-    fault: Option<Fault>,
     pub(crate) me: NodeId,
     incarnation: Incarnation,
     pub(crate) timing: PulseTiming,
@@ -39,18 +38,7 @@ pub struct Pulses {
 impl Pulses {
     /// For a process that knows no broker yet.
     pub fn new(me: NodeId, incarnation: Incarnation, timing: PulseTiming, now: Duration) -> Self {
-        Self::new_with::<NoFaults>(me, incarnation, timing, now)
-    }
-
-    /// [`Self::new`] with a planted fault, for the simulator.
-    pub fn new_with<F: Faults>(
-        me: NodeId,
-        incarnation: Incarnation,
-        timing: PulseTiming,
-        now: Duration,
-    ) -> Self {
         Self {
-            fault: F::planted(),
             me,
             incarnation,
             timing,
@@ -137,7 +125,7 @@ impl Pulses {
 
     fn has_stood_still(&self, now: Duration) -> bool {
         now.saturating_sub(self.last_tick) > self.timing.stale_after()
-            && self.fault != Some(Fault::AccuseAfterStall)
+            && !is_injected(Bug::AccuseAfterStall)
     }
 
     /// Handles a pulse. Returns whether the sender has begun to echo this node's pulses, or begun again: that counts for
@@ -170,10 +158,13 @@ impl Pulses {
         if pulse.sent < sender.last.sent && now <= sender.heard_at + self.timing.session {
             return Ok(false);
         }
-        let promised = pulse.echo.map(|echo| match self.fault {
-            Some(Fault::LeaseFromArrival) => now + echo.limit,
-            // An eighth less, because clocks differ.
-            _ => echo.sent + echo.limit - echo.limit / 8,
+        let promised = pulse.echo.map(|echo| {
+            if is_injected(Bug::LeaseFromArrival) {
+                now + echo.limit
+            } else {
+                // An eighth less, because clocks differ.
+                echo.sent + echo.limit - echo.limit / 8
+            }
         });
         sender.hear(pulse, self.timing, awake_since, now);
         Ok(promised.is_some_and(|until| sender.extend_support(until, now)))
@@ -275,8 +266,8 @@ impl Pulses {
             .observers_of(node)
             .filter(|(_, member)| member.is_active && !self.is_recent(member.changed_at, now));
         let witnesses = all_along.filter(|(id, _)| self.accuses(*id, node, last_heartbeat, now));
-        let is_proven = witnesses.count() > most_accusers(observers.count())
-            || self.fault == Some(Fault::OneWitness);
+        let is_proven =
+            witnesses.count() > most_accusers(observers.count()) || is_injected(Bug::OneWitness);
         is_proven.then(|| now.saturating_sub(sender.heard_at))
     }
 
@@ -311,7 +302,7 @@ impl Pulses {
                 let support = self.senders.get(&id).and_then(|sender| sender.support);
                 // Before its support began, the observer may have accused this broker. Only the controller knows what came of it.
                 let counts = support.filter(|known| {
-                    known.since <= contact || self.fault == Some(Fault::LeaseWithoutController)
+                    known.since <= contact || is_injected(Bug::LeaseWithoutController)
                 });
                 (
                     counts.map_or(Duration::ZERO, |known| known.until),

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use quorate_record::{AbortedBatches, Batch, BatchHeader, ScannedRecord};
-use quorate_types::{Fault, Faults, Offset};
+use quorate_types::{Bug, Offset, is_injected};
 use tracing::debug;
 
 use crate::clean::Compacted;
@@ -122,7 +122,7 @@ impl<D: Dir> PartitionLog<D> {
     /// disk: a power loss may still bring back what was deleted, and compaction must not touch that.
     pub fn compactable_end(&self, horizon: Offset) -> Option<Offset> {
         let mut committed = self.high_watermark.max(horizon);
-        if D::Faults::has(Fault::CompactUncommitted) {
+        if is_injected(Bug::CompactUncommitted) {
             committed = self.log_end();
         }
         self.shared.durable_first_batch()?;
@@ -327,12 +327,12 @@ impl<D: Dir> CompactionTicket<D> {
                 return false;
             }
             let is_tombstone = !record.has_value && is_clean;
-            let is_kept = record.offset >= self.horizon && !D::Faults::has(Fault::DropTombstones);
+            let is_kept = record.offset >= self.horizon && !is_injected(Bug::DropTombstones);
             *tombstones += u64::from(is_tombstone && is_kept);
             !is_tombstone || is_kept
         };
         let reduced = batch.retain(stays).unwrap_or_default();
-        let keeps_flag = D::Faults::has(Fault::KeepFlag) && !header.is_control;
+        let keeps_flag = is_injected(Bug::KeepFlag) && !header.is_control;
         if !header.is_transactional || !is_clean || keeps_flag {
             return reduced;
         }
@@ -351,7 +351,7 @@ impl<D: Dir> CompactionTicket<D> {
     ) -> Result<BTreeSet<Offset>, LogError> {
         let rewriter = &self.rewriter;
         let has_gaps = rewriter.shared.has_gaps();
-        if D::Faults::has(Fault::DropProducers) {
+        if is_injected(Bug::DropProducers) {
             return Ok(BTreeSet::new());
         }
         let states = load_producers(&*rewriter.dir, &rewriter.folder, segments, end, has_gaps)?;
@@ -388,7 +388,7 @@ impl<D: Dir> CompactionTicket<D> {
             let aborted = AbortedBatches::new(&reader.aborted(read.from..read.to));
             let is_void = |header: &BatchHeader| {
                 header.is_control
-                    || aborted.contains(header) && !D::Faults::has(Fault::AbortedRecordIsLast)
+                    || aborted.contains(header) && !is_injected(Bug::AbortedRecordIsLast)
             };
             for batch in split(read.bytes)?.iter().filter(|it| !is_void(it.header())) {
                 if !map.has_room(batch.header().record_count as usize, batch.end_offset()) {

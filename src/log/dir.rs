@@ -4,8 +4,6 @@
 use std::io;
 use std::ops::Range;
 
-use quorate_types::Faults;
-
 use crate::error::{LogError, at};
 use crate::space::DiskFull;
 
@@ -40,10 +38,6 @@ pub struct Entry {
 pub trait Dir: Send + Sync + 'static {
     /// An open file of this tree.
     type File: DirFile;
-
-    /// The rules that the logs in this tree break on purpose, for the simulator. None in
-    /// production.
-    type Faults: Faults;
 
     /// Opens a file.
     ///

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
-use quorate_types::NoFaults;
 
 use crate::dir::{Dir, DirFile, Entry, OpenMode};
 use crate::open_files::{OpenFiles, ReopenedFile};
@@ -67,7 +66,6 @@ fn with_path(path: &Path) -> impl FnOnce(io::Error) -> io::Error + '_ {
 }
 
 impl Dir for OsDir {
-    type Faults = NoFaults;
     type File = OsFile;
 
     fn open(&self, path: &str, mode: OpenMode) -> io::Result<OsFile> {
@@ -226,7 +224,6 @@ impl<D> SlowDir<D> {
 }
 
 impl<D: Dir> Dir for SlowDir<D> {
-    type Faults = D::Faults;
     type File = SlowFile<D::File>;
 
     fn open(&self, path: &str, mode: OpenMode) -> io::Result<Self::File> {

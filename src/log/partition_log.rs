@@ -4,7 +4,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use quorate_record::{Batch, LeaderEpochCache, ProducerStates};
-use quorate_types::{Fault, Faults, LeaderEpoch, Offset, Timestamp};
+use quorate_types::{Bug, LeaderEpoch, Offset, Timestamp, is_injected};
 
 use crate::checkpoint::Positions;
 use crate::dir::{Dir, DirFile, OpenMode, replace_file, write_new};
@@ -160,7 +160,7 @@ impl<D: Dir> PartitionLog<D> {
     /// that the log or a snapshot still mentions are then known again, and their silence counts
     /// from that moment.
     pub fn age_producers(&mut self) -> usize {
-        if D::Faults::has(Fault::EvictOpenProducer) {
+        if is_injected(Bug::EvictOpenProducer) {
             self.producers.close_all();
         }
         self.producers.age()
@@ -464,7 +464,7 @@ impl<D: Dir> PartitionLog<D> {
         }
         let end = synced.unwrap_or_default();
         self.flushed_end = self.flushed_end.max(end);
-        if done.generation == self.generation || D::Faults::has(Fault::StaleFlush) {
+        if done.generation == self.generation || is_injected(Bug::StaleFlush) {
             self.flushed_end = self.flushed_end.max(done.end);
         }
         if let Some(flight) = &in_flight {

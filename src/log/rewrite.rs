@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use quorate_record::Batch;
-use quorate_types::{Fault, Faults, Offset};
+use quorate_types::{Bug, Offset, is_injected};
 
 use crate::clean::{CLEAN_FILE, Compacted};
 use crate::dir::{Dir, DirFile, OpenMode, remove_if_there, replace_file};
@@ -99,7 +99,7 @@ impl<D: Dir> NewSegment<'_, D> {
         let written = self.file.append(&[&self.buffer]);
         self.buffer.clear();
         written.map_err(at(&self.path))?;
-        if D::Faults::has(Fault::UnsyncedSegments) {
+        if is_injected(Bug::UnsyncedSegments) {
             return Ok(());
         }
         self.file.sync_data().map_err(at(&self.path))

@@ -45,7 +45,6 @@ impl TestDir {
 }
 
 impl Dir for TestDir {
-    type Faults = quorate_types::NoFaults;
     type File = OsFile;
 
     fn open(&self, path: &str, mode: OpenMode) -> io::Result<OsFile> {

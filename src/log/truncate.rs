@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_record::{BatchHeader, ProducerStates};
-use quorate_types::{Fault, Faults, Offset};
+use quorate_types::{Bug, Offset, is_injected};
 
 use crate::checkpoint::{Positions, unframe};
 use crate::clean::Compacted;
@@ -102,7 +102,7 @@ impl<D: Dir> PartitionLog<D> {
             !stays
         });
         let (position, cut) = match first_cut? {
-            Some((position, header)) if D::Faults::has(Fault::ShortCut) => {
+            Some((position, header)) if is_injected(Bug::ShortCut) => {
                 (position + header.size as u64, header.end_offset())
             }
             Some((position, header)) => (position, header.base_offset.min(end)),
@@ -143,7 +143,7 @@ impl<D: Dir> PartitionLog<D> {
         self.epochs.truncate_to(cut);
         self.closed_saves.clear();
         remove_snapshots(&*self.dir, &self.path, |offset| offset > cut)?;
-        if !D::Faults::has(Fault::KeepProducers) {
+        if !is_injected(Bug::KeepProducers) {
             self.producers =
                 load_producers(&*self.dir, &self.path, &segments[..=holder], cut, has_gaps)?;
         }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_types::{ErrorCode, Fault, Faults, NoFaults, Timestamp, TopicPartition};
+use quorate_types::{Bug, ErrorCode, Timestamp, TopicPartition, is_injected};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64_with_seed};
 
 use crate::cause::{Cause, Reason};
@@ -39,7 +39,6 @@ pub(crate) struct PendingImage<'a> {
     last_cause: Option<Cause>,
     /// The cause of what a client has asked for.
     pub(crate) request: Reason,
-    pub(crate) fault: Option<Fault>,
     /// Moving partitions that the present command has touched. Their moves may end (OPS-6).
     pub(crate) touched_moves: BTreeSet<TopicPartition>,
 }
@@ -142,7 +141,7 @@ impl MetadataImage {
     /// If `at` is not after the last applied entry.
     pub fn apply_entry(&mut self, entry: &[u8], at: LogId) -> Result<Applied, CodecError> {
         let envelope = Envelope::decode(entry)?;
-        Ok(self.apply_and_hash(&envelope, Some(entry), at, None))
+        Ok(self.apply_and_hash(&envelope, Some(entry), at))
     }
 
     /// Applies an envelope as [`Self::apply_entry`] would apply its encoded form.
@@ -150,12 +149,7 @@ impl MetadataImage {
     /// # Panics
     /// If `at` is not after the last applied entry.
     pub fn apply(&mut self, envelope: &Envelope, at: LogId) -> Applied {
-        self.apply_with::<NoFaults>(envelope, at)
-    }
-
-    /// The same with a planted fault, for the simulator.
-    pub fn apply_with<F: Faults>(&mut self, envelope: &Envelope, at: LogId) -> Applied {
-        self.apply_and_hash(envelope, None, at, F::planted())
+        self.apply_and_hash(envelope, None, at)
     }
 
     /// What a command would do now. Changes nothing.
@@ -168,22 +162,15 @@ impl MetadataImage {
             events: Vec::new(),
             last_cause: None,
             request: Reason::Asked,
-            fault: None,
             touched_moves: BTreeSet::new(),
         };
         pending.run(command)
     }
 
     /// `entry` is the encoded envelope, if the caller has it.
-    fn apply_and_hash(
-        &mut self,
-        envelope: &Envelope,
-        entry: Option<&[u8]>,
-        at: LogId,
-        fault: Option<Fault>,
-    ) -> Applied {
+    fn apply_and_hash(&mut self, envelope: &Envelope, entry: Option<&[u8]>, at: LogId) -> Applied {
         let level = self.feature_level;
-        let applied = self.apply_once(envelope, at, fault);
+        let applied = self.apply_once(envelope, at);
         self.advance(at);
         // The hash covers the code of a refusal but not its message, which may differ between
         // versions.
@@ -225,14 +212,14 @@ impl MetadataImage {
     }
 
     /// Applies an envelope unless it was meant for another term or was applied before.
-    fn apply_once(&mut self, envelope: &Envelope, at: LogId, fault: Option<Fault>) -> Applied {
+    fn apply_once(&mut self, envelope: &Envelope, at: LogId) -> Applied {
         let refuse = |code, message: String| Applied {
             outcomes: vec![Outcome::refused(code, message); envelope.commands.len()],
             events: Vec::new(),
         };
         if let Some(required) = envelope.required_term
             && required != at.term
-            && fault != Some(Fault::AnyTerm)
+            && !is_injected(Bug::AnyTerm)
         {
             let message = format!(
                 "the change was proposed for term {required}, but the current term is {}",
@@ -259,7 +246,7 @@ impl MetadataImage {
                 );
             }
         }
-        let applied = self.apply_commands(envelope, at, fault);
+        let applied = self.apply_commands(envelope, at);
         window.record(at.index, envelope.sequence, applied.outcomes.clone());
         store_window(&mut self.origins, &envelope.origin, window);
         applied
@@ -283,7 +270,7 @@ impl MetadataImage {
         }
     }
 
-    fn apply_commands(&mut self, envelope: &Envelope, at: LogId, fault: Option<Fault>) -> Applied {
+    fn apply_commands(&mut self, envelope: &Envelope, at: LogId) -> Applied {
         let mut image = self.clone();
         let mut pending = PendingImage {
             image: &mut image,
@@ -292,7 +279,6 @@ impl MetadataImage {
             events: Vec::new(),
             last_cause: None,
             request: Reason::Asked,
-            fault,
             touched_moves: BTreeSet::new(),
         };
         let mut outcomes = Vec::with_capacity(envelope.commands.len());

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_types::{BrokerEpoch, ErrorCode, Fault, NodeId, RaftIndex, TopicPartition};
+use quorate_types::{BrokerEpoch, Bug, ErrorCode, NodeId, RaftIndex, TopicPartition, is_injected};
 
 use crate::apply::PendingImage;
 use crate::broker::{Broker, BrokerState, DiskState};
@@ -103,7 +103,7 @@ impl PendingImage<'_> {
                 seen = registered.seen;
                 if let Some(now) = register.seen
                     && now < seen
-                    && self.fault != Some(Fault::AnyCopy)
+                    && !is_injected(Bug::AnyCopy)
                 {
                     return refuse_older_copy(node, now, seen);
                 }
@@ -332,7 +332,7 @@ impl PendingImage<'_> {
         for (id, old) in self.partitions_of(node) {
             let mut new = Registration::clone(&old);
             remove_from_isr(&mut new, node, self.min_isr(id, &old));
-            if self.fault == Some(Fault::DropLastMember) {
+            if is_injected(Bug::DropLastMember) {
                 new.isr.retain(|member| *member != node);
             }
             if old.leader == Some(node) {

@@ -5,8 +5,8 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use quorate_types::{
-    CoordinatorEpoch, ErrorCode, Fault, GroupEpoch, GroupId, GroupShard, MemberId, Offset,
-    PartitionId, TopicId, TopicPartition,
+    Bug, CoordinatorEpoch, ErrorCode, GroupEpoch, GroupId, GroupShard, MemberId, Offset,
+    PartitionId, TopicId, TopicPartition, is_injected,
 };
 
 use crate::apply::PendingImage;
@@ -54,9 +54,7 @@ impl PendingImage<'_> {
         group: &GroupId,
         epoch: CoordinatorEpoch,
     ) -> Result<(), ErrorCode> {
-        if self.image.coordinator(group).epoch == epoch
-            || self.fault == Some(Fault::AnyCoordinatorEpoch)
-        {
+        if self.image.coordinator(group).epoch == epoch || is_injected(Bug::AnyCoordinatorEpoch) {
             Ok(())
         } else {
             Err(ErrorCode::NotCoordinator)
@@ -78,7 +76,7 @@ impl PendingImage<'_> {
         self.check_coordinator_epoch(&alter.group, alter.coordinator_epoch)?;
         let known = self.image.groups.get(&alter.group);
         let mut is_current = known.map(|group| group.version()) == alter.version;
-        is_current |= alter.delete && known.is_some() && self.fault == Some(Fault::AnyGroupVersion);
+        is_current |= alter.delete && known.is_some() && is_injected(Bug::AnyGroupVersion);
         if !is_current {
             return Err(match alter.version {
                 Some(_) if known.is_none() => ErrorCode::GroupIdNotFound,
@@ -204,7 +202,7 @@ impl PendingImage<'_> {
             let assigned = match members.owners.get(partition) {
                 // The member need not revoke it after all, and has owned it all the time.
                 Some(owner) if *owner == change.member => None,
-                Some(_) if self.fault != Some(Fault::AssignBeforeRelease) => {
+                Some(_) if !is_injected(Bug::AssignBeforeRelease) => {
                     return Err(ErrorCode::InvalidRequest);
                 }
                 _ => Some(epoch),
@@ -269,9 +267,7 @@ impl PendingImage<'_> {
             return self.renew_empty_group(&commit.group, claim).map(|()| None);
         };
 
-        let member = self
-            .image
-            .committing_member(&commit.group, by, self.fault)?;
+        let member = self.image.committing_member(&commit.group, by)?;
         self.claim_group(&commit.group, claim)?;
         Ok(member)
     }
@@ -322,7 +318,7 @@ impl PendingImage<'_> {
         // A classic group was checked when the offsets were staged. Its members wait for this transaction before they start
         // to read, so a rebalance since then does not matter.
         let member = if staged.needs_ownership {
-            self.image.transaction_committer(commit, self.fault)?
+            self.image.transaction_committer(commit)?
         } else if self.image.is_taken_over(staged) {
             return Err(ErrorCode::PartitionNotOwned);
         } else {
@@ -379,14 +375,14 @@ impl PendingImage<'_> {
                 .owned
                 .get(&partition)
                 .ok_or(ErrorCode::PartitionNotOwned)?;
-            if committer.epoch < owned.since && self.fault != Some(Fault::AnyMemberEpoch) {
+            if committer.epoch < owned.since && !is_injected(Bug::AnyMemberEpoch) {
                 return Err(ErrorCode::StaleMemberEpoch);
             }
             order = committer.seq.map(|seq| (owned.since, seq));
             let last = offsets.get(&partition).and_then(|known| known.by);
             // A repeat, or a commit that a newer one has overtaken.
             let is_old = order.is_some() && order <= last;
-            if is_old && self.fault != Some(Fault::AnyCommitOrder) {
+            if is_old && !is_injected(Bug::AnyCommitOrder) {
                 return Ok(false);
             }
         }
@@ -493,7 +489,6 @@ impl MetadataImage {
         &self,
         id: &GroupId,
         by: &Committer,
-        fault: Option<Fault>,
     ) -> Result<Option<Arc<Member>>, ErrorCode> {
         let group = self.groups.get(id).ok_or(ErrorCode::GroupIdNotFound)?;
         match &group.members {
@@ -501,7 +496,7 @@ impl MetadataImage {
                 Err(ErrorCode::UnknownMemberId)
             }
             GroupMembers::Classic(_)
-                if by.epoch != group.epoch && fault != Some(Fault::AnyGeneration) =>
+                if by.epoch != group.epoch && !is_injected(Bug::AnyGeneration) =>
             {
                 Err(ErrorCode::IllegalGeneration)
             }
@@ -541,15 +536,12 @@ impl MetadataImage {
     pub(crate) fn transaction_committer(
         &self,
         commit: &TransactionOffsets,
-        fault: Option<Fault>,
     ) -> Result<Option<Arc<Member>>, ErrorCode> {
         let checked = commit
             .by
             .as_ref()
-            .filter(|_| fault != Some(Fault::OffsetsOfOldOwner));
-        checked.map_or(Ok(None), |by| {
-            self.committing_member(&commit.group, by, fault)
-        })
+            .filter(|_| !is_injected(Bug::OffsetsOfOldOwner));
+        checked.map_or(Ok(None), |by| self.committing_member(&commit.group, by))
     }
 }
 

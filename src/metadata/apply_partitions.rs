@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorate_types::{
-    BrokerEpoch, Durability, ErrorCode, Fault, LeaderEpoch, NodeId, Offset, TopicPartition,
+    BrokerEpoch, Bug, Durability, ErrorCode, LeaderEpoch, NodeId, Offset, TopicPartition,
+    is_injected,
 };
 
 use crate::apply::PendingImage;
@@ -104,7 +105,7 @@ impl PendingImage<'_> {
             // KIP-903: a member must be active, and still at the broker epoch at which the leader
             // saw it catch up.
             let eligible = self.check_broker_epoch(*node, *epoch) == Ok(BrokerState::Active)
-                || self.fault == Some(Fault::AnyBrokerEpoch) && self.image.is_active(*node);
+                || is_injected(Bug::AnyBrokerEpoch) && self.image.is_active(*node);
             if !eligible && *node != alter.leader {
                 let message = format!("node {node} at epoch {epoch} is not eligible for the ISR");
                 return refuse(ErrorCode::IneligibleReplica, message);

@@ -1,6 +1,8 @@
 //! Begins and ends moves (OPS-5, OPS-6), and keeps track of copies (OPS-8).
 
-use quorate_types::{BrokerEpoch, ErrorCode, Fault, LeaderEpoch, NodeId, TopicPartition};
+use quorate_types::{
+    BrokerEpoch, Bug, ErrorCode, LeaderEpoch, NodeId, TopicPartition, is_injected,
+};
 
 use crate::apply::PendingImage;
 use crate::cause::Reason;
@@ -100,10 +102,9 @@ impl PendingImage<'_> {
             return;
         }
         let mut before: Vec<NodeId> = old.nodes_before().collect();
-        let drops_all = match self.fault {
-            Some(Fault::DropInSyncReplica) => change.target.is_some(),
-            Some(Fault::CancelAtOnce) => change.target.is_none(),
-            _ => false,
+        let drops_all = match change.target {
+            Some(_) => is_injected(Bug::DropInSyncReplica),
+            None => is_injected(Bug::CancelAtOnce),
         };
         let is_needed = |node: &NodeId| {
             let led_last = old.leader.is_none() && old.last_known_leader == Some(*node);
@@ -122,7 +123,7 @@ impl PendingImage<'_> {
         } else {
             EventKind::MoveBegun(before.as_slice().into(), target.into())
         };
-        if self.fault == Some(Fault::MinimumCountsCopies) {
+        if is_injected(Bug::MinimumCountsCopies) {
             before.clone_from(&nodes);
         }
         // A person's move stays one if the planner mends it.
@@ -173,7 +174,7 @@ impl PendingImage<'_> {
 
     /// A replica has left and deletes its log. If it is added again, what it has acknowledged must not count.
     fn void_acks(&self, registration: &mut Registration) {
-        if self.fault != Some(Fault::KeepEpochAtRemoval) {
+        if !is_injected(Bug::KeepEpochAtRemoval) {
             set_leader(registration, registration.leader);
         }
     }
@@ -188,7 +189,7 @@ impl PendingImage<'_> {
         }
         let is_in_sync = |node: &NodeId| registration.isr.contains(node);
         let has_copied =
-            registration.adding.iter().all(is_in_sync) || self.fault == Some(Fault::EndMoveEarly);
+            registration.adding.iter().all(is_in_sync) || is_injected(Bug::EndMoveEarly);
         let (in_sync, all) = (
             registration.target().filter(is_in_sync).count(),
             registration.replication_factor(),
@@ -196,7 +197,7 @@ impl PendingImage<'_> {
         let before = moving.before.iter().copied().filter(is_in_sync).count();
         let minimum = self.settings(id).min_insync_replicas as usize;
         let has_enough = in_sync >= before.max(minimum).min(all) && registration.leader.is_some()
-            || self.fault == Some(Fault::EndMoveBelowMinimum);
+            || is_injected(Bug::EndMoveBelowMinimum);
         let mut members = registration.target().filter(is_in_sync);
         has_copied && has_enough && members.any(|node| self.image.is_active(node))
     }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use quorate_config::TopicSettings;
 use quorate_types::{
-    Durability, ErrorCode, Fault, LeaderEpoch, NodeId, Offset, PartitionEpoch, PartitionId,
-    ProducerEpoch, ProducerId, TopicId, TopicPartition,
+    Bug, Durability, ErrorCode, LeaderEpoch, NodeId, Offset, PartitionEpoch, PartitionId,
+    ProducerEpoch, ProducerId, TopicId, TopicPartition, is_injected,
 };
 
 use crate::apply::PendingImage;
@@ -317,7 +317,7 @@ impl PendingImage<'_> {
             self.touched_moves.extend(old.moving.as_ref().map(|_| id));
             let mut new = Registration::clone(&old);
             if new_settings.durability == Durability::PageCache
-                && self.fault != Some(Fault::KeepEstablished)
+                && !is_injected(Bug::KeepEstablished)
             {
                 new.fsync_established = false;
             }

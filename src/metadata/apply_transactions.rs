@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use quorate_auth::Tenant;
 use quorate_types::{
-    ErrorCode, Fault, GroupId, NodeId, ProducerEpoch, ProducerId, RaftIndex, TopicPartition,
-    TransactionKey, TransactionalId,
+    Bug, ErrorCode, GroupId, NodeId, ProducerEpoch, ProducerId, RaftIndex, TopicPartition,
+    TransactionKey, TransactionalId, is_injected,
 };
 
 use crate::apply::PendingImage;
@@ -191,7 +191,7 @@ impl PendingImage<'_> {
 
     /// Checks the member that sends offsets, and notes the state of its group.
     fn accept_offsets(&self, commit: &TransactionOffsets) -> Result<StagedOffsets, ErrorCode> {
-        let member = self.image.transaction_committer(commit, self.fault)?;
+        let member = self.image.transaction_committer(commit)?;
         let group = self.image.group(&commit.group);
 
         let mut commit = commit.clone();
@@ -201,7 +201,7 @@ impl PendingImage<'_> {
             at: self.at.index,
             // A group that is created later starts above this epoch.
             group_epoch: group.map_or(self.image.highest_deleted_epoch, |group| group.epoch),
-            needs_ownership: member.is_some() || self.fault == Some(Fault::OffsetsOfOldOwner),
+            needs_ownership: member.is_some() || is_injected(Bug::OffsetsOfOldOwner),
             superseded: BTreeSet::new(),
         })
     }
@@ -323,17 +323,17 @@ impl PendingImage<'_> {
             producer.end_retried_at = self.at.index;
             self.image.transactions.insert(producer.clone());
         }
-        if end.key != producer.open && self.fault != Some(Fault::EndAnyEpoch) {
+        if end.key != producer.open && !is_injected(Bug::EndAnyEpoch) {
             return answer_repeat(&producer, end);
         }
 
         let is_repeat = end.number.is_some_and(|number| number <= producer.written)
-            && self.fault != Some(Fault::AnyNumber);
+            && !is_injected(Bug::AnyNumber);
         let commits = end.commits && !is_repeat;
         if !commits {
             self.check_room_for_abort(&producer.tenant)?;
         }
-        let refusal = if commits || self.fault == Some(Fault::StagedOffsetsCount) {
+        let refusal = if commits || is_injected(Bug::StagedOffsetsCount) {
             self.commit_transaction_offsets(&producer, end).err()
         } else {
             None
@@ -477,9 +477,7 @@ impl PendingImage<'_> {
             .values()
             .map(|partition| partition.leader);
         let reports = leaders.map(|leader| all.settled.get(&leader?).copied());
-        let lowest = reports
-            .min()
-            .filter(|_| self.fault != Some(Fault::ForgetEarly));
+        let lowest = reports.min().filter(|_| !is_injected(Bug::ForgetEarly));
         if let Some(everywhere) = lowest.unwrap_or(Some(settled)) {
             all.forget(everywhere);
         }

@@ -1,7 +1,7 @@
 //! Elects the leaders of partitions (R7) and maintains the ISR and the ELR (R8, KIP-966).
 
 use quorate_config::TopicSettings;
-use quorate_types::{Fault, NodeId, Offset, TopicPartition};
+use quorate_types::{Bug, NodeId, Offset, TopicPartition, is_injected};
 
 use crate::apply::PendingImage;
 use crate::broker::Broker;
@@ -143,7 +143,7 @@ impl PendingImage<'_> {
     ) {
         // OPS-8: any complete replica is worth waiting for.
         let has_complete = registration.copies.len() < registration.replicas.len()
-            && self.fault != Some(Fault::ElectAnyCopy);
+            && !is_injected(Bug::ElectAnyCopy);
         let copies = registration.copies.clone();
         let may_lead = |node| {
             Some(node) != leaving

@@ -13,7 +13,7 @@ use futures::{FutureExt, StreamExt};
 use quorate_liveness::{Admission, Candidate, Location, Sighting, displaced_by};
 use quorate_proto::internal as proto;
 use quorate_proto::internal::check_in_reply::Objection;
-use quorate_types::{BrokerEpoch, Incarnation, NoFaults, NodeId};
+use quorate_types::{BrokerEpoch, Incarnation, NodeId};
 use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Status};
 
@@ -249,7 +249,7 @@ async fn decide(
 
     let image = core.view.image();
     let mut claims = core.claims.lock();
-    claims.decide::<NoFaults>(&image, candidate, &sightings, is_leader)
+    claims.decide(&image, candidate, &sightings, is_leader)
 }
 
 /// Handles the check-in of a process, which may be this process itself.

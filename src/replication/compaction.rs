@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_config::TopicSettings;
 use quorate_log::{Compacted, SegmentSummary};
-use quorate_types::{Fault, Faults, Offset, Timestamp};
+use quorate_types::{Bug, Offset, Timestamp, is_injected};
 
 use crate::confirmation::PendingCleanup;
 
@@ -52,7 +52,7 @@ pub(crate) struct Due {
 /// Whether to compact a log: because enough of it is new, because the oldest new record is too old, because the other
 /// replicas are ahead, or to remove tombstones. A log that is behind the horizon is due up to the horizon whatever the settings
 /// are. Any other log must belong to a compacted topic.
-pub(crate) fn find_due<F: Faults>(
+pub(crate) fn find_due(
     segments: &[SegmentSummary],
     compacted: Compacted,
     horizon: Offset,
@@ -68,7 +68,7 @@ pub(crate) fn find_due<F: Faults>(
     };
     if clean_end < horizon {
         // The other replicas have compacted only this far. The settings may protect everything after it.
-        let up_to = if F::has(Fault::CompactPastHorizon) {
+        let up_to = if is_injected(Bug::CompactPastHorizon) {
             active.base
         } else {
             horizon

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use quorate_config::TopicSettings;
-use quorate_types::{Fault, Faults, Offset, TopicId};
+use quorate_types::{Bug, Offset, TopicId, is_injected};
 
 use crate::events::{Context, Timing};
 
@@ -41,7 +41,7 @@ impl PendingCleanup {
     }
 
     /// Returns whether the topic still had `settings` at some time after the decision. If not, schedules the next check.
-    pub(crate) fn confirm<F: Faults>(
+    pub(crate) fn confirm(
         &mut self,
         cx: &Context<'_>,
         topic_id: TopicId,
@@ -57,6 +57,6 @@ impl PendingCleanup {
             confirmed.as_of + self.tolerance >= self.decided_at
                 && topic.is_some_and(|topic| topic.settings == *settings)
         });
-        is_confirmed || F::has(Fault::UnconfirmedSettings)
+        is_confirmed || is_injected(Bug::UnconfirmedSettings)
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_log::{Dir, PartitionLog};
 use quorate_record::SILENT_ROUNDS;
-use quorate_types::{Durability, Faults, NodeId, SubscriptionId};
+use quorate_types::{Durability, NodeId, SubscriptionId};
 
 use crate::beats::mix;
 use crate::events::{Context, Peer, Timing};
@@ -15,7 +15,7 @@ use crate::replica_flush::PAGE_CACHE_FLUSH;
 /// Time since the last tick until the next attempt, if one was due and could not succeed yet.
 const RETRY: Duration = Duration::from_millis(50);
 
-impl<F: Faults> ReplicaLeader<F> {
+impl ReplicaLeader {
     /// When the leader has something to do next.
     fn next_deadline<D: Dir>(
         &self,

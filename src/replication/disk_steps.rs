@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use quorate_log::{Dir, PartitionLog, ReadError};
-use quorate_types::{Fault, Faults};
+use quorate_types::{Bug, is_injected};
 
 use crate::events::Event;
 use crate::follower::ReplicaFollower;
@@ -27,7 +27,7 @@ impl<D: Dir> Replica<D> {
                 takes_over && (registration.unclean_epoch == Some(epoch) || self.is_half_copied())
                     || self.log.has_set_aside()
                     || self.may_recover(now, view)
-                    || D::Faults::has(Fault::TruncateToHw)
+                    || is_injected(Bug::TruncateToHw)
             }
             (Event::Tick, _) => {
                 self.has_hopeless_repair(now)

@@ -3,7 +3,7 @@
 use quorate_log::{Dir, PartitionLog};
 use quorate_metadata::Registration;
 use quorate_record::LeaderEpochCache;
-use quorate_types::{Fault, Faults, LeaderEpoch, NodeId, Offset};
+use quorate_types::{Bug, LeaderEpoch, NodeId, Offset, is_injected};
 
 use crate::messages::Subscribe;
 
@@ -82,15 +82,11 @@ pub(crate) fn lacks_replaced_records<D: Dir>(
 
 /// How far the sources of a copy are clean once it also follows a leader with the clean end `leaders` (OPS-10). It has
 /// `noted` so far, and its records end at `end` if it has any.
-pub(crate) fn source_clean_end<F: Faults>(
-    noted: Offset,
-    end: Option<Offset>,
-    leaders: Offset,
-) -> Offset {
+pub(crate) fn source_clean_end(noted: Offset, end: Option<Offset>, leaders: Offset) -> Offset {
     match end {
         None => leaders,
         Some(reached) if reached >= noted => noted,
-        Some(_) if F::has(Fault::NoteHighestCleanEnd) => noted.max(leaders),
+        Some(_) if is_injected(Bug::NoteHighestCleanEnd) => noted.max(leaders),
         Some(_) => noted.min(leaders),
     }
 }

@@ -6,7 +6,7 @@ use quorate_log::{Compacted, Dir, LogError, LogStart, PartitionLog};
 use quorate_metadata::ReportDataLoss;
 use quorate_record::Batch;
 use quorate_types::{
-    Durability, Fault, Faults, LeaderEpoch, NodeId, Offset, SubscriptionId, TopicPartition,
+    Bug, Durability, LeaderEpoch, NodeId, Offset, SubscriptionId, TopicPartition, is_injected,
 };
 use tracing::{debug, info, warn};
 
@@ -145,7 +145,7 @@ impl ReplicaFollower {
     pub(crate) fn check_space<D: Dir>(&mut self, log: &PartitionLog<D>, now: Duration) {
         let fits = |bytes| log.claim_space(bytes).is_ok();
         let follows = self.accepted().is_some();
-        if follows && self.space_needed.is_some_and(fits) && !D::Faults::has(Fault::FullForGood) {
+        if follows && self.space_needed.is_some_and(fits) && !is_injected(Bug::FullForGood) {
             self.phase = Phase::Delayed(now);
         }
     }
@@ -314,7 +314,7 @@ impl ReplicaFollower {
             return MessageOutcome::DiskFailed(error.to_string());
         }
         let is_newer =
-            |batch: &Batch| batch.leader_epoch() > self.epoch && !D::Faults::has(Fault::AnyEpoch);
+            |batch: &Batch| batch.leader_epoch() > self.epoch && !is_injected(Bug::AnyEpoch);
         if batches.iter().any(is_newer) {
             warn!(%partition, "the leader sent a batch of a newer epoch; subscribing again");
             self.back_off(timing, cx.now);

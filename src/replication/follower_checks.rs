@@ -35,6 +35,6 @@ pub(crate) fn begins_inside<D: Dir>(log: &PartitionLog<D>, pushed: Range<Offset>
 pub(crate) fn source_to_note<D: Dir>(log: &PartitionLog<D>, leaders: Offset) -> Option<Offset> {
     let (noted, end) = (log.compacted().source_clean_end, log.log_end());
     let reached = log.last_record_epoch().map(|_| end);
-    let new = source_clean_end::<D::Faults>(noted, reached, leaders);
+    let new = source_clean_end(noted, reached, leaders);
     (new != noted && new.max(noted) > end).then_some(new)
 }

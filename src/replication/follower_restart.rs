@@ -2,7 +2,7 @@
 
 use quorate_log::{Dir, LogError, LogStart, PartitionLog};
 use quorate_metadata::ReportDataLoss;
-use quorate_types::{Fault, Faults, Offset};
+use quorate_types::{Bug, Offset, is_injected};
 use tracing::{info, warn};
 
 use crate::copying::CopyReport;
@@ -30,7 +30,7 @@ impl ReplicaFollower {
     ) -> Option<MessageOutcome> {
         let must_report = self.view.lists_copies
             && log.last_record_epoch().is_some()
-            && !D::Faults::has(Fault::BeginAnewSilently);
+            && !is_injected(Bug::BeginAnewSilently);
         let outcome = match self.copy_report {
             CopyReport::None if must_report => MessageOutcome::BeginCopy,
             CopyReport::Sent => MessageOutcome::Done,
@@ -155,7 +155,7 @@ impl ReplicaFollower {
         } else {
             // Compaction has removed older records of the keys that are cut now.
             let lacks_older = truncate_to < log.compacted().compared_end;
-            (lacks_older && !D::Faults::has(Fault::KeepCompacted)).then_some(Offset::ZERO)
+            (lacks_older && !is_injected(Bug::KeepCompacted)).then_some(Offset::ZERO)
         };
         if new_start.is_some()
             && let Some(outcome) = self.wait_for_copy_report(cx, log, timing)

@@ -6,9 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_metadata::{Command, Delta, MetadataImage, Registration};
-use quorate_types::{
-    BrokerEpoch, Fault, Faults, NoFaults, NodeId, ProducerId, TopicName, TopicPartition,
-};
+use quorate_types::{BrokerEpoch, Bug, NodeId, ProducerId, TopicName, TopicPartition, is_injected};
 
 use crate::events::{ProposalId, ProposalResult};
 use crate::offline_replicas::OfflineReplicas;
@@ -71,18 +69,12 @@ pub struct Hosting {
     /// The partitions whose leaders wait for the next change of a transactional producer.
     watchers: BTreeMap<ProducerId, BTreeSet<TopicPartition>>,
     turns: CopyTurns,
-    fault: Option<Fault>,
 }
 
 impl Hosting {
     /// A node that hosts nothing yet. It waits `retry` before it tries to open a log again, and twice as long after
     /// each further failure.
     pub fn new(me: NodeId, retry: Duration) -> Self {
-        Self::new_with::<NoFaults>(me, retry)
-    }
-
-    /// The same with a planted fault, for the simulator.
-    pub fn new_with<F: Faults>(me: NodeId, retry: Duration) -> Self {
         Self {
             me,
             my_epoch: None,
@@ -95,7 +87,6 @@ impl Hosting {
             strays_deleted: false,
             watchers: BTreeMap::new(),
             turns: CopyTurns::default(),
-            fault: F::planted(),
         }
     }
 
@@ -286,7 +277,7 @@ impl Hosting {
         }
         // An older image may show moves that have ended long ago.
         if self.knows_strays() {
-            for id in self.turns.begin(now, self.fault == Some(Fault::KeepTurn)) {
+            for id in self.turns.begin(now) {
                 if !self.replicas.contains_key(&id) {
                     self.add_missing(id, now, out);
                 }
@@ -378,7 +369,7 @@ impl Hosting {
     fn knows_strays(&self) -> bool {
         let applied = self.image.applied().index.get();
         self.my_epoch.is_some_and(|epoch| applied >= epoch.get())
-            || self.fault == Some(Fault::DeleteByOldImage)
+            || is_injected(Bug::DeleteByOldImage)
     }
 
     /// Deletes the replicas that the start has found and that are not assigned to this node.

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use quorate_metadata::{EndTransaction, MetadataImage, TransactionalProducer, group_shard};
-use quorate_types::{Fault, Faults, GroupId, NodeId, ProducerId, RaftIndex, TransactionKey};
+use quorate_types::{Bug, GroupId, NodeId, ProducerId, RaftIndex, TransactionKey, is_injected};
 
 /// Above this number of producers, those that have expired are dropped. It is twice what the image holds.
 const MAX_PRODUCERS: usize = 200_000;
@@ -97,13 +97,13 @@ impl KeptEpochs {
     ///
     /// # Errors
     /// `Fenced`, `NotBegun` or `Superseded`.
-    pub fn resolve_records<F: Faults>(
+    pub fn resolve_records(
         &mut self,
         request: KeptRequest<'_>,
     ) -> Result<TransactionKey, KeptEpochError> {
         let producer = present_instance(request.image, request.named)?;
         let newest = self.newest_connections(&request);
-        if request.connection.number < newest.records && !F::has(Fault::AnyConnection) {
+        if request.connection.number < newest.records && !is_injected(Bug::AnyConnection) {
             return Err(KeptEpochError::Superseded);
         }
         newest.records = request.connection.number;
@@ -116,7 +116,7 @@ impl KeptEpochs {
     ///
     /// # Errors
     /// `Fenced`, `NotBegun` or `Repeat`.
-    pub fn resolve_offsets<F: Faults>(
+    pub fn resolve_offsets(
         &mut self,
         request: KeptRequest<'_>,
         group: &GroupId,
@@ -132,7 +132,7 @@ impl KeptEpochs {
         });
         let newest = self.newest_connections(&request);
         let has_used_newer_connection = request.connection.number < newest.offsets;
-        if (has_used_other_node || has_used_newer_connection) && !F::has(Fault::AnyConnection) {
+        if (has_used_other_node || has_used_newer_connection) && !is_injected(Bug::AnyConnection) {
             return Err(self.ask_for_repeat(request));
         }
 
@@ -144,7 +144,7 @@ impl KeptEpochs {
     ///
     /// # Errors
     /// `Fenced` or `Repeat`.
-    pub fn resolve_end<F: Faults>(
+    pub fn resolve_end(
         &mut self,
         request: KeptRequest<'_>,
         commits: bool,
@@ -165,7 +165,7 @@ impl KeptEpochs {
             // A client whose coordinator has failed continues at another node, possibly on a connection that it has had
             // for long. No end is on its way there unless the client has retried one since.
             let is_failover = begun.coordinator.is_none() && live_at >= producer.end_retried_at;
-            if live_at < begun.at && !is_failover && !F::has(Fault::AnyConnection) {
+            if live_at < begun.at && !is_failover && !is_injected(Bug::AnyConnection) {
                 return Err(self.ask_for_repeat(request));
             }
         }

@@ -1,14 +1,13 @@
 //! The leader's side: the state of its followers, and the high watermark (R2).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::marker::PhantomData;
 use std::time::Duration;
 
 use quorate_log::{Dir, PartitionLog};
 use quorate_metadata::AlterPartition;
 use quorate_types::{
-    BrokerEpoch, Durability, ErrorCode, Fault, Faults, LeaderEpoch, NodeId, Offset, SubscriptionId,
-    Timestamp,
+    BrokerEpoch, Bug, Durability, ErrorCode, LeaderEpoch, NodeId, Offset, SubscriptionId,
+    Timestamp, is_injected,
 };
 
 use crate::copying::SendPace;
@@ -91,7 +90,7 @@ impl Subscription {
             since: now,
             full_disk: subscribe.full_disk,
             flushing_since: None,
-            source_clean_end: source_clean_end::<D::Faults>(
+            source_clean_end: source_clean_end(
                 subscribe.compacted.unwrap_or_default().source_clean_end,
                 subscribe.last_fetched_epoch.map(|_| subscribe.fetch_offset),
                 log.clean_end(),
@@ -100,8 +99,9 @@ impl Subscription {
     }
 
     /// Whether the follower may have old records whose tombstones it would never get (R20).
-    pub(crate) fn lacks_tombstones<F: Faults>(&self, horizon: Offset) -> bool {
-        let is_excused = self.source_clean_end > Offset::ZERO && F::has(Fault::HorizonPassesCopy);
+    pub(crate) fn lacks_tombstones(&self, horizon: Offset) -> bool {
+        let is_excused =
+            self.source_clean_end > Offset::ZERO && is_injected(Bug::HorizonPassesCopy);
         self.next.max(self.source_clean_end) < horizon && !is_excused
     }
 
@@ -192,7 +192,7 @@ pub(crate) struct Proposal {
 }
 
 /// A replica that leads at one epoch.
-pub(crate) struct ReplicaLeader<F> {
+pub(crate) struct ReplicaLeader {
     pub(crate) epoch: LeaderEpoch,
     /// The log end when the epoch began.
     pub(crate) epoch_start: Offset,
@@ -217,10 +217,9 @@ pub(crate) struct ReplicaLeader<F> {
     /// horizon.
     pub(crate) unclean_horizon: Offset,
     pub(crate) transactions: WatchedTransactions,
-    _faults: PhantomData<F>,
 }
 
-impl<F: Faults> ReplicaLeader<F> {
+impl ReplicaLeader {
     pub(crate) fn new(view: PartitionView, epoch_start: Offset, now: Duration) -> Self {
         let mut leader = Self {
             epoch: view.registration.leader_epoch,
@@ -237,7 +236,6 @@ impl<F: Faults> ReplicaLeader<F> {
             clean_since: None,
             unclean_horizon: Offset::ZERO,
             transactions: WatchedTransactions::default(),
-            _faults: PhantomData,
         };
         leader.sync_followers(epoch_start, now);
         leader
@@ -351,7 +349,7 @@ impl<F: Faults> ReplicaLeader<F> {
     /// How far a follower has caught up that has acknowledged this log end and flushed end.
     fn reached(durability: Durability, (leo, flushed): (Offset, Offset)) -> Offset {
         match durability {
-            Durability::Fsync if !F::has(Fault::StalledStays) => flushed,
+            Durability::Fsync if !is_injected(Bug::StalledStays) => flushed,
             _ => leo,
         }
     }
@@ -383,7 +381,7 @@ impl<F: Faults> ReplicaLeader<F> {
         }
         let mut target = self.own_position(log);
         let none = BTreeSet::new();
-        let proposed = if F::has(Fault::HwOverCommitted) {
+        let proposed = if is_injected(Bug::HwOverCommitted) {
             &none
         } else {
             &self.proposed_members
@@ -437,11 +435,11 @@ impl<F: Faults> ReplicaLeader<F> {
         follower.subscription = None;
         let compared = find_divergence(subscribe, log.epochs(), log.start().batch, log.log_end());
         let accepted = Subscription::new(stream, subscribe, log, cx.now);
-        let lacks_tombstones = accepted.lacks_tombstones::<F>(horizon);
+        let lacks_tombstones = accepted.lacks_tombstones(horizon);
         let registration = &self.view.registration;
         let lacks_replaced =
             lacks_replaced_records(registration, from, may_be_in_isr, subscribe, log)
-                && !F::has(Fault::KeepCompacted);
+                && !is_injected(Bug::KeepCompacted);
         let history = match compared {
             // It may have old records whose tombstones it would never get, or lack some whose replacements are lost (R20).
             History::Agrees if lacks_tombstones || lacks_replaced => History::BelowStart,
@@ -490,7 +488,7 @@ impl<F: Faults> ReplicaLeader<F> {
             return;
         };
         let current = subscription.id == ack.subscription && subscription.stream == stream;
-        if !current && !F::has(Fault::UnboundAcks) {
+        if !current && !is_injected(Bug::UnboundAcks) {
             return;
         }
         if ack.leo > log.log_end() || ack.flushed_leo > ack.leo {

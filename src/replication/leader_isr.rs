@@ -6,13 +6,13 @@ use std::time::Duration;
 use quorate_log::{Dir, PartitionLog};
 use quorate_metadata::{AlterPartition, Command};
 use quorate_types::words::node_list;
-use quorate_types::{Durability, Fault, Faults, NodeId, Offset, TopicPartition};
+use quorate_types::{Bug, Durability, NodeId, Offset, TopicPartition, is_injected};
 use tracing::{info, warn};
 
 use crate::events::{Action, Context, ProduceError, ProposalId, ProposalResult, Timing};
 use crate::leader::{Proposal, ReplicaLeader};
 
-impl<F: Faults> ReplicaLeader<F> {
+impl ReplicaLeader {
     fn is_caught_up<D: Dir>(
         &self,
         cx: &Context<'_>,
@@ -88,9 +88,9 @@ impl<F: Faults> ReplicaLeader<F> {
         let may_join = |node: &NodeId| {
             let subscription = self.followers.get(node)?.subscription.as_ref()?;
             let known = self.view.eligible_epoch(*node)? == subscription.broker_epoch
-                || F::has(Fault::JoinByOldLife);
+                || is_injected(Bug::JoinByOldLife);
             let level = self.position(*node)? >= threshold
-                || F::has(Fault::JoinByLeo) && subscription.acked?.0 >= threshold;
+                || is_injected(Bug::JoinByLeo) && subscription.acked?.0 >= threshold;
             (known && level && self.is_caught_up(cx, *node, log, timing)).then_some(())
         };
         self.followers
@@ -362,7 +362,7 @@ impl<F: Faults> ReplicaLeader<F> {
         if registration.fsync_established || self.view.settings.durability != Durability::Fsync {
             return false;
         }
-        if F::has(Fault::EstablishEarly) {
+        if is_injected(Bug::EstablishEarly) {
             return true;
         }
         let high_watermark = log.high_watermark();
@@ -428,7 +428,7 @@ impl<F: Faults> ReplicaLeader<F> {
                 self.outcome_unknown = true;
                 proposal.id = None;
                 proposal.retry_at = now + timing.proposal_retry;
-                if F::has(Fault::ForgetProposal) {
+                if is_injected(Bug::ForgetProposal) {
                     self.proposal = None;
                     self.proposed_members.clear();
                     self.outcome_unknown = false;

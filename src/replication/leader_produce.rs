@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_config::TopicSettings;
 use quorate_log::{Dir, DiskFull, LogError, PartitionLog};
 use quorate_record::{SequenceCheck, SequenceError};
-use quorate_types::{Acks, Fault, Faults, Offset, Timestamp, TimestampType};
+use quorate_types::{Acks, Bug, Offset, Timestamp, TimestampType, is_injected};
 
 use crate::events::{
     Action, Context, FirstSequence, Produce, ProduceError, Produced, RequestId, Timing,
@@ -45,7 +45,7 @@ pub fn check_timestamp(
     })
 }
 
-impl<F: Faults> ReplicaLeader<F> {
+impl ReplicaLeader {
     pub(crate) fn produce<D: Dir>(
         &mut self,
         cx: &Context<'_>,
@@ -64,7 +64,7 @@ impl<F: Faults> ReplicaLeader<F> {
         match self.check(cx, log, timing, &produce) {
             Err(error) => AppendOutcome::Refused(error),
             Ok(SequenceCheck::Duplicate { base, end }) => {
-                let early = F::has(Fault::DuplicateEarly) && produce.acks == Acks::All;
+                let early = is_injected(Bug::DuplicateEarly) && produce.acks == Acks::All;
                 self.answer_or_delay(
                     log,
                     produce.id,
@@ -121,7 +121,7 @@ impl<F: Faults> ReplicaLeader<F> {
     ) -> Result<SequenceCheck, ProduceError> {
         let current = self.epoch;
         match produce.current_epoch {
-            _ if F::has(Fault::AnyEpoch) => {}
+            _ if is_injected(Bug::AnyEpoch) => {}
             Some(requested) if requested < current => {
                 return Err(ProduceError::FencedEpoch { current });
             }
@@ -204,7 +204,7 @@ impl<F: Faults> ReplicaLeader<F> {
         };
         let waiting = match acks {
             _ if end <= log.high_watermark() => None,
-            Acks::All if !F::has(Fault::AckEarly) => Some(&mut self.delayed_produces),
+            Acks::All if !is_injected(Bug::AckEarly) => Some(&mut self.delayed_produces),
             Acks::Leader if self.commits_alone() => Some(&mut self.unflushed_produces),
             _ => None,
         };
@@ -295,7 +295,7 @@ impl<F: Faults> ReplicaLeader<F> {
     pub(crate) fn abandon<D: Dir>(&mut self, out: &mut Vec<Action<D>>) {
         self.delayed_produces.append(&mut self.unflushed_produces);
         for ((_, id), delayed) in std::mem::take(&mut self.delayed_produces) {
-            let result = if F::has(Fault::SuccessAfterLoss) {
+            let result = if is_injected(Bug::SuccessAfterLoss) {
                 Ok(Produced {
                     base_offset: Some(delayed.base),
                     leader_epoch: self.epoch,

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use quorate_log::{Compacted, Damage, Dir, LogSlice, PartitionLog, ReadError};
-use quorate_types::{ErrorCode, Faults, LeaderEpoch, Offset, TopicPartition};
+use quorate_types::{ErrorCode, LeaderEpoch, Offset, TopicPartition};
 use tracing::error;
 
 use crate::copying::NodeCounters;
@@ -15,7 +15,7 @@ use crate::messages::{Batches, Heartbeat, LeaderMessage, OutOfRange, Subscriptio
 /// How long to wait for records that can carry a new high watermark or log start, before a heartbeat carries it.
 const POSITIONS_DELAY: Duration = Duration::from_millis(10);
 
-impl<F: Faults> ReplicaLeader<F> {
+impl ReplicaLeader {
     /// Pushes to every follower as much as it can accept.
     pub(crate) fn push<D: Dir>(
         &mut self,
@@ -31,7 +31,7 @@ impl<F: Faults> ReplicaLeader<F> {
             let Some(subscription) = &mut follower.subscription else {
                 continue;
             };
-            let lacks_tombstones = subscription.lacks_tombstones::<F>(horizon);
+            let lacks_tombstones = subscription.lacks_tombstones(horizon);
             if subscription.next >= log.start().batch && !lacks_tombstones {
                 let is_paced = self.view.registration.is_added_copy(*node);
                 let rate = if is_paced {

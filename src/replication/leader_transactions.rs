@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_log::{Dir, LogError, PartitionLog};
 use quorate_metadata::TransactionStatus;
 use quorate_record::{BatchHeader, Marker, OpenTransaction};
-use quorate_types::{Acks, Fault, Faults, ProducerId, TransactionKey};
+use quorate_types::{Acks, Bug, ProducerId, TransactionKey, is_injected};
 use tracing::warn;
 
 use crate::events::{Action, Context, ProduceError, Timing};
@@ -16,7 +16,7 @@ use crate::replica::{Replica, Role};
 /// The most open transactions in one partition (TX-8).
 const MAX_OPEN: usize = 10_000;
 
-impl<F: Faults> ReplicaLeader<F> {
+impl ReplicaLeader {
     /// Checks a client's batch against the image. Returns the id and epoch at which its producer began its sequence, if it
     /// belongs to a transaction.
     pub(crate) fn check_transaction<D: Dir>(
@@ -64,7 +64,7 @@ impl<F: Faults> ReplicaLeader<F> {
             }
             _ => {}
         }
-        let ignores_init = F::has(Fault::SequenceFromBeforeInit) && known.named != key;
+        let ignores_init = is_injected(Bug::SequenceFromBeforeInit) && known.named != key;
         let first = TransactionKey::new(key.producer(), Default::default());
         Ok(Some(if ignores_init { first } else { known.named }))
     }
@@ -83,7 +83,7 @@ impl<F: Faults> ReplicaLeader<F> {
         let commits = match cx.transactions.status(open.key) {
             TransactionStatus::Committed => true,
             TransactionStatus::Aborted => false,
-            TransactionStatus::Unknown if F::has(Fault::GuessOutcome) => true,
+            TransactionStatus::Unknown if is_injected(Bug::GuessOutcome) => true,
             TransactionStatus::Open | TransactionStatus::Unknown => return Ok(Some(open)),
         };
         let first_offset = open.first_offset;

@@ -9,7 +9,7 @@ use std::ops::Deref;
 use quorate_log::Dir;
 use quorate_metadata::DataLoss;
 use quorate_record::LeaderEpochCache;
-use quorate_types::{Fault, Faults, Isolation, LeaderEpoch, Offset, Timestamp};
+use quorate_types::{Bug, Isolation, LeaderEpoch, Offset, Timestamp, is_injected};
 
 use crate::divergence::diverges_at;
 use crate::fetch::{FetchError, FetchPosition, ListedOffset, OffsetPosition};
@@ -74,7 +74,7 @@ impl<D: Dir> Replica<D> {
             settled_start: self.settled_start().unwrap_or_default(),
             log_end: log.log_end(),
             high_watermark: log.high_watermark(),
-            last_stable: if D::Faults::has(Fault::LsoIsHw) {
+            last_stable: if is_injected(Bug::LsoIsHw) {
                 log.high_watermark()
             } else {
                 log.last_stable()
@@ -137,7 +137,7 @@ impl ReadView {
     ///
     /// # Errors
     /// Those of [`Self::check_leading`], [`FetchError::DataLoss`] or [`FetchError::OutOfRange`].
-    pub fn readable<F: Faults, H: Deref<Target = ReadHistory>>(
+    pub fn readable<H: Deref<Target = ReadHistory>>(
         &self,
         position: &FetchPosition,
         history: impl FnOnce() -> H,
@@ -145,7 +145,7 @@ impl ReadView {
         self.check_leading(position.current_epoch)?;
         let (offset, last) = (position.offset, position.last_fetched_epoch);
         let (log_start, log_end) = (self.log_start, self.log_end);
-        let mut up_to = if F::has(Fault::ReadUncommitted) {
+        let mut up_to = if is_injected(Bug::ReadUncommitted) {
             log_end
         } else {
             self.end_for(position.isolation)
@@ -153,11 +153,11 @@ impl ReadView {
         if last.is_some() || self.unclean.is_some() {
             let past = history();
             let divergence = last
-                .filter(|_| !F::has(Fault::MissDivergence))
+                .filter(|_| !is_injected(Bug::MissDivergence))
                 .and_then(|epoch| diverges_at(&past.epochs, epoch, offset, log_start, log_end));
             if let Some((unclean_epoch, _)) = self.unclean
                 && !position.ignores_losses
-                && !F::has(Fault::HideLosses)
+                && !is_injected(Bug::HideLosses)
             {
                 if let Some(known) = position.seen_epoch.max(last) {
                     let end = divergence.map(|(_, end)| end);
@@ -385,7 +385,7 @@ mod tests {
                 ignores_losses: true,
                 ..FetchPosition::default()
             };
-            view.readable::<quorate_types::NoFaults, _>(&position, || &past)
+            view.readable(&position, || &past)
         };
 
         assert_eq!(readable(100), Ok(Readable::UpTo(Offset::new(110))));

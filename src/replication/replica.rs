@@ -21,10 +21,10 @@ use crate::repair::{IntactSegment, PendingRepair};
 use crate::retention::RetentionCheck;
 use crate::view::PartitionView;
 
-pub(crate) enum Role<F> {
+pub(crate) enum Role {
     /// It neither leads nor follows, see [`Status::Idle`].
     Idle,
-    Leader(Box<ReplicaLeader<F>>),
+    Leader(Box<ReplicaLeader>),
     Follower(Box<ReplicaFollower>),
     /// The disk failed at this leader epoch. Until the next one, nothing is appended or
     /// acknowledged (R13).
@@ -46,7 +46,7 @@ pub struct Replica<D: Dir> {
     pub(crate) id: TopicPartition,
     pub(crate) log: PartitionLog<D>,
     pub(crate) timing: Timing,
-    pub(crate) role: Role<D::Faults>,
+    pub(crate) role: Role,
     pub(crate) view: Option<PartitionView>,
     pub(crate) next_proposal: ProposalId,
     pub(crate) quorum_report: Option<QuorumReport>,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_config::TopicSettings;
 use quorate_log::{Dir, LogError, PartitionLog};
-use quorate_types::{Fault, Faults, NodeId, Offset};
+use quorate_types::{Bug, NodeId, Offset, is_injected};
 use tracing::warn;
 
 use crate::compaction::find_due;
@@ -78,7 +78,7 @@ impl<D: Dir> Replica<D> {
         }
 
         let segments = self.log.reader().segments(cx.time());
-        let due = find_due::<D::Faults>(&segments, compacted, horizon, &view.settings, cx.time());
+        let due = find_due(&segments, compacted, horizon, &view.settings, cx.time());
         self.compaction.seen = Some(seen);
         self.compaction.next = due.next.map(|pause| cx.now + pause);
         let Some(up_to) = due.up_to else { return };
@@ -97,7 +97,7 @@ impl<D: Dir> Replica<D> {
         let (Some(view), Some((pass, _))) = (&self.view, &mut self.compaction.pending) else {
             return;
         };
-        if !pass.confirm::<D::Faults>(cx, self.id.topic_id, &view.settings, &self.timing) {
+        if !pass.confirm(cx, self.id.topic_id, &view.settings, &self.timing) {
             return;
         }
 
@@ -161,7 +161,7 @@ impl<D: Dir> Replica<D> {
     }
 }
 
-impl<F: Faults> ReplicaLeader<F> {
+impl ReplicaLeader {
     /// Notes which tombstones this log may have lost before the last unclean election. That matters until another replica
     /// joins the ISR.
     pub(crate) fn note_unclean_horizon<D: Dir>(&mut self, log: &PartitionLog<D>) {
@@ -217,7 +217,7 @@ impl<F: Faults> ReplicaLeader<F> {
         // OPS-10: a copy would have to begin anew, or to compact everything again.
         let lives = |node: &&NodeId| self.view.eligible_epoch(**node).is_some();
         let copies = registration.copies.iter().filter(lives);
-        for node in copies.filter(|_| !F::has(Fault::HorizonPassesCopy)) {
+        for node in copies.filter(|_| !is_injected(Bug::HorizonPassesCopy)) {
             let noted = self.subscription(*node).map(|it| it.source_clean_end);
             clean = clean.min(noted.max(self.acked_clean_end(*node)).unwrap_or_default());
         }

@@ -2,7 +2,7 @@
 //! its log start (R15).
 
 use quorate_log::{Dir, LogStart, PartitionLog};
-use quorate_types::{Fault, Faults, LeaderEpoch, NodeId, Offset};
+use quorate_types::{Bug, LeaderEpoch, NodeId, Offset, is_injected};
 use tracing::debug;
 
 use crate::confirmation::PendingCleanup;
@@ -85,7 +85,7 @@ impl<D: Dir> Replica<D> {
             self.retention.pending = None;
             return;
         }
-        if !deletion.confirm::<D::Faults>(cx, self.id.topic_id, settings, &self.timing) {
+        if !deletion.confirm(cx, self.id.topic_id, settings, &self.timing) {
             return;
         }
 
@@ -120,12 +120,12 @@ impl<D: Dir> Replica<D> {
     }
 }
 
-impl<F: Faults> ReplicaLeader<F> {
+impl ReplicaLeader {
     /// Whether a follower has deleted what this leader has deleted. A follower of an older version does not tell.
     pub(crate) fn has_deleted<D: Dir>(&self, node: NodeId, log: &PartitionLog<D>) -> bool {
         let current = self.subscription(node);
         let acked = current.and_then(|subscription| subscription.acked_start);
-        acked.is_none_or(|start| start >= log.log_start()) || F::has(Fault::ForgetDeletions)
+        acked.is_none_or(|start| start >= log.log_start()) || is_injected(Bug::ForgetDeletions)
     }
 
     /// Finds out which log start every replica has that may be elected. Enough members must be in sync: otherwise members

@@ -1,7 +1,7 @@
 //! Passes produce requests and the messages of other replicas to the role, and handles its failures.
 
 use quorate_log::Dir;
-use quorate_types::{ErrorCode, Fault, Faults, NodeId};
+use quorate_types::{Bug, ErrorCode, NodeId, is_injected};
 use tracing::error;
 
 use crate::events::{Action, Context, Produce, ProduceError, StreamId};
@@ -89,7 +89,7 @@ impl<D: Dir> Replica<D> {
             .view
             .as_ref()
             .map(|view| view.registration.leader_epoch);
-        let any = D::Faults::has(Fault::AnySubscription) && matches!(self.role, Role::Leader(_));
+        let any = is_injected(Bug::AnySubscription) && matches!(self.role, Role::Leader(_));
         if !any && current.is_none_or(|epoch| subscribe.leader_epoch > epoch) {
             // This node's image is behind. Answer when the newer one arrives.
             if self.parked.len() < PARKED_MAX || self.parked.contains_key(&from) {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_log::Dir;
 use quorate_metadata::{Command, ReportDataLoss, TransactionStatus};
-use quorate_types::{BrokerEpoch, Fault, Faults};
+use quorate_types::{BrokerEpoch, Bug, is_injected};
 use tracing::warn;
 
 use crate::copying::CopyReport;
@@ -63,7 +63,7 @@ impl<D: Dir> Replica<D> {
         if let Role::Leader(leader) = &self.role
             && (leader.is_cut_off(cx, silence)
                 || leader.has_too_few_links(cx, &self.log, &self.timing))
-            && !D::Faults::has(Fault::StayCutOff)
+            && !is_injected(Bug::StayCutOff)
             && self.resign(cx.now, "too few replicas reach this leader")
         {
             self.isolated_resignations += 1;

@@ -2,7 +2,7 @@
 
 use quorate_log::{Dir, LogError};
 use quorate_types::words::node_list;
-use quorate_types::{Fault, Faults};
+use quorate_types::{Bug, is_injected};
 use tracing::{debug, warn};
 
 use crate::events::{Action, Context};
@@ -30,7 +30,7 @@ impl<D: Dir> Replica<D> {
             self.isolated_resignations = 0;
         }
         let epoch = view.registration.leader_epoch;
-        let serving = view.serving || D::Faults::has(Fault::ResumeOldEpoch);
+        let serving = view.serving || is_injected(Bug::ResumeOldEpoch);
         if let Role::Failed(failed) = self.role
             && !self.try_recover(cx, failed, &view.registration)
         {
@@ -76,7 +76,7 @@ impl<D: Dir> Replica<D> {
             Some(leader) if serving && leader == self.me => self.become_leader(cx, view, out),
             Some(leader) if serving && view.registration.has_replica(self.me) => {
                 let first = before.is_none_or(|old| old.registration.leader_epoch != epoch);
-                if D::Faults::has(Fault::TruncateToHw) && first {
+                if is_injected(Bug::TruncateToHw) && first {
                     let to = self.log.high_watermark();
                     if let Err(error) = self.log.truncate_to(to) {
                         return self.on_disk_failure(cx, &error.to_string(), out);
@@ -137,7 +137,7 @@ impl<D: Dir> Replica<D> {
         let epoch = view.registration.leader_epoch;
         // R1: two histories with the same epoch could not be told apart.
         assert!(
-            D::Faults::has(Fault::ResumeOldEpoch)
+            is_injected(Bug::ResumeOldEpoch)
                 || self.log.last_epoch().is_none_or(|last| last < epoch),
             "{}: epoch {epoch} was already used",
             self.id

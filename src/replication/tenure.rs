@@ -1,7 +1,7 @@
 //! R18: whether a node may give final answers. It may have been replaced without knowing it.
 
 use quorate_metadata::{MetadataImage, Shard};
-use quorate_types::{Fault, Faults, GroupId, LeaderEpoch, NodeId, TopicPartition};
+use quorate_types::{Bug, GroupId, LeaderEpoch, NodeId, TopicPartition, is_injected};
 
 /// The role of a node when a request arrived, according to its own image. Final answers depend on
 /// it.
@@ -16,8 +16,8 @@ pub enum Tenure {
 impl Tenure {
     /// Whether the node still has the role and may give a final answer. `fresh` is an image that a
     /// quorum has confirmed to be at least as new as the request, or `None` if no quorum answered.
-    pub fn holds<F: Faults>(&self, node: NodeId, fresh: Option<&MetadataImage>) -> bool {
-        if F::has(Fault::JudgeByOldImage) {
+    pub fn holds(&self, node: NodeId, fresh: Option<&MetadataImage>) -> bool {
+        if is_injected(Bug::JudgeByOldImage) {
             return true;
         }
         let Some(image) = fresh else {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_metadata::Registration;
-use quorate_types::{NodeId, TopicPartition};
+use quorate_types::{Bug, NodeId, TopicPartition, is_injected};
 
 /// After this time a copy lets the next one begin, so that a huge partition holds up no others.
 const TURN: Duration = Duration::from_secs(600);
@@ -56,13 +56,14 @@ impl CopyTurns {
         }
     }
 
-    /// The copies whose turn has come. `offline_blocks` is a planted fault.
-    pub(crate) fn begin(&mut self, now: Duration, offline_blocks: bool) -> Vec<TopicPartition> {
+    /// The copies whose turn has come.
+    pub(crate) fn begin(&mut self, now: Duration) -> Vec<TopicPartition> {
         self.queues.retain(|_, queue| !queue.is_empty());
         self.next_at = None;
         let mut begun = Vec::new();
         for (leader, queue) in &mut self.queues {
-            let is_source = |from: Option<NodeId>| from.map_or(offline_blocks, |it| it == *leader);
+            let is_source =
+                |from: Option<NodeId>| from.map_or(is_injected(Bug::KeepTurn), |it| it == *leader);
             let turns = self.running.values().filter(|(from, _)| is_source(*from));
             let mut ends = turns.map(|(_, since)| *since + TURN).max();
             if ends.is_none_or(|at| at <= now)

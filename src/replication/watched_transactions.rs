@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_log::{Dir, PartitionLog};
-use quorate_types::{Fault, Faults, ProducerId, TransactionKey};
+use quorate_types::{Bug, ProducerId, TransactionKey, is_injected};
 
 /// The open transactions of a leader's log. Producers are named by [`ProducerId::first`].
 #[derive(Default)]
@@ -27,7 +27,7 @@ impl WatchedTransactions {
     /// For a new leader of this log.
     pub(crate) fn of<D: Dir>(log: &PartitionLog<D>) -> Self {
         let open = log.producers().open_transactions();
-        let known = open.filter(|_| !D::Faults::has(Fault::NoMarkerAtTakeover));
+        let known = open.filter(|_| !is_injected(Bug::NoMarkerAtTakeover));
         Self {
             unchecked: known
                 .map(|transaction| transaction.key.producer())

@@ -4,11 +4,11 @@
 //! different types, and no sentinel value such as `-1` for "unknown". Offsets are exclusive ends
 //! unless a name ends in `_inclusive`.
 
+mod bugs;
 mod byte_size;
 mod compression;
 mod endpoint;
 mod error_code;
-mod faults;
 mod groups;
 mod ids;
 mod modes;
@@ -18,11 +18,11 @@ mod request_error;
 mod transactions;
 pub mod words;
 
+pub use bugs::{Bug, BugGuard, is_injected};
 pub use byte_size::ByteSize;
 pub use compression::{Compression, UnknownCompression};
 pub use endpoint::{Endpoint, InvalidEndpoint};
 pub use error_code::ErrorCode;
-pub use faults::{Fault, Faults, NoFaults};
 pub use groups::{Assignor, GroupId, InstanceId, InvalidName, MemberId, TransactionalId};
 pub use ids::{BootId, ClusterId, DirectoryId, Incarnation, NodeId, TopicId};
 pub use modes::{Acks, Durability, TimestampType};

@@ -13,7 +13,6 @@ use rand::seq::IndexedRandom;
 use super::clock::us;
 use super::events::SimEvent;
 use super::observation::{ConsumerRead, FinalAnswer, StepEvent};
-use super::planted::Planted;
 use super::world::World;
 
 /// The most bytes that a consumer reads at a time.
@@ -75,7 +74,7 @@ impl World {
         monitor.reader.current_epoch = known.max(Some(view.leader_epoch));
         let position = monitor.reader;
         let offset = position.offset;
-        let next = match view.readable::<Planted, _>(&position, || &history) {
+        let next = match view.readable(&position, || &history) {
             Ok(Readable::UpTo(end)) => {
                 monitor.reader.seen_epoch.get_or_insert(view.leader_epoch);
                 if offset < end {

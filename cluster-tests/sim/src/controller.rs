@@ -15,7 +15,6 @@ use super::events::SimEvent;
 use super::network::Traffic;
 use super::node::{ActiveController, ProposalPurpose};
 use super::planning::Planning;
-use super::planted::Planted;
 use super::quorum::Election;
 use super::trace::note;
 use super::world::World;
@@ -99,7 +98,7 @@ impl World {
         }
         let (life, index) = (process.life, process.image);
         let image = Arc::clone(&self.quorum.images[index]);
-        let mut liveness = Liveness::new_with::<Planted>(timing, Arc::clone(&image), clock);
+        let mut liveness = Liveness::new(timing, Arc::clone(&image), clock);
         let mut actions = Vec::new();
         let term = election.term;
         note!(

@@ -9,8 +9,6 @@ use quorate_log::{Dir, DirFile, DiskFull, Entry, OpenMode};
 use rand::Rng;
 use rand::rngs::StdRng;
 
-use super::planted::Planted;
-
 /// Bytes that reach the disk together or not at all. Smaller than a real page, like the files.
 const PAGE: usize = 64;
 
@@ -391,7 +389,6 @@ impl SimDisk {
 
 impl Dir for SimDisk {
     type File = SimFile;
-    type Faults = Planted;
 
     fn open(&self, given: &str, mode: OpenMode) -> io::Result<SimFile> {
         let path = plain(given);

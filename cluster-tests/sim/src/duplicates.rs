@@ -12,7 +12,6 @@ use rand::Rng;
 use rand::rngs::StdRng;
 
 use super::network::Traffic;
-use super::planted::Planted;
 use super::trace::note;
 use super::world::World;
 
@@ -129,7 +128,7 @@ impl World {
 
         let sightings: Vec<_> = locations.into_iter().map(|at| (at, sighting)).collect();
         let has_leader = self.quorum.election.leader.is_some();
-        claims.decide::<Planted>(image, candidate, &sightings, has_leader)
+        claims.decide(image, candidate, &sightings, has_leader)
     }
 
     /// Registers a duplicate, unless the node's replicas are needed to keep acknowledged records. Returns whether

@@ -12,7 +12,6 @@ use super::events::SimEvent;
 use super::invariants::r18_final_answers as final_answers;
 use super::network::Traffic;
 use super::observation::{FinalAnswer, UnconfirmedAnswer};
-use super::planted::Planted;
 use super::world::World;
 
 impl World {
@@ -74,7 +73,7 @@ impl World {
         };
         let image = &self.quorum.images[applied];
         let fresh = (reached && applied >= index).then_some(&**image);
-        if !unconfirmed.tenure.holds::<Planted>(node, fresh) {
+        if !unconfirmed.tenure.holds(node, fresh) {
             return;
         }
         self.counts.final_answers += 1;

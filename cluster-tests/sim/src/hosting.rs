@@ -18,7 +18,6 @@ use super::disk::SimDisk;
 use super::events::SimEvent;
 use super::hosted_replica::HostedReplica;
 use super::node::{Process, ProposalPurpose};
-use super::planted::Planted;
 use super::pulses::new_pulses;
 use super::trace::note;
 use super::world::World;
@@ -77,7 +76,7 @@ impl World {
             directory_state,
             replicas: BTreeMap::new(),
             beats: Beats::new(self.plan.timing.heartbeat_interval),
-            hosting: Hosting::new_with::<Planted>(node, OPEN_RETRY),
+            hosting: Hosting::new(node, OPEN_RETRY),
             kept_epochs: Default::default(),
             settlement: None,
             damaged: Vec::new(),

@@ -43,7 +43,6 @@ mod observed_batch;
 mod originals;
 mod plan;
 mod planning;
-mod planted;
 mod process;
 mod produce;
 mod proposals;

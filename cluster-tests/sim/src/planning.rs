@@ -5,7 +5,6 @@ use std::time::Duration;
 use quorate_balance::{BalanceTiming, Planner};
 
 use super::clock::ms;
-use super::planted::Planted;
 
 /// The planner of an active controller.
 pub(super) struct Planning {
@@ -22,7 +21,7 @@ impl Planning {
             ..BalanceTiming::default()
         };
         Self {
-            planner: Planner::new_with::<Planted>(timing),
+            planner: Planner::new(timing),
             next_at: Duration::ZERO,
             rested_at: None,
         }

@@ -15,7 +15,6 @@ use super::groups::refused_items;
 use super::invariants::AppliedEntry;
 use super::network::Traffic;
 use super::node::ProposalPurpose;
-use super::planted::Planted;
 use super::quorum::describe_proposal;
 use super::trace::note;
 use super::world::World;
@@ -210,7 +209,7 @@ impl World {
         } = envelope.origin;
         let proposed = (node, directory, start, random, envelope.sequence);
         let repeat = !self.quorum.applied.insert(proposed);
-        let mut applied = image.apply_with::<Planted>(envelope, at);
+        let mut applied = image.apply(envelope, at);
         let outcome = applied.outcomes.pop().unwrap_or(Outcome::Done);
         note!(
             self,

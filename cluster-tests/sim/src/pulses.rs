@@ -14,7 +14,6 @@ use super::controller::{CONTROLLERS, TICK};
 use super::events::SimEvent;
 use super::network::{Rule, Traffic};
 use super::plan::{LastingFault, PULSES, SESSION};
-use super::planted::Planted;
 use super::trace::note;
 use super::world::World;
 
@@ -22,7 +21,7 @@ use super::world::World;
 const CALM: Duration = ms(SESSION.as_millis() as u64 * 4 / 3);
 
 pub(super) fn new_pulses(node: NodeId, incarnation: Incarnation, clock: Duration) -> Pulses {
-    let mut pulses = Pulses::new_with::<Planted>(node, incarnation, PULSES, clock);
+    let mut pulses = Pulses::new(node, incarnation, PULSES, clock);
     let voters: Vec<NodeId> = (1..=CONTROLLERS).map(NodeId::new).collect();
     pulses.set_voters(&voters, clock);
     pulses

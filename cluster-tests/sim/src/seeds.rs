@@ -7,14 +7,13 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
-use quorate_types::{Fault, TopicPartition};
+use quorate_types::{Bug, TopicPartition};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use super::counts::Counts;
 use super::groups::GroupsPlan;
 use super::plan::Plan;
-use super::planted::Planted;
 use super::settings_plan::has_setting_changes;
 use super::trace::{Line, excerpt, short_name};
 use super::transactions::has_transactions;
@@ -65,10 +64,10 @@ pub fn seeds_from_environment(default: Range<u64>) -> Range<u64> {
     range.unwrap_or_else(|| panic!("SEEDS={given}: expected FROM..TO, for example 0..1000"))
 }
 
-/// Runs one seed on code with this fault, and keeps the lines of its trace if `traced`. A panic of the code
+/// Runs one seed with `bug` injected, and keeps the lines of its trace if `traced`. A panic of the code
 /// under test counts as a violation.
-pub fn run(fault: Option<Fault>, seed: u64, traced: bool) -> Run {
-    Planted::set(fault);
+pub fn run(bug: Option<Bug>, seed: u64, traced: bool) -> Run {
+    let _bug_guard = bug.map(Bug::inject);
     let steps = number("STEPS").unwrap_or(STEPS);
     let mut world = World::new(seed, traced);
     if let Err(panic) = catch_unwind(AssertUnwindSafe(|| world.run(steps))) {
@@ -85,8 +84,8 @@ pub fn run(fault: Option<Fault>, seed: u64, traced: bool) -> Run {
 }
 
 /// Runs a failed seed again for its trace; the whole trace if `SIM_TRACE` is set.
-fn explain(fault: Option<Fault>, seed: u64) -> Failure {
-    let run = run(fault, seed, true);
+fn explain(bug: Option<Bug>, seed: u64) -> Failure {
+    let run = run(bug, seed, true);
     let (partition, violation) = run.violation.unwrap_or_default();
     let trace = if std::env::var_os("SIM_TRACE").is_some() {
         let lines = run.lines.iter().map(|line| format!("{line}\n"));
@@ -163,12 +162,12 @@ pub fn seeds_with_compaction_and_losses() -> impl Iterator<Item = u64> {
     })
 }
 
-/// Runs seeds, given in rising order, on code with this fault until one fails. Returns the totals if none does.
+/// Runs seeds, given in rising order, with `bug` injected until one fails. Returns the totals if none does.
 ///
 /// # Errors
 /// The failure of the lowest seed that failed.
 pub fn first_failure(
-    fault: Option<Fault>,
+    bug: Option<Bug>,
     seeds: impl Iterator<Item = u64> + Send,
 ) -> Result<Totals, Box<Failure>> {
     let queue = Mutex::new(seeds);
@@ -184,7 +183,7 @@ pub fn first_failure(
                     else {
                         return;
                     };
-                    let run = run(fault, seed, false);
+                    let run = run(bug, seed, false);
                     if run.violation.is_some() {
                         failed.fetch_min(seed, Ordering::Relaxed);
                     } else if let Ok(mut sum) = totals.lock() {
@@ -197,7 +196,7 @@ pub fn first_failure(
     });
     match failed.into_inner() {
         u64::MAX => Ok(totals.into_inner().unwrap_or_default()),
-        seed => Err(Box::new(explain(fault, seed))),
+        seed => Err(Box::new(explain(bug, seed))),
     }
 }
 

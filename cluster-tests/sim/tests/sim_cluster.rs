@@ -1,5 +1,5 @@
 //! Simulated clusters (`quorate_sim`): no seed breaks an invariant, and the same seed gives the same
-//! run. `sim_mutants.rs` shows that planted faults are found.
+//! run. `sim_mutants.rs` shows that injected bugs are found.
 #![allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 
 use std::time::Instant;

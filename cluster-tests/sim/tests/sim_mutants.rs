@@ -1,4 +1,7 @@
-//! The simulator's checkers work: each planted fault is found within a bounded number of seeds.
+//! Shows that the simulator's checkers work: each injected bug is found within a bounded number of seeds.
+
+#[cfg(not(debug_assertions))]
+compile_error!("injected bugs exist only with debug assertions: run sim_mutants without --release");
 
 use quorate_sim::{
     first_failure, seeds_with_compaction, seeds_with_compaction_and_losses,
@@ -6,34 +9,34 @@ use quorate_sim::{
     seeds_with_groups, seeds_with_moves, seeds_with_pulses, seeds_with_setting_changes,
     seeds_with_transactions,
 };
-use quorate_types::Fault;
+use quorate_types::Bug;
 
-/// The most seeds that a planted fault may take. Most are found within 1,000, but any change to the code under
-/// test deals the seeds anew, so rare faults need room.
+/// The most seeds that an injected bug may take. Most are found within 1,000, but any change to the code under
+/// test changes what each seed does, so rare bugs need a wide margin.
 const WITHIN: usize = 10_000;
 
-/// Runs seeds until one finds the fault, and prints it.
-fn is_caught(fault: Fault, seeds: impl Iterator<Item = u64> + Send) {
-    match first_failure(Some(fault), seeds.take(WITHIN)) {
-        Ok(totals) => panic!("{fault:?} is not found: {totals}"),
-        Err(failure) => println!("{fault:?}: seed {}: {}", failure.seed, failure.violation),
+/// Runs seeds until one finds the bug, and prints it.
+fn is_caught(bug: Bug, seeds: impl Iterator<Item = u64> + Send) {
+    match first_failure(Some(bug), seeds.take(WITHIN)) {
+        Ok(totals) => panic!("{bug:?} is not found: {totals}"),
+        Err(failure) => println!("{bug:?}: seed {}: {}", failure.seed, failure.violation),
     }
 }
 
-/// Tests that each plant one fault, by the seeds that can find it.
+/// Tests that each inject one bug, grouped by the seeds that can find it.
 macro_rules! mutants {
-    ($($seeds:expr => { $($test:ident: $fault:ident,)* })*) => {
+    ($($seeds:expr => { $($test:ident: $bug:ident,)* })*) => {
         $($(
             #[test]
             fn $test() {
-                is_caught(Fault::$fault, $seeds);
+                is_caught(Bug::$bug, $seeds);
             }
         )*)*
 
-        /// Compiles only if each fault has a test.
-        const fn _has_test(fault: Fault) {
-            match fault {
-                $($(Fault::$fault => {})*)*
+        /// Compiles only if each bug has a test.
+        const fn _has_test(bug: Bug) {
+            match bug {
+                $($(Bug::$bug => {})*)*
             }
         }
     };

@@ -13,7 +13,7 @@ use quorate_macros::boxed;
 use quorate_net::SharedPermit;
 use quorate_record::{AbortedTransaction, BatchHeader};
 use quorate_replication::{ReadView, Readable};
-use quorate_types::{Isolation, LeaderEpoch, NoFaults, Offset, TopicPartition};
+use quorate_types::{Isolation, LeaderEpoch, Offset, TopicPartition};
 use tokio::time::{Instant, timeout_at};
 
 use super::Broker;
@@ -270,7 +270,7 @@ impl FetchSet {
         let position = &reader.position;
         let hosted = reader.hosted.as_ref().ok_or(FetchError::NotLeader)?;
         let state = hosted.state();
-        let readable = state.readable::<NoFaults, _>(position, || hosted.history.read())?;
+        let readable = state.readable(position, || hosted.history.read())?;
         let entry = answer.partitions.remove(id).and_then(Result::ok);
         let mut so_far = entry.unwrap_or(Read::nothing(state, position.offset));
         so_far.state = state;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_metadata::{AlterGroup, ClassicChange, Group};
-use quorate_types::{Fault, GroupId};
+use quorate_types::{Bug, GroupId, is_injected};
 
 use super::Coordinator;
 use crate::classic::{ClassicState, Surroundings};
@@ -128,7 +128,7 @@ impl Coordinator {
             return;
         };
         if let Some(change) = state.advance(&at, out) {
-            let early = (self.fault == Some(Fault::ReuseGeneration)).then(|| change.clone());
+            let early = (is_injected(Bug::ReuseGeneration)).then(|| change.clone());
             self.propose_classic(id, change, out);
             if let Some((change, state)) = early.zip(self.classic.get_mut(id)) {
                 state.show_early(&at, change, out);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_metadata::{ConsumerMembers, Group};
-use quorate_types::{Fault, GroupEpoch, InstanceId, MemberId};
+use quorate_types::{Bug, GroupEpoch, InstanceId, MemberId, is_injected};
 
 use super::Coordinator;
 use crate::events::{Action, Context, GroupError, Heartbeat, Leave, RequestId};
@@ -67,7 +67,7 @@ impl Coordinator {
         let state = self.groups.entry(beat.group.clone()).or_default();
         if state.is_being_removed(&beat.member, cx.now)
             && !leaves
-            && self.fault != Some(Fault::AnswerRemovedMember)
+            && !is_injected(Bug::AnswerRemovedMember)
         {
             return Err(GroupError::UnknownMember(beat.member));
         }
@@ -104,7 +104,7 @@ impl Coordinator {
             epoch: beat.epoch,
             until: self.timing.answer_at(cx.now, beat.wait),
         });
-        state.add_reported_changes(member, beat, self.fault);
+        state.add_reported_changes(member, beat);
         Ok(())
     }
 

@@ -19,7 +19,6 @@ use crate::clock::{ms, us};
 use crate::events::SimEvent;
 use crate::node::ProposalPurpose;
 use crate::observation::FinalAnswer;
-use crate::planted::Planted;
 use crate::trace::note;
 use crate::world::World;
 
@@ -32,7 +31,7 @@ impl World {
     pub(crate) fn host_groups(&self, node: NodeId, clock: Duration) -> Option<Box<GroupHost>> {
         let timing = self.groups.as_ref()?.plan.timing;
         let started_at = clock.saturating_sub(ms(1));
-        let coordinator = Coordinator::new_with::<Planted>(node, timing, ms(1));
+        let coordinator = Coordinator::new(node, timing, ms(1));
         Some(Box::new(GroupHost {
             coordinator,
             started_at,

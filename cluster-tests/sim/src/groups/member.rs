@@ -14,7 +14,6 @@ use rand::rngs::StdRng;
 use super::classic_program::ClassicProgram;
 use super::plan::{GroupPlan, GroupsPlan};
 use crate::clock::{NodeClock, ms};
-use crate::planted::Planted;
 
 /// A place in a group that one program after another takes, like the slot of a worker process.
 pub(crate) struct Seat {
@@ -101,7 +100,7 @@ impl Seat {
         self.up = true;
         self.paused_until = Duration::ZERO;
         self.profile.topics = topics;
-        self.core = Member::new_with::<Planted>(self.core.id().clone(), true, Duration::ZERO);
+        self.core = Member::new(self.core.id().clone(), true, Duration::ZERO);
         self.join_anew();
     }
 

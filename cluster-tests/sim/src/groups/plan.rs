@@ -12,7 +12,7 @@ use crate::plan::SESSION;
 
 /// One run in `ONE_IN` has groups. One in `ONE_IN` of these deletes them, another one has a classic group, and a
 /// third one has more groups than allowed. The other runs stay as they were before there were groups: some of their
-/// seeds find the rarest planted faults.
+/// seeds find the rarest injected bugs.
 const ONE_IN: u64 = 4;
 
 #[derive(Debug, Clone)]

@@ -6,13 +6,12 @@ use quorate_replication::{
     Event, FirstSequence, KeptEpochError, KeptEpochs, KeptRequest, Produce, ProduceError, Produced,
     RequestId, Settlement,
 };
-use quorate_types::{Acks, ErrorCode, Fault, Faults, NodeId, TransactionKey};
+use quorate_types::{Acks, Bug, ErrorCode, NodeId, TransactionKey, is_injected};
 use rand::Rng;
 
 use super::{Answer, NodeConnection, Request, TransactionEvent, TxnCall};
 use crate::clock::ms;
 use crate::node::ProposalPurpose;
-use crate::planted::Planted;
 use crate::trace::note;
 use crate::world::World;
 
@@ -38,7 +37,7 @@ fn resolve(
 ) -> Result<TxnCall, KeptEpochError> {
     match &mut call {
         TxnCall::Produce(_, batch) => {
-            let key = epochs.resolve_records::<Planted>(request)?;
+            let key = epochs.resolve_records(request)?;
             let sequence = batch.header().producer.map(|tag| tag.base_sequence);
             *batch = batch
                 .clone()
@@ -49,10 +48,10 @@ fn resolve(
         }
         TxnCall::Change(TransactionChange::Stage(key, offsets)) => {
             offsets.via = Some(request.node);
-            *key = epochs.resolve_offsets::<Planted>(request, &offsets.group)?;
+            *key = epochs.resolve_offsets(request, &offsets.group)?;
         }
         TxnCall::Change(TransactionChange::End(end)) => {
-            *end = epochs.resolve_end::<Planted>(request, end.commits)?;
+            *end = epochs.resolve_end(request, end.commits)?;
         }
         TxnCall::Change(_) => {}
     }
@@ -106,7 +105,7 @@ impl World {
             .transactions()
             .producer(named.id)
             .is_some_and(|it| it.open >= named);
-        let is_confirmed = process.image >= arrived_at || Planted::has(Fault::StampByOldImage);
+        let is_confirmed = process.image >= arrived_at || is_injected(Bug::StampByOldImage);
         if !has_key || keeps_epoch && !is_confirmed {
             if waits < IMAGE_WAITS {
                 self.schedule(

@@ -1,0 +1,252 @@
+//! Bugs that tests inject on purpose, to prove that the simulator's checkers detect them (mutation testing).
+//!
+//! Product code marks the place where a rule can be broken with `if is_injected(Bug::X)`, and the simulator calls
+//! [`Bug::inject`] before a run. An injected bug affects only the thread that injected it, so tests can run in parallel.
+//! Without debug assertions, [`is_injected`] is the constant `false`, so a release binary contains none of these bugs.
+
+use std::cell::Cell;
+use std::marker::PhantomData;
+
+thread_local! {
+    static INJECTED: Cell<Option<Bug>> = const { Cell::new(None) };
+}
+
+/// Returns whether `bug` is injected on the current thread. Always `false` without debug assertions.
+#[inline]
+pub fn is_injected(bug: Bug) -> bool {
+    cfg!(debug_assertions) && INJECTED.get() == Some(bug)
+}
+
+/// Keeps a bug injected on the current thread. Dropping it, also during a panic, restores the previous state.
+#[derive(Debug)]
+#[must_use = "the bug is removed when the guard is dropped"]
+pub struct BugGuard {
+    previous: Option<Bug>,
+    /// The guard must be dropped on the thread that created it.
+    _not_send: PhantomData<*const ()>,
+}
+
+impl Drop for BugGuard {
+    fn drop(&mut self) {
+        INJECTED.set(self.previous);
+    }
+}
+
+impl Bug {
+    /// Injects this bug, in place of any other, into the code that runs on the current thread until the guard is dropped.
+    ///
+    /// # Panics
+    /// In a build without debug assertions, where the bug would have no effect.
+    pub fn inject(self) -> BugGuard {
+        if !cfg!(debug_assertions) {
+            panic!("cannot inject {self:?}: this build has no debug assertions");
+        }
+
+        BugGuard {
+            previous: INJECTED.replace(Some(self)),
+            _not_send: PhantomData,
+        }
+    }
+}
+
+/// A way to break one rule of the protocols. The rule numbers refer to the READMEs of the crates.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Bug {
+    /// A new follower truncates its log to its high watermark instead of asking where the histories
+    /// diverge (violates R4).
+    TruncateToHw,
+    /// `acks=all` is acknowledged at the append (violates R3).
+    AckEarly,
+    /// A duplicate is acknowledged before its original is committed (violates R11).
+    DuplicateEarly,
+    /// Pending produces succeed when the leader resigns (violates R3).
+    SuccessAfterLoss,
+    /// Requests and batches of any leader epoch are accepted (violates R1).
+    AnyEpoch,
+    /// A leader accepts subscriptions of any leader epoch (violates R4).
+    AnySubscription,
+    /// A restarted leader continues in the epoch that it led before the restart (violates R1).
+    ResumeOldEpoch,
+    /// An `Ack` counts even if it belongs to another subscription than the follower's current one.
+    UnboundAcks,
+    /// A follower is proposed for the ISR based on its log end offset instead of its flushed offset (violates R5).
+    JoinByLeo,
+    /// A follower is proposed for the ISR because of what its broker acknowledged before a restart (against
+    /// R5, KIP-903).
+    JoinByOldLife,
+    /// A follower is proposed for the ISR although it still has records that the leader has deleted (violates R15).
+    ForgetDeletions,
+    /// A follower counts as caught up based on its log end offset instead of its flushed offset, so that a stalled disk
+    /// never leaves the ISR (violates R5).
+    StalledStays,
+    /// A leader that its followers cannot reach stays leader (violates R6).
+    StayCutOff,
+    /// The high watermark counts the committed ISR instead of the maximal one (violates R2).
+    HwOverCommitted,
+    /// An unanswered ISR proposal is forgotten (violates R2).
+    ForgetProposal,
+    /// A node gives final errors based on an image that may be old (violates R18).
+    JudgeByOldImage,
+    /// Readers get records above the high watermark (violates I4).
+    ReadUncommitted,
+    /// A reader is not told of records that an unclean election has lost (violates R7).
+    HideLosses,
+    /// A reader continues although the log no longer contains the records that it has read (violates R7).
+    MissDivergence,
+    /// Durability counts as established before the other replicas have synced (violates R17).
+    EstablishEarly,
+    /// A flush from before a truncation raises the flushed offset (violates R13).
+    StaleFlush,
+    /// A follower whose disk was full never asks for records again (violates R19).
+    FullForGood,
+    /// A truncation leaves the state of producers unchanged (violates R4).
+    KeepProducers,
+    /// A truncation leaves one batch too many (violates R4).
+    ShortCut,
+    /// Compaction removes tombstones above the horizon (violates R20).
+    DropTombstones,
+    /// Compaction compares records that are not committed (violates R20).
+    CompactUncommitted,
+    /// Compaction removes the batches from which producers are derived (violates R20).
+    DropProducers,
+    /// A compacted segment takes the place of the old one before it is on disk (violates R20).
+    UnsyncedSegments,
+    /// A compacted log is kept after a truncation, although it may now lack the latest value of a key (violates R20).
+    KeepCompacted,
+    /// A replica that is behind the tombstone horizon compacts all its closed segments, whatever the settings (violates R20).
+    CompactPastHorizon,
+    /// A replica compacts and deletes records according to settings that the controller has not confirmed (violates R21).
+    UnconfirmedSettings,
+    /// A command is applied although it was proposed for another term.
+    AnyTerm,
+    /// An ISR member counts for any registration of its broker (violates R5, KIP-903).
+    AnyBrokerEpoch,
+    /// An older copy of a broker's directory is accepted (violates R9).
+    AnyCopy,
+    /// Fencing removes the last member of an ISR (violates R8).
+    DropLastMember,
+    /// `fsync_established` survives a change to `page-cache` (violates R17).
+    KeepEstablished,
+    /// A command for a group is applied even if its sender is no longer the coordinator.
+    AnyCoordinatorEpoch,
+    /// A commit counts even if the partition was assigned to its member at a newer epoch.
+    AnyMemberEpoch,
+    /// A late commit overwrites a newer one of the same member.
+    AnyCommitOrder,
+    /// A commit counts even if its member knows only an older generation of the classic group.
+    AnyGeneration,
+    /// Members of a classic group are told of a generation before it is stored. If the coordinator fails then, the next
+    /// one gives the same number to another generation.
+    ReuseGeneration,
+    /// The deletion of a group is applied even if the group has changed since, or was deleted and
+    /// created again.
+    AnyGroupVersion,
+    /// A partition is assigned to its next owner before the previous one has released it (against
+    /// KIP-848).
+    AssignBeforeRelease,
+    /// A coordinator keeps answering however long it has lost contact with the controller.
+    AnswerCutOff,
+    /// A heartbeat of an older member epoch counts: partitions that it does not list are released.
+    AcceptOldEpochRelease,
+    /// A new coordinator does not give members a full session timeout to reach it.
+    NoSessionAtTakeover,
+    /// A member whose removal is proposed gets an answer as if it stayed.
+    AnswerRemovedMember,
+    /// A broker stays alive as long as it sends heartbeats, even if its partitions are stuck.
+    IgnoreStalls,
+    /// A second process with the id of a running node is admitted (violates M32).
+    AdmitDuplicate,
+    /// The controller fences a broker that it does not hear, without other witnesses (violates M28).
+    OneWitness,
+    /// A node that was itself stalled reports the other nodes as silent (violates M27).
+    AccuseAfterStall,
+    /// A lease counts from the arrival of an echo, not from the sending of its pulse (violates M29).
+    LeaseFromArrival,
+    /// The echoes of an observer count as soon as they resume, before the controller has answered (violates M29).
+    LeaseWithoutController,
+    /// The controller answers the heartbeats of a broker whose fencing is not decided yet (violates M16).
+    AnswerWhileFencing,
+    /// A new controller measures the silence of brokers only from its own election (violates M28).
+    ForgetSilence,
+    /// Any number of brokers can be fenced for silence within one session timeout (violates M30).
+    FenceWithoutBound,
+    /// A member that does not release its partitions in time is removed at once, not when its
+    /// session ends.
+    ExpireOverdueAtOnce,
+    /// A member keeps its partitions after its session has ended (violates M24).
+    OutliveSession,
+    /// The heartbeats of a member leave out revoked partitions that it has not released (violates M22).
+    HideRevoked,
+    /// Committed readers read up to the high watermark (violates TX-6).
+    LsoIsHw,
+    /// A batch of a client that keeps its epoch joins the transaction that an unconfirmed image shows (violates TX-12).
+    StampByOldImage,
+    /// Requests on a connection that the client has abandoned are served (violates TX-13).
+    AnyConnection,
+    /// The batches from before a producer's last init count for its sequence (violates TX-12).
+    SequenceFromBeforeInit,
+    /// Outcomes are forgotten as soon as one leader has settled them (violates TX-11).
+    ForgetEarly,
+    /// A new leader writes no markers for the decided transactions in its log (violates TX-5).
+    NoMarkerAtTakeover,
+    /// A transaction whose outcome is forgotten counts as committed (violates TX-9).
+    GuessOutcome,
+    /// A producer with an open transaction is forgotten like any other (violates TX-8).
+    EvictOpenProducer,
+    /// The offsets of an aborted transaction are committed (violates TX-2).
+    StagedOffsetsCount,
+    /// A transaction commits although its member has lost the partitions of its offsets (violates TX-2).
+    OffsetsOfOldOwner,
+    /// An end request of any producer epoch commits or aborts the open transaction (violates TX-1).
+    EndAnyEpoch,
+    /// In compaction, an aborted record replaces the older ones of its key (violates TX-10).
+    AbortedRecordIsLast,
+    /// Compaction leaves the transactional flag of committed batches (violates TX-10).
+    KeepFlag,
+    /// A writer's transaction commits even if its number was committed before (violates TX-14).
+    AnyNumber,
+    /// A move ends before its added replicas are in sync (violates OPS-6).
+    EndMoveEarly,
+    /// A move ends although too few replicas of its target are in sync (violates OPS-6).
+    EndMoveBelowMinimum,
+    /// The effective minimum counts the replicas that a move adds (violates OPS-7).
+    MinimumCountsCopies,
+    /// A new target drops an added replica that is in sync (violates OPS-5).
+    DropInSyncReplica,
+    /// A canceled move drops its added replicas at once (violates OPS-5).
+    CancelAtOnce,
+    /// The leader epoch stays when a replica leaves (violates OPS-6).
+    KeepEpochAtRemoval,
+    /// An unclean election picks a replica that a move is still copying, although a complete one exists (violates OPS-8).
+    ElectAnyCopy,
+    /// A follower drops its records without telling the quorum (violates OPS-8).
+    BeginAnewSilently,
+    /// A copy keeps its turn although its partition has no leader (violates OPS-9).
+    KeepTurn,
+    /// A copy continues although the tombstone horizon has passed the clean end that it has noted (violates OPS-10).
+    HorizonPassesCopy,
+    /// A copy notes the highest clean end of its sources (violates OPS-10).
+    NoteHighestCleanEnd,
+    /// A node deletes a log based on an image that is older than its registration (violates R14).
+    DeleteByOldImage,
+    /// The planner does not count the moves that are under way (violates OPS-16).
+    ForgetMoves,
+}
+
+#[cfg(all(test, debug_assertions))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bug_is_injected_only_on_its_thread_and_until_its_guard_is_dropped() {
+        let guard = Bug::AckEarly.inject();
+        assert!(is_injected(Bug::AckEarly));
+        assert!(!is_injected(Bug::AnyEpoch));
+
+        let other_thread = std::thread::spawn(|| is_injected(Bug::AckEarly));
+        assert!(!other_thread.join().unwrap());
+
+        drop(guard);
+        assert!(!is_injected(Bug::AckEarly));
+    }
+}
