@@ -41,6 +41,7 @@ mod node;
 mod observation;
 mod observed_batch;
 mod originals;
+mod outcomes;
 mod plan;
 mod planning;
 mod process;

@@ -11,10 +11,10 @@ use rand::Rng;
 
 use super::clock::{ms, us};
 use super::events::SimEvent;
-use super::groups::refused_items;
 use super::invariants::AppliedEntry;
 use super::network::Traffic;
 use super::node::ProposalPurpose;
+use super::outcomes::refused_items;
 use super::quorum::describe_proposal;
 use super::trace::note;
 use super::world::World;

@@ -10,7 +10,7 @@ use quorate_group::{
 };
 use quorate_metadata::{Command, MetadataImage, OffsetCommit, Outcome};
 use quorate_replication::Tenure;
-use quorate_types::{ErrorCode, GroupEpoch, MemberId, NodeId};
+use quorate_types::{GroupEpoch, MemberId, NodeId};
 use rand::Rng;
 
 use super::calls::CallBody;
@@ -19,6 +19,7 @@ use crate::clock::{ms, us};
 use crate::events::SimEvent;
 use crate::node::ProposalPurpose;
 use crate::observation::FinalAnswer;
+use crate::outcomes::refused_items;
 use crate::trace::note;
 use crate::world::World;
 
@@ -307,20 +308,4 @@ impl World {
             }
         }
     }
-}
-
-/// The refused items of the command's group number `number`, with the error codes.
-pub(crate) fn refused_items(
-    outcome: &Outcome,
-    number: u32,
-) -> impl Iterator<Item = (usize, ErrorCode)> + '_ {
-    let (whole, some) = match outcome {
-        Outcome::Refused(refusal) => (Some((0, refusal.code)), &[][..]),
-        Outcome::Judged { refused } => (None, &refused[..]),
-        _ => (None, &[][..]),
-    };
-    let items = some.iter().filter(move |item| item.group == number);
-    whole
-        .into_iter()
-        .chain(items.map(|item| (item.item as usize, item.code)))
 }

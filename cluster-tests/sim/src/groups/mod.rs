@@ -28,7 +28,6 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 pub(super) use calls::{Call, CallId, Reply};
-pub(super) use coordinator::refused_items;
 pub(super) use describe::{describe_changes, describe_commits, partition_names};
 pub(super) use member::Seat;
 pub(super) use plan::GroupsPlan;

@@ -6,11 +6,11 @@ use quorate_metadata::{Committer, OffsetCommit, OffsetToCommit, Outcome, Tenant}
 use quorate_types::NodeId;
 
 use super::calls::CallBody;
-use super::coordinator::refused_items;
 use super::{CallId, GroupEvent, Reply};
 use crate::events::SimEvent;
 use crate::invariants::committed_offset;
 use crate::network::Traffic;
+use crate::outcomes::refused_items;
 use crate::world::World;
 
 impl World {

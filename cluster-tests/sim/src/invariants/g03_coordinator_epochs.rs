@@ -7,7 +7,7 @@
 use quorate_metadata::{Command, GROUP_SHARDS, Outcome};
 use quorate_types::{CoordinatorEpoch, GroupId, GroupShard};
 
-use super::{AppliedEntry, EntryChecker, Violation};
+use super::checker::{AppliedEntry, EntryChecker, Violation};
 
 pub(super) struct CoordinatorEpochs;
 

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_metadata::{AlterGroup, Command, Outcome};
 use quorate_types::GroupId;
 
-use super::{AppliedEntry, Violation};
+use super::checker::{AppliedEntry, Violation};
 
 const NAME: &str = "deletions of groups";
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use quorate_types::{LeaderEpoch, NodeId};
 
-use super::Checker;
+use super::checker::Checker;
 use crate::observation::Observation;
 
 #[derive(Default)]

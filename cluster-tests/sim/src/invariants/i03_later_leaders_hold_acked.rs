@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use quorate_types::{LeaderEpoch, NodeId};
 
-use super::Checker;
+use super::checker::Checker;
 use crate::observation::Observation;
 
 /// Process number, log generation, leader epoch, `acked_version`.

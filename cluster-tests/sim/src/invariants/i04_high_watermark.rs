@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use quorate_types::LeaderEpoch;
 
-use super::Checker;
+use super::checker::Checker;
 use crate::observation::{Observation, StepEvent};
 
 #[derive(Default)]

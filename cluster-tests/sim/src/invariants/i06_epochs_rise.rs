@@ -4,7 +4,7 @@
 
 use quorate_replication::Status;
 
-use super::Checker;
+use super::checker::Checker;
 use crate::observation::Observation;
 
 pub(super) struct EpochsRise;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use quorate_types::NodeId;
 
-use super::Checker;
+use super::checker::Checker;
 use crate::observation::Observation;
 
 /// Producer id, epoch, base sequence.

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use quorate_types::NodeId;
 
-use super::Checker;
+use super::checker::Checker;
 use crate::observation::{AckedBatch, Observation};
 
 /// Process number, log generation, `acked_version`.

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use quorate_metadata::Registration;
 use quorate_types::{Durability, NodeId, TopicPartition};
 
-use super::Violation;
+use super::checker::Violation;
 use crate::monitor::PartitionMonitor;
 use crate::observation::{AckedBatch, ObservedReplica};
 use crate::plan::LastingFault;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use quorate_types::LeaderEpoch;
 
-use super::Checker;
+use super::checker::Checker;
 use crate::observation::Observation;
 
 #[derive(Default)]

@@ -2,7 +2,7 @@
 //!
 //! Not verified: disks that lie about a sync.
 
-use super::Checker;
+use super::checker::Checker;
 use crate::observation::Observation;
 
 pub(super) struct FlushedIsOnDisk;

@@ -11,7 +11,7 @@ use quorate_metadata::{
 };
 use quorate_types::{GroupId, TopicPartition};
 
-use super::{AppliedEntry, Violation};
+use super::checker::{AppliedEntry, Violation};
 
 const NAME: &str = "I12 committed offsets";
 

@@ -7,7 +7,7 @@ use quorate_config::TopicSettings;
 use quorate_metadata::{Command, Registration};
 use quorate_types::NodeId;
 
-use super::{AppliedEntry, EntryChecker, Violation};
+use super::checker::{AppliedEntry, EntryChecker, Violation};
 
 pub(super) struct MovesHarmNothing;
 

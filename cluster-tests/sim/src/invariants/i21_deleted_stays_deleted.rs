@@ -2,7 +2,7 @@
 
 use quorate_types::LeaderEpoch;
 
-use super::Checker;
+use super::checker::Checker;
 use crate::observation::Observation;
 
 #[derive(Default)]

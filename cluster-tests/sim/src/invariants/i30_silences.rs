@@ -9,7 +9,7 @@ use std::time::Duration;
 use quorate_metadata::{BrokerState, Command, MetadataImage, VANISHED};
 use quorate_types::{Incarnation, NodeId, RaftIndex, Timestamp};
 
-use super::AppliedEntry;
+use super::checker::AppliedEntry;
 use crate::plan::{PULSES, SESSION};
 
 /// What has become of the pulses, by simulated time.

@@ -7,8 +7,8 @@ use std::slice;
 
 use quorate_metadata::{BrokerState, Command};
 
-use super::{AppliedEntry, EntryChecker, Violation};
-use crate::groups::refused_items;
+use super::checker::{AppliedEntry, EntryChecker, Violation};
+use crate::outcomes::refused_items;
 
 pub(super) struct MembersAreCurrent;
 

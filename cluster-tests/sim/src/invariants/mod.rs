@@ -1,11 +1,7 @@
 //! A checker for each invariant of `src/replication/README.md`, run after every step, and checkers for
 //! rules whose violation would break an invariant only much later.
 
-use quorate_metadata::{Envelope, LogId, MetadataImage, Outcome};
-use quorate_types::TopicPartition;
-
-use super::observation::Observation;
-
+mod checker;
 pub(super) mod g01_single_ownership;
 pub(super) mod g02_groups_converge;
 mod g03_coordinator_epochs;
@@ -37,20 +33,11 @@ mod r08_registration;
 mod r17_established;
 pub(super) mod r18_final_answers;
 
+pub(super) use checker::{AppliedEntry, Checker, EntryChecker, Violation};
 pub(super) use g04_deletions::Deletions;
 pub(super) use g05_classic_generations::Generations;
 pub(super) use i12_committed_offsets::{CommittedOffsets, committed_offset};
 pub(super) use i30_silences::Silences;
-
-/// Checks a partition after each step that touches it. May keep state between steps.
-pub trait Checker {
-    /// The invariant's number and a summary.
-    fn name(&self) -> &'static str;
-
-    /// # Errors
-    /// How the invariant is broken.
-    fn check(&mut self, observed: &Observation<'_>) -> Result<(), String>;
-}
 
 /// New checkers for a partition. I9 is checked at the end of a run; I12 and deletions concern groups.
 pub fn all() -> Vec<Box<dyn Checker>> {
@@ -71,30 +58,6 @@ pub fn all() -> Vec<Box<dyn Checker>> {
         Box::new(r04_subscriptions::Subscriptions),
         Box::new(r07_readers_are_told::ReadersAreTold),
     ]
-}
-
-/// How an invariant is broken, and in which partition if it concerns one.
-pub type Violation = (Option<TopicPartition>, String);
-
-/// An entry of the metadata log that the quorum has applied.
-pub struct AppliedEntry<'a> {
-    pub before: &'a MetadataImage,
-    pub after: &'a MetadataImage,
-    pub envelope: &'a Envelope,
-    pub at: LogId,
-    pub outcome: &'a Outcome,
-    /// The same proposal was applied before, so this entry changes nothing.
-    pub repeat: bool,
-}
-
-/// Checks each entry that the quorum applies.
-pub trait EntryChecker {
-    /// The rule's number and a summary.
-    fn name(&self) -> &'static str;
-
-    /// # Errors
-    /// How the rule is broken.
-    fn check(&mut self, entry: &AppliedEntry<'_>) -> Result<(), Violation>;
 }
 
 /// New checkers for the entries of a run.

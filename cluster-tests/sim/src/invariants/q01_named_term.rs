@@ -2,7 +2,7 @@
 
 use quorate_metadata::Outcome;
 
-use super::{AppliedEntry, EntryChecker, Violation};
+use super::checker::{AppliedEntry, EntryChecker, Violation};
 
 pub(super) struct NamedTerm;
 

@@ -5,7 +5,7 @@
 
 use quorate_replication::Status;
 
-use super::Checker;
+use super::checker::Checker;
 use crate::observation::{Observation, StepEvent};
 
 pub(super) struct ByEpoch;

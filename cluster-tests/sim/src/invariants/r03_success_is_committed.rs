@@ -3,7 +3,7 @@
 //!
 //! Not verified: that the high watermark is right (see I3 and I8).
 
-use super::Checker;
+use super::checker::Checker;
 use crate::observation::{Observation, StepEvent};
 
 pub(super) struct SuccessIsCommitted;

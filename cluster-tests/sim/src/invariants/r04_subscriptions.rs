@@ -2,7 +2,7 @@
 //!
 //! Not verified: the offset from which the follower continues.
 
-use super::Checker;
+use super::checker::Checker;
 use crate::observation::{Observation, StepEvent};
 
 pub(super) struct Subscriptions;

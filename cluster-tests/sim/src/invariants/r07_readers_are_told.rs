@@ -3,7 +3,7 @@
 //!
 //! Not verified: losses that the leader does not know of yet, and consumers that have just begun and know no leader epoch.
 
-use super::Checker;
+use super::checker::Checker;
 use crate::observation::{Observation, StepEvent};
 
 pub(super) struct ReadersAreTold;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use quorate_metadata::{Command, RegisterBroker, Registration};
 use quorate_types::TopicPartition;
 
-use super::{AppliedEntry, EntryChecker, Violation};
+use super::checker::{AppliedEntry, EntryChecker, Violation};
 
 pub(super) struct RegistrationIsSound;
 

@@ -2,7 +2,7 @@
 //!
 //! Not verified: that acknowledged records are on the disks (see I8).
 
-use super::{AppliedEntry, EntryChecker, Violation};
+use super::checker::{AppliedEntry, EntryChecker, Violation};
 use quorate_types::Durability;
 
 pub(super) struct EstablishedUnderFsync;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use quorate_metadata::MetadataImage;
 use quorate_types::{NodeId, TopicPartition};
 
-use super::Violation;
+use super::checker::Violation;
 use crate::observation::FinalAnswer;
 use crate::world::World;
 
