@@ -1,4 +1,4 @@
-//! Checks the house rules for sizes, circles of files, names, doc comments, connections and the gateway. `tables.rs` lists the
+//! Checks the project's rules for sizes, import cycles, names, doc comments, connections and the gateway. `tables.rs` lists the
 //! present violations: a new or larger one fails a test, and so does a row that allows too much. A failed
 //! test prints the table as it would be now. `readmes.rs` checks what READMEs and comments refer to, `protocol.rs` that the gRPC protocol
 //! stays compatible.
@@ -16,7 +16,7 @@ use std::sync::LazyLock;
 
 use syn::visit::{self, Visit};
 use syn::{Item, ItemEnum, ItemStruct, ItemTrait, ItemType, UseTree, Visibility};
-use tables::{CIRCLES, LONG, LONG_TESTS, REPEATED_TYPES, VAGUE_DOCS, VAGUE_WORDS};
+use tables::{CYCLES, LONG, LONG_TESTS, REPEATED_TYPES, VAGUE_DOCS, VAGUE_WORDS};
 
 const FUNCTION_LINES: usize = 100;
 const FILE_LINES: usize = 800;
@@ -52,11 +52,11 @@ struct Findings {
     /// Connections that do not come from `quorate-net`.
     connections: Violations,
     /// By the folder of the crate.
-    rooms: BTreeMap<String, Files>,
+    crates: BTreeMap<String, Files>,
 }
 
 struct FileVisitor<'a> {
-    room: &'a str,
+    crate_dir: &'a str,
     path: &'a str,
     module: ModulePath,
     imports: Vec<(ModulePath, usize)>,
@@ -70,7 +70,7 @@ fn add_violation(violations: &mut Violations, row: String, size: usize, place: S
 }
 
 fn check_file(path: &str, text: &str, findings: &mut Findings) {
-    let (room, file) = match path.strip_prefix("cluster-tests/") {
+    let (crate_dir, file) = match path.strip_prefix("cluster-tests/") {
         Some(file) if !file.starts_with("sim/") => ("cluster-tests", file),
         _ => path.split_at(path.match_indices('/').nth(1).unwrap().0),
     };
@@ -86,7 +86,7 @@ fn check_file(path: &str, text: &str, findings: &mut Findings) {
         let mut rests = VAGUE_WORDS.iter().filter_map(|it| words.strip_prefix(it));
         if !in_doc && rests.any(|rest| !rest.starts_with(char::is_alphanumeric)) {
             let place = format!("{path}:{number}: {line}");
-            add_violation(&mut findings.vague_docs, room.to_owned(), 1, place);
+            add_violation(&mut findings.vague_docs, crate_dir.to_owned(), 1, place);
         }
         in_doc = doc.is_some();
     }
@@ -94,7 +94,7 @@ fn check_file(path: &str, text: &str, findings: &mut Findings) {
     let names = parts.filter(|name| !["", "lib", "mod"].contains(name));
     let module: ModulePath = names.map(str::to_owned).collect();
     let mut visitor = FileVisitor {
-        room,
+        crate_dir,
         path,
         module: module.clone(),
         imports: Vec::new(),
@@ -102,7 +102,7 @@ fn check_file(path: &str, text: &str, findings: &mut Findings) {
     };
     visitor.visit_file(&syn::parse_file(text).unwrap());
     let file = (path.to_owned(), visitor.imports);
-    let files = findings.rooms.entry(room.to_owned()).or_default();
+    let files = findings.crates.entry(crate_dir.to_owned()).or_default();
     files.insert(module, file);
 }
 
@@ -118,7 +118,7 @@ impl FileVisitor<'_> {
         let lines = body.brace_token.span.close().end().line + 1 - line;
         let place = format!("{path}:{line}: {name} has {lines} lines");
         let (violations, row, size) = if self.is_test() {
-            (&mut self.findings.long_tests, self.room.to_owned(), 1)
+            (&mut self.findings.long_tests, self.crate_dir.to_owned(), 1)
         } else {
             (&mut self.findings.long, format!("{path} {name}"), lines)
         };
@@ -182,7 +182,7 @@ impl<'a> Visit<'a> for FileVisitor<'_> {
             | Item::Type(ItemType { ident, .. })
                 if !self.is_test() =>
             {
-                let row = format!("{} {ident}", self.room);
+                let row = format!("{} {ident}", self.crate_dir);
                 let place = format!("{}:{}", self.path, ident.span().start().line);
                 add_violation(&mut self.findings.types, row, 1, place);
             }
@@ -192,7 +192,7 @@ impl<'a> Visit<'a> for FileVisitor<'_> {
                 {
                     let methods = it.items.iter();
                     let count = methods.filter(|item| matches!(item, syn::ImplItem::Fn(_)));
-                    let row = format!("{} {}", self.room, name.ident);
+                    let row = format!("{} {}", self.crate_dir, name.ident);
                     let place = format!("{}:{}", self.path, name.ident.span().start().line);
                     add_violation(&mut self.findings.methods, row, count.count(), place);
                 }
@@ -212,7 +212,7 @@ impl<'a> Visit<'a> for FileVisitor<'_> {
             let place = format!("{}:{}", self.path, it.ident.span().start().line);
             add_violation(
                 &mut self.findings.vague_names,
-                self.room.to_owned(),
+                self.crate_dir.to_owned(),
                 1,
                 place,
             );
@@ -250,47 +250,51 @@ impl<'a> Visit<'a> for FileVisitor<'_> {
 }
 
 /// Sets of files that import each other, directly or through others, with the imports between them.
-fn circles(rooms: &BTreeMap<String, Files>) -> Violations {
-    let mut circles = Violations::new();
-    for (room, files) in rooms {
-        let mut ties: BTreeMap<&str, BTreeMap<&str, String>> = BTreeMap::new();
+fn cycles(crates: &BTreeMap<String, Files>) -> Violations {
+    let mut cycles = Violations::new();
+    for (crate_dir, files) in crates {
+        let mut edges: BTreeMap<&str, BTreeMap<&str, String>> = BTreeMap::new();
         for (path, imports) in files.values() {
             for (names, line) in imports {
                 let mut ends = (0..=names.len()).rev();
                 let file = ends.find_map(|end| files.get(&names[..end]));
                 if let Some((to, _)) = file.filter(|(to, _)| to != path) {
                     let name = names.last().unwrap();
-                    let tie = format!("{path}:{line} imports {name} from {to}");
-                    ties.entry(path).or_default().insert(to, tie);
+                    let edge = format!("{path}:{line} imports {name} from {to}");
+                    edges.entry(path).or_default().insert(to, edge);
                 }
             }
         }
         let reached = |from| {
             let (mut seen, mut open) = (BTreeSet::new(), vec![from]);
             while let Some(file) = open.pop() {
-                let next = ties.get(file).into_iter().flat_map(BTreeMap::keys);
+                let next = edges.get(file).into_iter().flat_map(BTreeMap::keys);
                 open.extend(next.filter(|file| seen.insert(**file)));
             }
             seen
         };
-        let all: BTreeMap<&str, _> = ties.keys().map(|file| (*file, reached(*file))).collect();
+        let all: BTreeMap<&str, _> = edges.keys().map(|file| (*file, reached(*file))).collect();
         for (file, reached) in &all {
             let is_back = |other: &&str| all.get(other).is_some_and(|it| it.contains(file));
-            let circle: Vec<&str> = reached.iter().copied().filter(is_back).collect();
-            if circle.first() == Some(file) {
-                let short = |file: &&str| file[room.len() + 1..].trim_end_matches(".rs").to_owned();
-                let row = circle.iter().map(short).collect::<Vec<_>>().join(" ");
-                let places = circle
+            let cycle: Vec<&str> = reached.iter().copied().filter(is_back).collect();
+            if cycle.first() == Some(file) {
+                let short = |file: &&str| {
+                    file[crate_dir.len() + 1..]
+                        .trim_end_matches(".rs")
+                        .to_owned()
+                };
+                let row = cycle.iter().map(short).collect::<Vec<_>>().join(" ");
+                let places = cycle
                     .iter()
-                    .flat_map(|file| &ties[file])
-                    .filter(|(to, _)| circle.contains(to))
-                    .map(|(_, tie)| tie.clone())
+                    .flat_map(|file| &edges[file])
+                    .filter(|(to, _)| cycle.contains(to))
+                    .map(|(_, edge)| edge.clone())
                     .collect();
-                circles.insert(format!("{room}: {row}"), (circle.len(), places));
+                cycles.insert(format!("{crate_dir}: {row}"), (cycle.len(), places));
             }
         }
     }
-    circles
+    cycles
 }
 
 /// The text of the repository's files whose names end like this, by path.
@@ -374,8 +378,8 @@ fn long_functions_and_files_have_a_reason() {
 
 #[test]
 fn no_files_import_each_other() {
-    let advice = "Move what both sides need to the lower file, or to one of its own.";
-    assert_table("CIRCLES", CIRCLES, 0, &circles(&FINDINGS.rooms), advice);
+    let advice = "Move what both sides need into the lower-level file, or into a new one.";
+    assert_table("CYCLES", CYCLES, 0, &cycles(&FINDINGS.crates), advice);
 }
 
 #[test]
@@ -438,7 +442,7 @@ fn long_functions_and_files_are_found() {
 }
 
 #[test]
-fn circles_are_found_but_not_through_tests_and_reexports() {
+fn cycles_are_found_but_not_through_tests_and_reexports() {
     let findings = findings(&[
         ("lib", "pub use e::E;"),
         ("b", "use crate::c::C;"),
@@ -447,9 +451,9 @@ fn circles_are_found_but_not_through_tests_and_reexports() {
         ("e", "use crate::d::D;\nmod tests { use crate::b::B; }"),
         ("b/tests", "use crate::e::E;"),
     ]);
-    let circles = circles(&findings.rooms);
-    assert_eq!(sizes(&circles), [("src/a: b c d", 3)]);
-    let places = &circles["src/a: b c d"].1;
+    let cycles = cycles(&findings.crates);
+    assert_eq!(sizes(&cycles), [("src/a: b c d", 3)]);
+    let places = &cycles["src/a: b c d"].1;
     assert_eq!(places[1], "src/a/c.rs:2 imports D from src/a/d.rs");
 }
 

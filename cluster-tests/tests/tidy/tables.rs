@@ -14,8 +14,8 @@ pub const LONG_TESTS: &[(&str, usize)] = &[
     ("src/node", 3),
 ];
 
-/// Files that import each other, directly or through others, and their number.
-pub const CIRCLES: &[(&str, usize)] = &[];
+/// Import cycles: the files that import each other, directly or indirectly, and their number.
+pub const CYCLES: &[(&str, usize)] = &[];
 
 /// Type names that a crate defines more than once, and how often.
 pub const REPEATED_TYPES: &[(&str, usize)] = &[];
