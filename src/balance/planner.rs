@@ -4,9 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_config::BalanceMode;
-use quorate_metadata::{
-    BrokerMark, DiskState, MOVES_LEVEL, MetadataImage, MoveReason, ReplicaChange,
-};
+use quorate_metadata::{BrokerMark, DiskState, MetadataImage, MoveReason, ReplicaChange};
 use quorate_types::{BrokerEpoch, NodeId, Timestamp};
 
 use crate::balance::{Balancer, Progress};
@@ -42,9 +40,6 @@ impl Default for BalanceTiming {
 /// Why the planner does not balance.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Pause {
-    /// Partitions cannot move yet.
-    #[error("replica moves require feature level {MOVES_LEVEL}")]
-    OldLevel,
     /// The setting forbids all moves.
     #[error("automatic moves are disabled because the cluster has balance=off")]
     Off,
@@ -118,7 +113,6 @@ impl Planner {
         let mut layout = Layout::new(image, &self.loads);
         let shares = layout.shares();
         let stop = match image.settings().balance {
-            _ if image.feature_level() < MOVES_LEVEL => Some(Pause::OldLevel),
             BalanceMode::Off => Some(Pause::Off),
             BalanceMode::On | BalanceMode::Repair => Outage::of(image).map(Pause::Outage),
         };

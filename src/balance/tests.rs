@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use quorate_metadata::{
-    AlterPartition, BrokerMark, Command, CreateTopic, Envelope, LogId, MAX_LEVEL, MetadataImage,
-    MoveReason, Origin, Outcome, RegisterBroker, ReplicaChange, Tenant,
+    AlterPartition, BrokerMark, Command, CreateTopic, Envelope, LogId, MetadataImage, MoveReason,
+    Origin, Outcome, RegisterBroker, ReplicaChange, Tenant,
 };
 use quorate_types::{
     DirectoryId, Endpoint, Incarnation, NodeId, Offset, PartitionId, RaftIndex, Term, Timestamp,
@@ -58,13 +58,11 @@ impl Cluster {
             };
             let directory = DirectoryId::from_bytes(u128::from(id).to_be_bytes());
             cluster.run(Command::RegisterBroker(RegisterBroker {
-                max_level: MAX_LEVEL,
                 rack: Some((*rack).to_owned()).filter(|name| !name.is_empty()),
                 ..RegisterBroker::new(NodeId::new(id), directory, LIFE, address)
             }));
         }
         (1..=racks.len() as u32).for_each(|id| cluster.set_up(id, true));
-        cluster.run(Command::SetFeature { level: MAX_LEVEL });
         cluster
     }
 

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_config::TopicSettings;
 use quorate_log::{DataDirectory, Space, SpaceState};
 use quorate_metadata::{Command, DiskReport, DiskState};
 use quorate_net::aligned_interval;
@@ -19,7 +18,7 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// How long a report is tried.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Reports something about the disk of this node, if the cluster knows such reports. Others only show it, except that a
+/// Reports something about the disk of this node to the cluster. Others only show it, except that a
 /// full disk moves leaderships. So the caller need not know the outcome.
 pub(crate) async fn report_disk(
     quorum: QuorumHandle,
@@ -31,9 +30,6 @@ pub(crate) async fn report_disk(
     let Some(broker) = image.broker(node) else {
         return;
     };
-    if image.feature_level() < TopicSettings::RETENTION_LEVEL {
-        return;
-    }
     let command = Command::ReportDisk {
         node,
         epoch: broker.epoch,

@@ -78,10 +78,7 @@ enum ProposalOutcome {
         /// `None` if the outcome is unknown.
         refused: Option<Vec<RefusedItem>>,
     },
-    Commits {
-        outcome: CommitOutcome,
-        numbered: bool,
-    },
+    Commits(CommitOutcome),
 }
 
 struct RunnerState {
@@ -93,10 +90,8 @@ struct RunnerState {
     classic_answers: BTreeMap<RequestId, oneshot::Sender<ClassicResult>>,
     next_request: RequestId,
     changes: Accumulator<(ProposalId, AlterGroup)>,
-    /// Commits with a number, from the client or from here. They may be applied in any order.
+    /// Each commit has a number, from the client or from here, so they may be applied in any order.
     commits: Accumulator<AcceptedPart>,
-    /// Commits without one, below feature level 2. The last one must win, so only one proposal is in flight.
-    unnumbered: Accumulator<AcceptedPart>,
     /// The number of the last commit that its client did not number.
     last_arrival: u64,
     proposals: JoinSet<ProposalOutcome>,
@@ -132,7 +127,6 @@ impl GroupRunner {
             next_request: RequestId(0),
             changes: Accumulator::new(MAX_IN_FLIGHT),
             commits: Accumulator::new(MAX_IN_FLIGHT),
-            unnumbered: Accumulator::new(1),
             last_arrival: 0,
             proposals: JoinSet::new(),
             has_warned: false,
@@ -260,9 +254,8 @@ impl RunnerState {
                             &part.offsets,
                         );
                         let by_client = part.by.as_ref().is_some_and(|by| by.seq.is_some());
-                        let by_us = self.image.feature_level() >= OffsetCommit::ARRIVAL_LEVEL;
                         self.last_arrival += 1;
-                        let arrival = (by_us && !by_client).then_some(self.last_arrival);
+                        let arrival = (!by_client).then_some(self.last_arrival);
                         let accepted = AcceptedPart {
                             part,
                             epoch,
@@ -270,8 +263,7 @@ impl RunnerState {
                             arrival,
                         };
                         let tenant = accepted.part.memory.tenant().clone();
-                        self.commits(by_client || by_us)
-                            .push_for(tenant, accepted, size);
+                        self.commits.push_for(tenant, accepted, size);
                     }
                     Err(error) => {
                         let _gone = part.answer.send(Err(error));
@@ -320,28 +312,14 @@ impl RunnerState {
             let quorum = self.quorum.clone();
             self.proposals.spawn(propose_changes(quorum, changes));
         }
-        for numbered in [true, false] {
-            let is_wanted = |accepted: &AcceptedPart| !accepted.part.answer.is_closed();
-            while let Some(commits) = self.commits(numbered).next_batch(is_wanted) {
-                self.metrics.commit_proposals.increment(1);
-                let items = commits.iter().map(|accepted| accepted.part.offsets.len());
-                self.metrics.items.increment(items.sum::<usize>() as u64);
-                let proposal = offset_commits::propose(self.quorum.clone(), commits);
-                self.proposals.spawn(async move {
-                    ProposalOutcome::Commits {
-                        outcome: proposal.await,
-                        numbered,
-                    }
-                });
-            }
-        }
-    }
-
-    fn commits(&mut self, numbered: bool) -> &mut Accumulator<AcceptedPart> {
-        if numbered {
-            &mut self.commits
-        } else {
-            &mut self.unnumbered
+        let is_wanted = |accepted: &AcceptedPart| !accepted.part.answer.is_closed();
+        while let Some(commits) = self.commits.next_batch(is_wanted) {
+            self.metrics.commit_proposals.increment(1);
+            let items = commits.iter().map(|accepted| accepted.part.offsets.len());
+            self.metrics.items.increment(items.sum::<usize>() as u64);
+            let proposal = offset_commits::propose(self.quorum.clone(), commits);
+            self.proposals
+                .spawn(async move { ProposalOutcome::Commits(proposal.await) });
         }
     }
 
@@ -362,8 +340,8 @@ impl RunnerState {
                     self.core.on_proposal_result(cx, id, result, out);
                 }
             }
-            ProposalOutcome::Commits { outcome, numbered } => {
-                self.commits(numbered).on_outcome();
+            ProposalOutcome::Commits(outcome) => {
+                self.commits.on_outcome();
                 outcome.answer(|group| not_coordinator(cx.image, self.quorum.node(), group));
             }
         }

@@ -100,53 +100,15 @@ impl Lifecycle {
                 why = self.wait_until_replaced(epoch) => self.quorum.fail(why),
                 () = self.keep_session(epoch) => {}
                 () = self.note_seen_regularly(epoch) => {}
-                () = self.keep_listeners_registered() => {}
             }
         };
         cancel.run_until_cancelled(life).await;
     }
 
-    /// The registration that brokers of the cluster's feature level understand.
-    fn registration(&self) -> RegisterBroker {
-        let mut registration = self.registration.clone();
-        if self.quorum.image().feature_level() < RegisterBroker::LISTENERS_LEVEL {
-            registration.listeners.clear();
-        }
-        registration
-    }
-
-    /// Registers the listeners for Kafka clients as soon as the cluster's feature level allows it, if it did
-    /// not when this process registered.
-    async fn keep_listeners_registered(&self) {
-        let listeners = &self.registration.listeners;
-        let mut images = self.quorum.images();
-        let mut backoff = Backoff::new();
-        loop {
-            let node = self.registration.node;
-            let missing = images.wait_for(|image| {
-                // A displaced process must not take the registration back.
-                image.feature_level() >= RegisterBroker::LISTENERS_LEVEL
-                    && image.broker(node).is_some_and(|broker| {
-                        broker.incarnation == self.registration.incarnation
-                            && broker.listeners != *listeners
-                    })
-            });
-            if missing.await.is_err() {
-                // The quorum has stopped, and so does this node.
-                std::future::pending::<()>().await;
-            }
-            let command = Command::RegisterBroker(self.registration());
-            if let Err(error) = self.quorum.propose(vec![command], PROPOSE_TIMEOUT).await {
-                debug!(%error, "could not register the listeners for Kafka clients; retrying");
-            }
-            backoff.wait().await;
-        }
-    }
-
     async fn register(&self) -> BrokerEpoch {
         let mut backoff = Backoff::new();
         loop {
-            let command = Command::RegisterBroker(self.registration());
+            let command = Command::RegisterBroker(self.registration.clone());
             match self.quorum.propose(vec![command], PROPOSE_TIMEOUT).await {
                 Ok(outcomes) => match outcomes.into_iter().next() {
                     Some(Outcome::Registered { epoch }) => {

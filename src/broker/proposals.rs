@@ -71,35 +71,16 @@ impl Proposals {
     }
 
     /// Proposes a command. A change of an ISR waits for [`Self::send_isr_changes`].
-    pub(crate) fn propose(&mut self, partition: TopicPartition, id: ProposalId, proposal: Command) {
-        let may_share = || self.quorum.image().feature_level() >= AlterPartition::MANY_LEVEL;
-        let command = match proposal {
-            Command::AlterPartition(alter) if may_share() => {
-                let size = Size {
-                    items: 1,
-                    bytes: ISR_CHANGE_BYTES,
-                };
-                self.isr_changes.push((partition, id, alter), size);
-                return;
-            }
-            Command::ReportReplicaDamaged {
-                partition,
-                node,
-                broker_epoch,
-                found,
-                had,
-            } => {
-                let level = self.quorum.image().feature_level();
-                Command::ReportReplicaDamaged {
-                    partition,
-                    node,
-                    broker_epoch,
-                    found,
-                    had: had.filter(|_| level >= Command::DAMAGED_END_LEVEL),
-                }
-            }
-            command => command,
-        };
+    pub(crate) fn propose(&mut self, partition: TopicPartition, id: ProposalId, command: Command) {
+        if let Command::AlterPartition(alter) = command {
+            let size = Size {
+                items: 1,
+                bytes: ISR_CHANGE_BYTES,
+            };
+            self.isr_changes.push((partition, id, alter), size);
+            return;
+        }
+
         let (quorum, mailbox) = (self.quorum.clone(), self.mailbox.clone());
         self.runtime.spawn(async move {
             let result = result_of(quorum.propose(vec![command], TIMEOUT).await);

@@ -86,8 +86,7 @@ pub struct Heartbeat {
 pub struct HeartbeatReply {
     /// The number of that heartbeat.
     pub number: u64,
-    /// The broker leads nothing any more, and the other brokers know: it may stop. Controllers of earlier versions also say
-    /// so to a broker that starts.
+    /// The broker leads nothing any more, and the other brokers know: it may stop.
     pub may_stop: bool,
     /// If the heartbeat was refused: the node that may be the active controller.
     pub not_controller: Option<NodeId>,

@@ -71,7 +71,7 @@ mod tests {
     #[test]
     fn each_of_kafkas_names_leads_to_a_setting() {
         for (kafkas, ours) in NAMES {
-            let mut topic = TopicSettings::names(TopicSettings::NEWEST);
+            let mut topic = TopicSettings::names();
             assert!(
                 Key::find(ours).is_some() || topic.any(|name| name == ours),
                 "{kafkas}: {ours}"

@@ -48,14 +48,6 @@ const GIB: u64 = 1 << 30;
 /// The highest `group-max-bytes`. One entry of the metadata log must hold this many bytes in base64.
 pub const MAX_GROUP_BYTES: u64 = 8 * MIB;
 
-/// Settings of earlier versions that now follow from `broker-session-timeout`. A node warns of them and starts.
-pub const REMOVED: [&str; 4] = [
-    "heartbeat-interval",
-    "raft-heartbeat",
-    "raft-election-min",
-    "raft-election-max",
-];
-
 settings! {
     /// The settings of one node.
     NodeSettings {
@@ -63,8 +55,6 @@ settings! {
         given: BTreeMap<String, Setting>,
         /// Defaults for topics that are created through this node.
         topic_defaults: BTreeMap<String, String>,
-        /// A warning for each given setting that no longer exists.
-        warnings: Vec<String>,
     }
     /// Every setting of a node, in the order in which the help and `--print-config` show them.
     KEYS: Key;

@@ -10,7 +10,7 @@ use figment::{Figment, Metadata, Profile, Provider, Source};
 use toml::Spanned;
 
 use crate::key::{Key, Setting};
-use crate::keys::{KEYS, REMOVED};
+use crate::keys::KEYS;
 use crate::topic::TopicSettings;
 use crate::{derived, kafka_names};
 
@@ -96,7 +96,6 @@ impl ConfigError {
 pub struct Layers {
     figment: Figment,
     topic: BTreeMap<String, Setting>,
-    warnings: Vec<String>,
 }
 
 /// The merged settings.
@@ -106,8 +105,6 @@ pub struct Resolved {
     pub node: BTreeMap<&'static str, Setting>,
     /// Defaults for new topics from the file, by Kafka's names.
     pub topic: BTreeMap<String, Setting>,
-    /// A warning for each given setting that no longer exists.
-    pub warnings: Vec<String>,
 }
 
 /// A layer with a single setting, so that figment keeps the source of each value.
@@ -144,20 +141,12 @@ impl Default for Layers {
         Self {
             figment,
             topic: BTreeMap::new(),
-            warnings: Vec::new(),
         }
     }
 }
 
 impl Layers {
     fn set(mut self, name: &str, value: &str, place: String) -> Result<Self, ConfigError> {
-        if REMOVED.contains(&name) {
-            self.warnings.push(format!(
-                "{place}: {name} is ignored, because it is now derived from \
-                 broker-session-timeout; remove it"
-            ));
-            return Ok(self);
-        }
         let Some(key) = Key::find(name) else {
             return Err(ConfigError::unknown(place, name));
         };
@@ -203,7 +192,7 @@ impl Layers {
             })?;
             if is_topic_setting(&name) {
                 let one = BTreeMap::from([(name.clone(), text_value.clone())]);
-                TopicSettings::parse(&one, TopicSettings::NEWEST)
+                TopicSettings::parse(&one)
                     .map_err(|invalid| ConfigError::new(&place, invalid.to_string()))?;
                 let setting = Setting {
                     value: text_value,
@@ -284,7 +273,6 @@ impl Layers {
         Resolved {
             node,
             topic: self.topic.clone(),
-            warnings: self.warnings.clone(),
         }
     }
 }
@@ -327,13 +315,13 @@ fn is_service_link(rest: &str, value: &OsStr) -> bool {
 }
 
 fn is_topic_setting(name: &str) -> bool {
-    TopicSettings::names(TopicSettings::NEWEST).any(|known| known == name)
+    TopicSettings::names().any(|known| known == name)
 }
 
 /// Suggests the known setting whose name is most similar.
 fn nearest(name: &str) -> String {
     let names = KEYS.iter().map(|key| key.name);
-    let known = names.chain(TopicSettings::names(TopicSettings::NEWEST));
+    let known = names.chain(TopicSettings::names());
     let like = |known: &&str| strsim::jaro_winkler(name, known);
     match known.max_by(|a, b| like(a).total_cmp(&like(b))) {
         Some(nearest) if like(&nearest) > 0.8 => format!("did you mean {nearest}?"),
@@ -383,25 +371,6 @@ mod tests {
         assert_eq!(setting("produce-bytes"), ("128MiB", "default"));
         assert!(!resolved.node.contains_key("node-id"));
         assert_eq!(resolved.topic["segment.bytes"].source, "q.toml:6");
-    }
-
-    #[test]
-    fn a_removed_setting_is_a_warning_in_every_layer() {
-        let layers = Layers::default()
-            .toml("q.toml", "raft-election-min = \"2s\"")
-            .and_then(|file| file.environment(variables(&[("QUORATE_RAFT_HEARTBEAT", "1s")])))
-            .and_then(|both| both.flags([("heartbeat-interval", "often".to_owned())]));
-        let warnings = layers.unwrap().resolve().warnings;
-        let places = [
-            "q.toml:1: raft-election-min",
-            "environment, QUORATE_RAFT",
-            "flag --heartbeat",
-        ];
-        assert_eq!(warnings.len(), places.len());
-        for (warning, place) in warnings.iter().zip(places) {
-            assert!(warning.starts_with(place), "{warning}");
-            assert!(warning.contains("broker-session-timeout"), "{warning}");
-        }
     }
 
     #[test]

@@ -201,7 +201,6 @@ impl NodeSettings {
         Ok(Self {
             given: given.chain(resolved.topic.clone()).collect(),
             topic_defaults: defaults.collect(),
-            warnings: resolved.warnings.clone(),
             ..parsed
         })
     }

@@ -13,7 +13,7 @@ use crate::other_settings::{
     check_supported,
 };
 use crate::topic_setting::{
-    INT_MAX, InvalidSetting, LONG_MAX, NEVER, TopicSetting, TopicValue, key, list_items, since,
+    INT_MAX, InvalidSetting, LONG_MAX, NEVER, TopicSetting, TopicValue, key, list_items,
 };
 
 const CODECS: [&str; 6] = ["producer", "uncompressed", "gzip", "snappy", "lz4", "zstd"];
@@ -21,8 +21,6 @@ const CODECS: [&str; 6] = ["producer", "uncompressed", "gzip", "snappy", "lz4", 
 const MAX_BATCH_BYTES: u32 = 64 << 20;
 /// The smallest `segment.bytes`.
 const MIN_SEGMENT_BYTES: u64 = 1 << 10;
-const RETENTION: u32 = TopicSettings::RETENTION_LEVEL;
-const COMPRESSION: u32 = TopicSettings::COMPRESSION_LEVEL;
 
 settings! {
     /// The settings of one topic.
@@ -57,29 +55,26 @@ settings! {
     /// replica is available
     unclean_leader_election: bool = key("unclean.leader.election.enable", TopicValue::Bool, "false");
     /// Whether old records are deleted, compacted to the latest record per key, or both
-    cleanup: CleanupPolicy = since("cleanup.policy",
-        TopicValue::Word(&["", "delete", "compact", "compact,delete", "delete,compact"]), "delete", (RETENTION, "delete"));
+    cleanup: CleanupPolicy = key("cleanup.policy",
+        TopicValue::Word(&["", "delete", "compact", "compact,delete", "delete,compact"]), "delete");
     /// How long records are kept before they are deleted, one segment at a time; -1 means no limit
-    retention_ms: Option<u64> = since("retention.ms", TopicValue::MaxMillis, "604800000", (RETENTION, "-1"));
+    retention_ms: Option<u64> = key("retention.ms", TopicValue::MaxMillis, "604800000");
     /// Maximum size of a partition before its oldest segments are deleted; -1 means no limit
-    retention_bytes: Option<u64> = since("retention.bytes", TopicValue::MaxBytes, "-1", (RETENTION, "-1"));
+    retention_bytes: Option<u64> = key("retention.bytes", TopicValue::MaxBytes, "-1");
     /// Fraction of the log that must be uncompacted before compaction runs again
-    min_dirty_ratio: Millionths = since("min.cleanable.dirty.ratio", TopicValue::Ratio, "0.5", (RETENTION, "0.5"));
+    min_dirty_ratio: Millionths = key("min.cleanable.dirty.ratio", TopicValue::Ratio, "0.5");
     /// Minimum time before a record is compacted
-    min_compaction_lag_ms: u64 = since("min.compaction.lag.ms",
-        TopicValue::Millis(0..=LONG_MAX), "0", (RETENTION, "0"));
+    min_compaction_lag_ms: u64 = key("min.compaction.lag.ms", TopicValue::Millis(0..=LONG_MAX), "0");
     /// Maximum time before a record is compacted, regardless of min.cleanable.dirty.ratio
-    max_compaction_lag_ms: u64 = since("max.compaction.lag.ms",
-        TopicValue::Millis(1..=LONG_MAX), NEVER, (RETENTION, NEVER));
+    max_compaction_lag_ms: u64 = key("max.compaction.lag.ms", TopicValue::Millis(1..=LONG_MAX), NEVER);
     /// How long compaction keeps tombstones, so that slow consumers can still read them
-    delete_retention_ms: u64 = since("delete.retention.ms",
-        TopicValue::Millis(0..=LONG_MAX), "86400000", (RETENTION, "86400000"));
+    delete_retention_ms: u64 = key("delete.retention.ms", TopicValue::Millis(0..=LONG_MAX), "86400000");
     /// Compression level that the leader uses when compression.type is gzip
-    gzip_level: i32 = since("compression.gzip.level", TopicValue::Level(1..=9), "-1", (COMPRESSION, "-1"));
+    gzip_level: i32 = key("compression.gzip.level", TopicValue::Level(1..=9), "-1");
     /// Compression level that the leader uses when compression.type is lz4; 9 is the fastest
-    lz4_level: i32 = since("compression.lz4.level", TopicValue::Level(1..=17), "9", (COMPRESSION, "9"));
+    lz4_level: i32 = key("compression.lz4.level", TopicValue::Level(1..=17), "9");
     /// Compression level that the leader uses when compression.type is zstd
-    zstd_level: i32 = since("compression.zstd.level", TopicValue::Level(-131_072..=22), "3", (COMPRESSION, "3"));
+    zstd_level: i32 = key("compression.zstd.level", TopicValue::Level(-131_072..=22), "3");
 }
 
 impl TopicSetting {
@@ -105,23 +100,11 @@ fn normalized(text: &str) -> String {
 
 impl Default for TopicSettings {
     fn default() -> Self {
-        Self::parse(&BTreeMap::new(), Self::NEWEST).expect("nothing is invalid")
+        Self::parse(&BTreeMap::new()).expect("the defaults are valid")
     }
 }
 
 impl TopicSettings {
-    /// A feature level that has every setting.
-    pub const NEWEST: u32 = u32::MAX;
-
-    /// The feature level from which topics have retention.
-    pub const RETENTION_LEVEL: u32 = 4;
-
-    /// The feature level from which `cleanup.policy` may be empty: then no record is deleted.
-    const NO_CLEANUP_LEVEL: u32 = 5;
-
-    /// The feature level from which topics have levels of compression (KIP-390).
-    pub const COMPRESSION_LEVEL: u32 = 5;
-
     /// The level for the codec of `compression.type`; `None` for the codec's default.
     pub fn compression_level(&self) -> Option<i32> {
         let level = match self.compression? {
@@ -133,40 +116,32 @@ impl TopicSettings {
         (level != -1).then_some(level)
     }
 
-    /// The names of the settings in [`TOPIC_SETTINGS`] that can be changed at a feature level.
-    pub fn names(level: u32) -> impl Iterator<Item = &'static str> {
-        let known = TOPIC_SETTINGS
-            .iter()
-            .filter(move |setting| setting.is_known_at(level));
-        known.map(|setting| setting.name)
+    /// The names of the settings in [`TOPIC_SETTINGS`].
+    pub fn names() -> impl Iterator<Item = &'static str> {
+        TOPIC_SETTINGS.iter().map(|setting| setting.name)
     }
 
-    /// Whether a topic can have a setting at a feature level, with or without effect.
-    pub fn is_known(name: &str, level: u32) -> bool {
-        TopicSetting::find(name).is_some_and(|setting| setting.is_known_at(level))
-    }
-
-    /// Why a setting is refused that a feature level does not have. Nodes of all versions must agree on this text.
-    pub fn unknown(level: u32) -> String {
-        let known: Vec<_> = Self::names(level).collect();
+    /// The reason that is given when an unknown setting is rejected.
+    pub fn unknown() -> String {
+        let names: Vec<_> = Self::names().collect();
         format!(
             "unknown setting; the supported settings are {}",
-            known.join(", ")
+            names.join(", ")
         )
     }
 
-    /// Parses settings as a cluster at a feature level does; the others get their defaults.
+    /// Parses a topic's settings. Those that `config` does not contain get their defaults.
     ///
     /// # Errors
     /// [`InvalidSetting`] for an unknown key, a value out of range, or a value that would promise something that the
     /// topic does not do.
-    pub fn parse(config: &BTreeMap<String, String>, level: u32) -> Result<Self, InvalidSetting> {
+    pub fn parse(config: &BTreeMap<String, String>) -> Result<Self, InvalidSetting> {
         for (key, value) in config {
-            Self::check(config, key, value, level)
+            Self::check(config, key, value)
                 .map_err(|reason| InvalidSetting::new(key, value, reason))?;
         }
 
-        let in_force = Self::in_force(config, level);
+        let in_force = Self::in_force(config);
         let texts = in_force.map(|(setting, value, _)| (setting.name, value));
         let mut settings =
             Self::read(&texts.collect()).expect("every setting of a topic has a value");
@@ -179,42 +154,19 @@ impl TopicSettings {
     }
 
     /// Checks one setting of `config`, and returns the reason if it is invalid.
-    fn check(
-        config: &BTreeMap<String, String>,
-        key: &str,
-        value: &str,
-        level: u32,
-    ) -> Result<(), String> {
-        let setting = TopicSetting::find(key).filter(|setting| setting.is_known_at(level));
-        let setting = setting.ok_or_else(|| Self::unknown(level))?;
+    fn check(config: &BTreeMap<String, String>, key: &str, value: &str) -> Result<(), String> {
+        let setting = TopicSetting::find(key).ok_or_else(Self::unknown)?;
         setting.kind.check(value)?;
-
-        if key == "cleanup.policy" && value.is_empty() && level < Self::NO_CLEANUP_LEVEL {
-            return Err(format!("needs feature level {}", Self::NO_CLEANUP_LEVEL));
-        }
         check_supported(config, key, value)
     }
 
-    /// What must be added to the settings of a topic when the feature level rises from `old` to `new`, so that the topic
-    /// goes on as before: an upgrade must delete no records.
-    pub fn kept_at(old: u32, new: u32) -> impl Iterator<Item = (&'static str, &'static str)> {
-        let settings = TOPIC_SETTINGS.iter();
-        let begun = settings.filter(move |setting| {
-            let is_new = !setting.is_known_at(old) && setting.is_known_at(new);
-            is_new && setting.default_at(old) != setting.default
-        });
-        begun.map(move |setting| (setting.name, setting.default_at(old)))
-    }
-
-    /// The settings of a request as a cluster at a feature level keeps them: in their usual spelling, and without those
-    /// that the level lacks but that say what happens anyway, such as `retention.ms=-1` below the level of retention.
+    /// Converts the settings of a request to the canonical spelling in which they are stored.
     ///
     /// # Errors
-    /// [`InvalidSetting`] for a value that needs a higher level, or is longer than Kafka allows (32,767 bytes). Everything
-    /// else is checked where it is applied.
+    /// [`InvalidSetting`] for a value that is longer than Kafka allows (32,767 bytes). Everything else is checked when
+    /// the change is applied.
     pub fn requested(
         mut config: BTreeMap<String, String>,
-        level: u32,
     ) -> Result<BTreeMap<String, String>, InvalidSetting> {
         for (key, value) in &mut config {
             let Some(setting) = TopicSetting::find(key) else {
@@ -233,31 +185,15 @@ impl TopicSettings {
                 );
                 return Err(InvalidSetting::new(key, value, reason));
             }
-            if !setting.is_known_at(level) && value != setting.before {
-                let reason = format!(
-                    "the cluster's feature level, {level}, supports only the value {}; once \
-                     every node runs the new version, raise the level with `quorate cluster \
-                     set-feature {}`",
-                    setting.before, setting.since
-                );
-                return Err(InvalidSetting::new(key, value, reason));
-            }
         }
 
-        config.retain(|key, _| Self::is_kept(key, level));
         Ok(config)
     }
 
-    /// Whether a cluster at a feature level keeps a setting, or must refuse it.
-    pub fn is_kept(name: &str, level: u32) -> bool {
-        TopicSetting::find(name).is_none_or(|setting| setting.is_known_at(level))
-    }
-
-    /// The settings of a topic with this `config` at a feature level, each with its value and whether the topic has set it:
+    /// The settings of a topic with this `config`, each with its value and whether the topic has set it:
     /// all of [`TOPIC_SETTINGS`], followed by those of Kafka's other settings that are set.
     pub fn in_force(
         config: &BTreeMap<String, String>,
-        level: u32,
     ) -> impl Iterator<Item = (&'static TopicSetting, &str, bool)> {
         let others = other_settings().filter(|setting| config.contains_key(setting.name));
         TOPIC_SETTINGS.iter().chain(others).map(move |setting| {
@@ -270,7 +206,7 @@ impl TopicSettings {
                 _ => None,
             };
             let value = own_value.or(older_value);
-            let value = value.map_or(setting.default_at(level), String::as_str);
+            let value = value.map_or(setting.default, String::as_str);
             (setting, value, own_value.is_some())
         })
     }
@@ -278,12 +214,11 @@ impl TopicSettings {
     /// [`Self::in_force`], followed by the defaults of the remaining settings that Kafka 4.3 lists for every topic.
     pub fn listed_by_kafka(
         config: &BTreeMap<String, String>,
-        level: u32,
     ) -> impl Iterator<Item = (&'static TopicSetting, &str, bool)> {
         let defaults = KAFKA_SETTINGS
             .iter()
             .filter(|setting| !config.contains_key(setting.name))
             .map(|setting| (setting, setting.default, false));
-        Self::in_force(config, level).chain(defaults)
+        Self::in_force(config).chain(defaults)
     }
 }

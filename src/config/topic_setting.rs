@@ -80,28 +80,9 @@ pub struct TopicSetting {
     pub help: &'static str,
     /// False for a setting of Kafka that is only stored and listed.
     pub has_effect: bool,
-    /// The lowest feature level of a cluster where it can be set.
-    pub(crate) since: u32,
-    /// Its value below that level.
-    pub(crate) before: &'static str,
 }
 
-impl TopicSetting {
-    /// The value that a topic without this setting has at a feature level.
-    pub(crate) fn default_at(&self, level: u32) -> &'static str {
-        if self.is_known_at(level) {
-            self.default
-        } else {
-            self.before
-        }
-    }
-
-    pub(crate) fn is_known_at(&self, level: u32) -> bool {
-        level >= self.since
-    }
-}
-
-/// A setting that every version knows. A new one needs [`since`]: older nodes would not know it.
+/// Declares a setting that has an effect.
 pub(crate) const fn key(
     name: &'static str,
     help: &'static str,
@@ -114,23 +95,6 @@ pub(crate) const fn key(
         default,
         help,
         has_effect: true,
-        since: 0,
-        before: default,
-    }
-}
-
-/// A setting that came with a feature level, and its value before. It can be set when every node knows it.
-pub(crate) const fn since(
-    name: &'static str,
-    help: &'static str,
-    kind: TopicValue,
-    default: &'static str,
-    (since, before): (u32, &'static str),
-) -> TopicSetting {
-    TopicSetting {
-        since,
-        before,
-        ..key(name, help, kind, default)
     }
 }
 

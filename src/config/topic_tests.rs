@@ -1,4 +1,4 @@
-//! The settings of topics: names, values, defaults and feature levels.
+//! The settings of topics: names, values and defaults.
 
 use std::collections::BTreeMap;
 
@@ -8,51 +8,19 @@ use crate::{InvalidSetting, TOPIC_SETTINGS, TopicSettings};
 
 fn parse(key: &str, value: &str) -> Result<TopicSettings, InvalidSetting> {
     let config = BTreeMap::from([(key.to_owned(), value.to_owned())]);
-    TopicSettings::parse(&config, TopicSettings::NEWEST)
+    TopicSettings::parse(&config)
 }
 
 #[test]
 fn the_defaults_of_the_table_are_in_force() {
-    let changeable = || TOPIC_SETTINGS.iter();
-    let newest = TopicSettings::NEWEST;
-    assert!(
-        changeable()
-            .map(|key| key.name)
-            .eq(TopicSettings::names(newest))
-    );
-    let defaults = changeable().map(|key| (key.name.to_owned(), key.default.to_owned()));
+    let defaults = TOPIC_SETTINGS
+        .iter()
+        .map(|key| (key.name.to_owned(), key.default.to_owned()));
     let all = defaults.collect();
     for config in [&all, &BTreeMap::new()] {
-        let parsed = TopicSettings::parse(config, newest);
+        let parsed = TopicSettings::parse(config);
         assert_eq!(parsed, Ok(TopicSettings::default()));
     }
-}
-
-#[test]
-fn a_topic_has_no_retention_below_its_feature_level_and_keeps_that_above() {
-    let (old, new) = (
-        TopicSettings::RETENTION_LEVEL - 1,
-        TopicSettings::RETENTION_LEVEL,
-    );
-    let before = TopicSettings::parse(&BTreeMap::new(), old).unwrap();
-    assert_eq!((before.retention_ms, before.retention_bytes), (None, None));
-    let settings = TopicSettings::kept_at(old, new);
-    let owned = settings.map(|(name, value)| (name.to_owned(), value.to_owned()));
-    let kept = owned.collect();
-    assert_eq!(TopicSettings::parse(&kept, new), Ok(before));
-    let changed: Vec<_> = kept.keys().collect();
-    assert_eq!(changed, ["retention.ms"]);
-    let refused = TopicSettings::parse(&kept, old).unwrap_err();
-    assert!(refused.reason.ends_with("unclean.leader.election.enable"));
-    assert!(
-        TopicSettings::requested(kept.clone(), old)
-            .unwrap()
-            .is_empty()
-    );
-    assert_eq!(TopicSettings::requested(kept.clone(), new), Ok(kept));
-    let week = BTreeMap::from([("retention.ms".to_owned(), "1000".to_owned())]);
-    let refused = TopicSettings::requested(week, old).unwrap_err();
-    assert!(refused.reason.contains("set-feature 4"), "{refused}");
 }
 
 fn config(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
@@ -96,11 +64,10 @@ fn values_that_kafka_accepts_are_stored_and_listed_as_written() {
 
     for (key, values) in cases {
         for value in *values {
-            let level = TopicSettings::NEWEST;
-            let stored = TopicSettings::requested(config(&[(key, value)]), level).unwrap();
-            TopicSettings::parse(&stored, level).unwrap();
+            let stored = TopicSettings::requested(config(&[(key, value)])).unwrap();
+            TopicSettings::parse(&stored).unwrap();
 
-            let listed: Vec<_> = TopicSettings::listed_by_kafka(&stored, level)
+            let listed: Vec<_> = TopicSettings::listed_by_kafka(&stored)
                 .filter(|(setting, ..)| setting.name == *key)
                 .map(|(_, value, is_set)| (value, is_set))
                 .collect();
@@ -112,7 +79,7 @@ fn values_that_kafka_accepts_are_stored_and_listed_as_written() {
 #[test]
 fn settings_without_effect_say_so_and_change_nothing() {
     let empty = BTreeMap::new();
-    for (setting, default, _) in TopicSettings::listed_by_kafka(&empty, TopicSettings::NEWEST) {
+    for (setting, default, _) in TopicSettings::listed_by_kafka(&empty) {
         let is_marked = setting.help.starts_with("Has no effect");
         assert_eq!(is_marked, !setting.has_effect, "{}", setting.name);
         assert_eq!(parse(setting.name, default), Ok(TopicSettings::default()));
@@ -126,7 +93,7 @@ fn values_that_would_be_false_promises_are_refused() {
 
     let with_page_cache = |key, value| {
         let config = config(&[("durability", "page-cache"), (key, value)]);
-        TopicSettings::parse(&config, TopicSettings::NEWEST)
+        TopicSettings::parse(&config)
     };
     assert!(with_page_cache("flush.messages", "1").is_err());
     assert!(with_page_cache("flush.ms", "0").is_err());
@@ -148,16 +115,14 @@ fn unusual_values_of_kafka_have_their_meaning() {
         ("message.timestamp.difference.max.ms", "5"),
         ("message.timestamp.after.max.ms", "7"),
     ]);
-    let settings = TopicSettings::parse(&config, TopicSettings::NEWEST).unwrap();
+    let settings = TopicSettings::parse(&config).unwrap();
     assert_eq!(settings.timestamp_before_max_ms, 5);
     assert_eq!(settings.timestamp_after_max_ms, 7);
 }
 
 #[test]
 fn requested_values_get_their_usual_spelling() {
-    let requested = |key: &str, value: &str| {
-        TopicSettings::requested(config(&[(key, value)]), TopicSettings::NEWEST)
-    };
+    let requested = |key: &str, value: &str| TopicSettings::requested(config(&[(key, value)]));
     let too_long = requested("message.format.version", &"x".repeat(40_000)).unwrap_err();
     assert!(too_long.to_string().len() < 1_000);
     assert_eq!(
@@ -172,7 +137,7 @@ fn requested_values_get_their_usual_spelling() {
     assert_eq!(requested("segment.bytes", "x").unwrap().len(), 1);
     assert_eq!(requested("retention", "1").unwrap().len(), 1);
     let config = BTreeMap::from([("segment.ms".to_owned(), "5000".to_owned())]);
-    let in_force = TopicSettings::in_force(&config, TopicSettings::NEWEST);
+    let in_force = TopicSettings::in_force(&config);
     let set: Vec<_> = in_force.filter(|(_, _, is_set)| *is_set).collect();
     assert_eq!((set.len(), set[0].1), (1, "5000"));
 }

@@ -120,8 +120,7 @@ async fn produce(console: &Console, form: &PageAddress) -> Result<String, Refuse
 async fn alter_topic(console: &Console, form: &PageAddress) -> Result<String, Refused> {
     let topic = topic(console, form).await?;
     let name = form.get("setting").unwrap_or_default();
-    let level = console.gateway().feature_level();
-    let mut settings = TopicSettings::in_force(&topic.config, level);
+    let mut settings = TopicSettings::in_force(&topic.config);
     let now = settings
         .find(|(setting, ..)| setting.name == name)
         .map(|(_, value, _)| value);

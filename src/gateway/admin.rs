@@ -8,7 +8,7 @@ use quorate_auth::{Login, Operation, QuotaKind, Resource};
 use quorate_config::{InvalidSetting, TopicSettings};
 use quorate_macros::boxed;
 use quorate_metadata::{
-    AddPartitions, AlterTopic, BrokerMark, BrokerState, Command, CreateTopic, MetadataImage,
+    AddPartitions, AlterTopic, BrokerMark, Command, CreateTopic, MetadataImage,
 };
 use quorate_metadata::{Outcome, Topic};
 use quorate_types::{ErrorCode, NodeId, RequestError, TopicId, TopicName};
@@ -59,26 +59,18 @@ fn check_setting_names<'a>(
     Ok(())
 }
 
+/// Converts the settings of a request to the form in which the metadata stores them.
+fn requested_settings(
+    config: BTreeMap<String, String>,
+) -> Result<BTreeMap<String, String>, RequestError> {
+    check_setting_names(config.keys())?;
+
+    let invalid =
+        |why: InvalidSetting| RequestError::new(ErrorCode::InvalidConfig, why.to_string());
+    TopicSettings::requested(config).map_err(invalid)
+}
+
 impl Gateway {
-    /// The settings of a request as the metadata keeps them.
-    fn requested(
-        &self,
-        config: BTreeMap<String, String>,
-    ) -> Result<BTreeMap<String, String>, RequestError> {
-        check_setting_names(config.keys())?;
-
-        let invalid =
-            |why: InvalidSetting| RequestError::new(ErrorCode::InvalidConfig, why.to_string());
-        TopicSettings::requested(config, self.image().feature_level()).map_err(invalid)
-    }
-
-    /// Leaves out the settings that always have their default.
-    fn changeable(&self, mut unset: Vec<String>) -> Vec<String> {
-        let level = self.image().feature_level();
-        unset.retain(|name| TopicSettings::is_kept(name, level));
-        unset
-    }
-
     /// Waits until too many nodes are down to decide anything. Returns the error that says so.
     async fn wait_for_outage(&self) -> RequestError {
         loop {
@@ -119,36 +111,13 @@ impl Gateway {
     /// The replicas of a new partition for which no number is requested.
     fn default_replication_factor(&self) -> u32 {
         let image = self.image();
-        let may_be_down = image.feature_level() >= CreateTopic::DOWN_LEVEL;
         // A drain may be taken back, so it must not give new topics fewer replicas.
         let brokers = image
             .brokers()
             .values()
             .filter(|it| it.mark != BrokerMark::Leaves);
-        let usable = brokers.filter(|broker| may_be_down || broker.state == BrokerState::Active);
-        let count = u32::try_from(usable.count()).unwrap_or(u32::MAX);
+        let count = u32::try_from(brokers.count()).unwrap_or(u32::MAX);
         self.config().replication_factor.min(count).max(1)
-    }
-
-    fn check_assignment_level(&self, assignment: &[Vec<NodeId>]) -> Result<(), RequestError> {
-        match assignment {
-            [] => Ok(()),
-            _ => self.check_level("assigning replicas manually", CreateTopic::ASSIGNMENT_LEVEL),
-        }
-    }
-
-    /// # Errors
-    /// `UNSUPPORTED_VERSION` if the cluster is below a feature level.
-    pub(crate) fn check_level(&self, what: &str, needed: u32) -> Result<(), RequestError> {
-        let level = self.image().feature_level();
-        if level >= needed {
-            return Ok(());
-        }
-        let message = format!(
-            "{what} requires feature level {needed}, but the cluster is at level {level}. Once every node runs \
-             the new version, raise the level with `quorate cluster set-feature {needed}`"
-        );
-        Err(RequestError::new(ErrorCode::UnsupportedVersion, message))
     }
 }
 
@@ -198,7 +167,7 @@ impl<'a> Topics<'a> {
             replication_factor: new
                 .replication_factor
                 .or_else(|| Some(gateway.default_replication_factor())),
-            config: gateway.requested(config)?,
+            config: requested_settings(config)?,
             ..new
         })
     }
@@ -233,7 +202,6 @@ impl<'a> Topics<'a> {
             .await?;
         gateway.wait_while_forming().await;
         refuse_accidental_cluster(gateway)?;
-        gateway.check_assignment_level(&new.assignment)?;
         let id = Uuid::new_v4();
         let topic_id = TopicId::from(id);
         let new = self.with_defaults(new.clone())?;
@@ -294,8 +262,8 @@ impl<'a> Topics<'a> {
         check_setting_names(unset.iter())?;
         let alter = AlterTopic {
             topic_id: topic.id,
-            set: gateway.requested(set)?,
-            unset: gateway.changeable(unset),
+            set: requested_settings(set)?,
+            unset,
             tenant: self.caller.tenant(),
         };
         if alter.set.is_empty() && alter.unset.is_empty() {
@@ -329,8 +297,7 @@ impl<'a> Topics<'a> {
     /// their first record.
     ///
     /// # Errors
-    /// `INVALID_PARTITIONS` unless the topic has fewer; `UNSUPPORTED_VERSION` below feature level 2; those of
-    /// [`Self::find`].
+    /// `INVALID_PARTITIONS` unless the topic has fewer; those of [`Self::find`].
     #[boxed('a)]
     pub async fn add_partitions(
         self,
@@ -341,8 +308,6 @@ impl<'a> Topics<'a> {
     ) -> Result<Topic, RequestError> {
         let (gateway, topics) = (self.gateway, self.to(Operation::Alter));
         let topic = topics.find(TopicKey::Name(name)).await?;
-        gateway.check_level("adding partitions", AddPartitions::LEVEL)?;
-        gateway.check_assignment_level(&assignment)?;
         let add = Command::AddPartitions(AddPartitions {
             topic_id: topic.id,
             partitions: count,

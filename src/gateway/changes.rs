@@ -6,7 +6,7 @@ use quorate_auth::{
     Login, LoginMethod, Mode, Operation, Resource, Secret, Security, SecurityChange, SecurityReport,
 };
 use quorate_macros::boxed;
-use quorate_metadata::{Command, Outcome, SECURITY_LEVEL};
+use quorate_metadata::{Command, Outcome};
 use quorate_types::{ErrorCode, RaftIndex, RequestError};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -83,8 +83,7 @@ impl Caller {
     ) -> Result<Outcome, RequestError> {
         let is_named =
             self.login().method != LoginMethod::None || self.gateway.security().1 == Mode::On;
-        let is_kept = is_named && self.gateway.feature_level() >= SECURITY_LEVEL;
-        let requester = is_kept.then(|| Command::RequestedBy {
+        let requester = is_named.then(|| Command::RequestedBy {
             who: self.login().to_string(),
         });
         self.gateway
@@ -160,7 +159,7 @@ impl Caller {
     ///
     /// # Errors
     /// For each change those of [`Security::apply`], and `CLUSTER_AUTHORIZATION_FAILED`. For all of them
-    /// `UNSUPPORTED_VERSION` below feature level 7, `REQUEST_TIMED_OUT`, and those of [`Self::check_login`].
+    /// `REQUEST_TIMED_OUT`, and those of [`Self::check_login`].
     #[boxed]
     pub async fn check_security_changes(
         &self,
@@ -168,7 +167,6 @@ impl Caller {
     ) -> Result<Vec<Result<(), RequestError>>, RequestError> {
         self.catch_up(DECISION_TIMEOUT).await?;
         self.check_login().await?;
-        self.gateway.check_level("security", SECURITY_LEVEL)?;
         let (before, _) = self.gateway.security();
         let mut after = Security::clone(&before);
         let outcomes = changes.iter().map(|change| {

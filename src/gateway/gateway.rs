@@ -221,11 +221,6 @@ impl Gateway {
         self.state.quorum.image()
     }
 
-    /// The cluster's feature level, as far as this node knows.
-    pub fn feature_level(&self) -> u32 {
-        self.image().feature_level()
-    }
-
     /// The time for records that come without one: the cluster's, so that a wrong clock of this node does no harm.
     pub fn time(&self) -> Timestamp {
         self.broker().time()

@@ -11,7 +11,6 @@ use quorate_broker::{
     FetchBudget, FetchError, FetchLimits, FetchPosition, FetchSet, Fetched, Holder, ListedOffset,
     LogDescription, OffsetPosition, Space,
 };
-use quorate_config::TopicSettings;
 use quorate_macros::boxed;
 use quorate_metadata::Topic;
 use quorate_net::SharedPermit;
@@ -405,7 +404,7 @@ impl<'a> Logs<'a> {
     ///
     /// # Errors
     /// `OFFSET_OUT_OF_RANGE` for an offset above the high watermark; `REQUEST_TIMED_OUT` if an in-sync replica has not
-    /// deleted them in time; `UNSUPPORTED_VERSION` below feature level 4; those of [`Self::list_offset`].
+    /// deleted them in time; those of [`Self::list_offset`].
     #[boxed('a)]
     pub async fn delete_records(
         self,
@@ -414,8 +413,6 @@ impl<'a> Logs<'a> {
         timeout: Duration,
     ) -> Result<Offset, RequestError> {
         self.authorize(Operation::Delete, partition).await?;
-        self.gateway
-            .check_level("deleting records", TopicSettings::RETENTION_LEVEL)?;
         if !partition.topic.settings.cleanup.deletes {
             let name = &partition.topic.name;
             let why = format!(

@@ -120,7 +120,7 @@ impl NodeProducer {
     /// Begins a transaction. That takes an init, unless this process has seen the end of the producer's last one.
     ///
     /// # Errors
-    /// `REQUEST_TIMED_OUT`; `UNSUPPORTED_VERSION` below feature level 8.
+    /// `REQUEST_TIMED_OUT`.
     #[boxed]
     pub async fn begin(&self) -> Result<TransactionKey, RequestError> {
         let gateway = &self.client.gateway;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate_auth::Operation;
 use quorate_broker::{CommitCall, RefusedOffsets};
 use quorate_macros::boxed;
-use quorate_metadata::{CommittedPosition, Committer, OffsetToCommit, TransactionOffsets};
+use quorate_metadata::{Committer, OffsetToCommit, TransactionOffsets};
 use quorate_types::{ErrorCode, GroupId, RequestError, TopicPartition};
 
 use crate::caller::Groups;
@@ -82,11 +82,6 @@ impl<'a> Groups<'a> {
             };
             if !seen.insert(partition) {
                 return invalid(format!("{} is listed twice", offset.place()));
-            }
-            let is_end = !matches!(offset.offset, None | Some(CommittedPosition::Offset(_)));
-            if is_end && image.feature_level() < CommittedPosition::ENDS_LEVEL {
-                commit.refused.push((index, ErrorCode::InvalidRequest));
-                continue;
             }
             if !is_owned(&partition) {
                 commit.refused.push((index, ErrorCode::PartitionNotOwned));

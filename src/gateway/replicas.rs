@@ -9,9 +9,7 @@ use quorate_auth::{Operation, Resource};
 use quorate_balance::{BrokerLoad, Loads, check_room, with_factor};
 use quorate_controller::gather_loads;
 use quorate_macros::boxed;
-use quorate_metadata::{
-    BrokerMark, Command, MOVES_LEVEL, MetadataImage, Outcome, Refusal, ReplicaChange,
-};
+use quorate_metadata::{BrokerMark, Command, MetadataImage, Outcome, Refusal, ReplicaChange};
 use quorate_types::{ErrorCode, NodeId, PartitionId, RequestError, TopicName, TopicPartition};
 
 use crate::caller::Replicas;
@@ -86,12 +84,10 @@ fn check_targets_are_up(image: &MetadataImage, change: &ReplicaChange) -> Result
 }
 
 impl<'a> Replicas<'a> {
-    /// Checks the right and the feature level. Returns an image that is as new as this call.
+    /// Checks the permission. Returns an image that is as new as this call.
     async fn begin(self, operation: Operation) -> Result<Arc<MetadataImage>, RequestError> {
         self.caller.authorize(operation, Resource::CLUSTER).await?;
-        let image = self.caller.newest_metadata().await;
-        self.gateway.check_level("moving partitions", MOVES_LEVEL)?;
-        Ok(image)
+        Ok(self.caller.newest_metadata().await)
     }
 
     async fn loads(self, image: &MetadataImage) -> Loads {
@@ -117,7 +113,7 @@ impl<'a> Replicas<'a> {
     ///
     /// # Errors
     /// For each partition those of [`MetadataImage::check_change`], and `INVALID_REPLICA_ASSIGNMENT` if a disk lacks room. For
-    /// all of them `CLUSTER_AUTHORIZATION_FAILED`, `UNSUPPORTED_VERSION`, and `REQUEST_TIMED_OUT`, after which some may move.
+    /// all of them `CLUSTER_AUTHORIZATION_FAILED`, and `REQUEST_TIMED_OUT`, after which some may move.
     #[boxed('a)]
     pub async fn reassign(
         self,

@@ -7,8 +7,8 @@ use std::time::Duration;
 use quorate_auth::{Operation, Resource};
 use quorate_macros::boxed;
 use quorate_metadata::{
-    EndTransaction, InitTransactions, MetadataImage, TRANSACTIONS_LEVEL, TransactionChange,
-    TransactionOffsets, TransactionResult, TransactionStatus, TransactionalProducer,
+    EndTransaction, InitTransactions, MetadataImage, TransactionChange, TransactionOffsets,
+    TransactionResult, TransactionStatus, TransactionalProducer,
 };
 use quorate_replication::{ClientConnection, KeptEpochError, KeptEpochs, KeptRequest};
 use quorate_types::words::duration;
@@ -89,8 +89,6 @@ impl<'a> Transactions<'a> {
         self,
         change: TransactionChange,
     ) -> Result<TransactionResult, RequestError> {
-        self.gateway
-            .check_level("a transaction", TRANSACTIONS_LEVEL)?;
         let tenant = self.caller.tenant();
         match self
             .gateway
@@ -144,8 +142,8 @@ impl<'a> Transactions<'a> {
     /// Checks that the caller may do something with a transactional id, which need not exist.
     ///
     /// # Errors
-    /// `TRANSACTIONAL_ID_AUTHORIZATION_FAILED`; `INVALID_REQUEST` for a name that no producer can have; `UNSUPPORTED_VERSION`
-    /// below feature level 8; `LEADER_NOT_AVAILABLE` if no quorum confirms a refusal.
+    /// `TRANSACTIONAL_ID_AUTHORIZATION_FAILED`; `INVALID_REQUEST` for a name that no producer can have;
+    /// `LEADER_NOT_AVAILABLE` if no quorum confirms a refusal.
     pub async fn authorize(
         self,
         operation: Operation,
@@ -154,8 +152,6 @@ impl<'a> Transactions<'a> {
         self.caller
             .authorize(operation, Resource::transactional_id(name))
             .await?;
-        self.gateway
-            .check_level("a transaction", TRANSACTIONS_LEVEL)?;
         let invalid = |why: String| RequestError::new(ErrorCode::InvalidRequest, why);
         if operation == Operation::Write && name.starts_with(NODE_PREFIX) {
             return Err(invalid(format!(

@@ -14,7 +14,6 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
-use tracing::warn;
 
 use crate::all_topics::AllTopicsCache;
 use crate::connection;
@@ -130,14 +129,9 @@ impl KafkaServer {
             accepting.spawn(Arc::clone(&connections).accept(listener.name, accepted.boxed()));
         }
 
-        let source = (others, Arc::clone(&connections));
-        let sharing_port = stream::unfold(source, async |(mut receiver, served)| {
-            loop {
-                let accepted = receiver.recv().await?;
-                if served.shares_port(&accepted) {
-                    return Some((accepted, (receiver, served)));
-                }
-            }
+        let sharing_port = stream::unfold(others, async |mut receiver| {
+            let accepted = receiver.recv().await?;
+            Some((accepted, receiver))
         });
         accepting.spawn(connections.accept(CLIENT_PORT.to_owned(), sharing_port.boxed()));
         let _ended = accepting.join_all().await;
@@ -162,9 +156,6 @@ async fn reject_connections(
     std::future::pending().await
 }
 
-/// The feature level from which every node serves Kafka clients on the port of all clients.
-const SHARED_PORT_LEVEL: u32 = 5;
-
 /// The state that the connections of all listeners share.
 struct Connections {
     gateway: Gateway,
@@ -177,24 +168,6 @@ struct Connections {
 }
 
 impl Connections {
-    /// Whether Kafka clients are served on the port of all clients. Metadata would lead them to the same port of the other
-    /// nodes, and nodes of older versions close such connections.
-    fn shares_port(&self, accepted: &Accepted) -> bool {
-        let level = self.gateway.feature_level();
-        if level >= SHARED_PORT_LEVEL {
-            return true;
-        }
-        let why = "Kafka clients are served only on the ports of `kafka-listen` until every node runs this version";
-        if self
-            .shared
-            .log_limit
-            .allows(accepted.peer.address.ip(), why)
-        {
-            warn!(peer = %accepted.peer.address, needed = SHARED_PORT_LEVEL, level, why, "closed a connection");
-        }
-        false
-    }
-
     /// Serves the connections of a listener until the server stops.
     async fn accept(self: Arc<Self>, listener: String, mut incoming: BoxStream<'static, Accepted>) {
         let name: Arc<str> = listener.into();

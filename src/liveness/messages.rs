@@ -59,7 +59,7 @@ pub struct Heartbeat {
     pub ready: bool,
     /// Time since the broker last made progress, although it sends heartbeats.
     pub stalled_for: Duration,
-    /// The sender's wall clock; `None` from an older version.
+    /// The sender's wall clock, if it reports one.
     pub wall: Option<Timestamp>,
 }
 

@@ -3,9 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_metadata::{
-    BrokerState, Command, EventKind, MetadataImage, PULSES_LEVEL, RegisterBroker,
-};
+use quorate_metadata::{BrokerState, Command, EventKind, MetadataImage, RegisterBroker};
 use quorate_types::{DirectoryId, Endpoint, Incarnation, NodeId};
 
 use crate::tests::{LIFE, apply};
@@ -38,10 +36,10 @@ struct Cluster {
 
 impl Cluster {
     fn new(count: u32) -> Self {
-        Self::with(PULSES_LEVEL, &vec![SESSION; count as usize])
+        Self::with(&vec![SESSION; count as usize])
     }
 
-    fn with(level: u32, sessions: &[Duration]) -> Self {
+    fn with(sessions: &[Duration]) -> Self {
         let mut image = MetadataImage::new();
         let mut nodes = Vec::new();
         for (id, session) in (1..).zip(sessions) {
@@ -50,15 +48,13 @@ impl Cluster {
                 port: id,
             };
             let (me, directory) = (node(id.into()), DirectoryId::from_bytes([id as u8; 16]));
-            let mut register = RegisterBroker::new(me, directory, LIFE, endpoint);
-            register.max_level = PULSES_LEVEL;
+            let register = RegisterBroker::new(me, directory, LIFE, endpoint);
             apply(&mut image, Command::RegisterBroker(register));
             let timing = PulseTiming::new(*session);
             let mut pulses = Pulses::new(me, LIFE, timing, Duration::ZERO);
             pulses.set_voters(&[1, 2, 3].map(node), Duration::ZERO);
             nodes.push(pulses);
         }
-        apply(&mut image, Command::SetFeature { level });
         let first = Arc::new(image.clone());
         let mut cluster = Self {
             liveness: Liveness::new(LivenessTiming::new(SESSION), first, Duration::ZERO),
@@ -169,16 +165,6 @@ fn a_frozen_broker_is_fenced_after_half_a_second_and_its_lease_ends_before() {
     assert_eq!(survivor.leased_until(now), now + SESSION);
     assert_eq!(survivor.report(now).silence, Err(SessionOnly::FewBrokers));
     assert_eq!(cluster.time_to_fence(3), 3_050);
-}
-
-#[test]
-fn a_cluster_with_an_older_feature_level_keeps_to_the_session() {
-    let mut cluster = Cluster::with(PULSES_LEVEL - 1, &[SESSION; 3]);
-    let (pulses, now) = (cluster.pulses(2), cluster.now);
-    assert_eq!(pulses.receivers().count(), 0);
-    assert_eq!(pulses.leased_until(now), now + SESSION);
-    assert_eq!(pulses.report(now).silence, Err(SessionOnly::FeatureLevel));
-    assert_eq!(cluster.time_to_fence(2), 3_050);
 }
 
 #[test]
@@ -301,11 +287,8 @@ fn silence_fences_only_a_minority_in_one_session() {
 #[test]
 fn the_longer_session_counts_between_two_nodes() {
     let sessions = [SESSION, SESSION * 2, SESSION];
-    assert_eq!(
-        Cluster::with(PULSES_LEVEL, &sessions).time_to_fence(2),
-        1_050
-    );
-    let mut pair = Cluster::with(PULSES_LEVEL, &sessions[..2]);
+    assert_eq!(Cluster::with(&sessions).time_to_fence(2), 1_050);
+    let mut pair = Cluster::with(&sessions[..2]);
     assert_eq!(pair.time_to_fence(2), 6_050);
 }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_metadata::{MetadataImage, PULSES_LEVEL};
+use quorate_metadata::MetadataImage;
 use quorate_types::{Bug, Incarnation, NodeId, is_injected};
 
 use crate::roster::{Member, Roster};
@@ -56,10 +56,6 @@ impl Pulses {
             return;
         }
         let before = std::mem::replace(&mut self.image, Arc::clone(image));
-        if before.feature_level() < PULSES_LEVEL {
-            // Brokers may still have an image without pulses, and so no lease.
-            self.roster.reshuffled_at = now;
-        }
         if !before.brokers().ptr_eq(image.brokers()) {
             self.update_roster(now);
         }
@@ -87,15 +83,11 @@ impl Pulses {
         });
     }
 
-    pub(crate) fn is_enabled(&self) -> bool {
-        self.image.feature_level() >= PULSES_LEVEL
-    }
-
     /// The nodes that this one observes or is observed by. None before this process is registered.
     pub fn receivers(&self) -> impl Iterator<Item = NodeId> {
         let (me, roster) = (self.me, &self.roster);
         let registered = roster.members.get(&me).map(|member| member.incarnation);
-        let sends = self.is_enabled() && registered == Some(self.incarnation);
+        let sends = registered == Some(self.incarnation);
         let brokers = roster.members.keys().copied().filter(move |_| sends);
         brokers.filter(move |node| roster.observes(me, *node) || roster.observes(*node, me))
     }
@@ -283,9 +275,6 @@ impl Pulses {
     /// last heartbeat that counts as answered (M16); the lease ends a session after that at the latest.
     pub fn leased_until(&self, contact: Duration) -> Duration {
         let session_ends = contact + self.timing.session;
-        if !self.is_enabled() {
-            return session_ends;
-        }
         // The controller may decide by an older image than this node's, but not by one from before this node was unfenced.
         let unfenced = self
             .roster

@@ -25,8 +25,6 @@ pub struct PulseReport {
 /// Why a vanished machine is noticed only when its session ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SessionOnly {
-    /// The cluster's feature level has no pulses.
-    FeatureLevel,
     /// Fewer than three brokers are active.
     FewBrokers,
     /// Too few brokers have been active for a session, and can be witnesses (M28).
@@ -61,8 +59,6 @@ impl Pulses {
             .filter(|member| !self.is_recent(member.changed_at, now));
         let silence = if active.count() < MIN_BROKERS {
             Err(SessionOnly::FewBrokers)
-        } else if !self.is_enabled() {
-            Err(SessionOnly::FeatureLevel)
         } else if witnesses.count() < MIN_BROKERS {
             Err(SessionOnly::NewBrokers)
         } else {

@@ -58,7 +58,16 @@ impl Compacted {
         let body = file.as_deref().and_then(unframe).unwrap_or_default();
         let words = body.as_chunks::<8>().0.iter();
         let numbers: Vec<u64> = words.map(|word| u64::from_be_bytes(*word)).collect();
-        let [clean_end, compared_end, tombstones, horizon, ref later @ ..] = numbers[..] else {
+        let [
+            clean_end,
+            compared_end,
+            tombstones,
+            horizon,
+            tombstones_complete_from,
+            copied_at,
+            source_clean_end,
+        ] = numbers[..]
+        else {
             return Ok(Self::default());
         };
         Ok(Self {
@@ -67,10 +76,9 @@ impl Compacted {
             removed_bytes: 0,
             tombstones,
             horizon: Offset::new(horizon),
-            // Older versions did not write these three.
-            tombstones_complete_from: Offset::new(later.first().copied().unwrap_or(horizon)),
-            copied_at: LeaderEpoch::new(later.get(1).map_or(0, |epoch| *epoch as u32)),
-            source_clean_end: Offset::new(later.get(2).copied().unwrap_or(0)),
+            tombstones_complete_from: Offset::new(tombstones_complete_from),
+            copied_at: LeaderEpoch::new(copied_at as u32),
+            source_clean_end: Offset::new(source_clean_end),
         })
     }
 }

@@ -13,6 +13,27 @@ use crate::test_log::{AFTER_KILL, append, flush, open, options, segment};
 use crate::{DataDirectory, Dir, OsDir, PartitionLog};
 
 #[test]
+fn a_directory_of_an_older_build_is_refused_and_left_unchanged() {
+    let root = TempDir::new().unwrap();
+    let body = "version=2\nnode.id=1\ndirectory.id=07070707-0707-0707-0707-070707070707\n";
+    let crc = crate::checkpoint::crc(body.as_bytes());
+    let text = format!("{body}crc={crc:08x}\n");
+    let path = root.path().join(crate::identity::META);
+    fs::write(&path, &text).unwrap();
+
+    let Err(error) = DataDirectory::open(root.path(), NodeId::new(1), Duration::ZERO) else {
+        panic!("the directory was opened");
+    };
+
+    let message = error.to_string();
+    assert!(
+        message.contains("version 2 was written by an older build"),
+        "{message}"
+    );
+    assert_eq!(fs::read_to_string(&path).unwrap(), text);
+}
+
+#[test]
 fn a_directory_counts_starts_and_refuses_other_nodes_and_processes() {
     let root = TempDir::new().unwrap();
     let path = root.path().join("data");

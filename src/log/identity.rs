@@ -15,7 +15,8 @@ use crate::dir::{Dir, read_file, replace_file};
 pub(crate) const META: &str = "meta.properties";
 pub(crate) const STARTS: &str = "start-count";
 pub(crate) const CLEAN: &str = "clean-shutdown";
-const FORMAT: &str = "2";
+/// The version of the data directory's format. It covers the logs and the files of the metadata quorum.
+const FORMAT: u32 = 3;
 const CRC_KEY: &str = "crc=";
 
 /// The content of `meta.properties`.
@@ -51,10 +52,17 @@ impl Meta {
                 .map(|(_, value)| value.trim())
         };
         let needed = |key: &str| value(key).ok_or_else(|| format!("{key} is missing"));
-        let version = needed("version")?;
-        if version != FORMAT {
+        let wrong = |key: &str| format!("{key} cannot be read");
+        let version: u32 = needed("version")?.parse().map_err(|_| wrong("version"))?;
+        if version < FORMAT {
             return Err(format!(
-                "this version of Quorate does not support format version {version}"
+                "format version {version} was written by an older build of Quorate and cannot be upgraded; run that \
+                 build, or start all nodes with empty data directories"
+            ));
+        }
+        if version > FORMAT {
+            return Err(format!(
+                "this version of Quorate does not support format version {version}; upgrade it"
             ));
         }
         let changed = || {
@@ -66,7 +74,6 @@ impl Meta {
         if text[body.len()..] != format!("{CRC_KEY}{:08x}\n", crc(body.as_bytes())) {
             return Err(changed());
         }
-        let wrong = |key: &str| format!("{key} cannot be read");
         Ok(Self {
             node: needed("node.id")?.parse().map_err(|_| wrong("node.id"))?,
             directory: needed("directory.id")?

@@ -7,14 +7,10 @@ use quorate_types::{LeaderEpoch, Offset, ProducerId, Timestamp};
 
 use crate::checkpoint::{frame, unframe};
 
-/// The first bytes of an index file's content. The files of earlier formats begin with something else.
+/// The first bytes of an index file's content.
 const MAGIC: u64 = u64::from_be_bytes(*b"segindx3");
 
-/// The same for an index that was begun before this format. It may have too low timestamps: earlier versions believed
-/// what producers wrote, and IBM/sarama before 1.45.1 left out the highest timestamp of a batch.
-const MAGIC_LACKS_TIMES: u64 = u64::from_be_bytes(*b"segindx2");
-
-/// The same for an index with aborted transactions. They follow, and then an index in one of the other formats.
+/// The first bytes instead if the segment has aborted transactions. They come next, followed by [`MAGIC`] and the index.
 const MAGIC_ABORTED: u64 = u64::from_be_bytes(*b"segindx4");
 
 /// The start of a batch. Positions are bytes in the segment's file.
@@ -44,8 +40,6 @@ pub(crate) struct Index {
     /// The checksum of the heads of all batches ([`BatchHeader::extend_head_checksum`]). It notices a changed offset,
     /// which the batch's own CRC does not cover (S34).
     heads: u32,
-    /// Timestamps may be too low ([`MAGIC_LACKS_TIMES`]).
-    lacks_times: bool,
     /// The transactions that the segment's markers abort, in the order of the markers (TX-6).
     aborted: Vec<AbortedTransaction>,
     /// No such marker is further from its transaction's first offset.
@@ -103,7 +97,6 @@ impl Index {
             .entries
             .partition_point(|entry| entry.position() < size);
         self.entries = other.entries[..count].to_vec();
-        self.lacks_times = other.lacks_times;
     }
 
     /// Takes over what another index says of all batches together.
@@ -131,16 +124,6 @@ impl Index {
         self.max_timestamp
     }
 
-    /// Whether timestamps may be too low.
-    pub(crate) fn lacks_times(&self) -> bool {
-        self.lacks_times
-    }
-
-    /// Takes over the timestamp of a batch if it is higher.
-    pub(crate) fn raise_max_timestamp(&mut self, found: Option<Timestamp>) {
-        self.max_timestamp = self.max_timestamp.max(found);
-    }
-
     /// The last indexed batch that starts below `offset`, with the highest timestamp before it.
     pub(crate) fn last_before(&self, offset: Offset) -> Option<&IndexEntry> {
         let next = self.entries.partition_point(|entry| entry.offset < offset);
@@ -153,18 +136,11 @@ impl Index {
         if self.max_timestamp.is_none_or(|max| max < at) {
             return None;
         }
-        let first_since = |at| {
-            let entries = &self.entries;
-            entries.partition_point(|entry| entry.max_timestamp_before < at)
-        };
-        let mut found = first_since(at).saturating_sub(1);
-        if let Some(entry) = self.entries.get(found)
-            && self.lacks_times
-        {
-            // After a batch without its time, the same one goes on.
-            found = first_since(entry.max_timestamp_before).saturating_sub(1);
-        }
-        Some(self.entries.get(found).map_or(0, IndexEntry::position))
+        let next = self
+            .entries
+            .partition_point(|entry| entry.max_timestamp_before < at);
+        let entry = self.entries.get(next.saturating_sub(1));
+        Some(entry.map_or(0, IndexEntry::position))
     }
 
     /// Goes back to the last indexed batch that starts at or below `position`. Returns its offset and position; `None`
@@ -222,12 +198,7 @@ impl StoredIndex {
         let lowest = Timestamp::from_millis(i64::MIN);
         let max = self.index.max_timestamp.unwrap_or(lowest).millis();
         let heads = u64::from(self.index.heads);
-        let magic = if self.index.lacks_times {
-            MAGIC_LACKS_TIMES
-        } else {
-            MAGIC
-        };
-        let totals = [magic, self.size, self.end.get(), max as u64, heads];
+        let totals = [MAGIC, self.size, self.end.get(), max as u64, heads];
         let head = totals.into_iter().chain([self.epochs.len() as u64]);
         let starts = self.epochs.iter();
         let epochs = starts.flat_map(|(epoch, first)| [u64::from(epoch.get()), first.get()]);
@@ -271,12 +242,7 @@ impl StoredIndex {
                 });
             }
         }
-        let lacks_times = match numbers.next()? {
-            MAGIC => false,
-            MAGIC_LACKS_TIMES => true,
-            _ => return None,
-        };
-        if !rest.is_empty() {
+        if numbers.next()? != MAGIC || !rest.is_empty() {
             return None;
         }
         let (size, end, max) = (numbers.next()?, offset(numbers.next()?)?, numbers.next()?);
@@ -303,7 +269,6 @@ impl StoredIndex {
             bytes_since: 0,
             max_timestamp: max_timestamp.map(Timestamp::from_millis),
             heads,
-            lacks_times,
             ..of_markers
         };
         Some(Self {
@@ -333,22 +298,6 @@ impl StoredIndex {
         };
         (self.end, self.size) = (end, size);
         self.epochs.retain(|(_, first)| *first < end);
-        self
-    }
-}
-
-#[cfg(test)]
-impl StoredIndex {
-    /// As earlier versions stored it if producers had left out all times after the first `known` indexed batches.
-    pub(crate) fn without_times(mut self, known: usize) -> Self {
-        let first_unknown = self.index.entries.get(known);
-        let before = first_unknown.map(|entry| entry.max_timestamp_before);
-        let last = before.unwrap_or_default().max(Timestamp::from_millis(-1));
-        for entry in self.index.entries.iter_mut().skip(known.max(1)) {
-            entry.max_timestamp_before = last;
-        }
-        self.index.max_timestamp = Some(last);
-        self.index.lacks_times = true;
         self
     }
 }

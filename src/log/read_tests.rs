@@ -7,7 +7,6 @@ use quorate_types::{LeaderEpoch, Offset, Timestamp};
 use tempfile::TempDir;
 
 use crate::ReadError;
-use crate::index::StoredIndex;
 use crate::test_log::{AFTER_KILL, append, batch, flip, open, save, segment, segment_bases};
 
 #[test]
@@ -108,42 +107,37 @@ fn an_offset_is_found_by_its_time() {
     assert_eq!(find(591), None);
 }
 
-/// IBM/sarama before 1.45.1 left out the highest timestamp of a batch, and earlier versions of Quorate believed it.
+/// IBM/sarama before 1.45.1 leaves out the highest timestamp of a batch.
 #[test]
 fn records_whose_times_a_producer_left_out_are_found_and_kept() {
-    for known in [0, 2] {
-        let root = TempDir::new().unwrap();
-        let (mut log, _) = open(&root, AFTER_KILL);
-        for _ in 0..20 {
-            let end = log.log_end().get();
-            let batch = batch(end, 1, 2, 7).with_max_timestamp(Timestamp::from_millis(-1));
-            log.append(&batch, Timestamp::default()).unwrap();
-            save(&mut log);
-        }
-        log.close().unwrap();
-        let bases = segment_bases(&root);
-        for base in &bases {
-            let path = segment(&root, *base).with_extension("index");
-            let stored = StoredIndex::decode(&fs::read(&path).unwrap()).unwrap();
-            fs::write(&path, stored.without_times(known).encode()).unwrap();
-        }
-        let (log, _) = open(&root, AFTER_KILL);
-        let reader = log.reader();
-        let segments = reader
-            .segments(Timestamp::from_millis(i64::MAX))
-            .into_iter();
-        let newest: Vec<i64> = segments
-            .map(|segment| segment.newest.unwrap().millis())
-            .collect();
-        // The first timestamp of each segment's last batch. The time of a record is ten times its offset.
-        let ends = bases[1..].iter().copied().chain([log.log_end().get()]);
-        let expected: Vec<i64> = ends.map(|end| (end as i64 - 2) * 10).collect();
-        assert_eq!(newest, expected);
-        for offset in (0..log.log_end().get()).step_by(2) {
-            let time = Timestamp::from_millis(offset as i64 * 10);
-            let found = reader.offset_for_timestamp(time, log.log_end()).unwrap();
-            assert_eq!(found, Some((Offset::new(offset), time)));
-        }
+    let root = TempDir::new().unwrap();
+    let (mut log, _) = open(&root, AFTER_KILL);
+    for _ in 0..20 {
+        let end = log.log_end().get();
+        let batch = batch(end, 1, 2, 7).with_max_timestamp(Timestamp::from_millis(-1));
+        log.append(&batch, Timestamp::default()).unwrap();
+        save(&mut log);
+    }
+    log.close().unwrap();
+
+    let bases = segment_bases(&root);
+    let (log, _) = open(&root, AFTER_KILL);
+    let reader = log.reader();
+    let segments = reader
+        .segments(Timestamp::from_millis(i64::MAX))
+        .into_iter();
+    let newest: Vec<i64> = segments
+        .map(|segment| segment.newest.unwrap().millis())
+        .collect();
+
+    // The first timestamp of each segment's last batch. The time of a record is ten times its offset.
+    let ends = bases[1..].iter().copied().chain([log.log_end().get()]);
+    let expected: Vec<i64> = ends.map(|end| (end as i64 - 2) * 10).collect();
+    assert_eq!(newest, expected);
+    for offset in (0..log.log_end().get()).step_by(2) {
+        let time = Timestamp::from_millis(offset as i64 * 10);
+        let found = reader.offset_for_timestamp(time, log.log_end()).unwrap();
+        assert_eq!(found, Some((Offset::new(offset), time)));
     }
 }
 

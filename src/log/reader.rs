@@ -525,20 +525,6 @@ pub(crate) fn base_of_batch_at<D: Dir>(
     Ok(found.map_or(offset, |(_, header)| header.base_offset.min(offset)))
 }
 
-/// Corrects the highest timestamp of a segment by the headers of its last batches. Indexes of earlier versions lack the times
-/// that producers left out ([`BatchHeader::newest`]).
-pub(crate) fn correct_newest<D: Dir>(segment: &Segment<D>) {
-    let last = segment.index.read().entries().last().copied();
-    let from = last.map_or(0, |entry| entry.position());
-    let mut newest = None;
-    // What cannot be read has no time.
-    let _end = find_batch(segment, from, segment.size(), true, |header| {
-        newest = newest.max(Some(header.newest()));
-        false
-    });
-    segment.index.write().raise_max_timestamp(newest);
-}
-
 /// The first batch from `position` on whose header `matches`. Reads only headers. A batch
 /// that claims to extend beyond `size`, where a batch must end, is corrupt: the search would miss
 /// everything after it. So is one with fewer records than offsets, unless the log `has_gaps`.

@@ -19,7 +19,7 @@ use crate::index::{Index, StoredIndex};
 use crate::merge::Merge;
 use crate::options::LogOptions;
 use crate::partition_log::{POSITIONS_FILE, open_positions};
-use crate::reader::{base_of_batch_at, correct_newest, find_batch};
+use crate::reader::{base_of_batch_at, find_batch};
 use crate::segment::{LogStart, Segment};
 use crate::segment_file::{NEW, SegmentFile, remove_derived, remove_segment, remove_snapshots};
 use crate::set_aside::{copy_aside, rename_aside, warn_if_not_kept};
@@ -369,11 +369,7 @@ impl<'a, D: Dir> Recovery<'a, D> {
             self.rewrite_unsynced(path, from, scan.size)?;
         }
         segment.set_size(scan.size);
-        let lacks_times = scan.index.lacks_times();
         *segment.index.write() = scan.index;
-        if lacks_times {
-            correct_newest(&segment);
-        }
         let loaded = Arc::new(segment);
         self.unsaved_bytes = scan.read;
         if next_base.is_some() && scan.read > 0 {

@@ -11,7 +11,7 @@ pub(crate) const NEW: &str = ".new";
 
 /// A kind of file. To add one that is derived from each segment, list it in [`Self::DERIVED`] and write it in
 /// [`write_derived`]. Whatever changes or removes segments then handles it. Left to write are its readers, and how a start
-/// makes the file for segments of older versions.
+/// makes the file for segments that lack it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SegmentFile {
     /// The segment itself: its batches.

@@ -10,14 +10,9 @@ use crate::cause::{Cause, Reason};
 use crate::codec::{self, CodecError};
 use crate::command::{Command, Envelope, LogId, Outcome};
 use crate::event::{ClusterEvent, EventKind, EventSubject};
-use crate::features::MOVES_LEVEL;
 use crate::history::HistoryEntry;
 use crate::image::MetadataImage;
 use crate::origins::{OriginWindow, SequenceStatus, store_window};
-
-/// From this feature level on, the image's hash covers the bytes of each entry. Below it, every node encodes the
-/// commands once more for the hash.
-const HASHED_ENTRY_LEVEL: u32 = 2;
 
 /// The result of applying an envelope.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -69,10 +64,6 @@ impl PendingImage<'_> {
 
     fn run(&mut self, command: &Command) -> Outcome {
         match command {
-            _ if command.needs_moves_level() && self.image.feature_level < MOVES_LEVEL => {
-                let message = format!("this operation requires feature level {MOVES_LEVEL}");
-                Outcome::refused(ErrorCode::UnsupportedVersion, message)
-            }
             Command::BootstrapCluster { cluster_id, level } => self.bootstrap(*cluster_id, *level),
             Command::RegisterBroker(register) => self.register(register),
             Command::UnfenceBroker { node, epoch } => self.unfence(*node, *epoch),
@@ -169,7 +160,6 @@ impl MetadataImage {
 
     /// `entry` is the encoded envelope, if the caller has it.
     fn apply_and_hash(&mut self, envelope: &Envelope, entry: Option<&[u8]>, at: LogId) -> Applied {
-        let level = self.feature_level;
         let applied = self.apply_once(envelope, at);
         self.advance(at);
         // The hash covers the code of a refusal but not its message, which may differ between
@@ -179,11 +169,6 @@ impl MetadataImage {
             outcome => outcome.clone(),
         };
         let outcomes: Vec<Outcome> = applied.outcomes.iter().map(without_message).collect();
-        if level < HASHED_ENTRY_LEVEL {
-            let record = codec::encode(&(at, &envelope.commands, &outcomes));
-            self.hash = xxh3_64_with_seed(&record, self.hash);
-            return applied;
-        }
         let mut hash = Xxh3::with_seed(self.hash);
         hash.update(&codec::encode(&(at, &outcomes)));
         match entry {

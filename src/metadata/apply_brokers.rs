@@ -10,7 +10,6 @@ use crate::cause::{self, Cause, Reason, truncated};
 use crate::command::{Outcome, RegisterBroker};
 use crate::election::{Unclean, in_order, remove_from_isr, remove_from_isr_and_elr};
 use crate::event::EventKind;
-use crate::features::{MOVES_LEVEL, PULSES_LEVEL};
 use crate::partition::{AbsentReplica, Registration};
 
 /// A broker that is unfenced at most this long after a fencing for silence was only slow (M30).
@@ -97,7 +96,10 @@ impl PendingImage<'_> {
         let mut seen = RaftIndex::ZERO;
         if let Some(registered) = &known {
             if registered.incarnation == register.incarnation {
-                return self.register_again(registered.epoch, register);
+                // A repeated registration, whose first outcome the process did not receive.
+                return Outcome::Registered {
+                    epoch: registered.epoch,
+                };
             }
             if registered.directory == register.directory {
                 seen = registered.seen;
@@ -174,14 +176,6 @@ impl PendingImage<'_> {
         Ok(())
     }
 
-    /// The process may have registered before the cluster had the level for its listeners.
-    fn register_again(&mut self, epoch: BrokerEpoch, register: &RegisterBroker) -> Outcome {
-        if let Some(broker) = self.image.brokers.get_mut(&register.node) {
-            broker.listeners = register.listeners.clone();
-        }
-        Outcome::Registered { epoch }
-    }
-
     /// R9: takes replicas that may have lost records in this restart out of ISR and ELR, even as
     /// the last member.
     fn remove_lost_replicas(&mut self, known: &Broker, register: &RegisterBroker, restart: &Cause) {
@@ -212,8 +206,6 @@ impl PendingImage<'_> {
             let is_empty = replaced || damaged.is_some_and(|replica| replica.gone);
             if is_empty {
                 new.last_known_leader = new.last_known_leader.filter(|last| *last != node);
-            }
-            if is_empty && self.image.feature_level >= MOVES_LEVEL {
                 new.add_copy(node);
             }
             if other_directory && !damaged.is_some_and(|replica| replica.gone) {
@@ -269,9 +261,7 @@ impl PendingImage<'_> {
         self.raise_seen(node, RaftIndex::new(epoch.get()));
         let vanished_at = self.image.history.vanished_at(node);
         let away_ms = vanished_at.map(|at| self.time.millis().abs_diff(at.millis()));
-        if self.image.feature_level >= PULSES_LEVEL
-            && away_ms.is_some_and(|away| away <= FALSE_ALARM_MS)
-        {
+        if away_ms.is_some_and(|away| away <= FALSE_ALARM_MS) {
             self.emit(node, EventKind::FalseAlarm, Reason::Ready);
         }
         self.emit(node, EventKind::BrokerUnfenced, Reason::Ready);

@@ -1,14 +1,10 @@
 //! Gives a new cluster its id and feature level, and raises the level.
 
-use std::sync::Arc;
-
-use quorate_config::TopicSettings;
 use quorate_types::{ClusterId, ErrorCode};
 
 use crate::apply::PendingImage;
 use crate::command::Outcome;
 use crate::event::{EventKind, EventSubject};
-use crate::topic::Topic;
 
 impl PendingImage<'_> {
     pub(crate) fn bootstrap(&mut self, id: ClusterId, level: u32) -> Outcome {
@@ -57,31 +53,12 @@ impl PendingImage<'_> {
             return Outcome::refused(ErrorCode::UnsupportedVersion, message);
         }
         self.image.feature_level = level;
-        self.keep_topic_settings(now, level);
         self.emit(
             EventSubject::Cluster,
             EventKind::FeatureLevelRaised(level),
             self.request.clone(),
         );
         Outcome::Done
-    }
-
-    /// Topics that exist go on as before, even if new ones have other defaults at this level.
-    fn keep_topic_settings(&mut self, old: u32, new: u32) {
-        let kept: Vec<_> = TopicSettings::kept_at(old, new).collect();
-        if kept.is_empty() {
-            return;
-        }
-        let topics: Vec<Topic> = self.image.topics.values().cloned().collect();
-        for mut topic in topics {
-            for (name, value) in &kept {
-                let entry = Arc::make_mut(&mut topic.config).entry((*name).to_owned());
-                entry.or_insert_with(|| (*value).to_owned());
-            }
-            // Never invalid: these are the settings in force.
-            topic.settings = TopicSettings::parse(&topic.config, new).unwrap_or_default();
-            self.image.store_topic(topic);
-        }
     }
 }
 
@@ -143,16 +120,6 @@ mod tests {
         ));
         let broker = cluster.image.broker(node(3)).unwrap();
         assert_eq!((broker.min_level, broker.max_level), (2, 9));
-    }
-
-    #[test]
-    fn the_first_level_is_not_written() {
-        let mut cluster = Cluster::default();
-        register_levels(&mut cluster, 1, 1, 1);
-        let bytes = cluster.image.encode();
-        let text = String::from_utf8_lossy(&bytes);
-        assert!(!text.contains("level"), "{text}");
-        assert_eq!(MetadataImage::decode(&bytes).unwrap(), cluster.image);
     }
 
     #[test]

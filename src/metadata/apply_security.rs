@@ -1,31 +1,20 @@
 //! Changes users, rights and the mode of security (SEC-27), and notes who asked for a change (SEC-28).
 
 use quorate_auth::SecurityChange;
-use quorate_types::ErrorCode;
 
 use crate::apply::PendingImage;
 use crate::cause::{Reason, truncated};
 use crate::command::Outcome;
 use crate::event::{EventKind, EventSubject};
-use crate::features::SECURITY_LEVEL;
 use crate::group_command::RefusedItem;
 
 impl PendingImage<'_> {
-    fn check_security_level(&self) -> Option<Outcome> {
-        let message = format!("security requires feature level {SECURITY_LEVEL}");
-        (self.image.feature_level < SECURITY_LEVEL)
-            .then(|| Outcome::refused(ErrorCode::UnsupportedVersion, message))
-    }
-
     pub(crate) fn note_requester(&mut self, who: &str) -> Outcome {
         self.request = Reason::AskedBy(truncated(who));
-        self.check_security_level().unwrap_or(Outcome::Done)
+        Outcome::Done
     }
 
     pub(crate) fn alter_security(&mut self, changes: &[SecurityChange]) -> Outcome {
-        if let Some(refusal) = self.check_security_level() {
-            return refusal;
-        }
         let mut refused = Vec::new();
         // The settings with which a cluster begins are no news.
         let is_first = self.image.brokers.is_empty();

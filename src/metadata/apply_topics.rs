@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use quorate_config::TopicSettings;
+use quorate_config::{TopicSetting, TopicSettings};
 use quorate_types::{
     Bug, Durability, ErrorCode, LeaderEpoch, NodeId, Offset, PartitionEpoch, PartitionId,
     ProducerEpoch, ProducerId, TopicId, TopicPartition, is_injected,
@@ -16,7 +16,6 @@ use crate::cause::Reason;
 use crate::command::{AddPartitions, AlterTopic, CreateTopic, Outcome};
 use crate::election::Unclean;
 use crate::event::{EventKind, EventSubject};
-use crate::features::MOVES_LEVEL;
 use crate::ledger::owner_after_use;
 use crate::partition::Registration;
 use crate::placement::{Candidates, check_assignment, place_replicas};
@@ -45,8 +44,7 @@ impl PendingImage<'_> {
             );
             return Outcome::refused(ErrorCode::InvalidPartitions, message);
         }
-        let level = self.image.feature_level;
-        let settings = match TopicSettings::parse(&create.config, level) {
+        let settings = match TopicSettings::parse(&create.config) {
             Ok(settings) => settings,
             Err(invalid) => {
                 return Outcome::refused(ErrorCode::InvalidConfig, invalid.to_string());
@@ -142,9 +140,6 @@ impl PendingImage<'_> {
         let brokers = self.image.brokers.values().filter(|it| it.mark.stays());
         let (active, mut down): (Vec<_>, Vec<_>) =
             brokers.partition(|broker| broker.state == BrokerState::Active);
-        if self.image.feature_level < CreateTopic::DOWN_LEVEL {
-            down.clear();
-        }
         // One that is gone for good has seen less of the metadata log.
         down.sort_by_key(|broker| Reverse((broker.starting, broker.seen)));
         Candidates {
@@ -231,11 +226,8 @@ impl PendingImage<'_> {
 
     fn first_registration(&self, nodes: &[NodeId], settings: &TopicSettings) -> Registration {
         // Some may be down.
-        let (isr, mut copies): (Vec<_>, Vec<_>) =
+        let (isr, copies): (Vec<_>, Vec<_>) =
             nodes.iter().partition(|node| self.image.is_active(**node));
-        if self.image.feature_level < MOVES_LEVEL {
-            copies.clear();
-        }
         Registration {
             replicas: self.assignments(nodes),
             adding: Vec::new(),
@@ -269,10 +261,9 @@ impl PendingImage<'_> {
             return Outcome::refused(ErrorCode::UnknownTopicId, message);
         };
         let mut topic = old.clone();
-        let level = self.image.feature_level;
         for key in &alter.unset {
-            if !TopicSettings::is_known(key, level) {
-                let message = format!("{key}: {}", TopicSettings::unknown(level));
+            if TopicSetting::find(key).is_none() {
+                let message = format!("{key}: {}", TopicSettings::unknown());
                 return Outcome::refused(ErrorCode::InvalidConfig, message);
             }
             if alter.set.contains_key(key) {
@@ -282,7 +273,7 @@ impl PendingImage<'_> {
             Arc::make_mut(&mut topic.config).remove(key);
         }
         Arc::make_mut(&mut topic.config).extend(alter.set.clone());
-        topic.settings = match TopicSettings::parse(&topic.config, level) {
+        topic.settings = match TopicSettings::parse(&topic.config) {
             Ok(settings) => settings,
             Err(invalid) => {
                 return Outcome::refused(ErrorCode::InvalidConfig, invalid.to_string());

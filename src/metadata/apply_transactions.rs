@@ -12,7 +12,6 @@ use quorate_types::{
 use crate::apply::PendingImage;
 use crate::broker::BrokerState;
 use crate::command::Outcome;
-use crate::features::TRANSACTIONS_LEVEL;
 use crate::group::{group_shard, shard_of};
 use crate::image::MetadataImage;
 use crate::ledger::is_privileged;
@@ -35,10 +34,6 @@ type Judged = Result<TransactionResult, ErrorCode>;
 
 impl PendingImage<'_> {
     pub(crate) fn alter_transactions(&mut self, changes: &[TransactionChange]) -> Outcome {
-        if self.image.feature_level < TRANSACTIONS_LEVEL {
-            let message = format!("transactions require feature level {TRANSACTIONS_LEVEL}");
-            return Outcome::refused(ErrorCode::UnsupportedVersion, message);
-        }
         let judge = |change: &TransactionChange| {
             let judged = match change {
                 TransactionChange::Init(init) => self.init_transactions(init),

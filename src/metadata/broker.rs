@@ -5,8 +5,6 @@ use std::collections::BTreeMap;
 use quorate_types::{BootId, BrokerEpoch, DirectoryId, Endpoint, Incarnation, NodeId, RaftIndex};
 use serde::{Deserialize, Serialize};
 
-use crate::features::{first_level, is_first_level};
-
 /// Whether a broker may have roles: lead, be in an ISR, coordinate groups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BrokerState {
@@ -87,10 +85,8 @@ pub struct Broker {
     /// The rack, if configured.
     pub rack: Option<String>,
     /// The lowest feature level that its binary supports.
-    #[serde(default = "first_level", skip_serializing_if = "is_first_level")]
     pub min_level: u32,
     /// The highest feature level that its binary supports.
-    #[serde(default = "first_level", skip_serializing_if = "is_first_level")]
     pub max_level: u32,
     /// The addresses for Kafka clients, by the names of the listeners.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]

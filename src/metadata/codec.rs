@@ -11,14 +11,20 @@ use crate::features::{UnknownLevel, check_level};
 use crate::image::MetadataImage;
 use crate::stored_image::StoredImage;
 
-pub(crate) const VERSION: u8 = 3;
+pub(crate) const VERSION: u8 = 4;
 
 /// The reason why an envelope or an outcome cannot be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
-    /// The version byte is unknown.
+    /// The version byte is that of a newer version.
     #[error("this version of Quorate does not support metadata format {0}; upgrade it")]
     Version(u8),
+    /// The version byte is that of a development build from before the first release.
+    #[error(
+        "metadata format {0} was written by an older build of Quorate and cannot be upgraded; run that build, or \
+         start all nodes with empty data directories"
+    )]
+    Obsolete(u8),
     /// The bytes are damaged, or have a field or command that is unknown.
     #[error("metadata entry is not readable: {0}")]
     Malformed(String),
@@ -49,6 +55,7 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
         Some((&VERSION, body)) => {
             serde_json::from_slice(body).map_err(|error| CodecError::Malformed(error.to_string()))
         }
+        Some((&version, _)) if version < VERSION => Err(CodecError::Obsolete(version)),
         Some((version, _)) => Err(CodecError::Version(*version)),
         None => Err(CodecError::Malformed("it is empty".to_owned())),
     }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::broker::{BrokerMark, DiskState};
 use crate::code_by_name;
-use crate::features::{first_level, is_first_level};
+use crate::features::{MAX_LEVEL, MIN_LEVEL};
 use crate::group_command::{AlterGroup, OffsetCommit, RefusedItem};
 use crate::ledger::is_privileged;
 use crate::moves::ReplicaChange;
@@ -110,15 +110,12 @@ pub struct RegisterBroker {
     pub min_level: u32,
     /// The highest feature level that the binary supports.
     pub max_level: u32,
-    /// The addresses for Kafka clients, by the names of the listeners. Needs feature level 2.
+    /// The addresses for Kafka clients, by the names of the listeners.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub listeners: BTreeMap<String, Endpoint>,
 }
 
 impl RegisterBroker {
-    /// The feature level from which on brokers register [`Self::listeners`].
-    pub const LISTENERS_LEVEL: u32 = 2;
-
     /// The first registration of a process that everybody reaches at `address`. Its directory is new.
     pub fn new(
         node: NodeId,
@@ -138,8 +135,8 @@ impl RegisterBroker {
             client: address.clone(),
             internal: address,
             rack: None,
-            min_level: 1,
-            max_level: 1,
+            min_level: MIN_LEVEL,
+            max_level: MAX_LEVEL,
             listeners: BTreeMap::new(),
         }
     }
@@ -161,8 +158,7 @@ pub struct CreateTopic {
     pub seed: u64,
     /// The settings that differ from the defaults, by Kafka's names.
     pub config: BTreeMap<String, String>,
-    /// The replicas of each partition, the preferred leader first, if the proposer chooses them. Needs
-    /// [`Self::ASSIGNMENT_LEVEL`].
+    /// The replicas of each partition, the preferred leader first, if the proposer chooses them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub assignment: Vec<Vec<NodeId>>,
     /// The tenant that sent the request (SEC-36).
@@ -170,14 +166,7 @@ pub struct CreateTopic {
     pub tenant: Tenant,
 }
 
-impl CreateTopic {
-    /// The feature level that chosen replicas need, also in [`AddPartitions`].
-    pub const ASSIGNMENT_LEVEL: u32 = 5;
-    /// The feature level from which on brokers that are down get replicas of a new topic if the active ones are too few.
-    pub const DOWN_LEVEL: u32 = 5;
-}
-
-/// More partitions for a topic, with as many replicas as its others. Needs [`Self::LEVEL`]. Also commits their
+/// More partitions for a topic, with as many replicas as its others. Also commits their
 /// first offset for every group with offsets in the topic: a consumer that starts at the end would otherwise
 /// miss the records that are written before it notices the partitions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -195,11 +184,6 @@ pub struct AddPartitions {
     /// The tenant that sent the request (SEC-36).
     #[serde(default, skip_serializing_if = "is_privileged")]
     pub tenant: Tenant,
-}
-
-impl AddPartitions {
-    /// The feature level that the command needs.
-    pub const LEVEL: u32 = 2;
 }
 
 /// A change of a topic's settings. If one setting is invalid, none is changed.
@@ -234,17 +218,11 @@ pub struct AlterPartition {
     /// The new ISR, with the broker epoch at which each member caught up.
     pub isr: Vec<(NodeId, BrokerEpoch)>,
     /// Every record that the ISR has acknowledged is on the disks of all its members (R17).
-    #[serde(default)]
     pub fsync_established: bool,
     /// The new [`Registration::tombstone_horizon`](crate::Registration::tombstone_horizon), if it is higher than the
-    /// present one. Needs feature level 4.
+    /// present one.
     #[serde(default, skip_serializing_if = "is_log_start")]
     pub tombstone_horizon: Offset,
-}
-
-impl AlterPartition {
-    /// The feature level from which on leaders on the same node propose their changes together.
-    pub const MANY_LEVEL: u32 = 3;
 }
 
 /// The offsets that an unclean election lost, as far as one replica knows them (R7).
@@ -284,7 +262,6 @@ pub enum Command {
         /// The id, which the first Raft leader chooses at random.
         cluster_id: ClusterId,
         /// The feature level of the new cluster.
-        #[serde(default = "first_level", skip_serializing_if = "is_first_level")]
         level: u32,
     },
     /// Registers a broker. It starts fenced.
@@ -336,8 +313,7 @@ pub enum Command {
     },
     /// Changes the ISR of a partition. Proposed by its leader.
     AlterPartition(AlterPartition),
-    /// Changes the ISRs of many partitions. A refused change does not affect the others. Needs feature level
-    /// [`AlterPartition::MANY_LEVEL`].
+    /// Changes the ISRs of many partitions. A refused change does not affect the others.
     AlterPartitions {
         /// The changes, in order.
         changes: Vec<AlterPartition>,
@@ -353,8 +329,7 @@ pub enum Command {
         /// A description of the damage. It is only shown: no decision depends on it.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         found: String,
-        /// The end of the log, of which the replica will truncate a part. Needs feature level
-        /// [`Command::DAMAGED_END_LEVEL`].
+        /// The end of the log, of which the replica will truncate a part.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         had: Option<Offset>,
     },
@@ -404,8 +379,7 @@ pub enum Command {
         /// The newest epoch of the id: 0 if none was allocated with this command.
         epoch: ProducerEpoch,
     },
-    /// A broker reports the state of its disk, or a repair. Needs feature level
-    /// [`quorate_config::TopicSettings::RETENTION_LEVEL`].
+    /// A broker reports the state of its disk, or a repair.
     ReportDisk {
         /// The broker.
         node: NodeId,
@@ -419,19 +393,17 @@ pub enum Command {
     /// Adds one [`crate::ClusterUptime::STEP`] to the cluster's uptime. Proposed by the active
     /// controller.
     CountUptime,
-    /// Changes users, rights or the mode of security. A refused change does not affect the others. Needs feature level
-    /// [`crate::SECURITY_LEVEL`].
+    /// Changes users, rights or the mode of security. A refused change does not affect the others.
     AlterSecurity {
         /// The changes, in order.
         changes: Vec<SecurityChange>,
     },
-    /// Says who asked for the commands after it in the envelope. Needs feature level [`crate::SECURITY_LEVEL`].
+    /// Says who asked for the commands after it in the envelope.
     RequestedBy {
         /// The caller and its address. It is only shown: no decision depends on it.
         who: String,
     },
-    /// Starts producers and ends transactions. A refused change does not affect the others. Needs feature level
-    /// [`crate::TRANSACTIONS_LEVEL`].
+    /// Starts producers and ends transactions. A refused change does not affect the others.
     AlterTransactions {
         /// The changes, in order.
         changes: Vec<TransactionChange>,
@@ -488,24 +460,6 @@ pub enum Command {
         /// The settings to reset to their defaults.
         unset: Vec<String>,
     },
-}
-
-impl Command {
-    /// The feature level from which on a report of damage says how far the log went.
-    pub const DAMAGED_END_LEVEL: u32 = 5;
-
-    /// Whether the command needs feature level [`crate::MOVES_LEVEL`].
-    pub fn needs_moves_level(&self) -> bool {
-        matches!(
-            self,
-            Self::AlterReplicas { .. }
-                | Self::BeginCopy { .. }
-                | Self::ElectCopy { .. }
-                | Self::MarkBroker { .. }
-                | Self::ForgetBroker { .. }
-                | Self::AlterCluster { .. }
-        )
-    }
 }
 
 /// The reason why a command changed nothing.

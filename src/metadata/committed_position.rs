@@ -11,16 +11,13 @@ use serde::{Deserialize, Serialize};
 pub enum CommittedPosition {
     /// At this offset.
     Offset(Offset),
-    /// At the first record that the log has then. Needs [`Self::ENDS_LEVEL`].
+    /// At the first record that the log has then.
     Earliest,
-    /// At the end that the log has then. Needs [`Self::ENDS_LEVEL`].
+    /// At the end that the log has then.
     Latest,
 }
 
 impl CommittedPosition {
-    /// The feature level from which on Kafka clients can commit an end of the log.
-    pub const ENDS_LEVEL: u32 = 5;
-
     /// The offset of the next record in a log that has these offsets. Earlier records have been deleted.
     pub fn next_in(self, log: &Range<Offset>) -> Offset {
         match self {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use quorate_types::{ErrorCode, RaftIndex, TopicId, TopicPartition};
 
 use crate::test_cluster::{Cluster, TOPIC, code, create, node, register, settings};
-use crate::{Command, MAX_LEVEL, Outcome, RegisterBroker, Registration};
+use crate::{Command, Outcome, RegisterBroker, Registration};
 
 /// Restarts node 2. Its directory has noted that it has seen the log up to `seen`.
 fn start(cluster: &mut Cluster, life: u64, seen: Option<u64>) -> Outcome {
@@ -92,13 +92,9 @@ fn an_only_replica_leads_again_from_an_older_copy() {
 fn started_without_volume(replicas: &[u32], config: &[(&str, &str)]) -> Cluster {
     let mut cluster = Cluster::default();
     for id in 1..=2 {
-        cluster.run(Command::RegisterBroker(RegisterBroker {
-            max_level: MAX_LEVEL,
-            ..register(id, 1, id as u8, 1)
-        }));
+        cluster.run(Command::RegisterBroker(register(id, 1, id as u8, 1)));
         cluster.unfence(id);
     }
-    cluster.run(Command::SetFeature { level: MAX_LEVEL });
     let Command::CreateTopic(mut topic) = create("t", TOPIC, 1, replicas.len() as u32) else {
         unreachable!()
     };
@@ -114,10 +110,7 @@ fn started_without_volume(replicas: &[u32], config: &[(&str, &str)]) -> Cluster 
 
 fn restart_node_1(cluster: &mut Cluster, register: RegisterBroker) {
     cluster.fence(1);
-    let outcome = cluster.run(Command::RegisterBroker(RegisterBroker {
-        max_level: MAX_LEVEL,
-        ..register
-    }));
+    let outcome = cluster.run(Command::RegisterBroker(register));
     assert!(matches!(outcome, Outcome::Registered { .. }), "{outcome:?}");
     cluster.unfence(1);
 }

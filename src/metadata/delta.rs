@@ -4,7 +4,6 @@
 use imbl::ordmap::DiffItem;
 use quorate_types::{NodeId, PartitionId, TopicPartition};
 
-use crate::features::MOVES_LEVEL;
 use crate::image::MetadataImage;
 
 /// The brokers and partitions that differ between two images.
@@ -46,9 +45,6 @@ impl Delta {
                 DiffItem::Update { new: (id, _), .. } => delta.partitions.push(*id),
                 DiffItem::Remove(id, _) => delta.deleted.push(*id),
             }
-        }
-        if old.feature_level < MOVES_LEVEL && new.feature_level >= MOVES_LEVEL {
-            delta.partitions.extend(new.partitions.keys());
         }
         // `move-bytes` or a throttle may have changed.
         if old.config != new.config {

@@ -71,6 +71,24 @@ fn unknown_fields_and_formats_are_refused() {
         Envelope::decode(&changed)
             .unwrap_err()
             .to_string()
-            .contains("format 4")
+            .contains("format 5")
     );
+}
+
+#[test]
+fn an_entry_or_image_of_an_older_build_is_refused() {
+    let mut cluster = Cluster::default();
+    let mut entry = cluster.envelope(vec![Command::CountUptime]).encode();
+    let mut snapshot = cluster.image.encode();
+    entry[0] = 3;
+    snapshot[0] = 3;
+
+    let entry_error = Envelope::decode(&entry).unwrap_err();
+    let snapshot_error = crate::MetadataImage::decode(&snapshot).unwrap_err();
+    for error in [entry_error.to_string(), snapshot_error.to_string()] {
+        assert!(
+            error.contains("format 3 was written by an older build"),
+            "{error}"
+        );
+    }
 }

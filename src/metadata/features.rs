@@ -4,19 +4,16 @@
 //! Each broker registers the levels that its binary supports. The level rises only if all
 //! registered brokers support the new one, and it never falls. A node whose binary does not support
 //! the image's level must stop ([`check_level`]).
+//!
+//! There is only one level so far. Until the first release, new features do not get a level of
+//! their own.
 
 /// The lowest feature level that this binary supports.
 pub const MIN_LEVEL: u32 = 1;
 /// The highest feature level that this binary supports.
-pub const MAX_LEVEL: u32 = 9;
-/// From this feature level on, nodes send each other pulses, and silence fences a broker before its session ends (M27).
-pub const PULSES_LEVEL: u32 = 6;
-/// From this feature level on, the cluster has users, ACLs and a mode of security (SEC-27).
-pub const SECURITY_LEVEL: u32 = 7;
-/// From this feature level on, there are transactions (TX-1).
-pub const TRANSACTIONS_LEVEL: u32 = 8;
-/// From this feature level on, partitions move, brokers have marks, and registrations list their copies (OPS-5 to OPS-12).
-pub const MOVES_LEVEL: u32 = 9;
+pub const MAX_LEVEL: u32 = 1;
+/// The level of an empty image, before the cluster is bootstrapped. It must never change.
+pub(crate) const FIRST_LEVEL: u32 = 1;
 
 /// The image's feature level, which this binary does not support.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -36,14 +33,4 @@ pub fn check_level(level: u32) -> Result<(), UnknownLevel> {
     } else {
         Err(UnknownLevel(level))
     }
-}
-
-/// The level of the first version. It is not stored, so an image or a broker without a level has
-/// it.
-pub(crate) fn first_level() -> u32 {
-    1
-}
-
-pub(crate) fn is_first_level(level: &u32) -> bool {
-    *level == first_level()
 }

@@ -106,6 +106,13 @@ impl Life<'_> {
         self.unfence(id);
     }
 
+    /// Restarts brokers 1 to 3 with the directories that they have after [`fencing_and_restarts`].
+    fn restart_all(&mut self, start: u64) {
+        for (id, directory) in [(1, 1), (2, 12), (3, 3)] {
+            self.start(register(id, start, directory, 1));
+        }
+    }
+
     fn isr(&self, partition: TopicPartition, isr: &[u32], established: bool) -> Command {
         let now = self.image.partition(&partition).expect("a partition");
         let leader = now.leader.unwrap_or(node(1));
@@ -157,14 +164,14 @@ pub(crate) fn script<'a>(apply: impl FnMut(Step, LogId) -> MetadataImage + 'a) {
     the_end(&mut life);
     producers(&mut life);
     copies(&mut life);
-    level_two(&mut life);
-    level_three(&mut life);
-    level_four(&mut life);
-    level_five(&mut life);
-    level_six(&mut life);
-    security::level_seven(&mut life);
-    transactions::level_eight(&mut life);
-    moves::level_nine(&mut life);
+    listeners_commits_and_partitions(&mut life);
+    many_isr_changes(&mut life);
+    retention_and_disks(&mut life);
+    log_ends(&mut life);
+    false_alarm(&mut life);
+    security::security(&mut life);
+    transactions::transactions(&mut life);
+    moves::moves_and_marks(&mut life);
 }
 
 fn brokers_and_topics(life: &mut Life) {
@@ -408,20 +415,18 @@ fn copies(life: &mut Life) {
     }
 }
 
-/// What came with feature level 2: listeners, more partitions, and commits in the order of their arrival.
-fn level_two(life: &mut Life) {
+/// Listeners, commits in the order of their arrival, and more partitions.
+fn listeners_commits_and_partitions(life: &mut Life) {
     for id in 1..=3 {
         let listener = Endpoint {
             host: format!("kafka-{id}"),
             port: 9092,
         };
         life.start(RegisterBroker {
-            max_level: 2,
             listeners: BTreeMap::from([("host".to_owned(), listener)]),
             ..register(id, 9, id as u8, 1)
         });
     }
-    life.run(Command::SetFeature { level: 2 });
     for (arrival, offset) in [(2, 6), (1, 5)] {
         let mut commit = commit(&life.image, None, P0, offset);
         commit.group = GroupId::new("outside").expect("a valid id");
@@ -441,15 +446,9 @@ fn level_two(life: &mut Life) {
     }
 }
 
-/// What came with feature level 3: changes of many ISRs in one command.
-fn level_three(life: &mut Life) {
-    for (id, directory) in [(1, 1), (2, 12), (3, 3)] {
-        life.start(RegisterBroker {
-            max_level: 3,
-            ..register(id, 10, directory, 1)
-        });
-    }
-    life.run(Command::SetFeature { level: 3 });
+/// Changes of many ISRs in one command.
+fn many_isr_changes(life: &mut Life) {
+    life.restart_all(10);
     let change = |life: &Life, partition| match life.isr(partition, &[1, 2, 3], true) {
         Command::AlterPartition(change) => change,
         _ => unreachable!("it changes an ISR"),
@@ -461,8 +460,8 @@ fn level_three(life: &mut Life) {
     }
 }
 
-/// What came with feature level 4: retention. Topics from before keep their records.
-fn level_four(life: &mut Life) {
+/// Retention settings, and reports about disks.
+fn retention_and_disks(life: &mut Life) {
     let retention = |value: &str| BTreeMap::from([("retention.ms".to_owned(), value.to_owned())]);
     let alter = |set, unset: &[&str]| {
         Command::AlterTopic(AlterTopic {
@@ -472,15 +471,7 @@ fn level_four(life: &mut Life) {
             tenant: Tenant::Privileged,
         })
     };
-    // Refused at level 3.
-    life.run(alter(retention("5000"), &[]));
-    for (id, directory) in [(1, 1), (2, 12), (3, 3)] {
-        life.start(RegisterBroker {
-            max_level: 4,
-            ..register(id, 11, directory, 1)
-        });
-    }
-    life.run(Command::SetFeature { level: 4 });
+    life.restart_all(11);
     life.run(alter(retention("5000"), &["retention.bytes"]));
     life.run(alter(retention("-2"), &[]));
     life.run(Command::ReportDisk {
@@ -505,15 +496,9 @@ fn level_four(life: &mut Life) {
     }
 }
 
-/// What came with feature level 5: the ends of a log can be committed, and a report of damage says how far the log went.
-fn level_five(life: &mut Life) {
-    for (id, directory) in [(1, 1), (2, 12), (3, 3)] {
-        life.start(RegisterBroker {
-            max_level: 5,
-            ..register(id, 12, directory, 1)
-        });
-    }
-    life.run(Command::SetFeature { level: 5 });
+/// A report of damage that says how far the log went, and commits of the ends of a log.
+fn log_ends(life: &mut Life) {
+    life.restart_all(12);
     let (leader, _) = life.leader(P0);
     life.run(Command::ReportReplicaDamaged {
         partition: P0,
@@ -533,15 +518,9 @@ fn level_five(life: &mut Life) {
     }
 }
 
-/// What came with feature level 6: a broker that is back soon after a fencing for silence was a false alarm.
-fn level_six(life: &mut Life) {
-    for (id, directory) in [(1, 1), (2, 12), (3, 3)] {
-        life.start(RegisterBroker {
-            max_level: 6,
-            ..register(id, 13, directory, 1)
-        });
-    }
-    life.run(Command::SetFeature { level: 6 });
+/// A broker that is back soon after a fencing for silence was a false alarm.
+fn false_alarm(life: &mut Life) {
+    life.restart_all(13);
     life.run(Command::FenceBroker {
         node: node(2),
         epoch: life.epoch(2),

@@ -167,8 +167,8 @@ fn the_golden_log_has_every_command_done_and_refused() {
         }
     }
     assert_eq!(done, [true; COMMANDS], "done, by number()");
-    // `ElectPreferredLeaders` and `CountUptime` are never refused.
-    let refusable = (0..COMMANDS).map(|n| ![12, 18].contains(&n));
+    // `ElectPreferredLeaders`, `CountUptime`, `RequestedBy` and `AlterTransactions` are never refused as a whole.
+    let refusable = (0..COMMANDS).map(|n| ![12, 18, 24, 25].contains(&n));
     assert!(refusable.eq(refused), "refused, by number(): {refused:?}");
 }
 

@@ -76,7 +76,7 @@ pub struct AlterGroup {
     /// New and changed members.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub members: Vec<MemberChange>,
-    /// A change of a classic group, instead of `gone` and `members`. Needs feature level [`Self::CLASSIC_LEVEL`].
+    /// A change of a classic group, instead of `gone` and `members`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub classic: Option<ClassicChange>,
     /// Deletes the group with its offsets. Refused if a member is left.
@@ -88,9 +88,6 @@ pub struct AlterGroup {
 }
 
 impl AlterGroup {
-    /// The feature level from which on there are classic groups.
-    pub const CLASSIC_LEVEL: u32 = 2;
-
     /// A change without effect, to be filled in.
     pub fn of(
         group: GroupId,
@@ -159,17 +156,12 @@ pub struct OffsetCommit {
     /// The offsets to commit.
     pub offsets: Vec<OffsetToCommit>,
     /// The number that the coordinator gave a commit without a [`Committer::seq`], in the order of arrival.
-    /// Needs feature level [`Self::ARRIVAL_LEVEL`]. Without it, the last proposal wins.
+    /// It keeps a late proposal from overwriting a newer commit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub arrival: Option<u64>,
     /// The tenant that is charged for the group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub claim: Option<GroupClaim>,
-}
-
-impl OffsetCommit {
-    /// The feature level from which on coordinators number commits.
-    pub const ARRIVAL_LEVEL: u32 = 2;
 }
 
 /// A refused change or offset of an `AlterPartitions`, `AlterGroups`, `AlterSecurity` or `CommitOffsets` command.

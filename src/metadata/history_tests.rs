@@ -1,7 +1,6 @@
 //! The image keeps the latest events of each partition, topic and broker, with their causes.
 
 use quorate_types::{DirectoryId, NodeId};
-use xxhash_rust::xxh3::xxh3_64;
 
 use crate::history::EVENTS_KEPT;
 use crate::test_cluster::{Cluster, P0, TOPIC, create, node, register, settings};
@@ -173,22 +172,6 @@ fn a_deleted_topic_has_no_history() {
     for kind in ["topics", "partitions"] {
         assert_eq!(history[kind].as_array().unwrap().len(), 1, "{kind}");
     }
-}
-
-#[test]
-fn an_image_without_histories_can_be_read() {
-    let image = Cluster::of_three().image;
-    let bytes = image.encode();
-    let mut snapshot: serde_json::Value = serde_json::from_slice(&bytes[1..]).unwrap();
-    let mut stored = snapshot["image"].take();
-    assert!(stored.as_object_mut().unwrap().remove("history").is_some());
-    let json = stored.to_string();
-    let checksum = xxh3_64(json.as_bytes());
-    let mut older = vec![bytes[0]];
-    older.extend(format!("{{\"checksum\":{checksum},\"image\":{json}}}").into_bytes());
-    let read = MetadataImage::decode(&older).unwrap();
-    assert_eq!(read.partitions(), image.partitions());
-    assert!(read.partition_history(&P0).is_empty());
 }
 
 #[test]

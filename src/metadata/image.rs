@@ -16,7 +16,7 @@ use crate::broker::{Broker, BrokerState, DiskState};
 use crate::cluster_uptime::ClusterUptime;
 use crate::command::LogId;
 use crate::event::ClusterEvent;
-use crate::features::first_level;
+use crate::features::FIRST_LEVEL;
 use crate::group::{ConsumerMembers, Group, Offsets, Shard, group_shard};
 use crate::group_accounts::GroupAccounts;
 use crate::history::BrokerRecord;
@@ -75,7 +75,7 @@ impl MetadataImage {
             applied: LogId::default(),
             hash: 0,
             cluster_id: None,
-            feature_level: first_level(),
+            feature_level: FIRST_LEVEL,
             brokers: OrdMap::new(),
             topics: OrdMap::new(),
             topic_ids: OrdMap::new(),

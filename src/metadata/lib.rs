@@ -100,10 +100,7 @@ pub use command::{
 pub use committed_position::CommittedPosition;
 pub use delta::Delta;
 pub use event::{ClusterEvent, EventKind, EventSubject};
-pub use features::{
-    MAX_LEVEL, MIN_LEVEL, MOVES_LEVEL, PULSES_LEVEL, SECURITY_LEVEL, TRANSACTIONS_LEVEL,
-    UnknownLevel, check_level,
-};
+pub use features::{MAX_LEVEL, MIN_LEVEL, UnknownLevel, check_level};
 pub use group::{
     CommittedOffset, ConsumerMembers, GROUP_SHARDS, Group, GroupMembers, GroupVersion, Member,
     MemberProfile, Offsets, Owned, Shard, group_shard, shard_of,

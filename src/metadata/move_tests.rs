@@ -4,9 +4,7 @@ use quorate_auth::Tenant;
 use quorate_types::{ErrorCode, NodeId};
 
 use crate::test_cluster::{Cluster, P0, TOPIC, code, create, node, register, settings};
-use crate::{
-    AddPartitions, BrokerMark, Command, MAX_LEVEL, Outcome, RegisterBroker, ReplicaChange,
-};
+use crate::{AddPartitions, BrokerMark, Command, Outcome, ReplicaChange};
 
 pub(crate) fn nodes(ids: &[u32]) -> Vec<NodeId> {
     ids.iter().copied().map(node).collect()
@@ -28,10 +26,7 @@ pub(crate) fn set(key: &str, value: &str) -> Command {
 
 impl Cluster {
     fn join(&mut self, id: u32, life: u64, disk: u8) -> Outcome {
-        let outcome = self.run(Command::RegisterBroker(RegisterBroker {
-            max_level: MAX_LEVEL,
-            ..register(id, life, disk, 1)
-        }));
+        let outcome = self.run(Command::RegisterBroker(register(id, life, disk, 1)));
         self.unfence(id);
         outcome
     }
@@ -42,7 +37,6 @@ impl Cluster {
         for id in 1..=6 {
             cluster.join(id, 1, id as u8);
             if id == factor {
-                cluster.run(Command::SetFeature { level: MAX_LEVEL });
                 cluster.run(create("t", TOPIC, 1, factor));
             }
         }

@@ -15,7 +15,6 @@ use serde::{Deserialize, Serialize};
 use crate::broker::Broker;
 use crate::cluster_uptime::ClusterUptime;
 use crate::command::LogId;
-use crate::features::{first_level, is_first_level};
 use crate::group::{
     Shard, StoredGroup, StoredOffsets, load_groups, load_offsets, store_groups, store_offsets,
 };
@@ -36,7 +35,6 @@ pub(crate) struct StoredImage {
     applied: LogId,
     hash: u64,
     cluster_id: Option<ClusterId>,
-    #[serde(default = "first_level", skip_serializing_if = "is_first_level")]
     feature_level: u32,
     brokers: Vec<Broker>,
     topics: Vec<StoredTopic>,
@@ -45,7 +43,6 @@ pub(crate) struct StoredImage {
     next_producer_id: u64,
     #[serde(default, skip_serializing_if = "StoredProducerEpochs::is_empty")]
     producer_epochs: StoredProducerEpochs,
-    #[serde(default)]
     history: StoredHistory,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     shards: Vec<(GroupShard, Shard)>,
@@ -55,7 +52,6 @@ pub(crate) struct StoredImage {
     offsets: StoredOffsets,
     #[serde(default, skip_serializing_if = "is_first_epoch")]
     former_epochs: GroupEpoch,
-    #[serde(default)]
     uptime: ClusterUptime,
     #[serde(default, skip_serializing_if = "is_unset")]
     security: Arc<Security>,
@@ -90,7 +86,7 @@ struct StoredTopic {
 }
 
 impl StoredTopic {
-    fn load(self, level: u32) -> Topic {
+    fn load(self) -> Topic {
         Topic {
             id: self.id,
             name: self.name,
@@ -100,7 +96,7 @@ impl StoredTopic {
             replicas: self.replicas,
             changes: self.changes,
             // Never invalid: settings are checked before the image takes them.
-            settings: TopicSettings::parse(&self.config, level).unwrap_or_default(),
+            settings: TopicSettings::parse(&self.config).unwrap_or_default(),
             config: Arc::new(self.config),
         }
     }
@@ -158,9 +154,8 @@ impl MetadataImage {
     }
 
     pub(crate) fn from_stored(stored: StoredImage) -> Self {
-        let level = stored.feature_level;
         let each = stored.topics.into_iter();
-        let topics: OrdMap<TopicId, Topic> = each.map(|it| (it.id, it.load(level))).collect();
+        let topics: OrdMap<TopicId, Topic> = each.map(|it| (it.id, it.load())).collect();
         let moving = stored.partitions.iter().filter(|it| it.1.moving.is_some());
         let moves = moving.map(|(id, _)| *id).collect();
         let groups = load_groups(stored.groups);

@@ -3,7 +3,7 @@
 use quorate_types::{BrokerEpoch, ErrorCode, Offset, PartitionEpoch, TopicId};
 
 use crate::test_cluster::{Cluster, P0, TOPIC, code, create, node, settings};
-use crate::{AlterPartition, Command, Delta, MAX_LEVEL, Outcome};
+use crate::{AlterPartition, Command, Delta, Outcome};
 
 #[test]
 fn settings_change_together_or_not_at_all() {
@@ -137,7 +137,6 @@ fn an_isr_change_proposed_before_a_change_of_durability_is_refused() {
 #[test]
 fn a_longer_tombstone_retention_voids_earlier_proposals() {
     let mut cluster = Cluster::of_three();
-    cluster.image.feature_level = MAX_LEVEL;
     let partition_epoch = cluster.p0().partition_epoch;
 
     let longer = settings(&[("delete.retention.ms", "999999999")], &[]);

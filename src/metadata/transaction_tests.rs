@@ -12,8 +12,8 @@ use crate::group_tests::{alter, commit, group, joins};
 use crate::test_cluster::{Cluster, P0, node, register};
 use crate::{
     AlterGroup, ClassicChange, ClassicMember, ClassicMembers, Command, EndTransaction,
-    InitTransactions, MAX_LEVEL, MetadataImage, OffsetStability, Outcome, RegisterBroker,
-    TransactionChange, TransactionOffsets, TransactionResult, TransactionStatus,
+    InitTransactions, MetadataImage, OffsetStability, Outcome, TransactionChange,
+    TransactionOffsets, TransactionResult, TransactionStatus,
 };
 
 pub(crate) fn name(id: &str) -> TransactionalId {
@@ -51,14 +51,9 @@ pub(crate) fn offsets(by: Option<(&str, u32)>, offset: u64) -> TransactionOffset
 pub(crate) fn cluster() -> Cluster {
     let mut cluster = Cluster::of_three();
     for id in 1..=3 {
-        cluster.run(Command::RegisterBroker(RegisterBroker {
-            max_level: MAX_LEVEL,
-            ..register(id, 2, id as u8, 1)
-        }));
+        cluster.run(Command::RegisterBroker(register(id, 2, id as u8, 1)));
         cluster.unfence(id);
     }
-    let raise = Command::SetFeature { level: MAX_LEVEL };
-    assert_eq!(cluster.run(raise), Outcome::Done);
     cluster
 }
 

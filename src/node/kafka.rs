@@ -4,7 +4,7 @@ use quorate_broker::Broker;
 use quorate_config::{KafkaListener, NodeSettings, TopicSettings};
 use quorate_gateway::Gateway;
 use quorate_kafka::{BrokerSetting, KafkaConfig, KafkaServer, Listener};
-use quorate_metadata::{Broker as Registration, RegisterBroker};
+use quorate_metadata::MetadataImage;
 use quorate_net::Accepted;
 use quorate_quorum::QuorumHandle;
 use quorate_types::{Endpoint, NodeId};
@@ -63,27 +63,19 @@ pub(crate) async fn registered(
     (me, broker, quorum): (NodeId, Broker, QuorumHandle),
     has_listeners: bool,
 ) {
-    let mut warned = false;
     broker.registered().await;
+
+    let is_registered = |image: &MetadataImage| {
+        let Some(registration) = image.broker(me) else {
+            return false;
+        };
+        let lacks_listeners = has_listeners && registration.listeners.is_empty();
+        image.cluster_id().is_some() && !lacks_listeners
+    };
     let mut images = quorum.images();
-    loop {
-        let image = images.borrow_and_update().clone();
-        let registration = image.broker(me);
-        let needed = RegisterBroker::LISTENERS_LEVEL;
-        let is_known = |known: &Registration| !(has_listeners && known.listeners.is_empty());
-        if image.feature_level() >= needed && registration.is_some_and(is_known) {
-            return;
-        }
-        if !warned && image.cluster_id().is_some() && image.feature_level() < needed {
-            warned = true;
-            warn!(
-                "Kafka clients require feature level {needed}. Once every node runs this version, raise the \
-                 level with `quorate cluster set-feature {needed}`"
-            );
-        }
-        if images.changed().await.is_err() {
-            std::future::pending::<()>().await;
-        }
+    if images.wait_for(|image| is_registered(image)).await.is_err() {
+        // The quorum has stopped, and so does this node.
+        std::future::pending::<()>().await;
     }
 }
 
@@ -211,7 +203,7 @@ fn listeners(settings: &NodeSettings, address: impl Fn(&KafkaListener) -> &Endpo
 }
 
 fn topic_default(settings: &NodeSettings, name: &str) -> String {
-    let mut in_force = TopicSettings::in_force(&settings.topic_defaults, TopicSettings::NEWEST);
+    let mut in_force = TopicSettings::in_force(&settings.topic_defaults);
     let found = in_force.find(|(setting, _, _)| setting.name == name);
     found.map_or_else(String::new, |(_, value, _)| value.to_owned())
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use kafka_protocol::messages::{ApiVersionsRequest, MetadataRequest};
-use quorate_metadata::{BrokerState, Command, MAX_LEVEL, RegisterBroker, VANISHED};
+use quorate_metadata::{BrokerState, Command, RegisterBroker, VANISHED};
 use quorate_types::{DirectoryId, Endpoint, ErrorCode, Incarnation, NodeId};
 
 use crate::kafka_tests::{KafkaClient, batch, listener, produce, start_kafka, text};
@@ -88,10 +88,12 @@ async fn only_librdkafka_is_refused_after_a_broker_has_vanished() {
         random: 1,
     };
     let (_silent, address) = reserve_port("127.0.0.22");
-    let register = Command::RegisterBroker(RegisterBroker {
-        max_level: MAX_LEVEL,
-        ..RegisterBroker::new(node, DirectoryId::from_bytes([9; 16]), life, address)
-    });
+    let register = Command::RegisterBroker(RegisterBroker::new(
+        node,
+        DirectoryId::from_bytes([9; 16]),
+        life,
+        address,
+    ));
     quorum.propose(vec![register], DEADLINE).await.unwrap();
     let epoch = quorum.image().broker(node).unwrap().epoch;
     let fence = Command::FenceBroker {

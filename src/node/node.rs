@@ -171,10 +171,6 @@ impl Node {
         requested: NodeSettings,
         tools: NodeTools,
     ) -> BoxFuture<'static, Result<Self, NodeError>> {
-        for warning in &requested.warnings {
-            warn!("{warning}");
-        }
-
         // In a box: otherwise each crate that waits for it compiles the whole node again.
         Box::pin(Self::assemble(requested, tools))
     }

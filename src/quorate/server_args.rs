@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
-use quorate_config::{KEYS, Key, REMOVED};
+use quorate_config::{KEYS, Key};
 
 const CONFIG: &str = "config";
 const PRINT: &str = "print-config";
@@ -61,7 +61,6 @@ impl Args for ServerArgs {
             command = command.arg(setting(key).help_heading(heading));
         }
         command
-            .args(REMOVED.map(|name| Arg::new(name).long(name).hide(true)))
             .arg(
                 Arg::new(CONFIG)
                     .long(CONFIG)
@@ -97,7 +96,7 @@ impl Args for ServerArgs {
 impl FromArgMatches for ServerArgs {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let given = |name: &'static str| Some((name, matches.get_one::<String>(name)?.clone()));
-        let names = KEYS.iter().map(|key| key.name).chain(REMOVED);
+        let names = KEYS.iter().map(|key| key.name);
         Ok(Self {
             config: matches.get_one::<PathBuf>(CONFIG).cloned(),
             print_config: matches.get_flag(PRINT),

@@ -9,7 +9,7 @@ use crate::partition_args::MoveOptions;
 
 /// What `--config` of a topic takes, for the help.
 pub(crate) fn topic_settings() -> String {
-    let names = TopicSettings::names(TopicSettings::NEWEST);
+    let names = TopicSettings::names();
     names.collect::<Vec<_>>().join(", ")
 }
 

@@ -1,13 +1,12 @@
 //! Sends successive appends and heartbeats to a member over one gRPC stream. A separate call for each would cost a
 //! set of headers and three tasks.
 
-use futures::stream::{BoxStream, StreamExt};
-use quorate_proto::internal::raft_server::Raft;
+use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 use quorate_proto::internal::{RaftReply, RaftRequest};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status, Streaming};
 
 use crate::peers::Peers;
 
@@ -15,8 +14,6 @@ use crate::peers::Peers;
 #[derive(Default)]
 pub(crate) struct Appender {
     stream: Option<AppendStream>,
-    /// The member ran an older release when it was asked for a stream. It gets a call for each append.
-    is_unary: bool,
 }
 
 struct AppendStream {
@@ -39,17 +36,9 @@ impl Appender {
         {
             return self.receive(stream).await;
         }
-        // A member whose call has failed may come back with a newer release.
-        if !std::mem::take(&mut self.is_unary) {
-            match AppendStream::open(peers, address, request.clone()).await {
-                Ok(stream) => return self.receive(stream).await,
-                Err(status) if status.code() == Code::Unimplemented => {}
-                Err(status) => return Err(status),
-            }
-        }
-        let reply = peers.client(address)?.append_entries(request).await?;
-        self.is_unary = true;
-        Ok(reply.into_inner())
+
+        let stream = AppendStream::open(peers, address, request).await?;
+        self.receive(stream).await
     }
 
     async fn receive(&mut self, mut stream: AppendStream) -> Result<RaftReply, Status> {
@@ -73,19 +62,15 @@ impl AppendStream {
     }
 }
 
-/// Passes each append of a stream to `member`, until it rejects one or `stop` is canceled.
-pub(crate) fn serve_appends(
-    member: impl Raft + Clone,
+/// Passes each append of a stream to `append`, until that fails or `stop` is canceled.
+pub(crate) fn serve_appends<F>(
+    append: impl FnMut(RaftRequest) -> F + Send + 'static,
     call: Request<Streaming<RaftRequest>>,
     stop: &CancellationToken,
-) -> Response<BoxStream<'static, Result<RaftReply, Status>>> {
+) -> Response<BoxStream<'static, Result<RaftReply, Status>>>
+where
+    F: Future<Output = Result<RaftReply, Status>> + Send + 'static,
+{
     let requests = call.into_inner().take_until(stop.clone().cancelled_owned());
-    let replies = requests.then(move |next| {
-        let service = member.clone();
-        async move {
-            let reply = service.append_entries(Request::new(next?)).await?;
-            Ok(reply.into_inner())
-        }
-    });
-    Response::new(replies.boxed())
+    Response::new(requests.and_then(append).boxed())
 }

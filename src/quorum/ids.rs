@@ -71,7 +71,6 @@ pub(crate) struct Peer {
     /// Where other nodes reach it, `host:port`.
     pub(crate) address: String,
     /// The `--controllers` list with which the member last started.
-    #[serde(default)]
     pub(crate) controllers: BTreeMap<NodeId, String>,
 }
 

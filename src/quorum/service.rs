@@ -231,14 +231,14 @@ fn reply<T: Serialize>(value: &T) -> Response<proto::RaftReply> {
     })
 }
 
-#[async_trait::async_trait]
-impl RaftRpc for RaftService {
-    async fn append_entries(
-        &self,
-        request: Request<proto::RaftRequest>,
-    ) -> Result<Response<proto::RaftReply>, Status> {
+impl RaftService {
+    /// Handles one append or heartbeat of a stream.
+    pub(crate) async fn append(
+        self,
+        request: proto::RaftRequest,
+    ) -> Result<proto::RaftReply, Status> {
         let _call = self.begin_call()?;
-        let payload = self.check_request(request.into_inner()).await?;
+        let payload = self.check_request(request).await?;
         let append = codec::decode_append(payload).map_err(unreadable)?;
         let response = self
             .core
@@ -246,16 +246,21 @@ impl RaftRpc for RaftService {
             .append_entries(append)
             .await
             .map_err(raft_stopped)?;
-        Ok(reply(&response))
+        Ok(reply(&response).into_inner())
     }
+}
 
+#[async_trait::async_trait]
+impl RaftRpc for RaftService {
     type AppendStreamStream = BoxStream<'static, Result<proto::RaftReply, Status>>;
 
     async fn append_stream(
         &self,
         request: Request<Streaming<proto::RaftRequest>>,
     ) -> Result<Response<Self::AppendStreamStream>, Status> {
-        Ok(serve_appends(self.clone(), request, &self.core.cancel))
+        let service = self.clone();
+        let append = move |request| service.clone().append(request);
+        Ok(serve_appends(append, request, &self.core.cancel))
     }
 
     async fn vote(

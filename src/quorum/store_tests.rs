@@ -305,6 +305,22 @@ async fn an_unsupported_feature_level_stops_the_state_machine() {
     assert!(error.to_string().contains("feature level"), "{error}");
 }
 
+#[tokio::test]
+async fn an_entry_of_an_older_build_stops_the_state_machine() {
+    let dir = TempDir::new().unwrap();
+    let snapshots = Snapshots::open(dir.path().to_owned()).unwrap();
+    let (mut machine, _) = StateMachine::open(snapshots).unwrap();
+    let proposal = crate::ids::Proposal(b"\x03{}".to_vec().into());
+    let entry = Entry::new_normal(at(1), proposal);
+
+    let error = machine
+        .apply(futures::stream::iter([Ok((entry, None))]))
+        .await
+        .unwrap_err();
+
+    assert!(error.to_string().contains("an older build"), "{error}");
+}
+
 /// The vote, the last log id and the entries of a log, or the error of its opening.
 async fn read_log(path: &Path) -> Result<(Option<Vote>, Option<RaftLogId>, Vec<Entry>), String> {
     let (mut log, closer) = LogStore::open(path).map_err(|error| error.to_string())?;

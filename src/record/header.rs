@@ -293,8 +293,8 @@ impl BatchHeader {
         })
     }
 
-    /// The highest timestamp of the records. The leader corrects it in each batch, but those of earlier versions may have
-    /// what the producer wrote: IBM/sarama before 1.45.1 left out all but the first one.
+    /// The highest timestamp of the records. Also considers the first timestamp, because IBM/sarama before 1.45.1 leaves
+    /// the highest one unset, and only the leader corrects that.
     pub fn newest(&self) -> Timestamp {
         // The first record of a compacted batch may be gone.
         if self.timestamp_type == TimestampType::CreateTime && self.is_dense() {

@@ -66,9 +66,7 @@ pub(crate) fn lacks_replaced_records<D: Dir>(
     subscribe: &Subscribe,
     log: &PartitionLog<D>,
 ) -> bool {
-    let Some(followers) = subscribe.compacted else {
-        return false;
-    };
+    let followers = subscribe.compacted;
     let last = subscribe.last_fetched_epoch;
     let since = last.map(|epoch| epoch.max(followers.copied_at));
     let may_differ = since.is_some() && since < registration.unclean_epoch;
@@ -151,7 +149,7 @@ mod tests {
             fetch_offset: Offset::new(offset),
             last_fetched_epoch: None,
             full_disk: None,
-            compacted: None,
+            compacted: quorate_log::Compacted::default(),
         };
         let mut epochs = LeaderEpochCache::default();
         epochs.note_records(LeaderEpoch::new(1), Offset::new(3), Offset::new(7));

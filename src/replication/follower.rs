@@ -112,7 +112,7 @@ impl ReplicaFollower {
             broker_epoch: self.view.my_epoch,
             fetch_offset: log.log_end(),
             last_fetched_epoch: log.last_record_epoch(),
-            compacted: Some(log.compacted()),
+            compacted: log.compacted(),
             full_disk: full.map(|disk| disk.free),
         });
         out.push(Action::ToLeader {
@@ -430,8 +430,8 @@ impl ReplicaFollower {
                 subscription,
                 leo,
                 flushed_leo,
-                log_start: Some(log.flushed_start()),
-                clean_end: Some(log.clean_end()),
+                log_start: log.flushed_start(),
+                clean_end: log.clean_end(),
             };
             out.push(Action::ToLeader {
                 leader: self.leader,

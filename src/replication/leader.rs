@@ -30,7 +30,7 @@ pub(crate) struct Subscription {
     pub(crate) broker_epoch: BrokerEpoch,
     /// The acknowledged log end and flushed end. Nothing counts before the first ack.
     pub(crate) acked: Option<(Offset, Offset)>,
-    /// The acknowledged log start. A follower of an older version sends none.
+    /// The acknowledged log start. `None` before the first ack.
     pub(crate) acked_start: Option<Offset>,
     /// How far the follower's log is compacted, as acknowledged.
     pub(crate) acked_clean_end: Option<Offset>,
@@ -91,7 +91,7 @@ impl Subscription {
             full_disk: subscribe.full_disk,
             flushing_since: None,
             source_clean_end: source_clean_end(
-                subscribe.compacted.unwrap_or_default().source_clean_end,
+                subscribe.compacted.source_clean_end,
                 subscribe.last_fetched_epoch.map(|_| subscribe.fetch_offset),
                 log.clean_end(),
             ),
@@ -505,8 +505,8 @@ impl ReplicaLeader {
             .or(Some(now));
         subscription.flushing_since = stalled_since.filter(|_| flushed < leo);
         // Both fall if the follower begins anew with the first batch that it gets.
-        subscription.acked_start = ack.log_start;
-        subscription.acked_clean_end = ack.clean_end;
+        subscription.acked_start = Some(ack.log_start);
+        subscription.acked_clean_end = Some(ack.clean_end);
         let in_flight = &mut subscription.in_flight;
         let count = in_flight.partition_point(|message| message.end <= leo);
         let acked = in_flight.drain(..count).map(|message| message.bytes);

@@ -184,7 +184,7 @@ fn a_slow_clock_that_is_corrected_expires_no_records() {
     assert_eq!(cluster.replica(1).log().log_start().get(), 0);
 }
 
-/// Earlier versions believed IBM/sarama, which left out the highest timestamp: such batches are still in logs.
+/// IBM/sarama before 1.45.1 leaves out the highest timestamp of a batch.
 #[test]
 fn records_without_a_highest_timestamp_expire_by_their_own() {
     let mut cluster = Cluster::new();

@@ -18,8 +18,8 @@ pub struct Subscribe {
     pub fetch_offset: Offset,
     /// The epoch of the follower's last record; `None` if it has no records.
     pub last_fetched_epoch: Option<LeaderEpoch>,
-    /// What the follower's log may lack because of compaction (R20). `None` from an older version.
-    pub compacted: Option<Compacted>,
+    /// What the follower's log may lack because of compaction (R20).
+    pub compacted: Compacted,
     /// The free bytes of the follower's disk, if it is full. The leader then sends no records until
     /// the follower subscribes without this field.
     pub full_disk: Option<u64>,
@@ -34,10 +34,10 @@ pub struct Ack {
     pub leo: Offset,
     /// The end of the records that the follower has flushed to disk.
     pub flushed_leo: Offset,
-    /// The follower's log start, as far as it is on disk. `None` from an older version.
-    pub log_start: Option<Offset>,
-    /// How far the follower's log is compacted. `None` from an older version.
-    pub clean_end: Option<Offset>,
+    /// The follower's log start, as far as it is on disk.
+    pub log_start: Offset,
+    /// How far the follower's log is compacted.
+    pub clean_end: Offset,
 }
 
 /// Ends a subscription.
@@ -97,7 +97,7 @@ pub struct Accepted {
     pub partition: TopicPartition,
     pub subscription: SubscriptionId,
     pub log_start: LogStart,
-    /// How far the leader's log is compacted (OPS-10). 0 from an older version.
+    /// How far the leader's log is compacted (OPS-10).
     pub clean_end: Offset,
 }
 

@@ -121,7 +121,7 @@ impl<D: Dir> Replica<D> {
 }
 
 impl ReplicaLeader {
-    /// Whether a follower has deleted what this leader has deleted. A follower of an older version does not tell.
+    /// Whether a follower has deleted what this leader has deleted. True if it has not acknowledged anything yet.
     pub(crate) fn has_deleted<D: Dir>(&self, node: NodeId, log: &PartitionLog<D>) -> bool {
         let current = self.subscription(node);
         let acked = current.and_then(|subscription| subscription.acked_start);

@@ -13,8 +13,8 @@ use quorate_log::{
     PartitionLog, RecoveryContext,
 };
 use quorate_metadata::{
-    AlterTopic, Command, CreateTopic, DataLoss, Envelope, LogId, MAX_LEVEL, MetadataImage, Origin,
-    Outcome, RegisterBroker, Registration, Tenant,
+    AlterTopic, Command, CreateTopic, DataLoss, Envelope, LogId, MetadataImage, Origin, Outcome,
+    RegisterBroker, Registration, Tenant,
 };
 use quorate_record::{Batch, BatchBuilder, Compression, ProducerTag};
 use quorate_types::{
@@ -177,7 +177,6 @@ impl Cluster {
             cluster.dirs.insert(node(id), Arc::new(OsDir::new(path)));
             cluster.start(id, 1);
         }
-        cluster.apply(Command::SetFeature { level: MAX_LEVEL });
         cluster.apply(Command::CreateTopic(CreateTopic {
             name: TopicName::new("t").unwrap(),
             topic_id: TOPIC,
@@ -249,10 +248,12 @@ impl Cluster {
             start: life,
             random: life,
         };
-        let registered = self.apply(Command::RegisterBroker(RegisterBroker {
-            max_level: MAX_LEVEL,
-            ..RegisterBroker::new(node(id), directory, incarnation, endpoint)
-        }));
+        let registered = self.apply(Command::RegisterBroker(RegisterBroker::new(
+            node(id),
+            directory,
+            incarnation,
+            endpoint,
+        )));
         let Outcome::Registered { epoch } = registered else {
             panic!("{registered:?}")
         };

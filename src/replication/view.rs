@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_config::{Throttle, TopicSettings};
-use quorate_metadata::{BrokerState, DiskState, MOVES_LEVEL, MetadataImage, Registration};
+use quorate_metadata::{BrokerState, DiskState, MetadataImage, Registration};
 use quorate_types::{BrokerEpoch, NodeId, RaftIndex, TopicPartition};
 
 /// A partition's registration, with its topic's settings and the states of its replicas' brokers.
@@ -30,8 +30,6 @@ pub struct PartitionView {
     pub throttles: MoveThrottles,
     /// Whether twice the reserve of this broker's disk is free (R19).
     pub has_disk_space: bool,
-    /// Whether the cluster's feature level lists copies (OPS-8).
-    pub lists_copies: bool,
 }
 
 /// The rates of Kafka's throttles that apply to the move of a partition, in bytes a second and at least 1 (OPS-30).
@@ -82,7 +80,6 @@ impl PartitionView {
             move_bytes: image.settings().move_bytes,
             throttles,
             has_disk_space: registered(me).is_some_and(|it| it.disk == DiskState::HasSpace),
-            lists_copies: image.feature_level() >= MOVES_LEVEL,
         })
     }
 

@@ -179,11 +179,6 @@ async fn identify(
                 login.client_id =
                     String::from_utf8_lossy(&name[..name.len().min(MAX_CLIENT_ID)]).into();
             }
-            // A node of an older version tells only its client's address.
-            let told = header(FORWARDED).filter(|_| is_forwarded);
-            login.host = told
-                .and_then(|it| str::from_utf8(it).ok()?.parse().ok())
-                .unwrap_or(login.host);
             login
         }
     };

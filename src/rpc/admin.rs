@@ -92,15 +92,6 @@ impl GrpcServices {
             partition.high_watermark = log.map(|log| log.high_watermark.to_signed());
             partition.log = log.as_ref().map(describe::log);
         }
-        // Leaders of an older version tell only this.
-        let without_log = numbers.iter().zip(&logs).filter(|(_, log)| log.is_none());
-        let missing: Vec<_> = without_log.map(|(number, _)| *number).collect();
-        let high_watermarks = caller.logs().high_watermarks(&topic, &missing).await;
-        for (number, high_watermark) in missing.iter().zip(high_watermarks) {
-            if let Some(partition) = description.partitions.get_mut(number.get() as usize) {
-                partition.high_watermark = high_watermark.map(Offset::to_signed);
-            }
-        }
         Ok(description)
     }
 }

@@ -80,12 +80,7 @@ fn bytes_of(number: usize) -> u32 {
 pub(crate) fn mark_forwarded<T>(request: &mut Request<T>, client: &Login, cluster: ClusterHeader) {
     cluster.add_to(request);
     let metadata = request.metadata_mut();
-    // Nodes of older versions read the host from it.
-    let host = MetadataValue::try_from(client.host.to_string());
-    metadata.insert(
-        FORWARDED,
-        host.unwrap_or_else(|_| MetadataValue::from_static("")),
-    );
+    metadata.insert(FORWARDED, MetadataValue::from_static("1"));
     metadata.insert_bin(FORWARDED_LOGIN, quorate_wire::forwarded_login(client));
 }
 

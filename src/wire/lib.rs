@@ -27,8 +27,7 @@ pub use unsent::was_not_sent;
 /// leads.
 pub const NO_FORWARD: &str = "quorate-no-forward";
 
-/// The gRPC metadata key of requests that a node has forwarded, with the address of the client. Counts only on
-/// the port for nodes.
+/// The gRPC metadata key of requests that a node has forwarded. Counts only on the port for nodes.
 pub const FORWARDED: &str = "quorate-forwarded";
 
 /// The gRPC metadata key with the login of the client that a node calls for, as JSON (SEC-25). Counts only on the port for

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_metadata::{BrokerState, Command, MAX_LEVEL, Outcome, PULSES_LEVEL};
+use quorate_metadata::{BrokerState, Command, Outcome};
 use quorate_types::TopicName;
 
 use super::clock::ms;
@@ -37,12 +37,6 @@ impl World {
                 return self.report_violation(None, "the brokers never came up".to_owned());
             }
         }
-        let level = if self.plan.has_pulses {
-            MAX_LEVEL
-        } else {
-            PULSES_LEVEL - 1
-        };
-        self.apply_now(Command::SetFeature { level });
         self.warm_up_pulses();
         for (number, plan) in self.plan.topics.clone().into_iter().enumerate() {
             let name = TopicName::new(["a", "b", "c"][number % 3]).expect("a good name");

@@ -5,7 +5,6 @@ use std::ops::Range;
 use quorate_log::{
     Compacted, CompactionTicket, Copied, Damage, LogReader, OffsetMap, RepairTicket,
 };
-use quorate_metadata::MOVES_LEVEL;
 use quorate_replication::{Context, Event, LeaderMessage, NoStreams, Replica};
 use quorate_types::{NodeId, Offset, TopicPartition};
 use rand::Rng;
@@ -86,7 +85,7 @@ impl World {
             let is_known = latest
                 .partition(&id)
                 .is_none_or(|it| it.copies.contains(&node) || !it.has_replica(node));
-            if !is_known && latest.feature_level() >= MOVES_LEVEL {
+            if !is_known {
                 let what = format!(
                     "I26 no copy leads: node {node} has begun anew, and is not listed as a copy"
                 );

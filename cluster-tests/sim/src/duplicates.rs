@@ -6,7 +6,7 @@
 //! on Raft are tested in `src/quorum/fault_tests`.
 
 use quorate_liveness::{Admission, Candidate, Claims, Location, Sighting};
-use quorate_metadata::{Broker, Command, MAX_LEVEL, Outcome, RegisterBroker};
+use quorate_metadata::{Broker, Command, Outcome, RegisterBroker};
 use quorate_types::{BootId, DirectoryId, Endpoint, Incarnation, NodeId, RaftIndex};
 use rand::Rng;
 use rand::rngs::StdRng;
@@ -81,7 +81,6 @@ impl World {
             } else {
                 RaftIndex::ZERO
             }),
-            max_level: MAX_LEVEL,
             ..RegisterBroker::new(node, directory, candidate.incarnation, endpoint)
         };
         if self.register_duplicate(registration) && matches!(sighting, Sighting::Process { .. }) {

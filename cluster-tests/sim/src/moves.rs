@@ -202,7 +202,7 @@ impl World {
             && after.leader.is_some_and(is_copy)
             && others.any(|node| !is_copy(node) && !after.copies.contains(&node));
         monitor.copies.retain(|node| !after.isr.contains(node));
-        if is_wrong && self.plan.has_pulses {
+        if is_wrong {
             self.report_violation(Some(id), format!("I26 no copy leads: {after:?}"));
         }
     }

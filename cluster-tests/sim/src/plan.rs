@@ -204,7 +204,7 @@ pub(super) struct Plan {
     pub(super) timing: Timing,
     pub(super) liveness: LivenessTiming,
     pub(super) heartbeat: Duration,
-    /// Nodes send pulses. Otherwise the cluster keeps the feature level before them.
+    /// Nodes send pulses. Otherwise only the session fences a broker and bounds its lease, as in a cluster of two.
     pub(super) has_pulses: bool,
     /// An operator moves partitions and marks brokers, and the controller runs the planner.
     pub(super) has_moves: bool,

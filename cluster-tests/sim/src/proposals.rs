@@ -108,15 +108,10 @@ impl World {
             return;
         };
         let gathered = std::mem::take(&mut process.isr_changes).into_iter();
-        let (changed, mut changes): (_, Vec<_>) = gathered
+        let (changed, changes) = gathered
             .map(|(id, number, change)| ((id, number), change))
             .unzip();
-        // A node does so below feature level 3.
-        let alone = changes.len() == 1 && self.rng.random_bool(0.5);
-        let command = match changes.pop_if(|_| alone) {
-            Some(change) => Command::AlterPartition(change),
-            None => Command::AlterPartitions { changes },
-        };
+        let command = Command::AlterPartitions { changes };
         self.propose(node, ProposalPurpose::Isrs(changed), None, command);
     }
 

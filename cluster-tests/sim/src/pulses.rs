@@ -205,7 +205,12 @@ impl World {
         let leads = image
             .partition(&to)
             .is_some_and(|known| known.leader == Some(node));
-        if leads && clock <= process.pulses.leased_until(contact) {
+        let lease_end = if self.plan.has_pulses {
+            process.pulses.leased_until(contact)
+        } else {
+            contact + PULSES.session
+        };
+        if leads && clock <= lease_end {
             return true;
         }
         let next = if leads && clock <= contact + SESSION {

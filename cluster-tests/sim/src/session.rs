@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_liveness::{ConnectionId, Heartbeat};
-use quorate_metadata::{Command, MAX_LEVEL, RegisterBroker};
+use quorate_metadata::{Command, RegisterBroker};
 use quorate_types::{BrokerEpoch, Endpoint, NodeId, RaftIndex};
 use rand::Rng;
 
@@ -37,7 +37,6 @@ impl World {
             seen: process.directory_state.seen(),
             was_older_copy: process.directory_state.was_older_copy(),
             damaged: process.damaged.clone(),
-            max_level: MAX_LEVEL,
             ..RegisterBroker::new(node, state.directory, process.incarnation, endpoint)
         })
     }

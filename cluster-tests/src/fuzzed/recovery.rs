@@ -33,8 +33,8 @@ pub(super) const OPTIONS: LogOptions = LogOptions {
     save_bytes: 150,
     tail_cache_bytes: 256,
 };
-/// Kinds of files by extension or name; the input has the position in this list. An earlier format had `timeindex` and
-/// `leader-epoch-checkpoint`: such a directory can be opened, too.
+/// Kinds of files by extension or name; the input has the position in this list. `timeindex` and
+/// `leader-epoch-checkpoint` are files of Kafka, which recovery must ignore.
 const KINDS: [&str; 7] = [
     "log",
     "index",

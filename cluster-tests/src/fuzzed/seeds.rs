@@ -279,7 +279,7 @@ fn of_metadata() -> Vec<Vec<u8>> {
         vec![
             Command::BootstrapCluster {
                 cluster_id,
-                level: 2,
+                level: 1,
             },
             unfence(1),
             unfence(2),

@@ -1,5 +1,5 @@
-//! Batches with a valid CRC whose records cannot be decoded. Leaders refuse them, but those of earlier versions did not, so
-//! that logs may have some. Consumers get an error with topic, partition, offset and where to continue, can skip
+//! Batches with a valid CRC whose records cannot be decoded. Leaders refuse them, so the tests write them into the logs
+//! directly. Consumers get an error with topic, partition, offset and where to continue, can skip
 //! the batch and miss nothing around it. A lookup by time still works.
 
 use std::collections::BTreeMap;

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use quorate_config::format_duration;
 use quorate_liveness::{PulseReport, PulseTiming, Pulses, SessionOnly};
-use quorate_metadata::PULSES_LEVEL;
 
 use super::{Evidence, Severity};
 use crate::incidents::Subject;
@@ -71,9 +70,8 @@ fn describe_limits(report: &PulseReport) -> Vec<String> {
         Ok(silence) => silence,
         Err(reason) => {
             let why = match reason {
-                SessionOnly::FeatureLevel => format!("the feature level is below {PULSES_LEVEL}"),
-                SessionOnly::FewBrokers => "fewer than three nodes are active".to_owned(),
-                SessionOnly::NewBrokers => "a node has just joined".to_owned(),
+                SessionOnly::FewBrokers => "fewer than three nodes are active",
+                SessionOnly::NewBrokers => "a node has just joined",
             };
             return vec![format!(
                 "{} (the full session timeout), because {why}",

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use quorate_auth::Mode;
-use quorate_metadata::SECURITY_LEVEL;
 use quorate_types::RaftIndex;
 use quorate_types::words::{duration, sentence};
 
@@ -59,8 +58,8 @@ impl Evidence<'_> {
             }
         }
         let security = self.image.security();
-        let is_undecided = security.policy_version == RaftIndex::ZERO
-            && self.image.feature_level() >= SECURITY_LEVEL;
+        let is_undecided =
+            security.policy_version == RaftIndex::ZERO && self.image.cluster_id().is_some();
         if is_undecided && security.policy.mode == Mode::Off {
             let what = (
                 "The cluster accepts unauthenticated clients from any address".to_owned(),

@@ -3,7 +3,6 @@
 //! The response is encoded by hand, because it is also sent for request versions that this server does not know. The
 //! tagged fields must remain last, because librdkafka before 2.2 skips one byte too few of each.
 
-use quorate_metadata::TRANSACTIONS_LEVEL;
 use quorate_types::ErrorCode;
 
 use crate::errors::NONE;
@@ -30,16 +29,15 @@ pub(crate) fn handle(
         session.refresh = RefreshPrompt::for_client(software, &session.caller.metadata());
     }
     request.tags()?;
-    let has_transactions = session.gateway().feature_level() >= TRANSACTIONS_LEVEL;
-    Ok(encode(NONE, version, has_transactions))
+    Ok(encode(NONE, version))
 }
 
 /// Returns the response to an unknown request version. It is encoded as version 0, which every client can read.
 pub(crate) fn unsupported() -> Body {
-    encode(ErrorCode::UnsupportedVersion.number(), 0, false)
+    encode(ErrorCode::UnsupportedVersion.number(), 0)
 }
 
-fn encode(error: i16, version: i16, has_transactions: bool) -> Body {
+fn encode(error: i16, version: i16) -> Body {
     let mut out = Writer::new(version >= 3);
     out.i16(error);
 
@@ -54,7 +52,7 @@ fn encode(error: i16, version: i16, has_transactions: bool) -> Body {
     if version >= 1 {
         out.i32(0);
     }
-    let features = features(has_transactions && version >= 4);
+    let features = features(version >= 4);
     out.tags(&features);
     Body::new(out, None)
 }

@@ -233,8 +233,7 @@ fn describe(
 
     let partitions = topic.partitions.unwrap_or_default();
     let replicas = topic.replication_factor.unwrap_or_default();
-    let level = caller.metadata().feature_level();
-    let settings = topic_settings(&topic.config, replicas as usize, level);
+    let settings = topic_settings(&topic.config, replicas as usize);
     let configs = settings.map(|(setting, value, source)| {
         CreatableTopicConfigs::default()
             .with_name(text(setting.name))

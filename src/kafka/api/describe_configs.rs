@@ -45,9 +45,8 @@ pub(crate) fn resource_of(kind: i8, name: &str) -> Resource<'_> {
 pub(crate) fn topic_settings(
     config: &BTreeMap<String, String>,
     replicas: usize,
-    level: u32,
 ) -> impl Iterator<Item = (&'static TopicSetting, String, i8)> {
-    TopicSettings::listed_by_kafka(config, level).map(move |(setting, value, is_set)| {
+    TopicSettings::listed_by_kafka(config).map(move |(setting, value, is_set)| {
         if is_set {
             return (setting, value.to_owned(), FROM_TOPIC);
         }
@@ -232,7 +231,7 @@ async fn settings_of_topic(
     let first = image.partition(&TopicPartition::new(topic.id, PartitionId::ZERO));
     let replicas = first.map_or(usize::MAX, |first| first.nodes_before().count());
 
-    let settings = topic_settings(&topic.config, replicas, image.feature_level());
+    let settings = topic_settings(&topic.config, replicas);
     let entries = settings.map(|(setting, value, source)| {
         entry(setting.name, &value, source, setting.help)
             .with_config_type(value_type(&setting.kind))

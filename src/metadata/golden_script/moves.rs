@@ -1,4 +1,4 @@
-//! What came with feature level 9: moves, copies, marks, and the settings of the cluster.
+//! Moves, copies, marks, and the settings of the cluster.
 
 use quorate_auth::Tenant;
 use quorate_types::{Offset, PartitionId, TopicId, TopicName, TopicPartition};
@@ -6,9 +6,7 @@ use quorate_types::{Offset, PartitionId, TopicId, TopicName, TopicPartition};
 use super::Life;
 use crate::move_tests::{mark, nodes, set};
 use crate::test_cluster::{node, register};
-use crate::{
-    AlterPartition, BrokerMark, Command, CreateTopic, MoveReason, RegisterBroker, ReplicaChange,
-};
+use crate::{AlterPartition, BrokerMark, Command, CreateTopic, MoveReason, ReplicaChange};
 
 const MOVED: TopicId = TopicId::from_bytes([7; 16]);
 const ID: TopicPartition = TopicPartition::new(MOVED, PartitionId::new(0));
@@ -29,15 +27,11 @@ fn change_isr(life: &mut Life, isr: &[u32]) {
     life.run(command);
 }
 
-pub(super) fn level_nine(life: &mut Life) {
-    life.run(mark(1, BrokerMark::Drains));
-    for (id, directory) in [(1, 1), (2, 12), (3, 3), (4, 4)] {
-        life.start(RegisterBroker {
-            max_level: 9,
-            ..register(id, 16, directory, 1)
-        });
-    }
-    life.run(Command::SetFeature { level: 9 });
+pub(super) fn moves_and_marks(life: &mut Life) {
+    // Refused, because there is no such broker.
+    life.run(mark(9, BrokerMark::Drains));
+    life.restart_all(16);
+    life.start(register(4, 16, 4, 1));
     life.run(set("move-bytes", "1MiB"));
     life.run(set("balance", "never"));
     life.run(Command::CreateTopic(CreateTopic {

@@ -1,4 +1,4 @@
-//! What came with feature level 7: users, rights, the mode of security, and who asked for a change.
+//! Users, ACLs, the security mode, and who requested a change.
 
 use quorate_auth::{
     Acl, Fingerprint, Mode, Operation, Pattern, Permission, Policy, Principal, QuotaEntity,
@@ -7,8 +7,7 @@ use quorate_auth::{
 };
 
 use super::{Life, TOPIC};
-use crate::test_cluster::register;
-use crate::{AlterTopic, Command, RegisterBroker};
+use crate::{AlterTopic, Command};
 
 /// Every kind of change, and some that are refused.
 fn changes() -> Vec<SecurityChange> {
@@ -69,17 +68,8 @@ fn changes() -> Vec<SecurityChange> {
     ]
 }
 
-pub(super) fn level_seven(life: &mut Life) {
-    let early = "nobody".to_owned();
-    life.run(Command::RequestedBy { who: early });
-    life.run(Command::AlterSecurity { changes: changes() });
-    for (id, directory) in [(1, 1), (2, 12), (3, 3)] {
-        life.start(RegisterBroker {
-            max_level: 7,
-            ..register(id, 14, directory, 1)
-        });
-    }
-    life.run(Command::SetFeature { level: 7 });
+pub(super) fn security(life: &mut Life) {
+    life.restart_all(14);
     let who = "root (10.0.0.7)".to_owned();
     let set = [("retention.ms".to_owned(), "7000".to_owned())].into();
     let alter = Command::AlterTopic(AlterTopic {

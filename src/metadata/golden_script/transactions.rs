@@ -1,14 +1,14 @@
-//! What came with feature level 8: transactions.
+//! Transactions.
 
 use quorate_auth::{Principal, Tenant};
 use quorate_types::{RaftIndex, TransactionKey};
 
 use super::Life;
-use crate::test_cluster::{node, register};
+use crate::test_cluster::node;
 use crate::transaction_tests::{init, name, offsets};
-use crate::{Command, EndTransaction, InitTransactions, RegisterBroker, TransactionChange};
+use crate::{Command, EndTransaction, InitTransactions, TransactionChange};
 
-pub(super) fn level_eight(life: &mut Life) {
+pub(super) fn transactions(life: &mut Life) {
     use TransactionChange::{Abort, Begin, End, Init, Stage};
     let alter = |changes| Command::AlterTransactions { changes };
     let open = |life: &Life, id| -> TransactionKey {
@@ -18,14 +18,7 @@ pub(super) fn level_eight(life: &mut Life) {
             .expect("it is known")
             .open
     };
-    life.run(alter(vec![Init(init("a"))]));
-    for (id, directory) in [(1, 1), (2, 12), (3, 3)] {
-        life.start(RegisterBroker {
-            max_level: 8,
-            ..register(id, 15, directory, 1)
-        });
-    }
-    life.run(Command::SetFeature { level: 8 });
+    life.restart_all(15);
     let of_node = InitTransactions {
         node: Some(node(2)),
         tenant: Tenant::Principal(Principal::new("alice").expect("a legal name")),

@@ -30,7 +30,6 @@ pub(crate) struct Member {
 pub(crate) fn registration(member: Member) -> RegisterBroker {
     RegisterBroker {
         seen: member.seen,
-        max_level: quorate_metadata::MAX_LEVEL,
         ..RegisterBroker::new(
             member.node,
             member.directory,

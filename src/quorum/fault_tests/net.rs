@@ -112,30 +112,31 @@ macro_rules! pass {
     }};
 }
 
-#[async_trait::async_trait]
-impl RaftRpc for InterceptedService {
-    async fn append_entries(
-        &self,
-        request: Request<proto::RaftRequest>,
-    ) -> Result<Response<proto::RaftReply>, Status> {
-        if let Ok(append) = codec::decode_append(request.get_ref().payload.clone()) {
+impl InterceptedService {
+    async fn append(self, request: proto::RaftRequest) -> Result<proto::RaftReply, Status> {
+        if let Ok(append) = codec::decode_append(request.payload.clone()) {
             let leader = append.vote.leader_id;
             self.record.on_leader(leader.term, leader.voted_for);
         }
-        pass!(self, request, append_entries)
-    }
 
+        let from = node_of(request.sender.as_ref());
+        let process = request.sender_process;
+        self.pass(from, process, self.inner.clone().append(request))
+            .await
+    }
+}
+
+#[async_trait::async_trait]
+impl RaftRpc for InterceptedService {
     type AppendStreamStream = <RaftService as RaftRpc>::AppendStreamStream;
 
     async fn append_stream(
         &self,
         request: Request<Streaming<proto::RaftRequest>>,
     ) -> Result<Response<Self::AppendStreamStream>, Status> {
-        Ok(serve_appends(
-            self.clone(),
-            request,
-            &self.inner.core.cancel,
-        ))
+        let service = self.clone();
+        let append = move |request| service.clone().append(request);
+        Ok(serve_appends(append, request, &self.inner.core.cancel))
     }
 
     async fn vote(

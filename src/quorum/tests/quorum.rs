@@ -8,7 +8,7 @@ use common::{
     Member, TEST_TIMEOUT, allocate, check_agreement, controllers, endpoint, leader, start_three,
     wait_until_all_found,
 };
-use quorate_metadata::{Command, MAX_LEVEL, Outcome, RegisterBroker};
+use quorate_metadata::{Command, Outcome, RegisterBroker};
 use quorate_proto::internal::IdentifyRequest;
 use quorate_proto::internal::raft_server::Raft;
 use quorate_quorum::{ProposeError, QuorumError};
@@ -290,15 +290,12 @@ fn a_voter_with_another_disk_gets_its_vote_back_under_a_new_id() {
             start: 2,
             random: 3,
         };
-        let registration = RegisterBroker {
-            max_level: MAX_LEVEL,
-            ..RegisterBroker::new(
-                wiped.node,
-                wiped.directory,
-                incarnation,
-                endpoint(wiped.address),
-            )
-        };
+        let registration = RegisterBroker::new(
+            wiped.node,
+            wiped.directory,
+            incarnation,
+            endpoint(wiped.address),
+        );
         let register = vec![Command::RegisterBroker(registration)];
         wiped
             .handle()
@@ -463,31 +460,23 @@ fn a_stopped_member_refuses_calls_before_they_reach_raft() {
 }
 
 #[test]
-fn appends_share_a_stream_unless_the_member_runs_an_older_release() {
+fn appends_share_a_stream() {
     const PROPOSALS: usize = 50;
     run(async {
-        let (mut members, list) = start_three().await;
-        let first = leader(&members).await;
-        let (newer, older) = ((first + 1) % 3, (first + 2) % 3);
-        members[older].kill().await;
-        members[older].unknown_method = Some("AppendStream");
-        members[older].start(&list).await;
+        let (mut members, _) = start_three().await;
+        let follower = (leader(&members).await + 1) % 3;
         check_agreement(&members).await;
-        members[older].calls.lock().clear();
+        members[follower].calls.lock().clear();
+
         for _ in 0..PROPOSALS {
-            allocate(&members[older].handle()).await;
+            allocate(&members[follower].handle()).await;
         }
         check_agreement(&members).await;
-        let count = |member: usize, method| {
-            let calls = members[member].calls.lock();
-            calls.iter().filter(|path| path.ends_with(method)).count()
-        };
-        assert_eq!(count(newer, "AppendEntries"), 0);
-        assert!(count(older, "AppendEntries") > 0);
+
+        let calls = members[follower].calls.lock().clone();
+        let streams = calls.iter().filter(|path| path.ends_with("AppendStream"));
         // A heartbeat that times out ends its stream, so a busy machine needs a few.
-        for member in [newer, older] {
-            assert!(count(member, "AppendStream") < PROPOSALS / 2);
-        }
+        assert!(streams.count() < PROPOSALS / 2);
         for member in &mut members {
             member.kill().await;
         }

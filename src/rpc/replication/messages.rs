@@ -5,7 +5,6 @@ use std::ops::Range;
 use bytes::Bytes;
 use quorate_log::{Compacted, Copied, LogSlice, LogStart};
 use quorate_proto::internal as proto;
-use quorate_record::Batch;
 use quorate_replication::{
     Accepted, Ack, Batches, Beat, BeatAnswer, Diverged, FollowerMessage, Heartbeat, LeaderMessage,
     OutOfRange, Subscribe, SubscriptionError, ToFollower, ToLeader, Unsubscribe,
@@ -121,7 +120,7 @@ pub(crate) fn follower_to_proto(message: ToLeader) -> proto::FollowerMessage {
             fetch_offset: subscribe.fetch_offset.get(),
             last_fetched_epoch: subscribe.last_fetched_epoch.map(LeaderEpoch::get),
             full_disk: subscribe.full_disk,
-            compacted: subscribe.compacted.map(compacted_to_proto),
+            compacted: Some(compacted_to_proto(subscribe.compacted)),
         }),
         FollowerMessage::Ack(ack) => Message::Ack(proto::Ack {
             subscription_id: ack.subscription.get(),
@@ -129,8 +128,8 @@ pub(crate) fn follower_to_proto(message: ToLeader) -> proto::FollowerMessage {
             partition: number,
             leo: ack.leo.get(),
             flushed_leo: ack.flushed_leo.get(),
-            log_start: ack.log_start.map(Offset::get),
-            clean_end: ack.clean_end.map(Offset::get),
+            log_start: ack.log_start.get(),
+            clean_end: ack.clean_end.get(),
         }),
         FollowerMessage::Unsubscribe(end) => Message::Unsubscribe(proto::Unsubscribe {
             subscription_id: end.subscription.get(),
@@ -203,15 +202,15 @@ pub(crate) fn follower_from_proto(message: proto::FollowerMessage) -> Result<ToL
             fetch_offset: Offset::new(subscribe.fetch_offset),
             last_fetched_epoch: subscribe.last_fetched_epoch.map(LeaderEpoch::new),
             full_disk: subscribe.full_disk,
-            compacted: subscribe.compacted.map(compacted_from_proto),
+            compacted: compacted_from_proto(subscribe.compacted.unwrap_or_default()),
         }),
         Some(Message::Ack(ack)) => FollowerMessage::Ack(Ack {
             partition: partition(&ack.topic_id, ack.partition)?,
             subscription: SubscriptionId::new(ack.subscription_id),
             leo: Offset::new(ack.leo),
             flushed_leo: Offset::new(ack.flushed_leo),
-            log_start: ack.log_start.map(Offset::new),
-            clean_end: ack.clean_end.map(Offset::new),
+            log_start: Offset::new(ack.log_start),
+            clean_end: Offset::new(ack.clean_end),
         }),
         Some(Message::Unsubscribe(end)) => FollowerMessage::Unsubscribe(Unsubscribe {
             partition: partition(&end.topic_id, end.partition)?,
@@ -312,15 +311,6 @@ fn log_start(batch_offset: u64, deleted: u64) -> LogStart {
     }
 }
 
-/// The range from the first batch to the last.
-fn covered(bytes: &Bytes) -> Result<Range<Offset>, Status> {
-    let split = Batch::split(bytes.clone());
-    let batches = split.map_err(|error| Status::invalid_argument(error.to_string()))?;
-    let ends = batches.first().zip(batches.last());
-    let range = ends.map(|(first, last)| first.base_offset()..last.end_offset());
-    range.ok_or_else(|| Status::invalid_argument("a message without batches"))
-}
-
 pub(crate) fn leader_from_proto(message: proto::LeaderMessage) -> Result<ToFollower, Status> {
     use proto::leader_message::Message;
 
@@ -338,26 +328,17 @@ pub(crate) fn leader_from_proto(message: proto::LeaderMessage) -> Result<ToFollo
             log_start: log_start(m.log_start_offset, 0),
             clean_end: Offset::new(m.clean_end),
         }),
-        Some(Message::Batches(m)) => {
-            let named = Offset::new(m.from_offset)..Offset::new(m.to_offset);
-            // A leader of an older release does not name the range.
-            let range = if m.to_offset > 0 {
-                named
-            } else {
-                covered(&m.bytes)?
-            };
-            LeaderMessage::Batches(Batches {
-                partition: partition(&m.topic_id, m.partition)?,
-                subscription: SubscriptionId::new(m.subscription_id),
-                high_watermark: Offset::new(m.high_watermark),
-                log_start: log_start(m.log_start_offset, m.deleted_in_batch),
-                from: range.start,
-                to: range.end,
-                bytes: detached(m.bytes),
-                compacted: m.compacted.map(compacted_from_proto),
-                appended_bytes: m.appended_bytes,
-            })
-        }
+        Some(Message::Batches(m)) => LeaderMessage::Batches(Batches {
+            partition: partition(&m.topic_id, m.partition)?,
+            subscription: SubscriptionId::new(m.subscription_id),
+            high_watermark: Offset::new(m.high_watermark),
+            log_start: log_start(m.log_start_offset, m.deleted_in_batch),
+            from: Offset::new(m.from_offset),
+            to: Offset::new(m.to_offset),
+            bytes: detached(m.bytes),
+            compacted: m.compacted.map(compacted_from_proto),
+            appended_bytes: m.appended_bytes,
+        }),
         Some(Message::Heartbeat(m)) => LeaderMessage::Heartbeat(Heartbeat {
             partition: partition(&m.topic_id, m.partition)?,
             subscription: SubscriptionId::new(m.subscription_id),

@@ -80,7 +80,6 @@ impl Transactions {
     pub(super) fn draw(seed: u64, plan: &mut Plan) -> Option<Box<Self>> {
         let mut rng = has_transactions(seed).then(|| StdRng::seed_from_u64(seed ^ 0x7478))?;
         let forgets_producers = rng.random_bool(0.2);
-        // The feature level is the newest one only in runs with pulses.
         (plan.has_pulses, plan.step_factor) = (true, 2);
         plan.longest_pause *= 8;
         plan.fault_gap *= 2;

@@ -29,8 +29,7 @@ pub(super) fn page(
     form: &Form,
 ) -> Result<Page, Missing> {
     let topic = find(console, name)?;
-    let level = console.gateway().feature_level();
-    let in_force: Vec<_> = TopicSettings::in_force(&topic.config, level).collect();
+    let in_force: Vec<_> = TopicSettings::in_force(&topic.config).collect();
     let chosen = in_force
         .iter()
         .find(|(setting, ..)| address.get("change") == Some(setting.name));
@@ -38,7 +37,7 @@ pub(super) fn page(
     let body = html! {
         (frame(console, &topic, TopicTab::Settings))
         @match chosen {
-            Some((setting, value, _)) => (change(&topic, level, (setting, value), address, form)),
+            Some((setting, value, _)) => (change(&topic, (setting, value), address, form)),
             None => section.panel { div.scroll { table.set {
                 thead { tr { th { "Setting" } th { "Value" } th { "Description" } th {} } }
                 tbody { @for (setting, value, is_set) in &in_force { tr {
@@ -107,7 +106,6 @@ fn written(kind: &TopicValue, value: &str) -> String {
 /// Asks for a new value, or shows what it changes.
 fn change(
     topic: &Topic,
-    level: u32,
     (setting, value): (&TopicSetting, &str),
     address: &PageAddress,
     form: &Form,
@@ -117,7 +115,7 @@ fn change(
     };
     let to = stored(&setting.kind, text);
     let config = BTreeMap::from([(setting.name.to_owned(), to.clone())]);
-    match TopicSettings::parse(&config, level) {
+    match TopicSettings::parse(&config) {
         Ok(_valid) => preview(topic, setting, (value, &to), form),
         Err(invalid) => {
             let refused = Refused::at("to", invalid.reason);

@@ -32,8 +32,6 @@ pub struct Member {
     dir: TempDir,
     starts: u64,
     pub snapshot_every_bytes: u64,
-    /// A method that the member does not know, as in an older release.
-    pub unknown_method: Option<&'static str>,
     /// The paths of the calls that it has received.
     pub calls: Arc<Mutex<Vec<String>>>,
     /// Keeps the port until the next start.
@@ -79,7 +77,6 @@ impl Member {
             dir: tempfile::tempdir().unwrap(),
             starts: 0,
             snapshot_every_bytes: 64 << 20,
-            unknown_method: None,
             calls: Arc::default(),
             reserved: Some(listener),
             running: None,
@@ -140,13 +137,9 @@ impl Member {
             .enable_all()
             .build()
             .unwrap();
-        let (calls, unknown) = (Arc::clone(&self.calls), self.unknown_method);
-        let on_call = move |mut request: http::Request<tonic::body::Body>| {
-            let path = request.uri().path().to_owned();
-            if unknown.is_some_and(|method| path.ends_with(method)) {
-                *request.uri_mut() = format!("{path}Unknown").parse().unwrap();
-            }
-            calls.lock().push(path);
+        let calls = Arc::clone(&self.calls);
+        let on_call = move |request: http::Request<tonic::body::Body>| {
+            calls.lock().push(request.uri().path().to_owned());
             request
         };
         server.spawn(async move {
