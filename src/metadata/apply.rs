@@ -1,5 +1,7 @@
-//! Applies envelopes to the image. An envelope of an earlier term or a repeated one changes
-//! nothing. Otherwise either all its commands take effect or none.
+//! Applies envelopes to the image (M5, M6).
+//!
+//! An envelope changes nothing if it is a duplicate or was proposed for another term. Otherwise its commands are applied
+//! atomically. The `apply_*` modules implement the individual commands as methods of `PendingImage`.
 
 use std::collections::BTreeSet;
 
@@ -17,28 +19,42 @@ use crate::origins::{OriginWindow, SequenceStatus, store_window};
 /// The result of applying an envelope.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Applied {
-    /// The outcome of each command. If one command is refused, all have its refusal as outcome.
+    /// The outcome of each command. If one command is refused, every command gets that refusal as its outcome.
     pub outcomes: Vec<Outcome>,
-    /// The events that the commands caused, in order. Empty for a repeated or refused envelope.
+    /// The events that the commands caused, in order. Empty for a duplicate or refused envelope.
     pub events: Vec<ClusterEvent>,
 }
 
-/// The commands of one envelope while they are applied.
+/// The working state while the commands of one envelope are applied.
 pub(crate) struct PendingImage<'a> {
     /// A copy of the image. It replaces the image only if no command is refused.
     pub(crate) image: &'a mut MetadataImage,
+    /// The position of the envelope in the metadata log.
     pub(crate) at: LogId,
+    /// The envelope's timestamp.
     pub(crate) time: Timestamp,
     events: Vec<ClusterEvent>,
-    /// The cause of the last event, whose text is used again: one fencing may cause 10,000 elections.
+    /// The cause of the last event. Its formatted text is reused, because fencing one broker may cause 10,000 elections.
     last_cause: Option<Cause>,
-    /// The cause of what a client has asked for.
+    /// The cause to record for changes that a client requested. [`Command::RequestedBy`] adds the client's name.
     pub(crate) request: Reason,
-    /// Moving partitions that the present command has touched. Their moves may end (OPS-6).
+    /// The moving partitions that the current command has changed. Their moves may now be complete (OPS-6).
     pub(crate) touched_moves: BTreeSet<TopicPartition>,
 }
 
-impl PendingImage<'_> {
+impl<'a> PendingImage<'a> {
+    fn new(image: &'a mut MetadataImage, at: LogId, time: Timestamp) -> Self {
+        Self {
+            image,
+            at,
+            time,
+            events: Vec::new(),
+            last_cause: None,
+            request: Reason::Asked,
+            touched_moves: BTreeSet::new(),
+        }
+    }
+
     /// Reports an event, and adds it to the history of its partition, topic or broker.
     pub(crate) fn emit(
         &mut self,
@@ -52,14 +68,15 @@ impl PendingImage<'_> {
             kind,
             cause: reason.into(),
         };
-        let about = subject.into();
+        let subject = subject.into();
         let text = match self.events.last() {
             Some(last) if self.last_cause.as_ref() == Some(&entry.cause) => last.cause.clone(),
             _ => entry.cause.to_string(),
         };
+
         self.last_cause = Some(entry.cause.clone());
-        self.events.push(entry.about(about.clone(), text));
-        self.image.history.record(about, entry);
+        self.events.push(entry.about(subject.clone(), text));
+        self.image.history.record(subject, entry);
     }
 
     fn run(&mut self, command: &Command) -> Outcome {
@@ -82,7 +99,7 @@ impl PendingImage<'_> {
                 broker_epoch,
                 found,
                 had,
-            } => self.report_damaged(*partition, (*node, *broker_epoch), found, *had),
+            } => self.report_damaged(*partition, *node, *broker_epoch, found, *had),
             Command::ReportDataLoss(report) => self.report_data_loss(report),
             Command::ResignLeadership {
                 partition,
@@ -112,7 +129,7 @@ impl PendingImage<'_> {
                 node,
                 broker_epoch,
                 leader_epoch,
-            } => self.begin_copy(*partition, (*node, *broker_epoch), *leader_epoch),
+            } => self.begin_copy(*partition, *node, *broker_epoch, *leader_epoch),
             Command::ElectCopy { partition, node } => self.elect_copy(*partition, *node),
             Command::MarkBroker { node, mark } => self.mark_broker(*node, *mark),
             Command::ForgetBroker { node, epoch } => self.forget_broker(*node, *epoch),
@@ -122,8 +139,7 @@ impl PendingImage<'_> {
 }
 
 impl MetadataImage {
-    /// Applies an entry of the metadata log as it is stored there. The result depends only on the image and
-    /// the arguments.
+    /// Decodes and applies an entry of the metadata log. The result depends only on the image and the arguments.
     ///
     /// # Errors
     /// [`CodecError`]. The node must stop, because it cannot apply the entry.
@@ -143,25 +159,17 @@ impl MetadataImage {
         self.apply_and_hash(envelope, None, at)
     }
 
-    /// What a command would do now. Changes nothing.
+    /// Returns the outcome that a command would have on this image, without changing the image.
     pub fn preview(&self, command: &Command) -> Outcome {
         let mut image = self.clone();
-        let mut pending = PendingImage {
-            image: &mut image,
-            at: self.applied,
-            time: Timestamp::default(),
-            events: Vec::new(),
-            last_cause: None,
-            request: Reason::Asked,
-            touched_moves: BTreeSet::new(),
-        };
-        pending.run(command)
+        PendingImage::new(&mut image, self.applied, Timestamp::default()).run(command)
     }
 
-    /// `entry` is the encoded envelope, if the caller has it.
+    /// Applies an envelope and updates the rolling hash (M8). `entry` is the encoded envelope, if the caller has it.
     fn apply_and_hash(&mut self, envelope: &Envelope, entry: Option<&[u8]>, at: LogId) -> Applied {
         let applied = self.apply_once(envelope, at);
         self.advance(at);
+
         // The hash covers the code of a refusal but not its message, which may differ between
         // versions.
         let without_message = |outcome: &Outcome| match outcome {
@@ -169,6 +177,7 @@ impl MetadataImage {
             outcome => outcome.clone(),
         };
         let outcomes: Vec<Outcome> = applied.outcomes.iter().map(without_message).collect();
+
         let mut hash = Xxh3::with_seed(self.hash);
         hash.update(&codec::encode(&(at, &outcomes)));
         match entry {
@@ -179,7 +188,7 @@ impl MetadataImage {
         applied
     }
 
-    /// Applies an entry without commands, which Raft writes for itself.
+    /// Applies an entry without commands, which Raft writes for its own purposes.
     ///
     /// # Panics
     /// If `at` is not after the last applied entry.
@@ -196,7 +205,7 @@ impl MetadataImage {
         self.applied = at;
     }
 
-    /// Applies an envelope unless it was meant for another term or was applied before.
+    /// Applies an envelope unless it was proposed for another term or has already been applied (M5).
     fn apply_once(&mut self, envelope: &Envelope, at: LogId) -> Applied {
         let refuse = |code, message: String| Applied {
             outcomes: vec![Outcome::refused(code, message); envelope.commands.len()],
@@ -212,10 +221,12 @@ impl MetadataImage {
             );
             return refuse(ErrorCode::NotController, message);
         }
+
         let mut window = match self.window(envelope) {
             Ok(window) => window,
             Err(message) => return refuse(ErrorCode::StaleProposal, message),
         };
+
         match window.look_up(envelope.sequence) {
             SequenceStatus::New => {}
             SequenceStatus::Repeat(outcomes) => {
@@ -231,14 +242,14 @@ impl MetadataImage {
                 );
             }
         }
+
         let applied = self.apply_commands(envelope, at);
         window.record(at.index, envelope.sequence, applied.outcomes.clone());
         store_window(&mut self.origins, &envelope.origin, window);
         applied
     }
 
-    /// The last proposals of the envelope's origin. A restarted process begins with an empty
-    /// window.
+    /// The recent proposals of the envelope's origin. A restarted process starts with an empty window.
     ///
     /// # Errors
     /// A message if a newer process of the same directory has proposed since.
@@ -246,42 +257,37 @@ impl MetadataImage {
         let origin = envelope.origin;
         let incarnation = origin.incarnation;
         match self.origins.get(&(origin.node, origin.directory)) {
-            Some(known) if known.incarnation == incarnation => Ok(known.clone()),
-            Some(known) if known.incarnation.start >= incarnation.start => Err(format!(
+            Some(window) if window.incarnation == incarnation => Ok(window.clone()),
+            Some(window) if window.incarnation.start >= incarnation.start => Err(format!(
                 "node {} has restarted and is now running as incarnation {}",
-                origin.node, known.incarnation
+                origin.node, window.incarnation
             )),
             _ => Ok(OriginWindow::new(incarnation)),
         }
     }
 
+    /// Applies all commands of an envelope, or none if one of them is refused.
     fn apply_commands(&mut self, envelope: &Envelope, at: LogId) -> Applied {
         let mut image = self.clone();
-        let mut pending = PendingImage {
-            image: &mut image,
-            at,
-            time: envelope.time,
-            events: Vec::new(),
-            last_cause: None,
-            request: Reason::Asked,
-            touched_moves: BTreeSet::new(),
-        };
+        let mut pending = PendingImage::new(&mut image, at, envelope.time);
         let mut outcomes = Vec::with_capacity(envelope.commands.len());
         for command in &envelope.commands {
             outcomes.push(pending.run(command));
             pending.finish_moves();
         }
         let events = pending.events;
-        let first_refused = outcomes
+
+        let first_refusal = outcomes
             .iter()
             .find(|outcome| matches!(outcome, Outcome::Refused(_)));
-        if let Some(refused) = first_refused {
-            let outcomes = vec![refused.clone(); envelope.commands.len()];
+        if let Some(refusal) = first_refusal {
+            let outcomes = vec![refusal.clone(); envelope.commands.len()];
             return Applied {
                 outcomes,
                 events: Vec::new(),
             };
         }
+
         *self = image;
         Applied { outcomes, events }
     }

@@ -1,4 +1,4 @@
-//! What brokers report about their disks (R13, R19).
+//! Applies the reports of brokers about their disks (R13, R19).
 
 use quorate_types::{BrokerEpoch, NodeId};
 
@@ -18,9 +18,10 @@ impl PendingImage<'_> {
         report: DiskReport,
         why: &str,
     ) -> Outcome {
-        if let Err(refused) = self.check_broker_epoch(node, epoch) {
-            return refused;
+        if let Err(refusal) = self.check_broker_epoch(node, epoch) {
+            return refusal;
         }
+
         let state = match report {
             DiskReport::State(state) => state,
             DiskReport::Repaired => {
@@ -28,6 +29,7 @@ impl PendingImage<'_> {
                 return Outcome::Done;
             }
         };
+
         if let Some(broker) = self.image.brokers.get_mut(&node)
             && broker.disk != state
         {
@@ -40,20 +42,22 @@ impl PendingImage<'_> {
         Outcome::Done
     }
 
-    /// Moves a broker's leaderships to in-sync replicas whose disks take records, if there are enough of those for
-    /// `acks=all`.
+    /// Elects new leaders for the partitions that a broker with a full disk leads. A partition is skipped unless enough
+    /// of its in-sync replicas have space to serve `acks=all`.
     fn move_from_full_disk(&mut self, node: NodeId) {
         let cause = Cause::from(Reason::FullDisk { node });
         for (id, old) in self.partitions_of(node) {
             if old.leader != Some(node) {
                 continue;
             }
-            let takes_records = |member: &&NodeId| {
+
+            let accepts_records = |member: &&NodeId| {
                 self.image.is_active(**member) && !self.image.has_full_disk(**member)
             };
-            if old.isr.iter().filter(takes_records).count() < self.min_isr(id, &old) {
+            if old.isr.iter().filter(accepts_records).count() < self.min_isr(id, &old) {
                 continue;
             }
+
             let mut new = Registration::clone(&old);
             self.elect(id, &mut new, Some(node), Unclean::Never);
             self.update_partition(id, new, cause.clone());

@@ -1,4 +1,4 @@
-//! Gives a new cluster its id and feature level, and raises the level.
+//! Sets the ID and feature level of a new cluster, and raises the level (M7).
 
 use quorate_types::{ClusterId, ErrorCode};
 
@@ -9,8 +9,8 @@ use crate::event::{EventKind, EventSubject};
 impl PendingImage<'_> {
     pub(crate) fn bootstrap(&mut self, id: ClusterId, level: u32) -> Outcome {
         match self.image.cluster_id {
-            Some(known) if known != id => {
-                let message = format!("the cluster already has the id {known}");
+            Some(cluster_id) if cluster_id != id => {
+                let message = format!("the cluster already has the id {cluster_id}");
                 return Outcome::refused(ErrorCode::InconsistentClusterId, message);
             }
             Some(_) => {}
@@ -23,35 +23,41 @@ impl PendingImage<'_> {
     }
 
     pub(crate) fn set_feature(&mut self, level: u32) -> Outcome {
-        let now = self.image.feature_level;
-        if level == now {
+        let current = self.image.feature_level;
+        if level == current {
             return Outcome::Done;
         }
-        if level < now {
+        if level < current {
             return Outcome::refused(
                 ErrorCode::InvalidRequest,
-                format!("the cluster is at feature level {now}, and the level cannot be lowered"),
+                format!(
+                    "the cluster is at feature level {current}, and the level cannot be lowered"
+                ),
             );
         }
-        // Brokers register the levels that they support. Without any, the new level may be one that
-        // no binary supports.
+
+        // Without a registered broker, nothing shows that any binary supports the new level.
         if self.image.brokers.is_empty() {
             let message = "no node is registered".to_owned();
             return Outcome::refused(ErrorCode::BrokerNotAvailable, message);
         }
+
         let brokers = self.image.brokers.values();
-        let unsupporting: Vec<String> = brokers
+        let incompatible: Vec<String> = brokers
             .filter(|broker| level < broker.min_level || level > broker.max_level)
             .map(|broker| {
-                let (node, min, max) = (broker.node, broker.min_level, broker.max_level);
-                format!("node {node} supports {min} to {max}")
+                format!(
+                    "node {} supports {} to {}",
+                    broker.node, broker.min_level, broker.max_level
+                )
             })
             .collect();
-        if !unsupporting.is_empty() {
-            let brokers = unsupporting.join(", ");
+        if !incompatible.is_empty() {
+            let brokers = incompatible.join(", ");
             let message = format!("not every node supports feature level {level}: {brokers}");
             return Outcome::refused(ErrorCode::UnsupportedVersion, message);
         }
+
         self.image.feature_level = level;
         self.emit(
             EventSubject::Cluster,

@@ -1,4 +1,4 @@
-//! Changes groups and commits offsets. Each item of a command is checked on its own.
+//! Changes groups and commits offsets (M21 to M26). Each item of a command is validated separately.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -27,9 +27,11 @@ use crate::staged_offsets::StagedOffsets;
 use crate::transaction_command::TransactionOffsets;
 
 impl PendingImage<'_> {
-    /// Assigns every shard to an active broker. Runs whenever a broker changes its state. A shard
-    /// whose coordinator changes gets a new epoch. So does one whose coordinator restarts, because
-    /// it is fenced in between.
+    /// Assigns every shard to an active broker, and runs whenever a broker changes its state (M21). Draining brokers are
+    /// used only if there are no others.
+    ///
+    /// A shard gets a new epoch when its coordinator changes. That includes a restart, because the broker is fenced in
+    /// between.
     pub(crate) fn assign_shards(&mut self) {
         let brokers = || self.image.brokers.values();
         let has_unmarked = brokers().any(|broker| broker.takes_replicas());
@@ -38,11 +40,12 @@ impl PendingImage<'_> {
             .filter(|broker| broker.mark.stays() || !has_unmarked)
             .map(|broker| broker.node)
             .collect();
+
         for shard in (0..GROUP_SHARDS).map(GroupShard::new) {
-            let known = self.image.shard(shard);
+            let old = self.image.shard(shard);
             let coordinator = choose_coordinator(shard, active.iter().copied());
-            if coordinator != known.coordinator {
-                let epoch = known.epoch.next();
+            if coordinator != old.coordinator {
+                let epoch = old.epoch.next();
                 let shards = &mut self.image.shards;
                 shards.insert(shard, Shard { coordinator, epoch });
             }
@@ -74,21 +77,24 @@ impl PendingImage<'_> {
 
     fn alter_group(&mut self, alter: &AlterGroup) -> Result<(), ErrorCode> {
         self.check_coordinator_epoch(&alter.group, alter.coordinator_epoch)?;
-        let known = self.image.groups.get(&alter.group);
-        let mut is_current = known.map(|group| group.version()) == alter.version;
-        is_current |= alter.delete && known.is_some() && is_injected(Bug::AnyGroupVersion);
+
+        let old = self.image.groups.get(&alter.group);
+        let mut is_current = old.map(|group| group.version()) == alter.version;
+        is_current |= alter.delete && old.is_some() && is_injected(Bug::AnyGroupVersion);
         if !is_current {
             return Err(match alter.version {
-                Some(_) if known.is_none() => ErrorCode::GroupIdNotFound,
+                Some(_) if old.is_none() => ErrorCode::GroupIdNotFound,
                 _ => ErrorCode::StaleGroupEpoch,
             });
         }
-        let mut group = known.map_or_else(|| self.new_group(), |group| Group::clone(group));
+
+        let mut group = old.map_or_else(|| self.new_group(), |group| Group::clone(group));
         match &alter.classic {
             Some(change) => change_classic(&mut group, change)?,
             None if alter.delete && alter.gone.is_empty() => {}
             None => self.change_members(&mut group, alter)?,
         }
+
         if !group.members.is_empty() {
             group.empty_since = None;
         } else if group.empty_since.is_none() {
@@ -101,10 +107,12 @@ impl PendingImage<'_> {
         if !group.members.is_empty() {
             return Err(ErrorCode::NonEmptyGroup);
         }
+
         self.image.remove_group(&alter.group);
         Ok(())
     }
 
+    /// Stores a group that a client has just used, and transfers a super user's group to the claiming tenant.
     fn store_used_group(
         &mut self,
         id: &GroupId,
@@ -118,7 +126,7 @@ impl PendingImage<'_> {
         self.image.store_group(id, group, claim)
     }
 
-    /// Lets a principal that commits offsets take over a group of a super user.
+    /// Transfers a super user's group to the principal that commits offsets to it (SEC-36).
     fn claim_group(&mut self, id: &GroupId, claim: Option<&GroupClaim>) -> Result<(), ErrorCode> {
         if claim.is_some_and(|claim| !is_privileged(&claim.tenant))
             && let Some(group) = self.image.group(id)
@@ -133,17 +141,19 @@ impl PendingImage<'_> {
         if !alter.delete {
             bump_epoch(group)?;
         }
+
         let epoch = group.epoch;
         let members = group.members.consumer_mut()?;
         for member in &alter.gone {
             remove_member(members, member)?;
         }
-        // All partitions are released before any is assigned, so that they can change owners in one
-        // command.
+
+        // Release all partitions before assigning any, so that a partition can change its owner in a single command.
         for change in &alter.members {
             self.add_or_update_member(members, epoch, change)?;
             release(members, epoch, change)?;
         }
+
         for change in &alter.members {
             revoke(members, epoch, change)?;
             self.assign(members, epoch, change)?;
@@ -151,9 +161,8 @@ impl PendingImage<'_> {
         Ok(())
     }
 
-    /// A new group. Its epochs begin above those of all deleted groups. So if a member joins again
-    /// under its old id, its late commits to a deleted group of this name have an epoch that is too
-    /// old.
+    /// Creates a group whose epochs begin above those of all deleted groups. If a member rejoins under its old ID, its
+    /// delayed commits to a deleted group with the same name are therefore refused.
     fn new_group(&self) -> Group {
         Group {
             born: self.at.index,
@@ -199,21 +208,25 @@ impl PendingImage<'_> {
             if self.image.partition(partition).is_none() {
                 return Err(ErrorCode::UnknownTopicOrPartition);
             }
-            let assigned = match members.owners.get(partition) {
-                // The member need not revoke it after all, and has owned it all the time.
+
+            let new_since = match members.owners.get(partition) {
+                // The revocation is canceled. The member has owned the partition all along.
                 Some(owner) if *owner == change.member => None,
                 Some(_) if !is_injected(Bug::AssignBeforeRelease) => {
                     return Err(ErrorCode::InvalidRequest);
                 }
                 _ => Some(epoch),
             };
+
             let owners = &mut members.owners;
             owners.insert(*partition, change.member.clone());
+
             let member = members
                 .change(&change.member, epoch)
                 .ok_or(ErrorCode::UnknownMemberId)?;
-            let known = member.owned.get(partition).map(|owned| owned.since);
-            let Some(since) = assigned.or(known) else {
+
+            let old_since = member.owned.get(partition).map(|owned| owned.since);
+            let Some(since) = new_since.or(old_since) else {
                 return Err(ErrorCode::InvalidRequest);
             };
             let owned = Owned {
@@ -231,19 +244,19 @@ impl PendingImage<'_> {
             let mut refuse = |item, code| refused.push(RefusedItem { group, item, code });
             match self.committer(commit) {
                 Err(code) => {
-                    let items = commit.offsets.len() as u32;
-                    (0..items).for_each(|item| refuse(item, code));
+                    let count = commit.offsets.len() as u32;
+                    (0..count).for_each(|item| refuse(item, code));
                 }
                 Ok(member) => {
                     let mut offsets = self.image.edit_offsets(&commit.group);
-                    let mut committed = Vec::new();
+                    let mut partitions = Vec::new();
                     for (item, offset) in (0..).zip(&commit.offsets) {
                         let by = commit.by.as_ref().zip(member.as_deref());
                         let arrived = commit
                             .arrival
                             .map(|number| (commit.coordinator_epoch, number));
                         match self.commit(&mut offsets, by, arrived, offset) {
-                            Ok(true) => committed.push(offset.partition),
+                            Ok(true) => partitions.push(offset.partition),
                             Ok(false) => {}
                             Err(code) => refuse(item, code),
                         }
@@ -251,15 +264,16 @@ impl PendingImage<'_> {
                     self.image.store_offsets(&commit.group, offsets);
 
                     let before = self.at.index.next();
-                    self.supersede_staged_offsets(&commit.group, committed.into_iter(), before);
+                    self.supersede_staged_offsets(&commit.group, partitions.into_iter(), before);
                 }
             }
         }
         Outcome::Judged { refused }
     }
 
-    /// Returns the member that commits, if it may commit only what it owns. A client that is no member needs a
-    /// group without members, and creates the group if there is none.
+    /// Validates the sender of a commit. Returns its member if partition ownership must be checked, and otherwise `None`.
+    ///
+    /// A non-member may commit only to a group without members, which is created if it does not exist.
     fn committer(&mut self, commit: &OffsetCommit) -> Result<Option<Arc<Member>>, ErrorCode> {
         self.check_coordinator_epoch(&commit.group, commit.coordinator_epoch)?;
         let claim = commit.claim.as_ref();
@@ -272,23 +286,25 @@ impl PendingImage<'_> {
         Ok(member)
     }
 
-    /// The retention of the group's offsets starts again. The new epoch refuses a deletion that was proposed before.
+    /// Restarts the retention period of a group without members, and creates the group if necessary. The epoch is
+    /// bumped, so that a deletion that was proposed earlier is refused.
     fn renew_empty_group(
         &mut self,
         id: &GroupId,
         claim: Option<&GroupClaim>,
     ) -> Result<(), ErrorCode> {
-        let known = self.image.groups.get(id);
-        let mut group = known.map_or_else(|| self.new_group(), |group| Group::clone(group));
+        let old = self.image.groups.get(id);
+        let mut group = old.map_or_else(|| self.new_group(), |group| Group::clone(group));
         if !group.members.is_empty() {
             return Err(ErrorCode::NonEmptyGroup);
         }
+
         bump_epoch(&mut group)?;
         group.empty_since = Some(self.image.cluster_uptime);
         self.store_used_group(id, group, claim)
     }
 
-    /// Commits all offsets of a transaction, or none (TX-2). Skips those of deleted topics.
+    /// Commits all offsets of a transaction, or none (TX-2). Offsets of deleted topics are skipped.
     pub(crate) fn commit_all_offsets(
         &mut self,
         commits: &[&StagedOffsets],
@@ -297,26 +313,26 @@ impl PendingImage<'_> {
             return Ok(());
         }
 
-        let before = self.image.clone();
+        let snapshot = self.image.clone();
         let mut result = commits
             .iter()
             .try_for_each(|commit| self.commit_in_transaction(commit));
 
-        // At the limit, a group that the transaction creates can replace another of its groups.
+        // At `max-groups`, a group that the transaction creates may have evicted another group to which it commits.
         let is_evicted = |staged: &&StagedOffsets| self.image.group(&staged.commit.group).is_none();
         if result.is_ok() && commits.iter().any(is_evicted) {
             result = Err(ErrorCode::PolicyViolation);
         }
         if result.is_err() {
-            *self.image = before;
+            *self.image = snapshot;
         }
         result
     }
 
     fn commit_in_transaction(&mut self, staged: &StagedOffsets) -> Result<(), ErrorCode> {
         let commit = &staged.commit;
-        // A classic group was checked when the offsets were staged. Its members wait for this transaction before they start
-        // to read, so a rebalance since then does not matter.
+        // For a classic group, the member was checked when the offsets were staged. A later rebalance does not matter,
+        // because the partitions' next owners wait for this transaction before they start reading.
         let member = if staged.needs_ownership {
             self.image.transaction_committer(commit)?
         } else if self.image.is_taken_over(staged) {
@@ -344,7 +360,7 @@ impl PendingImage<'_> {
                 offset,
             ) {
                 Ok(true) | Err(ErrorCode::UnknownTopicOrPartition) => {}
-                // The records of the transaction were written before.
+                // A newer commit exists, so the transaction's output has already been written.
                 Ok(false) => return Err(ErrorCode::DuplicateSequenceNumber),
                 Err(code) => return Err(code),
             }
@@ -353,7 +369,7 @@ impl PendingImage<'_> {
         Ok(())
     }
 
-    /// Returns `false` for a commit that changes nothing, because it is a repeat or was overtaken.
+    /// Commits or deletes one offset. Returns `false` if that has no effect, because it is a duplicate or was overtaken.
     fn commit(
         &self,
         offsets: &mut OffsetsEdit,
@@ -365,12 +381,14 @@ impl PendingImage<'_> {
         if self.image.partition(&partition).is_none() {
             return Err(ErrorCode::UnknownTopicOrPartition);
         }
+
         let mut order = None;
         if let Some((committer, member)) = by {
-            // The order of the commits is stored with the offset and would be lost.
+            // A member cannot delete an offset, because that would lose the ordering key that is stored with it.
             if commit.offset.is_none() {
                 return Err(ErrorCode::InvalidRequest);
             }
+
             let owned = member
                 .owned
                 .get(&partition)
@@ -378,19 +396,22 @@ impl PendingImage<'_> {
             if committer.epoch < owned.since && !is_injected(Bug::AnyMemberEpoch) {
                 return Err(ErrorCode::StaleMemberEpoch);
             }
+
             order = committer.seq.map(|seq| (owned.since, seq));
-            let last = offsets.get(&partition).and_then(|known| known.by);
-            // A repeat, or a commit that a newer one has overtaken.
+            let last = offsets.get(&partition).and_then(|current| current.by);
+            // Ignore a duplicate, or a commit that a newer one has overtaken.
             let is_old = order.is_some() && order <= last;
             if is_old && !is_injected(Bug::AnyCommitOrder) {
                 return Ok(false);
             }
         }
-        // A commit that arrived later was applied first.
-        let last = offsets.get(&partition).and_then(|known| known.arrived);
+
+        // Ignore the commit if one that reached the coordinator later has already been applied.
+        let last = offsets.get(&partition).and_then(|current| current.arrived);
         if arrived.is_some() && arrived < last {
             return Ok(false);
         }
+
         let Some(offset) = commit.offset else {
             offsets.remove(&partition);
             return Ok(true);
@@ -407,10 +428,12 @@ impl PendingImage<'_> {
         Ok(true)
     }
 
-    /// Commits offset 0 in new partitions of a topic for every group that has offsets in the topic. A group
-    /// whose tenant cannot afford them all gets none: refusing the partitions would let a reader block the topic's owner.
+    /// Commits offset 0 in the new partitions of a topic, for every group that has offsets for the topic (M10).
+    ///
+    /// A group is skipped if its tenant lacks the storage for all of them. Refusing the partitions instead would let a
+    /// consumer block the topic's owner.
     pub(crate) fn commit_first_offsets(&mut self, topic: TopicId, partitions: Range<u32>) {
-        let first = CommittedOffset {
+        let initial_offset = CommittedOffset {
             offset: Offset::ZERO.into(),
             leader_epoch: None,
             metadata: String::new(),
@@ -418,62 +441,68 @@ impl PendingImage<'_> {
             by: None,
             arrived: None,
         };
-        let from = TopicPartition::new(topic, PartitionId::ZERO);
+
+        let first_partition = TopicPartition::new(topic, PartitionId::ZERO);
         let reads_topic = |offsets: &Offsets| {
-            let next = offsets.range(from..).next();
+            let next = offsets.range(first_partition..).next();
             next.is_some_and(|(partition, _)| partition.topic_id == topic)
         };
         let groups = self.image.offsets.iter();
-        let reading: Vec<GroupId> = groups
+        let group_ids: Vec<GroupId> = groups
             .filter(|(_, offsets)| reads_topic(offsets))
             .map(|(id, _)| id.clone())
             .collect();
-        for group in reading {
+
+        for group in group_ids {
             let mut offsets = self.image.edit_offsets(&group);
             if !offsets.has_room_for(partitions.len()) {
                 continue;
             }
-            let inserted = partitions.clone().try_for_each(|number| {
+
+            let result = partitions.clone().try_for_each(|number| {
                 let partition = TopicPartition::new(topic, PartitionId::new(number));
-                offsets.insert(partition, first.clone())
+                offsets.insert(partition, initial_offset.clone())
             });
-            if inserted.is_ok() {
+            if result.is_ok() {
                 self.image.store_offsets(&group, offsets);
             }
         }
     }
 
-    /// Removes the partitions of a deleted topic from their owners, and the offsets committed for
-    /// them.
+    /// Removes the partitions of a deleted topic from their owners, and deletes the offsets that were committed for them.
     pub(crate) fn remove_topic_from_groups(&mut self, topic: TopicId) {
-        let owners = self.image.groups.iter().filter(|(_, group)| {
+        let owning_groups = self.image.groups.iter().filter(|(_, group)| {
             let members = group.members.consumer();
             let mut owned = members
                 .into_iter()
                 .flat_map(|consumer| consumer.owners.keys());
             owned.any(|partition| partition.topic_id == topic)
         });
-        let owning: Vec<GroupId> = owners.map(|(id, _)| id.clone()).collect();
-        for id in owning {
+        let group_ids: Vec<GroupId> = owning_groups.map(|(id, _)| id.clone()).collect();
+        for id in group_ids {
             if let Some(group) = self.image.group(&id) {
                 let mut group = Group::clone(group);
                 group.remove_topic(topic);
-                let stored = self.image.store_group(&id, group, None);
-                assert!(stored.is_ok(), "a group can always shrink");
+                let result = self.image.store_group(&id, group, None);
+                assert!(result.is_ok(), "a group can always shrink");
             }
         }
-        let of_topic = |offsets: &Offsets| -> Vec<TopicPartition> {
-            let partitions = offsets.keys().filter(|at| at.topic_id == topic);
+
+        let topic_partitions = |offsets: &Offsets| -> Vec<TopicPartition> {
+            let partitions = offsets
+                .keys()
+                .filter(|partition| partition.topic_id == topic);
             partitions.copied().collect()
         };
-        let committed: Vec<(GroupId, Vec<TopicPartition>)> = self
+        let obsolete_offsets: Vec<(GroupId, Vec<TopicPartition>)> = self
             .image
             .offsets
             .iter()
-            .map(|(id, offsets)| (id.clone(), of_topic(offsets)))
+            .map(|(id, offsets)| (id.clone(), topic_partitions(offsets)))
             .filter(|(_, partitions)| !partitions.is_empty())
             .collect();
-        for (id, partitions) in committed {
+
+        for (id, partitions) in obsolete_offsets {
             let mut offsets = self.image.edit_offsets(&id);
             for partition in partitions {
                 offsets.remove(&partition);
@@ -484,7 +513,7 @@ impl PendingImage<'_> {
 }
 
 impl MetadataImage {
-    /// Checks that a group has a member at this epoch. Returns the member, if it may commit only what it owns.
+    /// Checks a committer's membership and epoch. Returns the member if partition ownership must be checked.
     fn committing_member(
         &self,
         id: &GroupId,
@@ -500,7 +529,7 @@ impl MetadataImage {
             {
                 Err(ErrorCode::IllegalGeneration)
             }
-            // Only clients understand what the member owns.
+            // Only the clients know which partitions a classic member owns.
             GroupMembers::Classic(_) => Ok(None),
             GroupMembers::Consumer(consumer) => {
                 let member = consumer
@@ -515,8 +544,8 @@ impl MetadataImage {
         }
     }
 
-    /// Whether the coordinator has assigned one of the partitions to a member since the offsets were staged. Such a member
-    /// starts at the committed offset without waiting.
+    /// Whether the coordinator has assigned one of the staged partitions to a member since they were staged. Such a member
+    /// starts at the committed offset without waiting for the transaction.
     fn is_taken_over(&self, staged: &StagedOffsets) -> bool {
         let members = self.consumer_members(&staged.commit.group);
         let offsets = self.offsets(&staged.commit.group);
@@ -526,7 +555,7 @@ impl MetadataImage {
                 let owner = members.members.get(members.owners.get(&partition)?)?;
                 Some(owner.owned.get(&partition)?.since)
             });
-            // A member that has left again is known by its commit.
+            // A member that has since left the group can still be detected by its last commit.
             let last_commit = offsets.get(&partition).and_then(|offset| offset.by);
             assigned_at.max(last_commit.map(|(since, _)| since)) > Some(staged.group_epoch)
         })
@@ -537,32 +566,36 @@ impl MetadataImage {
         &self,
         commit: &TransactionOffsets,
     ) -> Result<Option<Arc<Member>>, ErrorCode> {
-        let checked = commit
-            .by
-            .as_ref()
-            .filter(|_| !is_injected(Bug::OffsetsOfOldOwner));
-        checked.map_or(Ok(None), |by| self.committing_member(&commit.group, by))
+        match &commit.by {
+            Some(by) if !is_injected(Bug::OffsetsOfOldOwner) => {
+                self.committing_member(&commit.group, by)
+            }
+            _ => Ok(None),
+        }
     }
 }
 
+/// Increments the group epoch.
+///
 /// # Errors
-/// `INVALID_REQUEST` after the last epoch. The group can only be deleted then.
+/// `INVALID_REQUEST` if the group has run out of epochs. It can then only be deleted.
 fn bump_epoch(group: &mut Group) -> Result<(), ErrorCode> {
     let next = group.epoch.checked_next();
     group.epoch = next.ok_or(ErrorCode::InvalidRequest)?;
     Ok(())
 }
 
-/// A new generation has a new epoch. What happens within it does not.
+/// Applies a change to a classic group. Only a new generation bumps the group epoch.
 fn change_classic(group: &mut Group, change: &ClassicChange) -> Result<(), ErrorCode> {
-    if let ClassicChange::Generation(next) = change {
+    if let ClassicChange::Generation(generation) = change {
         if !group.members.is_empty() && group.members.classic().is_none() {
             return Err(ErrorCode::InconsistentGroupProtocol);
         }
         bump_epoch(group)?;
-        group.members = GroupMembers::Classic(next.clone().into());
+        group.members = GroupMembers::Classic(generation.clone().into());
         return Ok(());
     }
+
     let GroupMembers::Classic(members) = &mut group.members else {
         return Err(ErrorCode::InconsistentGroupProtocol);
     };
@@ -597,10 +630,15 @@ fn release(
         if members.owners.get(partition) != Some(&change.member) {
             return Err(ErrorCode::PartitionNotOwned);
         }
+
         members.owners.remove(partition);
-        if let Some(member) = members.change(&change.member, epoch) {
-            member.owned.remove(partition);
-        }
+        let owned = members
+            .change(&change.member, epoch)
+            .and_then(|member| member.owned.remove(partition));
+        assert!(
+            owned.is_some(),
+            "the owner of {partition} must list it among its partitions"
+        );
     }
     Ok(())
 }
@@ -610,8 +648,8 @@ fn revoke(
     epoch: GroupEpoch,
     change: &MemberChange,
 ) -> Result<(), ErrorCode> {
-    let wanted: BTreeSet<&TopicPartition> = change.revoke.iter().collect();
-    for partition in wanted {
+    let partitions: BTreeSet<&TopicPartition> = change.revoke.iter().collect();
+    for partition in partitions {
         let owned = members
             .change(&change.member, epoch)
             .and_then(|member| member.owned.get_mut(partition));

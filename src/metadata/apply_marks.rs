@@ -1,4 +1,4 @@
-//! Marks and removes brokers (OPS-12, OPS-43), and changes the settings of the cluster (OPS-29).
+//! Drains and removes brokers (OPS-12, OPS-43), and changes cluster settings (OPS-29).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,8 +15,8 @@ use crate::event::{EventKind, EventSubject};
 use crate::moves::MoveReason;
 use crate::partition::Registration;
 
-/// The data directories of removed brokers that the image remembers.
-const REMOVED_MAX: usize = 1_000;
+/// The number of removed brokers whose data directories the image remembers.
+const MAX_REMOVED_DIRECTORIES: usize = 1_000;
 
 impl PendingImage<'_> {
     pub(crate) fn mark_broker(&mut self, node: NodeId, mark: BrokerMark) -> Outcome {
@@ -27,8 +27,10 @@ impl PendingImage<'_> {
         if std::mem::replace(&mut broker.mark, mark) == mark {
             return Outcome::Done;
         }
+
         self.emit(node, EventKind::BrokerMarked(mark), self.request.clone());
         self.assign_shards();
+
         let cause = Cause::from(Reason::Move(MoveReason::Drain(node)));
         for (id, old) in self.partitions_of(node) {
             let can_lead = |member: &NodeId| {
@@ -44,16 +46,23 @@ impl PendingImage<'_> {
     }
 
     pub(crate) fn forget_broker(&mut self, node: NodeId, epoch: BrokerEpoch) -> Outcome {
-        if let Err(refused) = self.check_broker_epoch(node, epoch) {
-            return refused;
+        if let Err(refusal) = self.check_broker_epoch(node, epoch) {
+            return refusal;
         }
-        let known = self.image.broker(node);
-        let leaving = known.filter(|it| it.mark == BrokerMark::Leaves);
-        let empty = leaving.filter(|_| self.partitions_of(node).is_empty());
-        let Some(directory) = empty.map(|broker| broker.directory) else {
-            let message = format!("node {node} is not marked for removal, or still has replicas");
-            return Outcome::refused(ErrorCode::InvalidRequest, message);
+
+        let directory = match self.image.broker(node) {
+            Some(broker)
+                if broker.mark == BrokerMark::Leaves && self.partitions_of(node).is_empty() =>
+            {
+                broker.directory
+            }
+            _ => {
+                let message =
+                    format!("node {node} is not marked for removal, or still has replicas");
+                return Outcome::refused(ErrorCode::InvalidRequest, message);
+            }
         };
+
         self.release_transactions_of(node);
         self.image.brokers.remove(&node);
         self.image.transactions.settled.remove(&node);
@@ -61,12 +70,14 @@ impl PendingImage<'_> {
             Arc::make_mut(&mut self.image.config).remove(&throttle.key(Some(node)));
         }
         self.assign_shards();
+
         self.emit(node, EventKind::BrokerRemoved, "it has no replicas left");
         self.image.history.remove_broker(node);
-        let removed = &mut self.image.removed_directories;
-        removed.push_back((directory, self.at.index));
-        if removed.len() > REMOVED_MAX {
-            removed.pop_front();
+
+        let directories = &mut self.image.removed_directories;
+        directories.push_back((directory, self.at.index));
+        if directories.len() > MAX_REMOVED_DIRECTORIES {
+            directories.pop_front();
         }
         Outcome::Done
     }
@@ -76,14 +87,15 @@ impl PendingImage<'_> {
         set: &BTreeMap<String, String>,
         unset: &[String],
     ) -> Outcome {
-        let refuse = |why| Outcome::refused(ErrorCode::InvalidConfig, why);
+        let refuse = |message| Outcome::refused(ErrorCode::InvalidConfig, message);
         let mut config = BTreeMap::clone(&self.image.config);
         for key in unset {
-            if let Err(why) = ClusterSettings::check_name(key) {
-                return refuse(format!("{key}: {why}"));
+            if let Err(error) = ClusterSettings::check_name(key) {
+                return refuse(format!("{key}: {error}"));
             }
             config.remove(key);
         }
+
         for key in set.keys() {
             if let Some((_, Some(node))) = Throttle::from_key(key)
                 && self.image.broker(node).is_none()
@@ -91,27 +103,29 @@ impl PendingImage<'_> {
                 return refuse(format!("{key}: node {node} does not exist"));
             }
         }
+
         config.extend(set.clone());
         self.image.settings = match ClusterSettings::parse(&config) {
             Ok(settings) => settings,
-            Err(invalid) => return refuse(invalid.to_string()),
+            Err(error) => return refuse(error.to_string()),
         };
+
         if config != *self.image.config {
             self.image.config = config.into();
-            let altered = EventKind::ClusterAltered(describe_settings(set, unset).into());
-            self.emit(EventSubject::Cluster, altered, self.request.clone());
+            let kind = EventKind::ClusterAltered(describe_settings(set, unset).into());
+            self.emit(EventSubject::Cluster, kind, self.request.clone());
         }
         Outcome::Done
     }
 }
 
-/// A change of settings as text. The history keeps it, so a long value such as a list of replicas is cut.
+/// Describes a change of settings for the history. Long values, such as lists of replicas, are truncated.
 pub(crate) fn describe_settings(set: &BTreeMap<String, String>, unset: &[String]) -> String {
-    let given = set
+    let assignments = set
         .iter()
         .map(|(key, value)| format!("{key}={}", truncated(value)));
-    let defaults = unset
+    let resets = unset
         .iter()
         .map(|key| format!("{key} reset to its default"));
-    given.chain(defaults).collect::<Vec<_>>().join(", ")
+    assignments.chain(resets).collect::<Vec<_>>().join(", ")
 }

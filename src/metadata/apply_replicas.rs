@@ -1,4 +1,4 @@
-//! Begins and ends moves (OPS-5, OPS-6), and keeps track of copies (OPS-8).
+//! Starts and completes replica moves (OPS-5, OPS-6), and tracks incomplete replicas, called copies (OPS-8).
 
 use quorate_types::{
     BrokerEpoch, Bug, ErrorCode, LeaderEpoch, NodeId, TopicPartition, is_injected,
@@ -15,7 +15,7 @@ use crate::moves::{Move, MoveReason, ReplicaChange};
 use crate::partition::{Registration, ReplicaAssignment};
 
 impl MetadataImage {
-    /// The target that a change would set in this image.
+    /// Validates a change against this image, and returns the target that it would set.
     ///
     /// # Errors
     /// `UNKNOWN_TOPIC_OR_PARTITION`, `INVALID_UPDATE_VERSION`, `NO_REASSIGNMENT_IN_PROGRESS`, `INVALID_REPLICA_ASSIGNMENT` or
@@ -27,10 +27,14 @@ impl MetadataImage {
             return refuse(ErrorCode::UnknownTopicOrPartition, message);
         };
         let epoch = registration.partition_epoch;
-        if change.partition_epoch.is_some_and(|known| known != epoch) {
+        if change
+            .partition_epoch
+            .is_some_and(|expected| expected != epoch)
+        {
             let message = format!("the partition epoch is {epoch}");
             return refuse(ErrorCode::InvalidUpdateVersion, message);
         }
+
         let target = match (&change.target, &registration.moving) {
             (Some(target), _) => target,
             (None, Some(moving)) => return Ok(moving.before.clone()),
@@ -43,21 +47,24 @@ impl MetadataImage {
             let message = "a partition needs at least one replica".to_owned();
             return refuse(ErrorCode::InvalidReplicaAssignment, message);
         }
-        for (number, node) in target.iter().enumerate() {
-            let wrong = match self.broker(*node) {
+
+        for (index, node) in target.iter().enumerate() {
+            let problem = match self.broker(*node) {
                 None => "does not exist",
-                Some(_) if target[..number].contains(node) => "is listed twice",
+                Some(_) if target[..index].contains(node) => "is listed twice",
                 Some(_) if registration.has_replica(*node) => continue,
                 Some(broker) if !broker.mark.stays() => "is draining; undrain it first",
-                // As in Kafka, a person's move can wait for its target.
+                // As in Kafka, an operator's move may wait for a broker that is down.
                 Some(_) if change.reason == MoveReason::Asked => continue,
                 Some(broker) if broker.is_gone() => "is down",
                 Some(_) => continue,
             };
-            let message = format!("node {node} {wrong}");
+            let message = format!("node {node} {problem}");
             return refuse(ErrorCode::InvalidReplicaAssignment, message);
         }
-        let (old, new) = (registration.replication_factor(), target.len());
+
+        let old = registration.replication_factor();
+        let new = target.len();
         if change.keeps_factor && new != old {
             let message = format!(
                 "the request does not allow the replication factor to change from {old} to {new}"
@@ -70,11 +77,12 @@ impl MetadataImage {
 
 impl PendingImage<'_> {
     pub(crate) fn alter_replicas(&mut self, changes: &[ReplicaChange]) -> Outcome {
-        let most = ReplicaChange::MAX_IN_COMMAND;
-        if changes.len() > most {
-            let message = format!("a single request can move at most {most} partitions");
+        let limit = ReplicaChange::MAX_IN_COMMAND;
+        if changes.len() > limit {
+            let message = format!("a single request can move at most {limit} partitions");
             return Outcome::refused(ErrorCode::InvalidRequest, message);
         }
+
         let mut refused = Vec::new();
         for (group, change) in (0..).zip(changes) {
             match self.image.check_change(change) {
@@ -89,18 +97,22 @@ impl PendingImage<'_> {
         Outcome::Judged { refused }
     }
 
-    /// OPS-5: replicas that are not in the target stay until the move ends, unless they are added ones that nobody needs.
+    /// Starts a move or changes its target (OPS-5). Replicas outside the target are kept until the move ends, except for
+    /// those that the move itself has added and that are not needed for an election.
     fn set_target(&mut self, change: &ReplicaChange, target: &[NodeId]) {
-        let (id, reason) = (change.partition, change.reason);
+        let id = change.partition;
+        let reason = change.reason;
         let Ok(old) = self.registration(id) else {
             return;
         };
-        // From now on, the planner must leave this move alone.
+
+        // If an operator takes over one of the planner's moves, the planner must leave it alone from then on.
         let takes_over =
             reason == MoveReason::Asked && old.moving.is_some() && !old.has_asked_move();
         if old.target().eq(target.iter().copied()) && !takes_over {
             return;
         }
+
         let mut before: Vec<NodeId> = old.nodes_before().collect();
         let drops_all = match change.target {
             Some(_) => is_injected(Bug::DropInSyncReplica),
@@ -110,14 +122,16 @@ impl PendingImage<'_> {
             let led_last = old.leader.is_none() && old.last_known_leader == Some(*node);
             before.contains(node) || (old.is_electable(*node) || led_last) && !drops_all
         };
+
         let mut new = Registration::clone(&old);
-        let leaving = old.nodes().filter(|node| !target.contains(node));
-        new.removing = leaving.filter(is_needed).collect();
+        let outside_target = old.nodes().filter(|node| !target.contains(node));
+        new.removing = outside_target.filter(is_needed).collect();
         new.adding = target.to_vec();
         new.adding.retain(|node| !before.contains(node));
         new.copies
             .extend(target.iter().filter(|node| !old.has_replica(**node)));
         let nodes = [target, &new.removing].concat();
+
         let kind = if before == target {
             EventKind::MoveCancelled(target.into())
         } else {
@@ -126,21 +140,27 @@ impl PendingImage<'_> {
         if is_injected(Bug::MinimumCountsCopies) {
             before.clone_from(&nodes);
         }
-        // A person's move stays one if the planner mends it.
-        let kept = old.has_asked_move().then_some(MoveReason::Asked);
+
+        // An operator's move remains the operator's, even if the planner repairs its target.
         new.moving = Some(Move {
             before,
-            reason: kept.unwrap_or(reason),
+            reason: if old.has_asked_move() {
+                MoveReason::Asked
+            } else {
+                reason
+            },
         });
         self.set_replicas(&mut new, &nodes);
-        // If the move ends at once, that raises the leader epoch.
+
+        // If the move completes immediately, `finish_move` bumps the leader epoch instead.
         let has_dropped = old.nodes().any(|node| !new.has_replica(node));
         if has_dropped && !self.can_finish(id, &new) {
-            self.void_acks(&mut new);
+            self.invalidate_acks(&mut new);
         }
+
         let cause = match reason {
             MoveReason::Asked => self.request.clone(),
-            automatic => Reason::Move(automatic),
+            reason => Reason::Move(reason),
         };
         self.emit(self.subject(id), kind, cause.clone());
         if self.can_finish(id, &new) {
@@ -150,36 +170,46 @@ impl PendingImage<'_> {
         }
     }
 
-    /// Sets the replicas, and gives ISR, ELR and copies their order.
+    /// Sets the replicas, removes all references to other brokers, and sorts the ISR, ELR and copies in replica order.
     fn set_replicas(&self, registration: &mut Registration, nodes: &[NodeId]) {
         registration.replicas = self.assignments(nodes);
         registration.isr = in_order(registration, &registration.isr);
         registration.elr = in_order(registration, &registration.elr);
         registration.copies = in_order(registration, &registration.copies);
-        registration.absent.retain(|it| nodes.contains(&it.node));
+        registration
+            .absent
+            .retain(|replica| nodes.contains(&replica.node));
         let last = registration.last_known_leader;
         registration.last_known_leader = last.filter(|node| nodes.contains(node));
         registration.moved_at = Some(self.time);
     }
 
-    /// These brokers with their data directories.
+    /// Pairs each of these registered brokers with its current data directory.
     pub(crate) fn assignments(&self, nodes: &[NodeId]) -> Vec<ReplicaAssignment> {
         let brokers = nodes.iter().filter_map(|node| self.image.broker(*node));
-        let assigned = brokers.map(|broker| ReplicaAssignment {
-            node: broker.node,
-            directory: broker.directory,
-        });
-        assigned.collect()
+        let assignments: Vec<_> = brokers
+            .map(|broker| ReplicaAssignment {
+                node: broker.node,
+                directory: broker.directory,
+            })
+            .collect();
+        assert_eq!(
+            assignments.len(),
+            nodes.len(),
+            "every replica must be on a registered broker"
+        );
+        assignments
     }
 
-    /// A replica has left and deletes its log. If it is added again, what it has acknowledged must not count.
-    fn void_acks(&self, registration: &mut Registration) {
+    /// Bumps the leader epoch after a replica was removed. That replica deletes its log, so its earlier acks must not
+    /// count if it is added again.
+    fn invalidate_acks(&self, registration: &mut Registration) {
         if !is_injected(Bug::KeepEpochAtRemoval) {
             set_leader(registration, registration.leader);
         }
     }
 
-    /// The conditions of OPS-6.
+    /// Whether a move meets the conditions for completion (OPS-6).
     fn can_finish(&self, id: TopicPartition, registration: &Registration) -> bool {
         let Some(moving) = &registration.moving else {
             return false;
@@ -187,23 +217,26 @@ impl PendingImage<'_> {
         if registration.adding.is_empty() && registration.removing.is_empty() {
             return true;
         }
+
         let is_in_sync = |node: &NodeId| registration.isr.contains(node);
         let has_copied =
             registration.adding.iter().all(is_in_sync) || is_injected(Bug::EndMoveEarly);
-        let (in_sync, all) = (
-            registration.target().filter(is_in_sync).count(),
-            registration.replication_factor(),
-        );
-        let before = moving.before.iter().copied().filter(is_in_sync).count();
-        let minimum = self.settings(id).min_insync_replicas as usize;
-        let has_enough = in_sync >= before.max(minimum).min(all) && registration.leader.is_some()
+
+        let target_in_sync = registration.target().filter(is_in_sync).count();
+        let before_in_sync = moving.before.iter().copied().filter(is_in_sync).count();
+        let min_isr = self.settings(id).min_insync_replicas as usize;
+        let required = before_in_sync
+            .max(min_isr)
+            .min(registration.replication_factor());
+        let has_enough = target_in_sync >= required && registration.leader.is_some()
             || is_injected(Bug::EndMoveBelowMinimum);
+
         let mut members = registration.target().filter(is_in_sync);
         has_copied && has_enough && members.any(|node| self.image.is_active(node))
     }
 
-    /// Ends the moves that the last command has made ready. It runs after the command, which may change the states of
-    /// brokers, too.
+    /// Completes the moves that the last command has made ready. This runs after the whole command, because a command
+    /// may also change the states of brokers.
     pub(crate) fn finish_moves(&mut self) {
         for id in std::mem::take(&mut self.touched_moves) {
             if let Ok(old) = self.registration(id)
@@ -214,12 +247,18 @@ impl PendingImage<'_> {
         }
     }
 
-    /// Cuts the replicas to the target, and elects its first member that can lead.
+    /// Reduces the replicas to the target, and elects its first member that can lead. `has_dropped` is set if the same
+    /// command has already removed a replica.
     fn finish_move(&mut self, id: TopicPartition, mut new: Registration, has_dropped: bool) {
         let target: Vec<NodeId> = new.target().collect();
-        let has_left = has_dropped || !new.removing.is_empty();
-        let reason = new.moving.take().map_or(MoveReason::Asked, |it| it.reason);
-        (new.adding, new.removing) = (Vec::new(), Vec::new());
+        let removes_replica = has_dropped || !new.removing.is_empty();
+        let reason = new
+            .moving
+            .take()
+            .map_or(MoveReason::Asked, |moving| moving.reason);
+
+        new.adding = Vec::new();
+        new.removing = Vec::new();
         self.set_replicas(&mut new, &target);
         if matches!(reason, MoveReason::Drain(_) | MoveReason::Replace(_)) {
             new.moved_at = None;
@@ -227,48 +266,55 @@ impl PendingImage<'_> {
         if new.isr.len() >= self.min_isr(id, &new) {
             new.elr.clear();
         }
+
         let mut elected = new.clone();
         self.elect(id, &mut elected, None, Unclean::Never);
         if new.leader.is_some() && elected.leader != new.leader {
             new = elected;
-        } else if has_left {
-            self.void_acks(&mut new);
+        } else if removes_replica {
+            self.invalidate_acks(&mut new);
         }
         let last = new.last_known_leader;
         new.last_known_leader = last.filter(|node| target.contains(node));
+
         let cause = Reason::Move(reason);
-        let ended = EventKind::MoveEnded(target.into());
-        self.emit(self.subject(id), ended, cause.clone());
+        let kind = EventKind::MoveEnded(target.into());
+        self.emit(self.subject(id), kind, cause.clone());
         self.update_partition(id, new, cause);
     }
 
-    /// OPS-8: a follower is about to drop its records. The new partition epoch voids proposals that add it to the ISR.
+    /// Marks a follower that is about to discard its log as a copy (OPS-8). The new partition epoch invalidates any pending
+    /// proposal to add it to the ISR.
     pub(crate) fn begin_copy(
         &mut self,
         id: TopicPartition,
-        (node, broker_epoch): (NodeId, BrokerEpoch),
+        node: NodeId,
+        broker_epoch: BrokerEpoch,
         leader_epoch: LeaderEpoch,
     ) -> Outcome {
-        let checked = self.check_broker_epoch(node, broker_epoch);
-        let old = match checked.and_then(|_| self.registration(id)) {
+        if let Err(refusal) = self.check_broker_epoch(node, broker_epoch) {
+            return refusal;
+        }
+        let old = match self.registration(id) {
             Ok(old) => old,
-            Err(refused) => return refused,
+            Err(refusal) => return refusal,
         };
         if old.leader_epoch != leader_epoch || !old.has_replica(node) || old.is_electable(node) {
             let message = "the replica is eligible for election, or is following a former leader";
             return Outcome::refused(ErrorCode::FencedLeaderEpoch, message);
         }
+
         let mut new = Registration::clone(&old);
         new.add_copy(node);
         self.update_partition(id, new, Reason::Told { node });
         Outcome::Done
     }
 
-    /// OPS-8: a person has chosen a replica to lead, because the complete ones are gone for good.
+    /// Elects the replica that an operator has chosen because all complete replicas are permanently lost (OPS-8).
     pub(crate) fn elect_copy(&mut self, id: TopicPartition, node: NodeId) -> Outcome {
         let old = match self.registration(id) {
             Ok(old) => old,
-            Err(refused) => return refused,
+            Err(refusal) => return refusal,
         };
         if old.leader.is_some() {
             return Outcome::refused(
@@ -276,7 +322,8 @@ impl PendingImage<'_> {
                 "the partition already has a leader",
             );
         }
-        let wrong = if !self.settings(id).unclean_leader_election {
+
+        let message = if !self.settings(id).unclean_leader_election {
             "the topic does not have unclean.leader.election.enable=true".to_owned()
         } else if !self.are_electable_gone(&old, None) {
             "a replica with all acknowledged records is about to return".to_owned()
@@ -288,6 +335,6 @@ impl PendingImage<'_> {
             self.update_partition(id, new, self.request.clone());
             return Outcome::Done;
         };
-        Outcome::refused(ErrorCode::EligibleLeadersNotAvailable, wrong)
+        Outcome::refused(ErrorCode::EligibleLeadersNotAvailable, message)
     }
 }

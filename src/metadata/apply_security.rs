@@ -1,4 +1,4 @@
-//! Changes users, rights and the mode of security (SEC-27), and notes who asked for a change (SEC-28).
+//! Changes users, ACLs, quotas and the security mode (SEC-27), and records who requested a change (SEC-28).
 
 use quorate_auth::SecurityChange;
 
@@ -9,15 +9,16 @@ use crate::event::{EventKind, EventSubject};
 use crate::group_command::RefusedItem;
 
 impl PendingImage<'_> {
-    pub(crate) fn note_requester(&mut self, who: &str) -> Outcome {
-        self.request = Reason::AskedBy(truncated(who));
+    pub(crate) fn note_requester(&mut self, client: &str) -> Outcome {
+        self.request = Reason::AskedBy(truncated(client));
         Outcome::Done
     }
 
     pub(crate) fn alter_security(&mut self, changes: &[SecurityChange]) -> Outcome {
         let mut refused = Vec::new();
-        // The settings with which a cluster begins are no news.
-        let is_first = self.image.brokers.is_empty();
+        // The initial settings of a new cluster are not reported as events.
+        let is_bootstrap = self.image.brokers.is_empty();
+
         for (group, change) in (0..).zip(changes) {
             let security = std::sync::Arc::make_mut(&mut self.image.security);
             match security.apply(change, self.at.index) {
@@ -26,8 +27,8 @@ impl PendingImage<'_> {
                     item: 0,
                     code: error.code,
                 }),
-                Ok(()) if is_first || matches!(change, SecurityChange::InitKey(_)) => {}
-                // Any user can log out, and must not be able to displace other events.
+                Ok(()) if is_bootstrap || matches!(change, SecurityChange::InitKey(_)) => {}
+                // Logouts are not reported, because any user could use them to push other events out.
                 Ok(()) if matches!(change, SecurityChange::LogOut(_)) => {}
                 Ok(()) => {
                     let kind = EventKind::SecurityChanged(change.to_string().into());

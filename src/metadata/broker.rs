@@ -5,27 +5,27 @@ use std::collections::BTreeMap;
 use quorate_types::{BootId, BrokerEpoch, DirectoryId, Endpoint, Incarnation, NodeId, RaftIndex};
 use serde::{Deserialize, Serialize};
 
-/// Whether a broker may have roles: lead, be in an ISR, coordinate groups.
+/// Whether a broker may take on roles: leading partitions, being in an ISR, and coordinating groups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BrokerState {
-    /// It has no roles: it has just registered, or its session timed out.
+    /// The broker has no roles, because it has just registered or the controller has fenced it.
     Fenced,
-    /// It may have any role.
+    /// The broker may take on any role.
     Active,
-    /// Its roles move to other brokers.
+    /// The broker is in a controlled shutdown, and its roles are moved to other brokers.
     ShuttingDown,
 }
 
-/// How much space records have left on a broker's disk.
+/// How much space is left for records on a broker's disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DiskState {
-    /// Enough.
+    /// There is enough free space.
     #[default]
     HasSpace,
-    /// Less than the reserve (R19).
+    /// The free space is below the reserve (R19).
     Low,
-    /// None: the broker takes no records. Others lead if they can.
+    /// The broker rejects new records. Other replicas take over as leaders where possible.
     Full,
 }
 
@@ -35,21 +35,21 @@ impl DiskState {
     }
 }
 
-/// What a person wants of a broker (OPS-12).
+/// Whether an operator wants a broker to keep its replicas (OPS-12).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum BrokerMark {
-    /// It has its share of the replicas.
+    /// The broker hosts its share of the replicas.
     #[default]
     Stays,
-    /// Its replicas move to others.
+    /// The broker's replicas are moved to other brokers.
     Drains,
-    /// It drains, and is removed when it is empty (OPS-43).
+    /// The broker is drained, and is removed from the cluster once it has no replicas (OPS-43).
     Leaves,
 }
 
 impl BrokerMark {
-    /// Whether the broker may get replicas.
+    /// Whether replicas may be placed on the broker.
     pub fn stays(&self) -> bool {
         *self == Self::Stays
     }
@@ -59,24 +59,24 @@ impl BrokerMark {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Broker {
-    /// The node id.
+    /// The node ID.
     pub node: NodeId,
     /// The data directory.
     pub directory: DirectoryId,
     /// The process that registered.
     pub incarnation: Incarnation,
-    /// The boot of its machine. Another boot means that the page cache was lost (R9).
+    /// The boot ID of the broker's machine. If it changes, the page cache was lost (R9).
     pub boot: BootId,
     /// The log index of the registration.
     pub epoch: BrokerEpoch,
-    /// Whether it may have roles.
+    /// Whether the broker may take on roles.
     pub state: BrokerState,
-    /// The process has registered and is expected to be unfenced soon. False once it was unfenced
-    /// or fenced.
+    /// Whether the process has registered and is expected to be unfenced soon. Cleared when the broker is unfenced or
+    /// fenced.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub starting: bool,
-    /// How far its directory has seen this log, as far as is known. A directory that has seen less
-    /// is an older copy (R9).
+    /// The highest index of the metadata log that the broker's directory is known to have seen. A directory that
+    /// reports a lower one is an older copy, such as a restored backup (R9).
     pub seen: RaftIndex,
     /// The address for clients.
     pub client: Endpoint,
@@ -88,24 +88,24 @@ pub struct Broker {
     pub min_level: u32,
     /// The highest feature level that its binary supports.
     pub max_level: u32,
-    /// The addresses for Kafka clients, by the names of the listeners.
+    /// The addresses for Kafka clients, by listener name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub listeners: BTreeMap<String, Endpoint>,
-    /// The state of its disk, as it has reported.
+    /// The disk state that the broker last reported.
     #[serde(default, skip_serializing_if = "DiskState::has_space")]
     pub disk: DiskState,
-    /// Its mark, which a restart keeps.
+    /// Whether the broker is being drained or removed. The mark survives restarts.
     #[serde(default, skip_serializing_if = "BrokerMark::stays")]
     pub mark: BrokerMark,
 }
 
 impl Broker {
-    /// Whether others should lead if they can: the broker's disk is full, or it drains.
+    /// Whether other replicas are preferred as leaders, because the broker's disk is full or it is being drained.
     pub fn avoids_leading(&self) -> bool {
         self.disk == DiskState::Full || !self.mark.stays()
     }
 
-    /// Whether the broker is active and does not drain.
+    /// Whether the broker is active and is not being drained.
     pub fn takes_replicas(&self) -> bool {
         self.state == BrokerState::Active && self.mark.stays()
     }

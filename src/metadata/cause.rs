@@ -1,5 +1,7 @@
-//! The cause of an event. The image keeps it as data, and it becomes text only when it is shown. So
-//! a later version may word it differently and still build the same image.
+//! The causes of cluster events (M11).
+//!
+//! The image stores a cause as structured data, which is formatted only for display. A later version can therefore word
+//! it differently and still build the same image.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,65 +12,66 @@ use serde::{Deserialize, Serialize};
 
 use crate::moves::MoveReason;
 
-/// The most bytes that are kept of a text from a proposer, such as the error of a disk.
-const TEXT_MAX: usize = 240;
+/// The maximum number of bytes that are stored of a proposer's free text, such as a disk error.
+const MAX_TEXT_BYTES: usize = 240;
 
-/// How the cause of a fencing begins if the broker's process has ended. Otherwise the process may be frozen or stuck.
+/// The prefix of the cause when a broker is fenced because its process has exited (M17). With any other cause, the
+/// process may still exist and be frozen or stuck.
 pub const PROCESS_GONE: &str = "its process is gone";
-/// How the cause of a fencing begins if most of the broker's observers did not hear it (M28). Applying a command looks for
-/// this text, so it must never change.
+/// The prefix of the cause when a broker is fenced because most of its observers missed its pulses (M28). Applying
+/// commands depends on this text, so it must never change.
 pub const VANISHED: &str = "most nodes do not hear it";
 
-/// The cause of an event. Cheap to clone: one fencing may cause 10,000 elections.
+/// The cause of an event. It is cheap to clone, because fencing one broker may cause 10,000 elections.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Cause(Arc<Reason>);
 
-/// The part of a proposer's text that is kept.
+/// Truncates a proposer's text to [`MAX_TEXT_BYTES`], at a character boundary.
 pub(crate) fn truncated(text: &str) -> Arc<str> {
-    let mut end = text.len().min(TEXT_MAX);
+    let mut end = text.len().min(MAX_TEXT_BYTES);
     while !text.is_char_boundary(end) {
         end -= 1;
     }
     text[..end].into()
 }
 
-/// The kinds of causes.
+/// The kinds of causes. The names of the variants and their fields are part of the snapshot format.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) enum Reason {
-    /// A client asked for it.
+    /// An unnamed client requested the change.
     Asked,
-    /// A client with this name and address asked for it.
+    /// The client with this name and address requested the change.
     AskedBy(Arc<str>),
     /// The topic was created.
     Created,
     /// The node registered for the first time.
     FirstStart,
-    /// A known broker has restarted. `clean`: its last process had stopped cleanly. `booted`: its
-    /// machine was booted in between.
+    /// A registered broker has restarted. `clean` is set if its previous process shut down cleanly, and `booted` if its
+    /// machine has rebooted since.
     Restart {
         node: NodeId,
         clean: bool,
         booted: bool,
         other_directory: bool,
     },
-    /// The machine was booted without a clean shutdown, and its page cache was lost (R9).
+    /// The machine rebooted without a clean shutdown, so its page cache was lost (R9).
     CacheLost { node: NodeId },
-    /// A replica is damaged (R9, R13). `found` is empty if the proposer did not say what it found.
+    /// A replica is damaged (R9, R13). `found` describes the damage, and may be empty.
     Damaged { node: NodeId, found: Arc<str> },
     /// The broker has recovered its logs and can be reached.
     Ready,
-    /// A replica that may lead is back, and the partition had no leader.
+    /// An electable replica of an offline partition has returned.
     Back { node: NodeId },
-    /// An in-sync replica whose disk had failed may lead again, and the partition had no leader.
+    /// An in-sync replica of an offline partition can lead again after a disk failure.
     Again { node: NodeId },
-    /// A replica is back, and no replica is left that surely has every acknowledged record (R7).
+    /// A replica has returned, but no remaining replica is known to have every acknowledged record (R7).
     Unsure { node: NodeId },
-    /// A broker was fenced. `why` is what the controller saw.
+    /// A broker was fenced. `why` is the controller's reason.
     Fenced { node: NodeId, why: Arc<str> },
-    /// A broker was asked to stop.
+    /// A broker began a controlled shutdown.
     Stopping { node: NodeId },
-    /// The leader changed its ISR (R5).
+    /// The leader changed the ISR because followers caught up or fell behind (R5).
     Followed {
         joined: Vec<NodeId>,
         left: Vec<NodeId>,
@@ -82,34 +85,34 @@ pub(crate) enum Reason {
     Preferred { node: NodeId },
     /// The topic's settings changed.
     Altered,
-    /// A broker reported it.
+    /// A broker reported the event.
     Told { node: NodeId },
-    /// Text from a proposer.
+    /// Free text from the proposer.
     Words(Arc<str>),
-    /// The partition moves, or its leader drains.
+    /// The partition is being moved, or its leader is being drained.
     Move(MoveReason),
 }
 
-/// What a broker did that led to an event.
+/// The change in a broker's condition that led to an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BrokerChange {
-    /// It gave up roles: it stopped, its process is gone, or its disk is full or failed.
+    /// The broker gave up roles, because it stopped, its process died, or its disk is full or has failed.
     Left(NodeId),
-    /// It came back, or its replicas caught up.
+    /// The broker came back, or its replicas caught up.
     Returned(NodeId),
-    /// Its replicas fell behind.
+    /// The broker's replicas fell behind.
     FellBehind(NodeId),
-    /// Replicas move, as planned.
+    /// Replicas are being moved on purpose.
     Moved(MoveReason),
 }
 
 impl Cause {
-    /// Whether this is the cause of a fencing for silence.
+    /// Whether the cause says that a broker was fenced for missed pulses (M28).
     pub(crate) fn is_vanished(&self) -> bool {
         matches!(&*self.0, Reason::Words(text) if text.starts_with(VANISHED))
     }
 
-    /// What a broker did, if that is the cause.
+    /// The change in a broker's condition that this cause describes, if any.
     pub(crate) fn broker_change(&self) -> Option<BrokerChange> {
         let change = match &*self.0 {
             Reason::Damaged { node, .. }
@@ -154,15 +157,16 @@ impl From<&str> for Cause {
     }
 }
 
-/// The cause of a replica's damage. `found` is empty if the proposer did not say what it found.
-pub(crate) fn damage(found: &str) -> Cause {
-    match found {
-        "" => "its disk failed or lost data".into(),
-        found => found.into(),
+/// The cause of a replica's damage, from the proposer's description, which may be empty.
+pub(crate) fn damage(description: &str) -> Cause {
+    if description.is_empty() {
+        "its disk failed or lost data".into()
+    } else {
+        description.into()
     }
 }
 
-fn listed(replicas: &[NodeId]) -> String {
+fn format_nodes(replicas: &[NodeId]) -> String {
     nodes(replicas.iter().copied(), "and")
 }
 
@@ -170,7 +174,7 @@ impl fmt::Display for Cause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &*self.0 {
             Reason::Asked => f.write_str("on request"),
-            Reason::AskedBy(who) => write!(f, "requested by {who}"),
+            Reason::AskedBy(client) => write!(f, "requested by {client}"),
             Reason::Created => f.write_str("the topic was created"),
             Reason::FirstStart => f.write_str("the node started for the first time"),
             Reason::Restart {
@@ -179,8 +183,8 @@ impl fmt::Display for Cause {
                 booted,
                 other_directory,
             } => {
-                let before = if *clean { "after" } else { "without" };
-                write!(f, "node {node} restarted {before} a clean shutdown")?;
+                let preposition = if *clean { "after" } else { "without" };
+                write!(f, "node {node} restarted {preposition} a clean shutdown")?;
                 if *booted {
                     f.write_str(", following a reboot")?;
                 }
@@ -219,13 +223,13 @@ impl fmt::Display for Cause {
             }
             Reason::Followed { joined, left } => match (&joined[..], &left[..]) {
                 ([], []) => f.write_str("requested by its leader"),
-                (_, []) => write!(f, "{} caught up", listed(joined)),
-                ([], _) => write!(f, "{} fell behind", listed(left)),
+                (_, []) => write!(f, "{} caught up", format_nodes(joined)),
+                ([], _) => write!(f, "{} fell behind", format_nodes(left)),
                 _ => write!(
                     f,
                     "{} caught up, {} fell behind",
-                    listed(joined),
-                    listed(left)
+                    format_nodes(joined),
+                    format_nodes(left)
                 ),
             },
             Reason::Resigned { node } => {

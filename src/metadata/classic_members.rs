@@ -1,7 +1,7 @@
-//! The members of a classic group. One of them, the leader, assigns the partitions. What members say of
-//! themselves, and what the leader assigns, are bytes that only clients understand.
+//! The members of a classic group (M23).
 //!
-//! Bounds: the coordinator limits these bytes, so that one entry of the log can hold them.
+//! One member, the group leader, assigns the partitions. The members' metadata and assignments are opaque bytes that
+//! only clients interpret. The coordinator limits their size, so that they fit into one entry of the metadata log.
 
 use std::sync::Arc;
 
@@ -14,13 +14,13 @@ use crate::base64_bytes;
 /// A generation of a classic group.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ClassicMembers {
-    /// What the members are to each other: `consumer`, or `connect` for the workers of Kafka Connect.
+    /// The kind of group: `consumer`, or `connect` for Kafka Connect workers.
     pub protocol_type: String,
-    /// The assignor that all members support, by the name that clients give it. Empty without members.
+    /// The name of the assignor that all members support. Empty if the group has no members.
     pub protocol: String,
-    /// The member that assigns. `None` without members.
+    /// The member that assigns the partitions. `None` if the group has no members.
     pub leader: Option<MemberId>,
-    /// Whether the leader has assigned in this generation.
+    /// Whether the leader has sent the assignments for this generation.
     pub is_assigned: bool,
     /// All members.
     pub members: OrdMap<MemberId, Arc<ClassicMember>>,
@@ -30,21 +30,21 @@ pub struct ClassicMembers {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClassicMember {
-    /// The instance id of a static member, which stays the same when its client restarts (KIP-345).
+    /// The instance ID of a static member, which stays the same when its client restarts (KIP-345).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub instance: Option<InstanceId>,
-    /// The client's name. It is only shown.
+    /// The client ID, for display only.
     pub client_id: String,
-    /// The client's address. It is only shown.
+    /// The client's address, for display only.
     pub client_host: String,
     /// The coordinator removes the member after this time without a heartbeat, in milliseconds.
     pub session_timeout_ms: u32,
-    /// How long the member may take to join again after others have joined or left, in milliseconds.
+    /// How long the member may take to rejoin after a rebalance has started, in milliseconds.
     pub rebalance_timeout_ms: u32,
-    /// What the member says of itself for [`ClassicMembers::protocol`], such as its topics.
+    /// The member's metadata for [`ClassicMembers::protocol`], such as its subscribed topics.
     #[serde(with = "base64_bytes")]
     pub metadata: Arc<[u8]>,
-    /// What the leader assigned to it. Empty before.
+    /// The assignment from the group leader. Empty until the leader has sent it.
     #[serde(
         default = "no_bytes",
         skip_serializing_if = "is_empty",
@@ -61,57 +61,58 @@ fn is_empty(bytes: &Arc<[u8]>) -> bool {
     bytes.is_empty()
 }
 
-/// A change of a classic group.
+/// A change to a classic group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "snake_case")]
 pub enum ClassicChange {
-    /// A new generation. Nothing is assigned in it yet.
+    /// Starts a new generation, which has no assignments yet.
     Generation(StoredClassicMembers),
-    /// What the leader has assigned in this generation. The others get nothing.
+    /// Stores the leader's assignments for this generation. Members that are not listed get an empty one.
     Assignments(Vec<Assignment>),
-    /// A static member has come back under another id. The generation and its assignment stay.
+    /// Replaces a static member that has returned under a new member ID. The generation and the assignment are kept.
     Replacement {
-        /// The id that it had.
+        /// The previous member ID.
         former: MemberId,
-        /// Its new id.
+        /// The new member ID.
         member: MemberId,
-        /// Its new timeouts and metadata. The assignment is empty.
+        /// The member's new timeouts and metadata, with an empty assignment.
         profile: Box<ClassicMember>,
     },
 }
 
 impl ClassicChange {
-    /// About how many bytes the change takes in the metadata log.
+    /// The approximate size of the change in the metadata log, in bytes.
     pub fn size(&self) -> usize {
         let bytes = match self {
-            Self::Generation(next) => {
-                let members = next.members.iter();
+            Self::Generation(generation) => {
+                let members = generation.members.iter();
                 let members = members.map(|(id, member)| member.size(id, member.metadata.len()));
-                members.sum::<usize>() + next.protocol_type.len() + next.protocol.len()
+                members.sum::<usize>() + generation.protocol_type.len() + generation.protocol.len()
             }
             Self::Assignments(assignments) => assignments.iter().map(Assignment::size).sum(),
             Self::Replacement {
                 member, profile, ..
             } => profile.size(member, profile.metadata.len()),
         };
+
         // Base64 turns three bytes into four.
         bytes / 3 * 4
     }
 }
 
-/// The most bytes that field names and numbers add to a member in the metadata log.
+/// An upper bound on the bytes that field names and numbers add to a member in the metadata log.
 const MEMBER_OVERHEAD: usize = 160;
-/// The same for an assignment.
+/// An upper bound on the bytes that field names and punctuation add to an assignment in the metadata log.
 const ASSIGNMENT_OVERHEAD: usize = 40;
 
-/// The most bytes that a name without control characters takes in JSON.
+/// The length of a name after JSON escaping, assuming that it has no control characters.
 fn name_size(name: &str) -> usize {
     name.len() + name.matches(['"', '\\']).count()
 }
 
 impl ClassicMember {
-    /// The bytes that count against `group-max-bytes` if the member has this id and this many bytes of metadata. The member
-    /// takes at most a third more in the metadata log.
+    /// The bytes that count against `group-max-bytes` for this member, given its ID and the size of its metadata. Because
+    /// of base64, the member takes up to a third more in the metadata log.
     pub fn size(&self, id: &MemberId, metadata_bytes: usize) -> usize {
         let instance = self.instance.as_ref().map_or("", InstanceId::as_str);
         let names = [id.as_str(), instance, &self.client_id, &self.client_host];
@@ -120,19 +121,19 @@ impl ClassicMember {
 }
 
 impl Assignment {
-    /// The bytes that count against `group-max-bytes`. The assignment takes at most a third more in the metadata log.
+    /// The bytes that count against `group-max-bytes`. The assignment takes up to a third more in the metadata log.
     pub fn size(&self) -> usize {
         ASSIGNMENT_OVERHEAD + name_size(self.member.as_str()) + self.assignment.len()
     }
 }
 
-/// What a leader assigns to a member.
+/// The group leader's assignment for one member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Assignment {
     /// The member.
     pub member: MemberId,
-    /// What it gets.
+    /// The opaque assignment.
     #[serde(with = "base64_bytes")]
     pub assignment: Arc<[u8]>,
 }
@@ -151,7 +152,7 @@ pub struct StoredClassicMembers {
 }
 
 impl ClassicMembers {
-    /// The form in which the log and the image have it.
+    /// Converts the members to the form that is stored in the metadata log and in snapshots.
     pub fn to_stored(&self) -> StoredClassicMembers {
         let members = self.members.iter();
         StoredClassicMembers {
@@ -165,38 +166,42 @@ impl ClassicMembers {
         }
     }
 
-    /// Stores what the leader has assigned.
+    /// Stores the leader's assignments, which it may send only once per generation.
     pub(crate) fn assign(&mut self, assignments: &[Assignment]) -> Result<(), ErrorCode> {
         if self.is_assigned {
             return Err(ErrorCode::InvalidRequest);
         }
-        for assigned in assignments {
+
+        for assignment in assignments {
             let member = self
                 .members
-                .get_mut(&assigned.member)
+                .get_mut(&assignment.member)
                 .ok_or(ErrorCode::UnknownMemberId)?;
-            Arc::make_mut(member).assignment = Arc::clone(&assigned.assignment);
+            Arc::make_mut(member).assignment = Arc::clone(&assignment.assignment);
         }
+
         self.is_assigned = true;
         Ok(())
     }
 
-    /// Gives the place of a static member to its new id.
+    /// Replaces a static member's former ID with its new one, and keeps its assignment.
     pub(crate) fn replace(
         &mut self,
         former: &MemberId,
         member: &MemberId,
         profile: &ClassicMember,
     ) -> Result<(), ErrorCode> {
-        let place = self
+        let predecessor = self
             .members
             .remove(former)
             .ok_or(ErrorCode::UnknownMemberId)?;
+
         let successor = ClassicMember {
-            assignment: Arc::clone(&place.assignment),
+            assignment: Arc::clone(&predecessor.assignment),
             ..profile.clone()
         };
         self.members.insert(member.clone(), Arc::new(successor));
+
         if self.leader.as_ref() == Some(former) {
             self.leader = Some(member.clone());
         }

@@ -1,5 +1,5 @@
-//! The cluster's uptime: the only clock that all nodes agree on. The active controller counts it
-//! with its monotonic clock, so a wrong wall clock does not change it.
+//! The cluster's uptime, the only clock on which all nodes agree (M26). The active controller measures it with its
+//! monotonic clock, so a wrong wall clock cannot affect it.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ impl ClusterUptime {
         Self(self.0 + 1)
     }
 
-    /// The least time that has passed since `earlier`, which may have been at the end of its step.
+    /// A lower bound on the time since `earlier`. One step is subtracted, because `earlier` may have been almost over.
     pub fn since(self, earlier: Self) -> Duration {
         let steps = self.0.saturating_sub(earlier.0).saturating_sub(1);
         Self::STEP.saturating_mul(u32::try_from(steps).unwrap_or(u32::MAX))

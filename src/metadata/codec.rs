@@ -13,7 +13,7 @@ use crate::stored_image::StoredImage;
 
 pub(crate) const VERSION: u8 = 4;
 
-/// The reason why an envelope or an outcome cannot be decoded.
+/// An error while decoding an envelope or an outcome.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
     /// The version byte is that of a newer version.
@@ -25,12 +25,12 @@ pub enum CodecError {
          start all nodes with empty data directories"
     )]
     Obsolete(u8),
-    /// The bytes are damaged, or have a field or command that is unknown.
+    /// The bytes are corrupt, or contain an unknown field or command.
     #[error("metadata entry is not readable: {0}")]
     Malformed(String),
 }
 
-/// The reason why an image cannot be decoded.
+/// An error while decoding an image.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ImageError {
     /// The checksum is wrong.
@@ -45,9 +45,9 @@ pub enum ImageError {
 }
 
 pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    let mut out = vec![VERSION];
-    serde_json::to_writer(&mut out, value).expect("metadata types have string keys only");
-    out
+    let mut bytes = vec![VERSION];
+    serde_json::to_writer(&mut bytes, value).expect("metadata types have string keys only");
+    bytes
 }
 
 fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
@@ -99,7 +99,7 @@ struct Snapshot {
 }
 
 impl MetadataImage {
-    /// Encodes the whole image, with a checksum. Equal images give equal bytes.
+    /// Encodes the whole image, with a checksum. Equal images encode to equal bytes.
     pub fn encode(&self) -> Vec<u8> {
         let image = serde_json::value::to_raw_value(&self.to_stored())
             .expect("metadata types have string keys only");
@@ -119,6 +119,7 @@ impl MetadataImage {
         if xxh3_64(snapshot.image.get().as_bytes()) != snapshot.checksum {
             return Err(ImageError::Checksum);
         }
+
         let stored: StoredImage = serde_json::from_str(snapshot.image.get())
             .map_err(|error| CodecError::Malformed(error.to_string()))?;
         let image = Self::from_stored(stored);

@@ -29,8 +29,8 @@ pub struct LogId {
     pub index: RaftIndex,
 }
 
-/// The process that proposed an envelope. The start counter of the incarnation belongs to the data
-/// directory. So processes of one directory can be ordered, and those of two directories cannot.
+/// The process that proposed an envelope. The incarnation's start counter is stored in the data directory, so two
+/// processes can be ordered only if they used the same directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Origin {
@@ -38,22 +38,22 @@ pub struct Origin {
     pub node: NodeId,
     /// The node's data directory.
     pub directory: DirectoryId,
-    /// The run of the node's process.
+    /// The incarnation of the node's process.
     pub incarnation: Incarnation,
 }
 
-/// An entry of the metadata log. Its commands take effect together or not at all. A repeat, with
-/// the same origin and sequence, gets the first outcomes and changes nothing.
+/// An entry of the metadata log, whose commands are applied atomically (M5). A duplicate, which has the same origin and
+/// sequence number, changes nothing and returns the original outcomes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Envelope {
     /// The process that proposed the envelope.
     pub origin: Origin,
-    /// Rises with each proposal of an origin. It may skip numbers.
+    /// A number that increases with each proposal of the origin. It may have gaps.
     pub sequence: u64,
-    /// If set, the envelope is refused under any other term.
+    /// If set, the envelope is refused if it is written in any other Raft term.
     pub required_term: Option<Term>,
-    /// The time on the proposer's clock. It is only shown: no decision depends on it.
+    /// The time on the proposer's clock, for display only.
     pub time: Timestamp,
     /// The commands, in order.
     pub commands: Vec<Command>,
@@ -67,35 +67,32 @@ pub struct DamagedReplica {
     pub partition: TopicPartition,
     /// The end of the log before the damage, if known.
     pub had: Option<Offset>,
-    /// The log's directory is missing, so no record is left.
+    /// Whether the log's directory is missing, so that all records are lost.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub gone: bool,
-    /// A description of the damage, empty if the proposer gives none. It is only shown: no decision
-    /// depends on it.
+    /// A description of the damage, for display only. May be empty.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub found: String,
 }
 
-/// A broker's registration (R9).
+/// A request to register a broker (M14, R9).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RegisterBroker {
-    /// The node id.
+    /// The node ID.
     pub node: NodeId,
     /// The node's data directory.
     pub directory: DirectoryId,
     /// The process that registers.
     pub incarnation: Incarnation,
-    /// The boot of the node's machine. Another boot than last time means that the page cache was
-    /// lost.
+    /// The boot ID of the node's machine. If it differs from the last registration, the page cache was lost.
     pub boot: BootId,
-    /// The broker epoch in the clean-shutdown mark, if the directory has one.
+    /// The broker epoch in the directory's clean-shutdown marker, if there is one.
     pub clean_epoch: Option<BrokerEpoch>,
-    /// How far the directory has seen the metadata log. `None` if the operator has chosen this copy
-    /// of the directory as the newest one.
+    /// The directory's seen index (M2). `None` if the operator has declared this copy of the directory to be the newest.
     pub seen: Option<RaftIndex>,
-    /// The directory was refused as an older copy and has a new id now. It has records, but may
-    /// lack the last ones.
+    /// Whether the directory was rejected as an older copy and has been given a new ID. It has records, but may lack
+    /// the most recent ones.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub was_older_copy: bool,
     /// The replicas that recovery found damaged.
@@ -110,13 +107,13 @@ pub struct RegisterBroker {
     pub min_level: u32,
     /// The highest feature level that the binary supports.
     pub max_level: u32,
-    /// The addresses for Kafka clients, by the names of the listeners.
+    /// The addresses for Kafka clients, by listener name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub listeners: BTreeMap<String, Endpoint>,
 }
 
 impl RegisterBroker {
-    /// The first registration of a process that everybody reaches at `address`. Its directory is new.
+    /// The first registration of a process with a new directory, which clients and other nodes both reach at `address`.
     pub fn new(
         node: NodeId,
         directory: DirectoryId,
@@ -142,13 +139,13 @@ impl RegisterBroker {
     }
 }
 
-/// A new topic.
+/// A request to create a topic.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CreateTopic {
     /// The topic's name.
     pub name: TopicName,
-    /// The topic's id, which the proposer chooses at random.
+    /// The topic's ID, which the proposer chooses at random.
     pub topic_id: TopicId,
     /// The number of partitions, 1 to 10,000.
     pub partitions: u32,
@@ -156,9 +153,9 @@ pub struct CreateTopic {
     pub replication_factor: u32,
     /// A random number from the proposer. It decides which broker gets the first partition.
     pub seed: u64,
-    /// The settings that differ from the defaults, by Kafka's names.
+    /// The settings that override the defaults, by their Kafka names.
     pub config: BTreeMap<String, String>,
-    /// The replicas of each partition, the preferred leader first, if the proposer chooses them.
+    /// An explicit list of replicas for each partition, preferred leader first. If empty, they are placed automatically.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub assignment: Vec<Vec<NodeId>>,
     /// The tenant that sent the request (SEC-36).
@@ -166,15 +163,16 @@ pub struct CreateTopic {
     pub tenant: Tenant,
 }
 
-/// More partitions for a topic, with as many replicas as its others. Also commits their
-/// first offset for every group with offsets in the topic: a consumer that starts at the end would otherwise
-/// miss the records that are written before it notices the partitions.
+/// A request to add partitions to a topic, with the replication factor of its existing partitions (M10).
+///
+/// Every group that has offsets for the topic also gets offset 0 for the new partitions. Otherwise, a consumer that
+/// starts at the end would miss the records that are written before it discovers them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AddPartitions {
-    /// The topic's id.
+    /// The topic's ID.
     pub topic_id: TopicId,
-    /// The new number of partitions, up to 10,000.
+    /// The new total number of partitions, up to 10,000.
     pub partitions: u32,
     /// A random number from the proposer. It decides which followers the partitions get.
     pub seed: u64,
@@ -186,13 +184,13 @@ pub struct AddPartitions {
     pub tenant: Tenant,
 }
 
-/// A change of a topic's settings. If one setting is invalid, none is changed.
+/// A change to a topic's settings. If any setting is invalid, none is changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AlterTopic {
-    /// The topic's id.
+    /// The topic's ID.
     pub topic_id: TopicId,
-    /// The settings to set, by Kafka's names.
+    /// The settings to set, by their Kafka names.
     pub set: BTreeMap<String, String>,
     /// The settings to reset to their defaults.
     pub unset: Vec<String>,
@@ -205,95 +203,93 @@ pub struct AlterTopic {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AlterPartition {
-    /// The partition's id.
+    /// The partition's ID.
     pub partition: TopicPartition,
     /// The leader, which proposes the change.
     pub leader: NodeId,
     /// The leader's broker epoch.
     pub leader_broker_epoch: BrokerEpoch,
-    /// The leader's leader epoch.
+    /// The leader epoch in which the leader proposes the change.
     pub leader_epoch: LeaderEpoch,
     /// The partition epoch that the leader's image showed.
     pub partition_epoch: PartitionEpoch,
     /// The new ISR, with the broker epoch at which each member caught up.
     pub isr: Vec<(NodeId, BrokerEpoch)>,
-    /// Every record that the ISR has acknowledged is on the disks of all its members (R17).
+    /// Whether every record that the ISR has acknowledged is on the disks of all its members (R17).
     pub fsync_established: bool,
     /// The new [`Registration::tombstone_horizon`](crate::Registration::tombstone_horizon), if it is higher than the
-    /// present one.
+    /// current one.
     #[serde(default, skip_serializing_if = "is_log_start")]
     pub tombstone_horizon: Offset,
 }
 
-/// The offsets that an unclean election lost, as far as one replica knows them (R7).
+/// One replica's report of the offsets that were lost in an unclean election (R7).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ReportDataLoss {
-    /// The partition's id.
+    /// The partition's ID.
     pub partition: TopicPartition,
-    /// The broker that reports, which has a replica.
+    /// The reporting broker, which hosts a replica of the partition.
     pub node: NodeId,
     /// The broker's epoch.
     pub broker_epoch: BrokerEpoch,
     /// The leader epoch of the election.
     pub unclean_epoch: LeaderEpoch,
-    /// The first offset that was lost, or has another record now.
+    /// The first offset whose record was lost or replaced.
     pub from: Offset,
-    /// The offset after the last one that the replica knows to be lost, if it knows any.
+    /// The exclusive end of the lost range, if the replica knows it.
     pub to: Option<Offset>,
 }
 
-/// What a broker reports about its disk.
+/// A broker's report about its disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DiskReport {
-    /// How much space records have left has changed.
+    /// The space that is left for records has changed to this state.
     State(DiskState),
     /// Damaged records were replaced by copies from another replica.
     Repaired,
 }
 
-/// A change of the metadata.
+/// A change to the metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum Command {
-    /// Sets the cluster's id. Once it is set, any other id is refused.
+    /// Sets the cluster's ID. Once it is set, any other ID is refused.
     BootstrapCluster {
-        /// The id, which the first Raft leader chooses at random.
+        /// The ID, which the first Raft leader chooses at random.
         cluster_id: ClusterId,
         /// The feature level of the new cluster.
         level: u32,
     },
     /// Registers a broker. It starts fenced.
     RegisterBroker(RegisterBroker),
-    /// Lets a broker lead, be in ISRs and coordinate groups.
+    /// Allows a broker to lead partitions, be in ISRs and coordinate groups.
     UnfenceBroker {
         /// The broker.
         node: NodeId,
         /// The broker's epoch.
         epoch: BrokerEpoch,
     },
-    /// Notes how far a broker's directory has seen the metadata log. The directory has stored that
-    /// durably (R9).
+    /// Records the seen index that a broker has durably stored in its data directory (M2, R9).
     NoteSeen {
         /// The broker.
         node: NodeId,
         /// The broker's epoch.
         epoch: BrokerEpoch,
-        /// The last entry that it has seen.
+        /// The highest index of the metadata log that the directory has seen.
         seen: RaftIndex,
     },
-    /// Takes a broker out of every ISR and moves its leaderships, because its session has timed out
-    /// or its process is gone (R8).
+    /// Removes a broker from the ISRs and elects new leaders for its partitions, because it is considered failed (R8).
     FenceBroker {
         /// The broker.
         node: NodeId,
         /// The broker's epoch.
         epoch: BrokerEpoch,
-        /// What the controller saw, as text.
+        /// The controller's reason, as text.
         cause: String,
     },
-    /// Moves a broker's leaderships and takes it out of ISRs, so that it can stop.
+    /// Elects new leaders for a broker's partitions and removes it from the ISRs, so that it can stop (M19).
     BeginControlledShutdown {
         /// The broker.
         node: NodeId,
@@ -308,7 +304,7 @@ pub enum Command {
     AddPartitions(AddPartitions),
     /// Deletes a topic with its records and committed offsets.
     DeleteTopic {
-        /// The topic's id.
+        /// The topic's ID.
         topic_id: TopicId,
     },
     /// Changes the ISR of a partition. Proposed by its leader.
@@ -318,37 +314,37 @@ pub enum Command {
         /// The changes, in order.
         changes: Vec<AlterPartition>,
     },
-    /// Reports that the disk of a replica has failed or lost data while its broker runs (R13).
+    /// Reports that a replica's disk has failed or lost data while its broker is running (R13).
     ReportReplicaDamaged {
-        /// The partition's id.
+        /// The partition's ID.
         partition: TopicPartition,
         /// The broker that has the replica.
         node: NodeId,
         /// The broker's epoch.
         broker_epoch: BrokerEpoch,
-        /// A description of the damage. It is only shown: no decision depends on it.
+        /// A description of the damage, for display only.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         found: String,
-        /// The end of the log, of which the replica will truncate a part.
+        /// The log end offset before the replica truncates the damaged part.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         had: Option<Offset>,
     },
-    /// Reports what an unclean election has lost (R7).
+    /// Reports the offsets that were lost in an unclean election (R7).
     ReportDataLoss(ReportDataLoss),
-    /// Moves a leadership to another replica. The leader proposes it if its disk is full or slow,
-    /// or if too few replicas reach it (R6).
+    /// Hands a partition over to another replica. The leader proposes this if its disk is full or slow, or if too few
+    /// replicas can reach it (R6).
     ResignLeadership {
-        /// The partition's id.
+        /// The partition's ID.
         partition: TopicPartition,
         /// The leader that resigns.
         leader: NodeId,
-        /// The leader's leader epoch.
+        /// The leader epoch in which the leader resigns.
         leader_epoch: LeaderEpoch,
     },
-    /// Moves each leadership back to the preferred leader if that is in sync. A partition without a
-    /// leader gets any in-sync replica that can lead.
+    /// Moves each partition back to its preferred leader, if that replica is in sync (M20). For a partition without a
+    /// leader, any in-sync replica that can lead is elected.
     ElectPreferredLeaders {
-        /// The partitions' ids.
+        /// The partitions' IDs.
         partitions: Vec<TopicPartition>,
     },
     /// Raises the feature level. Refused unless every registered broker supports the new level.
@@ -366,94 +362,95 @@ pub enum Command {
         /// The commits, in order.
         commits: Vec<OffsetCommit>,
     },
-    /// Allocates a block of producer ids. The proposing node gives them to its clients.
+    /// Allocates a block of producer IDs, which the proposing node hands out to its clients (M9).
     AllocateProducerIds {
-        /// The number of ids, 1 to 10,000.
+        /// The number of IDs, 1 to 10,000.
         count: u32,
     },
-    /// Allocates the next epoch of a producer id. Refused unless the client knows the newest epoch
+    /// Allocates the next epoch of a producer ID. Refused unless the client knows the newest epoch
     /// (KIP-360).
     BumpProducerEpoch {
-        /// An id that was allocated before.
+        /// An ID that was allocated before.
         id: ProducerId,
-        /// The newest epoch of the id: 0 if none was allocated with this command.
+        /// The ID's current epoch, which is 0 if it has never been bumped.
         epoch: ProducerEpoch,
     },
-    /// A broker reports the state of its disk, or a repair.
+    /// Reports a change in the state of a broker's disk, or a repair.
     ReportDisk {
         /// The broker.
         node: NodeId,
         /// The broker's epoch.
         epoch: BrokerEpoch,
-        /// What has happened.
+        /// The new state, or the repair.
         report: DiskReport,
-        /// The details, as text. It is only shown: no decision depends on it.
+        /// The details, for display only.
         why: String,
     },
     /// Adds one [`crate::ClusterUptime::STEP`] to the cluster's uptime. Proposed by the active
     /// controller.
     CountUptime,
-    /// Changes users, rights or the mode of security. A refused change does not affect the others.
+    /// Changes users, ACLs, quotas or the security mode. A refused change does not affect the others.
     AlterSecurity {
         /// The changes, in order.
         changes: Vec<SecurityChange>,
     },
-    /// Says who asked for the commands after it in the envelope.
+    /// Names the client that requested the following commands of the envelope.
     RequestedBy {
-        /// The caller and its address. It is only shown: no decision depends on it.
+        /// The client's name and address, for display only.
         who: String,
     },
-    /// Starts producers and ends transactions. A refused change does not affect the others.
+    /// Initializes transactional producers and changes their transactions. A refused change does not affect the others.
     AlterTransactions {
         /// The changes, in order.
         changes: Vec<TransactionChange>,
     },
-    /// A broker reports that the partitions that it leads have committed markers for all transactions that were decided up to
-    /// an entry (TX-11). Refused if any partition has got another leader epoch since.
+    /// Reports that all partitions that a broker leads have committed the markers of all transactions that were decided
+    /// up to a log index (TX-11). Refused if the leader epoch of any partition has changed since that index.
     NoteSettled {
         /// The broker.
         node: NodeId,
-        /// The entry.
+        /// The index in the metadata log.
         settled: RaftIndex,
     },
-    /// Sets the targets of moves (OPS-5). A refused change does not affect the others.
+    /// Starts, redirects or cancels replica moves (OPS-5). A refused change does not affect the others.
     AlterReplicas {
         /// At most [`ReplicaChange::MAX_IN_COMMAND`] changes, in order.
         changes: Vec<ReplicaChange>,
     },
-    /// A follower reports that it is about to drop its records (OPS-8). Refused if it may be elected.
+    /// Reports that a follower is about to discard its log and copy it again (OPS-8). Refused if it is electable.
     BeginCopy {
-        /// The partition's id.
+        /// The partition's ID.
         partition: TopicPartition,
         /// The follower.
         node: NodeId,
-        /// Its broker epoch.
+        /// The follower's broker epoch.
         broker_epoch: BrokerEpoch,
         /// The epoch of the leader that it follows.
         leader_epoch: LeaderEpoch,
     },
-    /// A person's unclean election of a replica, even if it is a copy (OPS-8).
+    /// Elects a replica uncleanly at an operator's request, even if it is an incomplete copy (OPS-8).
     ElectCopy {
         /// A partition without a leader, whose topic allows unclean elections.
         partition: TopicPartition,
         /// The new leader.
         node: NodeId,
     },
-    /// Marks a broker. If it drains or leaves, its leaderships and group shards move at once (OPS-12).
+    /// Marks a broker to be drained or removed, or clears the mark. The partitions that a marked broker leads and the
+    /// group shards that it coordinates move immediately (OPS-12).
     MarkBroker {
         /// The broker.
         node: NodeId,
         /// The new mark.
         mark: BrokerMark,
     },
-    /// Removes a broker that leaves and has no replicas (OPS-43). The proposer checks that it has no vote.
+    /// Removes a broker that is marked for removal and has no replicas (OPS-43). The proposer checks that it is no voter.
     ForgetBroker {
         /// The broker.
         node: NodeId,
         /// The broker's epoch.
         epoch: BrokerEpoch,
     },
-    /// Changes settings of the cluster (OPS-29). If one is invalid, none is changed.
+    /// Changes cluster settings (OPS-29). If any setting is invalid, none is changed.
     AlterCluster {
         /// The new values.
         set: BTreeMap<String, String>,
@@ -462,7 +459,7 @@ pub enum Command {
     },
 }
 
-/// The reason why a command changed nothing.
+/// The reason why a command was refused.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Refusal {
@@ -486,27 +483,26 @@ pub enum Outcome {
     },
     /// The topic was created.
     Created {
-        /// The topic's id.
+        /// The topic's ID.
         topic_id: TopicId,
     },
-    /// The allocated producer ids.
+    /// The allocated producer IDs.
     ProducerIds {
-        /// The first id.
+        /// The first ID.
         first: ProducerId,
-        /// The number of consecutive ids.
+        /// The number of consecutive IDs.
         count: u32,
     },
     /// A producer epoch that no other client gets.
     ProducerEpoch {
-        /// The producer id. It is a new one if the old one has no epochs left, or if its newest
-        /// epoch is no longer known.
+        /// The producer ID. This is a new ID if the old one has run out of epochs, or if its epoch has been evicted.
         id: ProducerId,
         /// The epoch.
         epoch: ProducerEpoch,
     },
-    /// The outcome of a command with several items. All items that are not listed were applied.
+    /// The outcome of a command whose items are validated separately. All items that are not listed were applied.
     Judged {
-        /// The items that changed nothing.
+        /// The items that were refused.
         refused: Vec<RefusedItem>,
     },
     /// The outcome of [`Command::AlterTransactions`].
@@ -514,7 +510,7 @@ pub enum Outcome {
         /// The result of each change, in order.
         results: Vec<TransactionResult>,
     },
-    /// The command changed nothing.
+    /// The command was refused and changed nothing.
     Refused(Refusal),
 }
 

@@ -1,24 +1,24 @@
-//! Where a group reads on in a partition: at an offset, or at an end of the log.
+//! The position that a group has committed for a partition: an offset, or the start or end of the log (M26).
 
 use std::ops::Range;
 
 use quorate_types::Offset;
 use serde::{Deserialize, Serialize};
 
-/// Where a group reads on in a partition.
+/// The position at which a group resumes reading a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "StoredPosition", into = "StoredPosition")]
 pub enum CommittedPosition {
-    /// At this offset.
+    /// A specific offset.
     Offset(Offset),
-    /// At the first record that the log has then.
+    /// The log start offset at the time when a member starts reading.
     Earliest,
-    /// At the end that the log has then.
+    /// The end of the log at the time when a member starts reading.
     Latest,
 }
 
 impl CommittedPosition {
-    /// The offset of the next record in a log that has these offsets. Earlier records have been deleted.
+    /// Resolves the position against the offset range of a log. An offset whose record was deleted becomes the log start.
     pub fn next_in(self, log: &Range<Offset>) -> Offset {
         match self {
             Self::Offset(offset) => offset.max(log.start),
@@ -34,7 +34,7 @@ impl From<Offset> for CommittedPosition {
     }
 }
 
-/// [`CommittedPosition`] in the log and the image: a number or a word.
+/// The serialized form of [`CommittedPosition`]: a number, `"earliest"` or `"latest"`.
 #[derive(Serialize, Deserialize)]
 #[serde(untagged)]
 enum StoredPosition {

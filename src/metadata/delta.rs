@@ -1,5 +1,5 @@
-//! The difference between two images. Computing it takes time in proportion to the changes, not to
-//! the size of the images.
+//! The difference between two images. The time to compute it is proportional to the number of changes, not to the size
+//! of the images.
 
 use imbl::ordmap::DiffItem;
 use quorate_types::{NodeId, PartitionId, TopicPartition};
@@ -21,12 +21,14 @@ impl Delta {
     /// The difference from `old` to `new`. There may have been other images in between.
     pub fn between(old: &MetadataImage, new: &MetadataImage) -> Self {
         let mut delta = Self::default();
+
         for item in old.brokers.diff(&new.brokers) {
             match item {
                 DiffItem::Add(node, _) | DiffItem::Remove(node, _) => delta.brokers.push(*node),
                 DiffItem::Update { new: (node, _), .. } => delta.brokers.push(*node),
             }
         }
+
         for item in old.topics.diff(&new.topics) {
             // New settings affect every partition of the topic.
             if let DiffItem::Update {
@@ -39,6 +41,7 @@ impl Delta {
                 delta.partitions.extend(ids);
             }
         }
+
         for item in old.partitions.diff(&new.partitions) {
             match item {
                 DiffItem::Add(id, _) => delta.partitions.push(*id),
@@ -46,10 +49,12 @@ impl Delta {
                 DiffItem::Remove(id, _) => delta.deleted.push(*id),
             }
         }
-        // `move-bytes` or a throttle may have changed.
+
+        // The cluster's `move-bytes` or a throttle may have changed, which affects all moving partitions.
         if old.config != new.config {
             delta.partitions.extend(&new.moves);
         }
+
         delta.partitions.sort_unstable();
         delta.partitions.dedup();
         delta

@@ -9,20 +9,20 @@ use crate::cause::Cause;
 use crate::event::{EventKind, EventSubject};
 use crate::partition::Registration;
 
-/// Whether an election may be unclean, that is, choose a replica that may lack acknowledged
-/// records. This concerns only elections that need the topic's permission (see [`elect_among`]).
+/// Whether an election may be unclean, which means choosing a replica that may lack acknowledged records. This applies
+/// only to the unclean elections that need the topic's permission (see [`elect_among`]).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Unclean {
-    /// No, because a replica with all acknowledged records is expected back or not gone yet.
+    /// Not allowed, because a replica with all acknowledged records is still running or is expected to return.
     Never,
-    /// If the topic's `unclean.leader.election.enable` is set.
+    /// Allowed if the topic has `unclean.leader.election.enable` set.
     AsSet,
 }
 
-/// R7: elects the first replica that may lead, in the order of assignment: from the ISR, else from
-/// the ELR. If there is none, an unclean election takes the last known leader if ISR and ELR are
-/// empty, or any replica if `unclean` is set. Otherwise the partition has no leader. The leader
-/// epoch rises in every case.
+/// Elects the first replica in assignment order that may lead, from the ISR or else from the ELR (R7).
+///
+/// If there is none, the election is unclean. It chooses the last known leader if the ISR and the ELR are both empty, or
+/// any replica if `unclean` is set. Otherwise the partition goes offline. The leader epoch increases in every case.
 fn elect_among(
     registration: &mut Registration,
     min_isr: usize,
@@ -30,20 +30,25 @@ fn elect_among(
     may_lead: impl Fn(NodeId) -> bool,
     avoids_leading: impl Fn(NodeId) -> bool,
 ) {
-    let first = |among: &[NodeId]| {
-        let nodes = registration.nodes();
-        let mut able = nodes.filter(|node| among.contains(node) && may_lead(*node));
-        let first = able.next()?;
+    let best_of = |members: &[NodeId]| {
+        let mut candidates = registration
+            .nodes()
+            .filter(|node| members.contains(node) && may_lead(*node));
+        let first = candidates.next()?;
         Some(if avoids_leading(first) {
-            able.find(|node| !avoids_leading(*node)).unwrap_or(first)
+            candidates
+                .find(|node| !avoids_leading(*node))
+                .unwrap_or(first)
         } else {
             first
         })
     };
-    if let Some(leader) = first(&registration.isr) {
+
+    if let Some(leader) = best_of(&registration.isr) {
         return set_leader(registration, Some(leader));
     }
-    if let Some(leader) = first(&registration.elr) {
+
+    if let Some(leader) = best_of(&registration.elr) {
         let mut others = std::mem::take(&mut registration.elr);
         others.append(&mut registration.isr);
         others.retain(|node| *node != leader);
@@ -53,30 +58,38 @@ fn elect_among(
         }
         return set_leader(registration, Some(leader));
     }
+
     let none_is_complete = registration.isr.is_empty() && registration.elr.is_empty();
-    let last = registration
+    let last_leader = registration
         .last_known_leader
         .filter(|node| registration.has_replica(*node) && may_lead(*node));
     let leader = if unclean {
-        last.or_else(|| registration.nodes().find(|node| may_lead(*node)))
+        last_leader.or_else(|| registration.nodes().find(|node| may_lead(*node)))
+    } else if none_is_complete {
+        last_leader
     } else {
-        last.filter(|_| none_is_complete)
+        None
     };
     match leader {
-        Some(elected) => elect_unclean(registration, elected),
+        Some(leader) => elect_unclean(registration, leader),
         None => set_leader(registration, None),
     }
 }
 
-/// Makes a replica that may lack acknowledged records the leader and the whole ISR.
+/// Elects a replica that may lack acknowledged records, and makes it the only member of the ISR.
 pub(crate) fn elect_unclean(registration: &mut Registration, leader: NodeId) {
+    assert!(
+        registration.has_replica(leader),
+        "node {leader} cannot lead without a replica"
+    );
+
     set_leader(registration, Some(leader));
     registration.isr = vec![leader];
     registration.elr.clear();
     registration.unclean_epoch = Some(registration.leader_epoch);
-    // The new leader may append other records below it.
+    // The new leader may append different records below the old horizon.
     registration.tombstone_horizon = Offset::ZERO;
-    // This leader may have records in its page cache only (R17).
+    // The new leader may have records that are only in its page cache (R17).
     registration.fsync_established = false;
 }
 
@@ -86,14 +99,14 @@ pub(crate) fn set_leader(registration: &mut Registration, leader: Option<NodeId>
         registration.last_known_leader = registration.leader;
     }
     if leader.is_some() {
-        // The new leader accepts records that these directories lack.
+        // The new leader will accept records that the replaced directories lack, so they can no longer be restored.
         registration.absent.clear();
     }
     registration.leader = leader;
     registration.leader_epoch = registration.leader_epoch.next();
 }
 
-/// Takes a node out of the ISR, unless it is the last member.
+/// Removes a node from the ISR, unless it is the last member.
 pub(crate) fn remove_from_isr(registration: &mut Registration, node: NodeId, min_isr: usize) {
     if registration.isr.len() > 1 && registration.isr.contains(&node) {
         let mut isr = registration.isr.clone();
@@ -102,26 +115,32 @@ pub(crate) fn remove_from_isr(registration: &mut Registration, node: NodeId, min
     }
 }
 
-/// Sets the ISR and updates the ELR (R8). Members that leave an ISR smaller than `min_isr` move to
-/// the ELR. They have every acknowledged record, because a smaller ISR acknowledges none. Once the
-/// ISR is large enough, the ELR is empty.
+/// Sets the ISR and updates the ELR (R8).
+///
+/// If the new ISR is smaller than `min_isr`, the members that leave it move to the ELR. They keep every acknowledged
+/// record, because such an ISR acknowledges no more. Once the ISR is large enough, the ELR is cleared.
 pub(crate) fn set_isr(registration: &mut Registration, isr: Vec<NodeId>, min_isr: usize) {
-    let before = std::mem::replace(&mut registration.isr, isr);
+    assert!(
+        !isr.is_empty(),
+        "the last member may leave the ISR only if it has lost records"
+    );
+
+    let old_isr = std::mem::replace(&mut registration.isr, isr);
     let mut eligible = std::mem::take(&mut registration.elr);
     if registration.isr.len() < min_isr {
-        eligible.extend(before);
+        eligible.extend(old_isr);
         eligible.retain(|node| !registration.isr.contains(node));
         registration.elr = in_order(registration, &eligible);
     }
 }
 
-/// Takes a replica that has lost records out of the ISR and the ELR, even if it is the last member.
+/// Removes a replica that has lost records from the ISR and the ELR, even if it is the last member.
 pub(crate) fn remove_from_isr_and_elr(registration: &mut Registration, node: NodeId) {
     registration.isr.retain(|member| *member != node);
     registration.elr.retain(|member| *member != node);
 }
 
-/// Returns the replicas that are in `nodes`, in the order of assignment and without duplicates.
+/// Returns the replicas that are in `nodes`, in assignment order and without duplicates.
 pub(crate) fn in_order(registration: &Registration, nodes: &[NodeId]) -> Vec<NodeId> {
     let replicas = registration.nodes();
     replicas.filter(|node| nodes.contains(node)).collect()
@@ -131,9 +150,35 @@ fn has_same_members(one: &[NodeId], other: &[NodeId]) -> bool {
     one.len() == other.len() && one.iter().all(|node| other.contains(node))
 }
 
+/// Asserts the invariants of a registration that is about to be stored. `old` is the one that it replaces.
+fn assert_valid_update(id: TopicPartition, old: Option<&Registration>, new: &Registration) {
+    assert!(
+        !new.replicas.is_empty(),
+        "partition {id} must have a replica"
+    );
+    assert!(
+        !new.elr.iter().any(|node| new.isr.contains(node)),
+        "the ISR and the ELR of partition {id} must be disjoint"
+    );
+
+    if let Some(old) = old {
+        assert_eq!(
+            new.partition_epoch, old.partition_epoch,
+            "a change to partition {id} must start from its current registration"
+        );
+        assert!(
+            new.leader_epoch >= old.leader_epoch,
+            "the leader epoch of partition {id} must never decrease"
+        );
+        assert!(
+            new.leader == old.leader || new.leader_epoch > old.leader_epoch,
+            "a new leader of partition {id} must have a new leader epoch"
+        );
+    }
+}
+
 impl PendingImage<'_> {
-    /// R7: elects a leader among the active brokers except `leaving`. The leader epoch rises even
-    /// if none can lead.
+    /// Elects a leader among the active brokers other than `leaving` (R7). The leader epoch increases even if none can lead.
     pub(crate) fn elect(
         &self,
         id: TopicPartition,
@@ -141,7 +186,7 @@ impl PendingImage<'_> {
         leaving: Option<NodeId>,
         unclean: Unclean,
     ) {
-        // OPS-8: any complete replica is worth waiting for.
+        // A copy must not lead as long as any complete replica exists, even one that is down (OPS-8).
         let has_complete = registration.copies.len() < registration.replicas.len()
             && !is_injected(Bug::ElectAnyCopy);
         let copies = registration.copies.clone();
@@ -150,6 +195,7 @@ impl PendingImage<'_> {
                 && self.image.is_active(node)
                 && !(has_complete && copies.contains(&node))
         };
+
         let settings = self.settings(id);
         let min_isr = registration.effective_min_isr(settings);
         let is_unclean = unclean == Unclean::AsSet
@@ -159,7 +205,8 @@ impl PendingImage<'_> {
         elect_among(registration, min_isr, is_unclean, may_lead, avoids_leading);
     }
 
-    /// While a member of the ISR or ELR may come back, or is still shutting down, the partition waits for it.
+    /// Whether all members of the ISR and the ELR are gone, counting `leaving` as gone. As long as one of them is starting
+    /// or still shutting down, the partition waits for it instead of holding an unclean election.
     pub(crate) fn are_electable_gone(
         &self,
         registration: &Registration,
@@ -180,10 +227,10 @@ impl PendingImage<'_> {
         unclean: Unclean,
     ) {
         if registration.leader.is_none() {
-            let mut elected = registration.clone();
-            self.elect(id, &mut elected, leaving, unclean);
-            if elected.leader.is_some() {
-                *registration = elected;
+            let mut candidate = registration.clone();
+            self.elect(id, &mut candidate, leaving, unclean);
+            if candidate.leader.is_some() {
+                *registration = candidate;
             }
         }
     }
@@ -206,44 +253,49 @@ impl PendingImage<'_> {
         mut new: Registration,
         cause: impl Into<Cause>,
     ) {
-        let before = self.image.partitions.get(&id).cloned();
+        let old = self.image.partitions.get(&id).cloned();
+        assert_valid_update(id, old.as_deref(), &new);
+
         new.partition_epoch = new.partition_epoch.next();
         new.copies.retain(|node| !new.isr.contains(node));
         if new.moving.is_some() {
             self.image.moves.insert(id);
             self.touched_moves.insert(id);
-        } else if before.as_ref().is_some_and(|old| old.moving.is_some()) {
+        } else if old.as_ref().is_some_and(|old| old.moving.is_some()) {
             self.image.moves.remove(&id);
         }
+
         let epoch = new.leader_epoch;
         let isr = || new.isr.as_slice().into();
-        let elected = before
+        let is_new_epoch = old
             .as_ref()
             .is_none_or(|old| old.leader_epoch != new.leader_epoch);
-        if elected {
-            self.void_settlements();
+        if is_new_epoch {
+            self.invalidate_settlements();
         }
+
         let kind = match new.leader {
-            Some(leader) if elected && new.unclean_epoch == Some(epoch) => {
+            Some(leader) if is_new_epoch && new.unclean_epoch == Some(epoch) => {
                 EventKind::UncleanLeaderElected(leader, epoch)
             }
-            Some(leader) if elected => EventKind::LeaderElected(leader, epoch, isr()),
-            None if elected => EventKind::PartitionOffline(epoch, isr()),
-            // No event: the change matters only to the protocol.
-            _ if before.is_some_and(|old| has_same_members(&old.isr, &new.isr)) => {
+            Some(leader) if is_new_epoch => EventKind::LeaderElected(leader, epoch, isr()),
+            None if is_new_epoch => EventKind::PartitionOffline(epoch, isr()),
+            // Neither the leader nor the ISR has changed, so there is no event to report.
+            _ if old.is_some_and(|old| has_same_members(&old.isr, &new.isr)) => {
                 self.image.partitions.insert(id, new.into());
                 return;
             }
             leader => EventKind::IsrChanged(leader, epoch, isr()),
         };
+
         self.emit(self.subject(id), kind, cause);
         self.image.partitions.insert(id, new.into());
     }
 
-    /// What events of a partition are about.
+    /// The subject of a partition's events.
     pub(crate) fn subject(&self, id: TopicPartition) -> EventSubject {
         let topic = self.image.topics.get(&id.topic_id);
-        let known = topic.expect("a partition's topic is in the image");
-        EventSubject::Partition(id, known.name.clone())
+        let topic = topic.expect("a partition's topic is in the image");
+        EventSubject::Partition(id, topic.name.clone())
     }
 }

@@ -1,10 +1,10 @@
-//! Events that tell people what happened in the cluster. They follow from the applied commands, so
-//! every node reports the same ones.
+//! Events that tell operators what happened in the cluster. They result from applying commands, so every node reports
+//! the same events.
 
 use std::fmt;
 use std::sync::Arc;
 
-use quorate_types::words::node_list as listed;
+use quorate_types::words::node_list;
 use quorate_types::{
     BrokerEpoch, LeaderEpoch, NodeId, Offset, RaftIndex, Timestamp, TopicId, TopicName,
     TopicPartition,
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::broker::{BrokerMark, DiskState};
 use crate::cause::BrokerChange;
 
-/// What an event is about. It is kept in the history of that partition, topic or broker.
+/// The partition, topic or broker that an event is about, and in whose history it is stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EventSubject {
     /// The cluster as a whole, which has no history.
@@ -44,28 +44,27 @@ impl fmt::Display for EventSubject {
     }
 }
 
-/// An event with its time and cause. As text it is a sentence without the cause.
+/// An event with its time and cause. It is displayed as a sentence that does not include the cause.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterEvent {
     /// The index of the log entry that caused the event.
     pub index: RaftIndex,
     /// The time on the clock of the entry's proposer.
     pub time: Timestamp,
-    /// What it is about.
+    /// The partition, topic or broker that is affected.
     pub subject: EventSubject,
     /// What happened.
     pub kind: EventKind,
     /// The cause as text.
     pub cause: String,
-    /// What a broker did, if that is the cause.
+    /// The change in a broker's condition that caused the event, if any.
     pub broker_change: Option<BrokerChange>,
 }
 
-/// Declares the kinds of events: each with its fields, its name for clients, and its sentence, in which `subject` is what
-/// the event is about.
+/// Declares [`EventKind`]. Each kind has its fields, the name that clients see, and a format string for its message, in
+/// which `subject` is the event's [`EventSubject`].
 ///
-/// Images store a kind under its name in kebab case and its fields in this order. Those with a `rename` were shorter in
-/// the first images.
+/// Snapshots store a kind under its `rename`, or else its name in kebab case, with the fields in the declared order.
 macro_rules! event_kinds {
     ($subject:ident; $(
         $(#[$attribute:meta])*
@@ -100,22 +99,22 @@ event_kinds! { subject;
     /// A broker has lost its roles, because its session timed out or its process is gone.
     #[serde(rename = "fenced")]
     BrokerFenced = "broker-fenced", "{subject} fenced";
-    /// A broker that was fenced for silence is back as the same process within seconds (M30).
+    /// A broker that was fenced for missed pulses has returned within seconds, as the same process (M30).
     FalseAlarm = "false-alarm", "{subject} is responding again; for the next ten minutes, it may be \
          unresponsive for twice as long before it is fenced";
-    /// A broker was asked to stop, and its roles move to others.
+    /// A broker has begun a controlled shutdown, and its roles are moved to other brokers.
     #[serde(rename = "stopping")]
     BrokerShuttingDown = "broker-shutting-down", "{subject} is shutting down";
     /// A partition has a new leader, or the same one at a new leader epoch.
     #[serde(rename = "led")]
     LeaderElected(leader: NodeId, epoch: LeaderEpoch, isr: Box<[NodeId]>) = "leader-elected",
-        "{subject}: node {leader} leads at epoch {epoch}, in sync: {}", listed(isr);
+        "{subject}: node {leader} leads at epoch {epoch}, in sync: {}", node_list(isr);
     /// A partition has a new leader that may lack acknowledged records (R7).
     #[serde(rename = "unclean-led")]
     UncleanLeaderElected(leader: NodeId, epoch: LeaderEpoch) = "unclean-leader-elected",
         "{subject}: node {leader} leads at epoch {epoch} after an unclean election, so acknowledged records \
          may be lost";
-    /// The unclean election at `epoch` has lost some or all records from `from` to before `to`.
+    /// The unclean election at `epoch` has lost some or all records in the range `from..to`.
     #[serde(rename = "lost")]
     DataLost(epoch: LeaderEpoch, from: Offset, to: Offset) = "data-lost",
         "{subject}: the unclean election at epoch {epoch} lost records at offsets {from} to {}",
@@ -123,14 +122,14 @@ event_kinds! { subject;
     /// A partition has no leader.
     #[serde(rename = "offline")]
     PartitionOffline(epoch: LeaderEpoch, isr: Box<[NodeId]>) = "partition-offline",
-        "{subject}: no leader at epoch {epoch}, in sync: {}", listed(isr);
+        "{subject}: no leader at epoch {epoch}, in sync: {}", node_list(isr);
     /// The in-sync replicas changed under the same leader.
     #[serde(rename = "isr")]
     IsrChanged(leader: Option<NodeId>, epoch: LeaderEpoch, isr: Box<[NodeId]>) = "isr-changed",
-        "{subject}: in sync: {}", listed(isr);
-    /// The feature level has risen. From now on commands may have new effects.
+        "{subject}: in sync: {}", node_list(isr);
+    /// The feature level was raised. From now on, commands may have new effects.
     FeatureLevelRaised(level: u32) = "feature-level-raised", "feature level raised to {level}";
-    /// A user, a right or the mode of security has changed.
+    /// A user, an ACL, a quota or the security mode has changed.
     SecurityChanged(change: Arc<str>) = "security-changed", "{change}";
     /// A topic was created.
     #[serde(rename = "created")]
@@ -143,24 +142,24 @@ event_kinds! { subject;
     /// A replica's disk failed or lost data.
     #[serde(rename = "damaged")]
     ReplicaDamaged(node: NodeId) = "replica-damaged", "{subject}: the replica on node {node} is damaged";
-    /// The space that records have left on a broker's disk has changed.
+    /// The space that is left for records on a broker's disk has changed.
     #[serde(rename = "disk")]
     DiskStateChanged(state: DiskState) = disk_change(*state).0, "the disk of {subject} {}", disk_change(*state).1;
     /// Damaged records on a broker's disk were replaced by copies from another replica.
     #[serde(rename = "repaired")]
     DiskRepaired = "disk-repaired", "damaged records on the disk of {subject} were repaired";
-    /// A partition has a new target for its replicas.
+    /// A move of a partition's replicas has started, or has a new target.
     MoveBegun(before: Box<[NodeId]>, target: Box<[NodeId]>) = "move-begun",
-        "{subject} is moving from {} to {}", listed(before), listed(target);
-    /// A partition's target is again what it had before its move.
-    MoveCancelled(before: Box<[NodeId]>) = "move-cancelled", "{subject} is moving back to {}", listed(before);
-    /// A partition has the replicas of its target, and no others.
-    MoveEnded(replicas: Box<[NodeId]>) = "move-ended", "{subject} finished moving to {}", listed(replicas);
-    /// A broker drains, leaves, or does so no longer.
+        "{subject} is moving from {} to {}", node_list(before), node_list(target);
+    /// A move was canceled, so the partition returns to its original replicas.
+    MoveCancelled(before: Box<[NodeId]>) = "move-cancelled", "{subject} is moving back to {}", node_list(before);
+    /// A move has completed, so the partition has exactly the replicas of its target.
+    MoveEnded(replicas: Box<[NodeId]>) = "move-ended", "{subject} finished moving to {}", node_list(replicas);
+    /// A broker was marked to be drained or removed, or the mark was cleared.
     BrokerMarked(mark: BrokerMark) = "broker-marked", "{subject} {}", mark_change(*mark);
     /// A broker is no longer part of the cluster.
     BrokerRemoved = "broker-removed", "{subject} was removed";
-    /// Settings of the cluster have changed.
+    /// Cluster settings have changed.
     ClusterAltered(settings: Arc<str>) = "cluster-altered", "{subject}: {settings}";
 }
 
@@ -172,6 +171,7 @@ fn mark_change(mark: BrokerMark) -> &'static str {
     }
 }
 
+/// The event's name and the end of its message, for a disk that has entered `state`.
 fn disk_change(state: DiskState) -> (&'static str, &'static str) {
     match state {
         DiskState::HasSpace => ("disk-has-space", "has space again"),

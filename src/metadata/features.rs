@@ -15,7 +15,7 @@ pub const MAX_LEVEL: u32 = 1;
 /// The level of an empty image, before the cluster is bootstrapped. It must never change.
 pub(crate) const FIRST_LEVEL: u32 = 1;
 
-/// The image's feature level, which this binary does not support.
+/// An error for a feature level that this binary does not support.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the cluster is at feature level {0}, but this version supports only levels {MIN_LEVEL} to {MAX_LEVEL}; \
@@ -26,7 +26,7 @@ pub struct UnknownLevel(pub u32);
 /// Checks that this binary supports the level of an image.
 ///
 /// # Errors
-/// [`UnknownLevel`]. The node must stop, because it would build another image than the other nodes.
+/// [`UnknownLevel`]. The node must stop, because its image would diverge from those of the other nodes.
 pub fn check_level(level: u32) -> Result<(), UnknownLevel> {
     if (MIN_LEVEL..=MAX_LEVEL).contains(&level) {
         Ok(())

@@ -90,12 +90,14 @@ impl Life<'_> {
     }
 
     fn unfence(&mut self, id: u32) {
-        let (node, epoch) = (node(id), self.epoch(id));
+        let node = node(id);
+        let epoch = self.epoch(id);
         self.run(Command::UnfenceBroker { node, epoch });
     }
 
     fn fence(&mut self, id: u32) {
-        let (node, epoch) = (node(id), self.epoch(id));
+        let node = node(id);
+        let epoch = self.epoch(id);
         let cause = "no heartbeat for 9000 ms".to_owned();
         self.run(Command::FenceBroker { node, epoch, cause });
     }
@@ -282,7 +284,8 @@ fn fencing_and_restarts(life: &mut Life) {
         cause: "an older life".to_owned(),
     });
     life.start(register(2, 2, 2, 5));
-    let (three, epoch) = (node(3), life.epoch(3));
+    let three = node(3);
+    let epoch = life.epoch(3);
     life.run(Command::BeginControlledShutdown { node: three, epoch });
     life.run(Command::BeginControlledShutdown {
         node: three,
@@ -453,7 +456,8 @@ fn many_isr_changes(life: &mut Life) {
         Command::AlterPartition(change) => change,
         _ => unreachable!("it changes an ISR"),
     };
-    let (first, other) = (change(life, P0), change(life, P1));
+    let first = change(life, P0);
+    let other = change(life, P1);
     // The first change is refused the second time.
     for changes in [vec![first.clone()], vec![first, other]] {
         life.run(Command::AlterPartitions { changes });

@@ -1,8 +1,8 @@
 //! Consumer groups in the image: their members, the partitions that each member owns, and the
 //! committed offsets.
 //!
-//! Invariants: a partition has at most one owner in a group. [`ConsumerMembers::owners`] and
-//! [`Member::owned`] agree. Every change of them raises the group's epoch.
+//! Invariants: a partition has at most one owner in a group. [`ConsumerMembers::owners`] and [`Member::owned`] always
+//! agree, and every change to them increments the group epoch.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,19 +26,19 @@ use crate::topic::Topic;
 /// The number of shards. It must never change, because every node derives a group's shard from it.
 pub const GROUP_SHARDS: u32 = 64;
 
-/// The shard of a group, by the hash of its id.
+/// The shard of a group, by the hash of its ID.
 pub fn group_shard(group: &GroupId) -> GroupShard {
     shard_of(group.as_str())
 }
 
-/// The shard of a group id or a transactional id.
+/// The shard of a group ID or a transactional ID.
 pub fn shard_of(id: &str) -> GroupShard {
     let hash = xxh3_64(id.as_bytes());
     GroupShard::new((hash % u64::from(GROUP_SHARDS)) as u32)
 }
 
-/// Chooses the coordinator of a shard among the active brokers, by rendezvous hashing. When a
-/// broker comes or goes, only its own shards move.
+/// Chooses a shard's coordinator from `nodes` by rendezvous hashing, so that only a broker's own shards move when it
+/// starts or stops (M21).
 pub(crate) fn choose_coordinator(
     shard: GroupShard,
     nodes: impl Iterator<Item = NodeId>,
@@ -49,7 +49,7 @@ pub(crate) fn choose_coordinator(
     nodes.max_by_key(|node| (weight(node), *node))
 }
 
-/// A shard of the groups, with the broker that coordinates them.
+/// The coordinator of one shard of the groups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Shard {
@@ -66,7 +66,7 @@ pub struct Owned {
     /// The group epoch at which the member got the partition. Commits with an older epoch are
     /// refused (KIP-1251).
     pub since: GroupEpoch,
-    /// The member must revoke the partition, and has not reported yet that it did.
+    /// Whether the member has been asked to revoke the partition, and has not yet reported that it did.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub revoking: bool,
 }
@@ -75,12 +75,12 @@ pub struct Owned {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MemberProfile {
-    /// The instance id of a static member, which stays the same when its client restarts (KIP-345).
+    /// The instance ID of a static member, which stays the same when its client restarts (KIP-345).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub instance: Option<InstanceId>,
-    /// The client's name. It is only shown.
+    /// The client ID, for display only.
     pub client_id: String,
-    /// The client's address. It is only shown.
+    /// The client's address, for display only.
     pub client_host: String,
     /// The subscribed topics. They need not exist yet.
     pub topics: BTreeSet<TopicName>,
@@ -95,11 +95,11 @@ pub struct MemberProfile {
 /// A member of a group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// The member epoch: the group's epoch at the last change that concerned this member.
+    /// The member epoch: the group epoch of the last change that affected this member.
     pub epoch: GroupEpoch,
     /// The subscription and settings.
     pub profile: MemberProfile,
-    /// The log index of the last change of the subscribed topics.
+    /// The log index at which the subscribed topics last changed.
     pub subscribed_at: RaftIndex,
     /// The owned partitions, including those that the member must revoke.
     pub owned: OrdMap<TopicPartition, Owned>,
@@ -119,8 +119,8 @@ impl Member {
     }
 }
 
-/// The version of a group, which changes are checked against. A group that was deleted and created
-/// again has another `born`.
+/// The version of a group, against which changes are compared and set. `born` distinguishes a group from a deleted one
+/// with the same ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GroupVersion {
@@ -130,18 +130,18 @@ pub struct GroupVersion {
     pub epoch: GroupEpoch,
 }
 
-/// A consumer group. Its offsets are kept apart, so that a commit does not change the group.
+/// A consumer group. Its offsets are stored separately, so that a commit does not have to copy the group.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Group {
     /// The log index of the entry that created the group.
     pub born: RaftIndex,
-    /// Bumped by every change of who belongs to the group, and of what the coordinator assigns. In a classic group
-    /// it is the generation.
+    /// Bumped by every change to the membership or to the coordinator's assignment. In a classic group, this is the
+    /// generation.
     pub epoch: GroupEpoch,
-    /// The cluster's uptime when the group last lost its last member or got an offset from outside.
-    /// `None` if it has members.
+    /// The cluster's uptime when the group became empty, or when a non-member last committed to it. `None` while the
+    /// group has members.
     pub empty_since: Option<ClusterUptime>,
-    /// The last entry that changed the group, or that committed an offset from outside.
+    /// The log index of the last change to the group, or of the last commit by a non-member.
     pub used_at: RaftIndex,
     /// The tenant that is charged for the group (SEC-36).
     pub tenant: Tenant,
@@ -154,11 +154,11 @@ pub struct Group {
 pub enum GroupMembers {
     /// The coordinator assigns partitions (KIP-848).
     Consumer(ConsumerMembers),
-    /// The members choose a leader's assignment.
+    /// One of the members, the group leader, assigns partitions (M23).
     Classic(ClassicMembers),
 }
 
-/// Members to which the coordinator assigns partitions.
+/// The members of a group in which the coordinator assigns partitions (M22).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ConsumerMembers {
     /// All members.
@@ -182,7 +182,7 @@ impl GroupMembers {
         }
     }
 
-    /// Whether there are none.
+    /// Whether the group has no members.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -211,7 +211,7 @@ impl GroupMembers {
         }
     }
 
-    /// The same to change. A classic group without members becomes one of this type.
+    /// The mutable form of [`Self::consumer`]. An empty classic group is first converted to this type.
     pub(crate) fn consumer_mut(&mut self) -> Result<&mut ConsumerMembers, ErrorCode> {
         if self.is_empty() && self.consumer().is_none() {
             *self = Self::default();
@@ -232,22 +232,21 @@ pub struct CommittedOffset {
     /// The leader epoch of the last record that was read, if the client sent it (KIP-320).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader_epoch: Option<LeaderEpoch>,
-    /// A text that the client stores with the offset.
+    /// Arbitrary text that the client stores with the offset.
     #[serde(
         default,
         skip_serializing_if = "String::is_empty",
         with = "offset_metadata"
     )]
     pub metadata: String,
-    /// The time of the commit on the proposer's clock. It is only shown: no decision depends on it.
+    /// The time of the commit on the proposer's clock, for display only.
     pub time: Timestamp,
-    /// The order of the commit: the epoch at which the member got the partition, then the member's
-    /// commit number. A commit that is not newer changes nothing. `None` if the client does not
-    /// number its commits.
+    /// The ordering key of the commit: the epoch at which the member received the partition, then the commit's sequence
+    /// number. A commit whose key is not higher has no effect (M25). `None` if the client sends no sequence numbers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub by: Option<(GroupEpoch, CommitSeq)>,
-    /// The order in which the coordinator received the commit, if the client did not number it: the
-    /// coordinator's epoch, then a counter. A commit that arrived earlier changes nothing any more.
+    /// The ordering key of a commit without a sequence number: the coordinator epoch, then the order of arrival at that
+    /// coordinator. A commit that arrived earlier but is applied later has no effect.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub arrived: Option<(CoordinatorEpoch, u64)>,
 }
@@ -256,7 +255,7 @@ pub struct CommittedOffset {
 pub type Offsets = OrdMap<TopicPartition, CommittedOffset>;
 
 impl Group {
-    /// The version that a change of the group must name.
+    /// The version that a change to the group must carry.
     pub fn version(&self) -> GroupVersion {
         GroupVersion {
             born: self.born,
@@ -277,11 +276,12 @@ impl Group {
         })
     }
 
-    /// Takes the partitions of a deleted topic from their owners.
+    /// Removes the partitions of a deleted topic from their owners.
     pub(crate) fn remove_topic(&mut self, topic: TopicId) {
         let GroupMembers::Consumer(members) = &mut self.members else {
             return;
         };
+
         let owned: Vec<(TopicPartition, MemberId)> = members
             .owners
             .iter()
@@ -291,7 +291,8 @@ impl Group {
         if owned.is_empty() {
             return;
         }
-        // After the last epoch the group can only be deleted, so the epoch need not rise.
+
+        // A group that has run out of epochs can only be deleted, so it is safe to keep the last epoch.
         self.epoch = self.epoch.checked_next().unwrap_or(self.epoch);
         for (partition, owner) in owned {
             members.owners.remove(&partition);
@@ -303,7 +304,7 @@ impl Group {
 }
 
 impl ConsumerMembers {
-    /// Returns a member to change, after setting its epoch. `None` if there is no such member.
+    /// Sets a member's epoch and returns the member for modification. Returns `None` if there is no such member.
     pub(crate) fn change(&mut self, id: &MemberId, epoch: GroupEpoch) -> Option<&mut Member> {
         let member = Arc::make_mut(self.members.get_mut(id)?);
         member.epoch = epoch;
@@ -311,7 +312,7 @@ impl ConsumerMembers {
     }
 }
 
-/// [`Group`] as stored in the image. The owners follow from the members.
+/// [`Group`] as stored in snapshots. [`ConsumerMembers::owners`] is rebuilt from the members.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct StoredGroup {
@@ -338,47 +339,67 @@ struct StoredMember {
     owned: Vec<(TopicPartition, Owned)>,
 }
 
-pub(crate) fn store_groups(groups: &OrdMap<GroupId, Arc<Group>>) -> Vec<StoredGroup> {
-    let member = |(id, member): (&MemberId, &Arc<Member>)| StoredMember {
-        id: id.clone(),
-        epoch: member.epoch,
-        profile: member.profile.clone(),
-        subscribed_at: member.subscribed_at,
-        owned: member.owned.iter().map(|(at, how)| (*at, *how)).collect(),
-    };
-    let group = |(id, group): (&GroupId, &Arc<Group>)| {
-        let members = group.members.consumer();
-        StoredGroup {
+impl StoredMember {
+    fn new(id: &MemberId, member: &Member) -> Self {
+        Self {
+            id: id.clone(),
+            epoch: member.epoch,
+            profile: member.profile.clone(),
+            subscribed_at: member.subscribed_at,
+            owned: member
+                .owned
+                .iter()
+                .map(|(partition, owned)| (*partition, *owned))
+                .collect(),
+        }
+    }
+}
+
+impl StoredGroup {
+    fn new(id: &GroupId, group: &Group) -> Self {
+        let members = group
+            .members
+            .consumer()
+            .into_iter()
+            .flat_map(|consumer| &consumer.members);
+        Self {
             id: id.clone(),
             born: group.born,
             epoch: group.epoch,
             empty_since: group.empty_since,
             used_at: group.used_at,
             tenant: group.tenant.clone(),
-            members: members.map_or_else(Vec::new, |consumer| {
-                consumer.members.iter().map(member).collect()
-            }),
+            members: members
+                .map(|(id, member)| StoredMember::new(id, member))
+                .collect(),
             classic: group.members.classic().map(ClassicMembers::to_stored),
         }
-    };
-    groups.iter().map(group).collect()
+    }
+}
+
+pub(crate) fn store_groups(groups: &OrdMap<GroupId, Arc<Group>>) -> Vec<StoredGroup> {
+    groups
+        .iter()
+        .map(|(id, group)| StoredGroup::new(id, group))
+        .collect()
 }
 
 pub(crate) fn load_groups(stored: Vec<StoredGroup>) -> OrdMap<GroupId, Arc<Group>> {
-    let group = |stored: StoredGroup| {
+    let load_group = |stored: StoredGroup| {
         let mut members = ConsumerMembers::default();
         for member in stored.members {
             for (partition, _) in &member.owned {
                 members.owners.insert(*partition, member.id.clone());
             }
-            let loaded = Member {
+            let loaded_member = Member {
                 epoch: member.epoch,
                 profile: member.profile,
                 subscribed_at: member.subscribed_at,
                 owned: member.owned.into_iter().collect(),
             };
-            members.members.insert(member.id, Arc::new(loaded));
+            members.members.insert(member.id, Arc::new(loaded_member));
         }
+
         let group = Group {
             born: stored.born,
             epoch: stored.epoch,
@@ -392,23 +413,23 @@ pub(crate) fn load_groups(stored: Vec<StoredGroup>) -> OrdMap<GroupId, Arc<Group
         };
         (stored.id, Arc::new(group))
     };
-    stored.into_iter().map(group).collect()
+
+    stored.into_iter().map(load_group).collect()
 }
 
-/// The offsets of all groups as stored in the image.
+/// The offsets of all groups as stored in snapshots.
 pub(crate) type StoredOffsets = Vec<(GroupId, Vec<(TopicPartition, CommittedOffset)>)>;
 
 pub(crate) fn store_offsets(offsets: &OrdMap<GroupId, Offsets>) -> StoredOffsets {
-    let to_stored = |(id, offsets): (&GroupId, &Offsets)| {
-        let each = offsets.iter().map(|(at, offset)| (*at, offset.clone()));
-        (id.clone(), each.collect())
-    };
-    offsets.iter().map(to_stored).collect()
+    offsets
+        .iter()
+        .map(|(id, offsets)| (id.clone(), offsets.clone().into_iter().collect()))
+        .collect()
 }
 
 pub(crate) fn load_offsets(stored: StoredOffsets) -> OrdMap<GroupId, Offsets> {
-    let from_stored = |(id, offsets): (GroupId, Vec<(TopicPartition, CommittedOffset)>)| {
-        (id, offsets.into_iter().collect::<Offsets>())
-    };
-    stored.into_iter().map(from_stored).collect()
+    stored
+        .into_iter()
+        .map(|(id, offsets)| (id, offsets.into_iter().collect::<Offsets>()))
+        .collect()
 }

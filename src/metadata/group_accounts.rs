@@ -1,6 +1,6 @@
-//! Charges groups to their tenants, and chooses the group that makes room for a new one (M26, SEC-36, SEC-37).
+//! Charges groups to their tenants, and chooses the group to evict for a new one (M26, SEC-36, SEC-37).
 //!
-//! The accounts follow from the groups, so snapshots do not store them. `group_storage` keeps them up to date.
+//! The accounts are derived from the groups, so snapshots do not store them. `group_storage` keeps them up to date.
 
 use std::sync::Arc;
 
@@ -14,10 +14,10 @@ use crate::group_command::GroupClaim;
 use crate::ledger::{Ledger, is_privileged};
 use crate::stored_size::{MAX_GROUP_BYTES, classic_bytes, group_bytes, member_bytes, offset_bytes};
 
-/// The bytes that a new group should find free: enough to read a topic of 10,000 partitions.
+/// The bytes that should be available to a new group: enough to consume a topic with 10,000 partitions.
 const NEW_GROUP_BYTES: u64 = 4 << 20;
 
-/// What one group is charged with.
+/// The storage that one group uses, and the tenant that is charged for it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Account {
     pub(crate) tenant: Tenant,
@@ -25,14 +25,14 @@ pub(crate) struct Account {
     member_bytes: u64,
     pub(crate) offset_bytes: u64,
     is_classic: bool,
-    /// The last entry that used the group; `None` while it has members.
+    /// The log index at which the group was last used. `None` while it has members.
     idle_since: Option<RaftIndex>,
 }
 
-/// The place of a group without members in the order of eviction.
+/// The eviction key of a group without members. The group with the lowest key is evicted first.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct IdleGroup {
-    /// False for a classic group without offsets. Every program that reads a topic once leaves one behind.
+    /// False for a classic group without offsets, such as every program leaves behind that reads a topic only once.
     is_worth_keeping: bool,
     since: RaftIndex,
     id: GroupId,
@@ -58,36 +58,36 @@ pub(crate) struct GroupAccounts {
     pub(crate) accounts: OrdMap<GroupId, Account>,
     pub(crate) counts: Ledger,
     pub(crate) bytes: Ledger,
-    /// Has no entry for a tenant without idle groups.
+    /// The groups without members, in eviction order. A tenant that has none has no entry.
     idle: OrdMap<Tenant, OrdSet<IdleGroup>>,
 }
 
 impl GroupAccounts {
-    /// The accounts of the groups in a snapshot.
+    /// Computes the accounts of the groups in a snapshot.
     pub(crate) fn of(
         groups: &OrdMap<GroupId, Arc<Group>>,
         offsets: &OrdMap<GroupId, Offsets>,
     ) -> Self {
-        let mut all = Self::default();
+        let mut accounts = Self::default();
         for (id, group) in groups {
             let offsets = offsets.get(id).into_iter().flat_map(Offsets::values);
             let account = Account {
-                offset_bytes: offsets.map(|it| offset_bytes(&it.metadata)).sum(),
-                ..all.account_after(id, None, group)
+                offset_bytes: offsets.map(|offset| offset_bytes(&offset.metadata)).sum(),
+                ..accounts.account_after(id, None, group)
             };
-            all.set(id, Some(account));
+            accounts.set(id, Some(account));
         }
-        all
+        accounts
     }
 
-    /// The account of a group that changes from `old` to `new`. Members that stay the same are not measured again.
+    /// Computes the account of a group that changes from `old` to `new`. Unchanged members are not measured again.
     pub(crate) fn account_after(&self, id: &GroupId, old: Option<&Group>, new: &Group) -> Account {
-        let before = self.accounts.get(id).cloned().unwrap_or_default();
+        let old_account = self.accounts.get(id).cloned().unwrap_or_default();
         let member_bytes = match (old.map(|old| &old.members), &new.members) {
             (_, GroupMembers::Classic(classic)) => classic_bytes(classic),
             (Some(GroupMembers::Consumer(old)), GroupMembers::Consumer(new)) => {
                 let changes = old.members.diff(&new.members);
-                changes.fold(before.member_bytes, |bytes, change| match change {
+                changes.fold(old_account.member_bytes, |bytes, change| match change {
                     DiffItem::Add(id, member) => bytes + member_bytes(id, member),
                     DiffItem::Remove(id, member) => bytes - member_bytes(id, member),
                     DiffItem::Update { old, new } => {
@@ -105,12 +105,13 @@ impl GroupAccounts {
             tenant: new.tenant.clone(),
             group_bytes: group_bytes(id, &new.tenant),
             member_bytes,
-            offset_bytes: before.offset_bytes,
+            offset_bytes: old_account.offset_bytes,
             is_classic: new.members.classic().is_some(),
             idle_since: new.members.is_empty().then_some(new.used_at),
         }
     }
 
+    /// Replaces or removes the account of a group, and updates the sums and the eviction order.
     pub(crate) fn set(&mut self, id: &GroupId, new: Option<Account>) {
         let old = match &new {
             Some(account) => self.accounts.insert(id.clone(), account.clone()),
@@ -142,35 +143,41 @@ impl GroupAccounts {
         }
     }
 
-    pub(crate) fn idlest(&self, tenant: &Tenant) -> Option<GroupId> {
+    /// The tenant's group without members that is the first to be evicted.
+    pub(crate) fn first_idle_group(&self, tenant: &Tenant) -> Option<GroupId> {
         Some(self.idle.get(tenant)?.get_min()?.id.clone())
     }
 
-    /// The group that a new one replaces. That is one of the creator's own, unless the cluster is so full that a tenant without
-    /// groups would get no share. Then it is one of the tenant that has the most, if that has at least two more.
+    /// Chooses the group to evict for a new one (SEC-37).
+    ///
+    /// This is normally one of the creator's own groups. If the cluster is so full that a tenant without groups would get
+    /// no share, it is taken from the tenant with the most groups, provided that this tenant has at least two more.
     pub(crate) fn eviction_candidate(&self, claim: &GroupClaim) -> Option<GroupId> {
         let tenant = &claim.tenant;
         let is_full = tenant.share(claim.max_groups, self.counts.total()) == 0;
 
-        let (largest, groups) = self.counts.largest()?;
+        let (largest, largest_count) = self.counts.largest()?;
         if is_full
-            && groups > self.counts.held_by(tenant) + 1
-            && let Some(id) = self.idlest(largest)
+            && largest_count > self.counts.held_by(tenant) + 1
+            && let Some(id) = self.first_idle_group(largest)
         {
             return Some(id);
         }
-        self.idlest(tenant)
+        self.first_idle_group(tenant)
     }
 
     pub(crate) fn has_free_slot(&self, claim: &GroupClaim) -> bool {
         self.counts.headroom(&claim.tenant, claim.max_groups) > 0
     }
 
-    /// Whether `tenant` is the principal that holds the most bytes, and has too few left for another group. Privileged clients
-    /// never lose groups for that reason, because in an open cluster they are unrelated applications.
+    /// Whether `tenant` is the principal that uses the most bytes, and has too few left for another group. Privileged
+    /// clients never lose groups for this reason, because in an open cluster they are unrelated applications.
     pub(crate) fn lacks_bytes(&self, tenant: &Tenant) -> bool {
         !is_privileged(tenant)
             && self.bytes.headroom(tenant, MAX_GROUP_BYTES) < NEW_GROUP_BYTES
-            && self.bytes.largest().is_some_and(|it| it.0 == tenant)
+            && self
+                .bytes
+                .largest()
+                .is_some_and(|(largest, _)| largest == tenant)
     }
 }

@@ -1,5 +1,5 @@
-//! Changes of groups and commits of offsets. A node proposes many of them in one command. Each is
-//! checked on its own, and the outcome lists the refused ones.
+//! The items of the commands that change groups and commit offsets. A node batches many items into one command. Each is
+//! validated separately, and the outcome lists those that were refused.
 
 use quorate_auth::Tenant;
 use quorate_types::{
@@ -15,40 +15,40 @@ use crate::group::{GroupVersion, MemberProfile};
 use crate::ledger::is_privileged;
 use crate::offset_metadata;
 
-/// On whose behalf a command uses a group, and the limit that applies if it creates the group (M26). A command without a
-/// claim leaves a group with its tenant.
+/// The tenant on whose behalf a command uses a group, and the limit that applies if the command creates the group (M26).
+/// A command without a claim does not change the group's tenant.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GroupClaim {
     /// The tenant that sent the request.
     #[serde(default, skip_serializing_if = "is_privileged")]
     pub tenant: Tenant,
-    /// The proposer's setting `max-groups`.
+    /// The proposer's value of `max-groups`.
     pub max_groups: u64,
 }
 
-/// A change of one member, or a new member.
+/// A change to one member, which is added if it is new.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MemberChange {
-    /// The member's id.
+    /// The member's ID.
     pub member: MemberId,
     /// The new subscription and settings. Required for a new member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub profile: Option<MemberProfile>,
-    /// Partitions that the member has revoked. They are free now.
+    /// Partitions that the member has given up, and that become free.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub release: Vec<TopicPartition>,
     /// Partitions that the member must revoke.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub revoke: Vec<TopicPartition>,
-    /// Partitions that the member gets: free ones, or its own that it need not revoke after all.
+    /// Partitions that are assigned to the member: free ones, or its own whose revocation is canceled.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub assign: Vec<TopicPartition>,
 }
 
 impl MemberChange {
-    /// A change without effect, to be filled in.
+    /// Creates an empty change, for the caller to fill in.
     pub fn of(member: MemberId) -> Self {
         Self {
             member,
@@ -60,26 +60,26 @@ impl MemberChange {
     }
 }
 
-/// A change of one group. Only its coordinator may propose it. It is applied as a whole or not at all.
+/// An atomic change to one group. Only the group's coordinator may propose it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AlterGroup {
-    /// The group's id.
+    /// The group's ID.
     pub group: GroupId,
     /// The coordinator's epoch.
     pub coordinator_epoch: CoordinatorEpoch,
     /// The version of the group that the coordinator's image showed. `None` to create the group.
     pub version: Option<GroupVersion>,
-    /// Members to remove. Their partitions are free now.
+    /// Members to remove. Their partitions become free.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gone: Vec<MemberId>,
     /// New and changed members.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub members: Vec<MemberChange>,
-    /// A change of a classic group, instead of `gone` and `members`.
+    /// A change to a classic group, which is used instead of `gone` and `members`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub classic: Option<ClassicChange>,
-    /// Deletes the group with its offsets. Refused if a member is left.
+    /// Whether to delete the group and its offsets. Refused if the group still has members.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub delete: bool,
     /// The tenant that is charged for the group.
@@ -88,7 +88,7 @@ pub struct AlterGroup {
 }
 
 impl AlterGroup {
-    /// A change without effect, to be filled in.
+    /// Creates an empty change, for the caller to fill in.
     pub fn of(
         group: GroupId,
         coordinator_epoch: CoordinatorEpoch,
@@ -111,14 +111,14 @@ impl AlterGroup {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct OffsetToCommit {
-    /// The partition's id.
+    /// The partition's ID.
     pub partition: TopicPartition,
     /// The next record to read. `None` deletes the committed offset, which a member may not do.
     pub offset: Option<CommittedPosition>,
     /// The leader epoch of the last record that was read, if known (KIP-320).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader_epoch: Option<LeaderEpoch>,
-    /// A text that the client stores with the offset.
+    /// Arbitrary text that the client stores with the offset.
     #[serde(
         default,
         skip_serializing_if = "String::is_empty",
@@ -131,12 +131,11 @@ pub struct OffsetToCommit {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Committer {
-    /// The member's id.
+    /// The member's ID.
     pub member: MemberId,
     /// The member epoch that the client knows.
     pub epoch: GroupEpoch,
-    /// The number of the commit, which rises with each commit of the member. `None` from Kafka
-    /// clients, which do not number their commits.
+    /// A sequence number that increases with each commit of the member. `None` for Kafka clients, which do not send one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub seq: Option<CommitSeq>,
 }
@@ -145,18 +144,18 @@ pub struct Committer {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct OffsetCommit {
-    /// The group's id.
+    /// The group's ID.
     pub group: GroupId,
     /// The coordinator's epoch.
     pub coordinator_epoch: CoordinatorEpoch,
-    /// The member that commits. `None` for a client that is no member, such as a tool that resets
-    /// offsets. The group must not have members then.
+    /// The member that commits. `None` for a non-member, such as a tool that resets offsets, in which case the group
+    /// must have no members.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub by: Option<Committer>,
     /// The offsets to commit.
     pub offsets: Vec<OffsetToCommit>,
-    /// The number that the coordinator gave a commit without a [`Committer::seq`], in the order of arrival.
-    /// It keeps a late proposal from overwriting a newer commit.
+    /// The order of arrival at the coordinator, for a commit without a [`Committer::seq`]. It prevents a delayed proposal
+    /// from overwriting a newer commit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub arrival: Option<u64>,
     /// The tenant that is charged for the group.
@@ -168,9 +167,9 @@ pub struct OffsetCommit {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RefusedItem {
-    /// The place of the change or commit in the command, from 0.
+    /// The zero-based index of the change or commit in the command.
     pub group: u32,
-    /// The place of the offset in the commit, from 0. Always 0 for a change of a partition or a group.
+    /// The zero-based index of the offset in the commit. Always 0 for the other commands.
     pub item: u32,
     /// The reason, stored by its Kafka name.
     #[serde(with = "code_by_name")]

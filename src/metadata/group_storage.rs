@@ -1,6 +1,6 @@
 //! Stores and removes groups and their offsets (M26, SEC-36, SEC-37).
 //!
-//! Every change of a group or of its offsets goes through this module, which enforces the limits and updates the accounts.
+//! Every change to a group or its offsets goes through this module, which enforces the limits and updates the accounts.
 
 use std::sync::Arc;
 
@@ -11,15 +11,15 @@ use crate::group_command::GroupClaim;
 use crate::image::MetadataImage;
 use crate::stored_size::{MAX_GROUP_BYTES, offset_bytes};
 
-/// New groups start above the epochs of deleted groups. A deleted group whose epoch has reached
-/// this limit, half of all epochs, does not count, or it would leave too few epochs to new groups.
+/// New groups start above the epochs of all deleted groups (M22). A deleted group that has used at least half of all
+/// epochs is ignored, because it would leave too few epochs for new groups.
 const INHERITED_EPOCH_LIMIT: GroupEpoch = GroupEpoch::new(1 << 31);
 
-/// The offsets of a group while they are being changed. [`MetadataImage::store_offsets`] stores them.
+/// A working copy of a group's offsets. [`MetadataImage::store_offsets`] writes it back to the image.
 pub(crate) struct OffsetsEdit {
     offsets: Offsets,
     bytes: u64,
-    /// What the group's tenant can afford.
+    /// The size up to which the offsets may grow within the tenant's share.
     max_bytes: u64,
 }
 
@@ -28,12 +28,12 @@ impl OffsetsEdit {
         self.offsets.get(partition)
     }
 
-    /// Whether this many more offsets without metadata fit.
+    /// Whether `count` more offsets without metadata fit into the tenant's share.
     pub(crate) fn has_room_for(&self, count: usize) -> bool {
         self.bytes + count as u64 * offset_bytes("") <= self.max_bytes
     }
 
-    /// An offset that is no larger than the one that it replaces is always accepted.
+    /// Sets an offset. One that is no larger than the offset that it replaces is always accepted.
     ///
     /// # Errors
     /// `GROUP_MAX_SIZE_REACHED`.
@@ -62,13 +62,13 @@ impl OffsetsEdit {
 }
 
 impl MetadataImage {
-    /// Whether `max-groups` allows a new group, if necessary in place of an idle one.
+    /// Whether `max-groups` allows a new group, if necessary by evicting an idle one.
     pub fn has_room_for_group(&self, claim: &GroupClaim) -> bool {
         let accounts = &self.group_accounts;
         accounts.has_free_slot(claim) || accounts.eviction_candidate(claim).is_some()
     }
 
-    /// Stores a new or changed group, or changes nothing. A new group may replace idle ones.
+    /// Stores a new or changed group. A new group may evict idle ones. On an error, the image is unchanged.
     ///
     /// # Errors
     /// `POLICY_VIOLATION` if there are too many groups; `GROUP_MAX_SIZE_REACHED` if the group would grow beyond its
@@ -79,10 +79,13 @@ impl MetadataImage {
         group: Group,
         claim: Option<&GroupClaim>,
     ) -> Result<(), ErrorCode> {
-        let Some(claim) = claim.filter(|_| !self.groups.contains_key(id)) else {
-            return self.charge_group(id, group);
+        let is_new = !self.groups.contains_key(id);
+        let claim = match claim {
+            Some(claim) if is_new => claim,
+            _ => return self.charge_group(id, group),
         };
 
+        // Work on a copy, so that no group is evicted if the new one is refused.
         let mut image = self.clone();
         image.make_room_for_group(claim)?;
         image.charge_group(id, group)?;
@@ -97,17 +100,17 @@ impl MetadataImage {
             self.remove_group(&id.ok_or(ErrorCode::PolicyViolation)?);
         }
 
-        // One more, so that the number falls after the limit was lowered.
+        // Evict one more group if necessary, so that their number falls after the limit has been lowered.
         if self.group_accounts.counts.total() >= claim.max_groups
             && let Some(id) = self.group_accounts.eviction_candidate(claim)
         {
             self.remove_group(&id);
         }
 
-        // Two, so that the free bytes grow even if each new group takes as many as an old one.
+        // Evict up to two groups, so that space is freed even if each new group is as large as an old one.
         for _ in 0..2 {
             if self.group_accounts.lacks_bytes(tenant)
-                && let Some(id) = self.group_accounts.idlest(tenant)
+                && let Some(id) = self.group_accounts.first_idle_group(tenant)
             {
                 self.remove_group(&id);
             }
@@ -115,12 +118,17 @@ impl MetadataImage {
         Ok(())
     }
 
+    /// Stores a group and updates its account, unless it would exceed its tenant's share of the bytes.
     fn charge_group(&mut self, id: &GroupId, group: Group) -> Result<(), ErrorCode> {
         let accounts = &self.group_accounts;
         let old = self.groups.get(id).map(Arc::as_ref);
+        assert!(
+            old.is_none_or(|old| old.epoch <= group.epoch),
+            "the epoch of group {id} must never decrease"
+        );
         let account = accounts.account_after(id, old, &group);
 
-        // The name of a tenant that takes a group over does not count as growth.
+        // If another tenant takes the group over, that tenant's name does not count as growth.
         let old_account = accounts.accounts.get(id);
         let old_bytes =
             old_account.map_or(0, |old| old.bytes() - old.group_bytes + account.group_bytes);
@@ -146,7 +154,7 @@ impl MetadataImage {
         }
     }
 
-    /// Begins a change of a group's offsets. A group that does not exist cannot get any.
+    /// Returns a working copy of a group's offsets. If the group does not exist, the copy has no room for any.
     pub(crate) fn edit_offsets(&self, id: &GroupId) -> OffsetsEdit {
         let accounts = &self.group_accounts;
         let account = accounts.accounts.get(id);
@@ -175,6 +183,11 @@ impl MetadataImage {
         if edit.offsets.is_empty() {
             self.offsets.remove(id);
         } else {
+            // A later group with the same ID would inherit orphaned offsets.
+            assert!(
+                self.groups.contains_key(id),
+                "group {id} must exist to have offsets"
+            );
             self.offsets.insert(id.clone(), edit.offsets);
         }
     }

@@ -1,9 +1,9 @@
 //! The latest events of each partition, topic and broker, with their causes. They are part of the
 //! image, so any node can explain a partition's state, even after the whole cluster has restarted.
 //!
-//! Invariants: at most [`EVENTS_KEPT`] events of each partition, topic and broker, the newest ones;
-//! none of a deleted topic; equal commands give equal histories. An event that concerns every
-//! partition of a topic is kept once, with the topic.
+//! Invariants: only the newest [`MAX_EVENTS`] events of each partition, topic and broker are kept, and none of a deleted
+//! topic. The same commands produce the same histories. An event that affects every partition of a topic is stored
+//! once, with the topic.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,10 +15,10 @@ use serde::{Deserialize, Serialize};
 use crate::cause::{Cause, truncated};
 use crate::event::{ClusterEvent, EventKind, EventSubject};
 
-/// Events kept of each partition, of each topic and of each broker.
-pub(crate) const EVENTS_KEPT: usize = 32;
+/// The number of events that are kept for each partition, topic and broker.
+pub(crate) const MAX_EVENTS: usize = 32;
 
-/// An event without its subject, which is the key that it is kept under.
+/// An event without its subject, which is the key under which it is stored.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct HistoryEntry {
     pub(crate) index: RaftIndex,
@@ -28,7 +28,7 @@ pub(crate) struct HistoryEntry {
 }
 
 impl HistoryEntry {
-    /// `cause` is the text of its cause.
+    /// Converts the entry to an event about `subject`. `cause` is the entry's cause, already formatted.
     pub(crate) fn about(&self, subject: EventSubject, cause: String) -> ClusterEvent {
         ClusterEvent {
             index: self.index,
@@ -41,12 +41,12 @@ impl HistoryEntry {
     }
 }
 
-/// The entries of the metadata log at which a broker's state changed, as far as its history goes back.
+/// The log indexes of a broker's latest state changes. `None` if its history has no such event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct BrokerRecord {
     /// The last change of any kind.
     pub changed: Option<RaftIndex>,
-    /// The last fencing for silence (M28).
+    /// The last time that the broker was fenced for missed pulses (M28).
     pub vanished: Option<RaftIndex>,
     /// The last false alarm (M30).
     pub false_alarm: Option<RaftIndex>,
@@ -71,8 +71,8 @@ type Entries = Arc<[Arc<HistoryEntry>]>;
 
 fn push<K: Ord + Clone>(histories: &mut OrdMap<K, Entries>, key: K, entry: HistoryEntry) {
     let old = histories.get(&key).map_or(&[][..], |entries| entries);
-    let from = (old.len() + 1).saturating_sub(EVENTS_KEPT);
-    let entries = old[from..]
+    let start = (old.len() + 1).saturating_sub(MAX_EVENTS);
+    let entries = old[start..]
         .iter()
         .cloned()
         .chain([Arc::new(entry)])
@@ -111,13 +111,14 @@ impl History {
 
     /// The events of a partition and those of its topic, oldest first.
     pub(crate) fn of_partition(&self, id: &TopicPartition, topic: &TopicName) -> Vec<ClusterEvent> {
-        let whole = EventSubject::Topic(id.topic_id, topic.clone());
-        let partition = EventSubject::Partition(*id, topic.clone());
-        let mut found = events(self.topics.get(&id.topic_id), &whole);
-        found.extend(events(self.partitions.get(id), &partition));
-        // Stable: what a command did to the topic comes before what followed for the partition.
-        found.sort_by_key(|event| event.index);
-        found
+        let topic_subject = EventSubject::Topic(id.topic_id, topic.clone());
+        let partition_subject = EventSubject::Partition(*id, topic.clone());
+
+        let mut all_events = events(self.topics.get(&id.topic_id), &topic_subject);
+        all_events.extend(events(self.partitions.get(id), &partition_subject));
+        // The sort is stable, so a change to the topic stays ahead of its consequences for the partition.
+        all_events.sort_by_key(|event| event.index);
+        all_events
     }
 
     /// The events of a broker, oldest first.
@@ -125,13 +126,23 @@ impl History {
         events(self.brokers.get(&node), &EventSubject::Broker(node))
     }
 
-    fn last_of_broker(&self, node: NodeId, is: fn(&HistoryEntry) -> bool) -> Option<&HistoryEntry> {
-        let found = self.brokers.get(&node)?.iter().rfind(|entry| is(entry));
-        found.map(|entry| &**entry)
+    fn last_of_broker(
+        &self,
+        node: NodeId,
+        predicate: fn(&HistoryEntry) -> bool,
+    ) -> Option<&HistoryEntry> {
+        let entries = self.brokers.get(&node)?;
+        entries
+            .iter()
+            .map(Arc::as_ref)
+            .rfind(|entry| predicate(entry))
     }
 
     pub(crate) fn broker_record(&self, node: NodeId) -> BrokerRecord {
-        let last = |is| self.last_of_broker(node, is).map(|entry| entry.index);
+        let last = |predicate| {
+            self.last_of_broker(node, predicate)
+                .map(|entry| entry.index)
+        };
         BrokerRecord {
             changed: last(HistoryEntry::changes_broker_state),
             vanished: last(HistoryEntry::is_fencing_for_silence),
@@ -139,20 +150,21 @@ impl History {
         }
     }
 
-    /// When the broker was fenced for silence; `None` if its state has changed since.
+    /// The time at which the broker was fenced for missed pulses. `None` if its state has changed since.
     pub(crate) fn vanished_at(&self, node: NodeId) -> Option<Timestamp> {
         let last = self.last_of_broker(node, HistoryEntry::changes_broker_state)?;
         last.is_fencing_for_silence().then_some(last.time)
     }
 
-    /// When the broker was asked to stop; `None` if it has served since.
+    /// The time at which the broker began a controlled shutdown. `None` if it has been unfenced since.
     pub(crate) fn stopped_at(&self, node: NodeId) -> Option<Timestamp> {
-        let mut newest_first = self.brokers.get(&node)?.iter().rev();
-        newest_first.find_map(|entry| match entry.kind {
-            EventKind::BrokerShuttingDown => Some(Some(entry.time)),
-            EventKind::BrokerUnfenced => Some(None),
-            _ => None,
-        })?
+        let last = self.last_of_broker(node, |entry| {
+            matches!(
+                entry.kind,
+                EventKind::BrokerShuttingDown | EventKind::BrokerUnfenced
+            )
+        })?;
+        (last.kind == EventKind::BrokerShuttingDown).then_some(last.time)
     }
 
     /// Drops the history of a removed broker.
@@ -171,10 +183,10 @@ impl History {
     }
 }
 
-/// Log index, time, event, and the place of its cause in [`StoredHistory::causes`].
+/// An event's log index, time and kind, and the index of its cause in [`StoredHistory::causes`].
 type StoredEvent = (RaftIndex, Timestamp, EventKind, usize);
 
-/// The histories as they are stored. Each cause is stored once, in the order of first use.
+/// The histories as stored in snapshots. Each distinct cause is stored once, in the order of first use.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct StoredHistory {
@@ -184,11 +196,11 @@ pub(crate) struct StoredHistory {
     brokers: Vec<(NodeId, Vec<StoredEvent>)>,
 }
 
-/// Gives each cause its place in the stored list.
+/// Deduplicates causes while the histories are converted to their stored form.
 #[derive(Default)]
 struct CauseList<'a> {
-    numbers: BTreeMap<&'a Cause, usize>,
-    listed: Vec<Cause>,
+    indexes: BTreeMap<&'a Cause, usize>,
+    causes: Vec<Cause>,
 }
 
 impl<'a> CauseList<'a> {
@@ -200,11 +212,11 @@ impl<'a> CauseList<'a> {
         for (key, entries) in histories {
             let mut events = Vec::with_capacity(entries.len());
             for entry in entries.iter() {
-                let number = *self.numbers.entry(&entry.cause).or_insert_with(|| {
-                    self.listed.push(entry.cause.clone());
-                    self.listed.len() - 1
+                let cause_index = *self.indexes.entry(&entry.cause).or_insert_with(|| {
+                    self.causes.push(entry.cause.clone());
+                    self.causes.len() - 1
                 });
-                events.push((entry.index, entry.time, entry.kind.clone(), number));
+                events.push((entry.index, entry.time, entry.kind.clone(), cause_index));
             }
             stored.push((key.clone(), events));
         }
@@ -216,11 +228,11 @@ fn load<K: Ord + Clone>(
     causes: &[Cause],
     stored: Vec<(K, Vec<StoredEvent>)>,
 ) -> OrdMap<K, Entries> {
-    let entries = |events: Vec<StoredEvent>| -> Entries {
+    let load_entries = |events: Vec<StoredEvent>| -> Entries {
         let entries = events
             .into_iter()
             .filter_map(|(index, time, kind, cause_index)| {
-                // Never missing: the snapshot's checksum was correct.
+                // The cause always exists, because the snapshot's checksum was correct.
                 let cause = causes.get(cause_index)?.clone();
                 Some(Arc::new(HistoryEntry {
                     index,
@@ -231,20 +243,22 @@ fn load<K: Ord + Clone>(
             });
         entries.collect()
     };
+
     stored
         .into_iter()
-        .map(|(key, events)| (key, entries(events)))
+        .map(|(key, events)| (key, load_entries(events)))
         .collect()
 }
 
 impl From<&History> for StoredHistory {
     fn from(history: &History) -> Self {
-        let mut causes = CauseList::default();
-        let partitions = causes.store(&history.partitions);
-        let topics = causes.store(&history.topics);
-        let brokers = causes.store(&history.brokers);
+        let mut cause_list = CauseList::default();
+        let partitions = cause_list.store(&history.partitions);
+        let topics = cause_list.store(&history.topics);
+        let brokers = cause_list.store(&history.brokers);
+
         Self {
-            causes: causes.listed,
+            causes: cause_list.causes,
             partitions,
             topics,
             brokers,

@@ -2,7 +2,7 @@
 
 use quorate_types::{DirectoryId, NodeId};
 
-use crate::history::EVENTS_KEPT;
+use crate::history::MAX_EVENTS;
 use crate::test_cluster::{Cluster, P0, TOPIC, create, node, register, settings};
 use crate::{Command, DamagedReplica, MetadataImage, Outcome};
 
@@ -131,24 +131,24 @@ fn damage_events_say_what_was_found() {
 #[test]
 fn a_history_is_bounded_and_survives_a_snapshot() {
     let mut cluster = Cluster::of_three();
-    for round in 0..2 * EVENTS_KEPT {
+    for round in 0..2 * MAX_EVENTS {
         let value = format!("{}", 60_000 + round);
         cluster.run(settings(&[("segment.ms", &value)], &[]));
         cluster.alter(&[1]);
         cluster.alter(&[1, 2, 3]);
     }
-    for _ in 0..EVENTS_KEPT {
+    for _ in 0..MAX_EVENTS {
         fence(&mut cluster, 3, &"ä".repeat(1_000));
         cluster.unfence(3);
     }
     let events = cluster.image.partition_history(&P0);
     assert_eq!(
         events.len(),
-        2 * EVENTS_KEPT,
+        2 * MAX_EVENTS,
         "its own and those of its topic"
     );
     assert!(events.is_sorted_by_key(|event| event.index));
-    assert_eq!(cluster.image.broker_history(node(3)).len(), EVENTS_KEPT);
+    assert_eq!(cluster.image.broker_history(node(3)).len(), MAX_EVENTS);
     let longest = cluster.image.broker_history(node(3));
     assert!(longest.iter().all(|event| event.cause.len() <= 240));
     let again = MetadataImage::decode(&cluster.image.encode()).unwrap();

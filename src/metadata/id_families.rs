@@ -1,19 +1,19 @@
-//! Chooses the transactional id that expires early when the cluster has too many (TX-1). This concerns only the ids of super
+//! Chooses the transactional ID that expires early when the cluster has too many (TX-1). This concerns only the IDs of super
 //! users and of clusters that do not enforce ACLs.
 //!
-//! Some programs, such as Apache Flink, take a new id for every transaction. Their ids must not push out those of other
-//! programs. A client does not say which program it belongs to, and Java derives even its client id from the transactional
-//! id. But generated ids differ only in their counters and UUIDs, so ids that are equal apart from those form a *family*, and
-//! the largest family gives way.
+//! Some programs, such as Apache Flink, take a new ID for every transaction. Their IDs must not push out those of other
+//! programs. A client does not say which program it belongs to, and Java derives even its client ID from the transactional
+//! ID. However, generated IDs differ only in their counters and UUIDs. IDs that are otherwise equal form a *family*, and an
+//! ID is evicted from the largest family.
 
 use imbl::{OrdMap, OrdSet};
 use quorate_types::{ProducerId, RaftIndex, TransactionalId};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// A word of this many bytes is taken for generated even if it has no digit.
+/// A word of at least this many bytes is assumed to be generated, even if it contains no digit.
 const GENERATED_WORD_BYTES: usize = 16;
 
-/// The hash of an id without its generated words.
+/// The hash of an ID without its generated words.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Family(u64);
 
@@ -32,8 +32,8 @@ impl Family {
     }
 }
 
-/// How an id is used. Within a family the smallest expires first: ids without an ongoing transaction, the least recently
-/// used one first.
+/// The eviction key of an ID. Within a family, the lowest key expires first: the least recently used ID that has no
+/// ongoing transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct IdUse {
     pub(crate) is_ongoing: bool,
@@ -41,7 +41,7 @@ pub(crate) struct IdUse {
     pub(crate) producer: ProducerId,
 }
 
-/// All transactional ids that have not expired, by family. Every operation takes logarithmic time.
+/// All transactional IDs that have not expired, by family. Every operation takes logarithmic time.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct IdFamilies {
     ids: OrdSet<(Family, IdUse)>,
@@ -68,7 +68,7 @@ impl IdFamilies {
         self.ids.insert((family, new));
     }
 
-    /// The first id of the largest family; `None` if there are no ids.
+    /// The ID with the lowest eviction key in the largest family. `None` if there are no IDs.
     pub(crate) fn eviction_candidate(&self) -> Option<ProducerId> {
         let (_, family) = self.by_size.get_max()?;
         let lowest = IdUse {

@@ -1,5 +1,5 @@
-//! The metadata image. Its maps are persistent: a clone is cheap, and a new version shares
-//! everything that has not changed.
+//! The metadata image and its read accessors. It consists of persistent maps, so cloning it is cheap, and a new version
+//! shares everything that has not changed (M12).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -48,15 +48,15 @@ pub struct MetadataImage {
     pub(crate) groups: OrdMap<GroupId, Arc<Group>>,
     pub(crate) offsets: OrdMap<GroupId, Offsets>,
     pub(crate) group_accounts: GroupAccounts,
-    /// The highest epoch of the deleted groups, except for groups that came near the last epoch.
-    /// The epochs of a new group begin above it.
+    /// The highest epoch of any deleted group, ignoring groups that had used half of all epochs. The epochs of a new
+    /// group begin above it.
     pub(crate) highest_deleted_epoch: GroupEpoch,
     pub(crate) cluster_uptime: ClusterUptime,
     pub(crate) security: Arc<Security>,
     pub(crate) transactions: Transactions,
-    /// The partitions whose registration has a move.
+    /// The partitions that are being moved.
     pub(crate) moves: OrdSet<TopicPartition>,
-    /// The directories of removed brokers with the entries that removed them, oldest first.
+    /// The directories of removed brokers, each with the log index of its removal, oldest first.
     pub(crate) removed_directories: Vector<(DirectoryId, RaftIndex)>,
     pub(crate) config: Arc<BTreeMap<String, String>>,
     pub(crate) settings: ClusterSettings,
@@ -105,13 +105,13 @@ impl MetadataImage {
         self.applied
     }
 
-    /// A hash over the log id, the commands and the outcomes of every entry so far. Nodes with the
+    /// A hash over the log ID, the commands and the outcomes of every entry so far. Nodes with the
     /// same last entry must have the same hash.
     pub fn rolling_hash(&self) -> u64 {
         self.hash
     }
 
-    /// The cluster's id. `None` until the first controller has chosen it.
+    /// The cluster's ID. `None` until the first controller has chosen it.
     pub fn cluster_id(&self) -> Option<ClusterId> {
         self.cluster_id
     }
@@ -121,7 +121,7 @@ impl MetadataImage {
         self.feature_level
     }
 
-    /// The users, rights and mode of security. Images share it until it changes.
+    /// The users, ACLs, quotas and security mode. Successive images share the `Arc` until one of them changes.
     pub fn security(&self) -> &Arc<Security> {
         &self.security
     }
@@ -131,31 +131,31 @@ impl MetadataImage {
         &self.transactions
     }
 
-    /// The settings of the cluster, including defaults.
+    /// The effective cluster settings, including defaults.
     pub fn settings(&self) -> &ClusterSettings {
         &self.settings
     }
 
-    /// The settings of the cluster that people have set.
+    /// The cluster settings that have been set explicitly.
     pub fn config(&self) -> &BTreeMap<String, String> {
         &self.config
     }
 
-    /// The rate of one of Kafka's throttles in bytes a second, if it applies to the replica on `node` (OPS-30).
+    /// The rate of one of Kafka's replication throttles in bytes per second, if it applies to `node`'s replica (OPS-30).
     pub fn throttle(&self, throttle: Throttle, id: &TopicPartition, node: NodeId) -> Option<u64> {
         let topic = self.topic(id.topic_id)?;
         throttle.rate_for(&self.config, &topic.config, id.partition, node)
     }
 
-    /// The partitions that move.
+    /// The partitions that are being moved.
     pub fn moves(&self) -> &OrdSet<TopicPartition> {
         &self.moves
     }
 
-    /// The entry that removed the broker with this data directory, if it is one of the last 1,000 removed ones (OPS-43).
+    /// The log index at which the broker with this directory was removed. The last 1,000 removals are known (OPS-43).
     pub fn removed_at(&self, directory: DirectoryId) -> Option<RaftIndex> {
         let mut removed = self.removed_directories.iter();
-        removed.find_map(|(known, at)| (*known == directory).then_some(*at))
+        removed.find_map(|(id, index)| (*id == directory).then_some(*index))
     }
 
     /// All registered brokers.
@@ -173,7 +173,7 @@ impl MetadataImage {
         &self.topics
     }
 
-    /// The topic with this id.
+    /// The topic with this ID.
     pub fn topic(&self, id: TopicId) -> Option<&Topic> {
         self.topics.get(&id)
     }
@@ -193,8 +193,7 @@ impl MetadataImage {
         self.partitions.get(id)
     }
 
-    /// The newest epoch of a producer id. Older epochs are fenced (R11). 0 if no producer has asked
-    /// for another one (KIP-360).
+    /// The current epoch of a producer ID, which is 0 until it is bumped (KIP-360). Older epochs are fenced (R11).
     pub fn producer_epoch(&self, id: ProducerId) -> ProducerEpoch {
         self.producer_epochs.of(id)
     }
@@ -218,13 +217,13 @@ impl MetadataImage {
         self.history.of_broker(node)
     }
 
-    /// When a broker's state last changed, and when it was last fenced for silence.
+    /// The log indexes of the broker's last state change, last fencing for missed pulses, and last false alarm.
     pub fn broker_record(&self, node: NodeId) -> BrokerRecord {
         self.history.broker_record(node)
     }
 
-    /// When a broker that does not serve was asked to stop. `None` if it lost its roles in another way. For what clients
-    /// are shown: the time is that of the proposer's clock.
+    /// The time at which an inactive broker began a controlled shutdown. `None` if it lost its roles in another way. The
+    /// time is from the proposer's clock, so use it only for display.
     pub fn stopped_at(&self, node: NodeId) -> Option<Timestamp> {
         self.history.stopped_at(node)
     }
@@ -249,7 +248,7 @@ impl MetadataImage {
         &self.groups
     }
 
-    /// The group with this id.
+    /// The group with this ID.
     pub fn group(&self, id: &GroupId) -> Option<&Arc<Group>> {
         self.groups.get(id)
     }

@@ -1,15 +1,15 @@
-//! How much of a shared limit each tenant holds (SEC-31).
+//! Tracks how much of a shared limit each tenant uses (SEC-31).
 
 use imbl::{OrdMap, OrdSet};
 use quorate_auth::Tenant;
 
-/// The units that each tenant holds of one limit. Cheap to clone. Every operation takes time logarithmic in the number of
-/// tenants.
+/// Each tenant's usage of one limit, in that limit's units. Cheap to clone. Every operation is logarithmic in the number
+/// of tenants.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Ledger {
     total: u64,
-    /// Has no entry for a tenant that holds nothing.
-    held: OrdMap<Tenant, u64>,
+    /// A tenant that uses nothing has no entry.
+    by_tenant: OrdMap<Tenant, u64>,
     by_amount: OrdSet<(u64, Tenant)>,
 }
 
@@ -21,10 +21,10 @@ impl Ledger {
 
     /// The units that `tenant` holds.
     pub fn held_by(&self, tenant: &Tenant) -> u64 {
-        self.held.get(tenant).copied().unwrap_or(0)
+        self.by_tenant.get(tenant).copied().unwrap_or(0)
     }
 
-    /// How many more units `tenant` may take of a limit of `capacity` units.
+    /// How many more units `tenant` may use, if the limit is `capacity` units.
     pub fn headroom(&self, tenant: &Tenant, capacity: u64) -> u64 {
         tenant.headroom(capacity, self.total, self.held_by(tenant))
     }
@@ -44,9 +44,10 @@ impl Ledger {
         if old == new {
             return;
         }
+
         if let Some((tenant, units)) = old {
-            let rest = self.held_by(tenant).checked_sub(units);
-            self.set(tenant, rest.expect("only recorded units are released"));
+            let remainder = self.held_by(tenant).checked_sub(units);
+            self.set(tenant, remainder.expect("only recorded units are released"));
         }
         if let Some((tenant, units)) = new {
             self.set(tenant, self.held_by(tenant) + units);
@@ -54,12 +55,12 @@ impl Ledger {
     }
 
     fn set(&mut self, tenant: &Tenant, units: u64) {
-        if let Some(old) = self.held.remove(tenant) {
+        if let Some(old) = self.by_tenant.remove(tenant) {
             self.by_amount.remove(&(old, tenant.clone()));
             self.total -= old;
         }
         if units > 0 {
-            self.held.insert(tenant.clone(), units);
+            self.by_tenant.insert(tenant.clone(), units);
             self.by_amount.insert((units, tenant.clone()));
             self.total += units;
         }
@@ -70,8 +71,8 @@ pub(crate) fn is_privileged(tenant: &Tenant) -> bool {
     *tenant == Tenant::Privileged
 }
 
-/// The owner of a group or topic after `client` has used it. The first principal that uses one of a super user takes it
-/// over. Otherwise it could grow at the expense of the super users' reserve.
+/// The owner of a group or topic after `client` has used it. A super user's group or topic passes to the first principal
+/// that uses it, who could otherwise grow it at the expense of the super users' reserve.
 pub(crate) fn owner_after_use(owner: &Tenant, client: &Tenant) -> Tenant {
     if is_privileged(owner) {
         client.clone()

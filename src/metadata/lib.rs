@@ -1,12 +1,10 @@
-//! The cluster's metadata: commands, the image that they are applied to, and the difference between
-//! two images. The rules (M) are in README.md beside this file.
+//! The cluster's metadata: commands, the image to which they are applied, and the difference between two images. The
+//! numbered rules (M) are in the crate's README.md.
 //!
-//! This crate is pure. Every node that applies the same commands in the same order gets the same
-//! image, byte for byte. So there are no clocks here, no randomness, and no iteration over
-//! unordered maps.
+//! This crate is pure. Every node that applies the same commands in the same order gets the same image, byte for byte.
+//! It must therefore never read a clock, use randomness, or iterate over an unordered map.
 //!
-//! Invariant: a command is checked against the image when it is applied. It does not matter what
-//! the proposer's image showed.
+//! A command is validated against the image when it is applied, because the proposer's image may have been out of date.
 
 mod apply;
 mod apply_brokers;

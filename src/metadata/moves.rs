@@ -1,37 +1,37 @@
-//! Moves of partitions to other brokers: what the registration keeps of one, and the change that begins it (OPS-5).
+//! Moves of a partition's replicas to other brokers (reassignments): their state, and the change that starts one (OPS-5).
 
 use std::fmt;
 
 use quorate_types::{NodeId, PartitionEpoch, TopicPartition};
 use serde::{Deserialize, Serialize};
 
-/// A move that has not ended.
+/// A move that is in progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Move {
-    /// The replicas when it began. They all stay until it ends.
+    /// The replicas when the move began. All of them are kept until it ends.
     pub before: Vec<NodeId>,
-    /// Why its target was set.
+    /// The reason for the current target.
     pub reason: MoveReason,
 }
 
-/// Why a partition moves (OPS-15).
+/// The reason why a partition is moved (OPS-15).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum MoveReason {
-    /// A person asked for it. All other reasons are the planner's.
+    /// An operator requested the move. All other reasons come from the planner.
     Asked,
-    /// This broker drains or leaves.
+    /// This broker is being drained or removed.
     Drain(NodeId),
-    /// This broker has been gone for `replace-after`.
+    /// This broker has been down for `replace-after`.
     Replace(NodeId),
     /// Two replicas share a rack.
     Racks,
     /// This broker's disk is almost full.
     Disk(NodeId),
-    /// The brokers' loads differ.
+    /// The load is unevenly distributed over the brokers.
     Balance,
-    /// The reason for the planner's move is gone, or no broker can be its target.
+    /// The planner's move is no longer needed, or no broker can be its target.
     Cancelled,
 }
 
@@ -55,23 +55,23 @@ impl fmt::Display for MoveReason {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ReplicaChange {
-    /// The partition's id.
+    /// The partition's ID.
     pub partition: TopicPartition,
-    /// The brokers, the preferred leader first. `None` cancels the move.
+    /// The target replicas, preferred leader first. `None` cancels the move.
     pub target: Option<Vec<NodeId>>,
-    /// Why the partition moves.
+    /// The reason for the move.
     pub reason: MoveReason,
     /// If set, the change is refused at any other partition epoch.
     pub partition_epoch: Option<PartitionEpoch>,
-    /// Refuses a target with another number of replicas (KIP-860).
+    /// Whether to refuse a target that would change the replication factor (KIP-860).
     pub keeps_factor: bool,
 }
 
 impl ReplicaChange {
-    /// The most changes in one command.
+    /// The maximum number of changes in one command.
     pub const MAX_IN_COMMAND: usize = 1_000;
 
-    /// A change that a person has asked for.
+    /// Creates a change that an operator has requested.
     pub fn asked(partition: TopicPartition, target: Option<Vec<NodeId>>) -> Self {
         Self {
             partition,

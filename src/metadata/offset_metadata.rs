@@ -1,5 +1,5 @@
-//! Stores the text that a client commits with an offset, for `#[serde(with = "offset_metadata")]`. JSON writes a control
-//! character as six bytes, so a text that has one is stored as `{"base64": "…"}`.
+//! Serializes the metadata that a client commits with an offset, for `#[serde(with = "offset_metadata")]`. JSON escapes a
+//! control character as six bytes, so text that contains one is stored as `{"base64": "…"}`.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -16,17 +16,17 @@ pub(crate) fn needs_base64(text: &str) -> bool {
     text.bytes().any(|byte| byte < 0x20)
 }
 
-pub(crate) fn serialize<S: Serializer>(text: &str, to: S) -> Result<S::Ok, S::Error> {
+pub(crate) fn serialize<S: Serializer>(text: &str, serializer: S) -> Result<S::Ok, S::Error> {
     if needs_base64(text) {
         let base64 = STANDARD.encode(text);
-        StoredText::Encoded { base64 }.serialize(to)
+        StoredText::Encoded { base64 }.serialize(serializer)
     } else {
-        to.serialize_str(text)
+        serializer.serialize_str(text)
     }
 }
 
-pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<String, D::Error> {
-    match StoredText::deserialize(from)? {
+pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+    match StoredText::deserialize(deserializer)? {
         StoredText::Plain(text) => Ok(text),
         StoredText::Encoded { base64 } => {
             let bytes = STANDARD.decode(base64).map_err(D::Error::custom)?;

@@ -1,4 +1,4 @@
-//! Whether a committed offset can be relied on while transactions are open (TX-2).
+//! Determines whether a committed offset can be relied on while transactions are open (TX-2).
 
 use quorate_types::{GroupId, TopicPartition};
 
@@ -10,10 +10,10 @@ use crate::staged_offsets::StagedOffsets;
 pub enum OffsetStability {
     /// No open transaction has an offset for the partition.
     Stable,
-    /// An open transaction has one.
+    /// An open transaction has staged an offset for the partition.
     Pending,
-    /// An open transaction has one, and the group has rebalanced or replaced the member since. A member that starts at the
-    /// committed offset would process that transaction's input a second time.
+    /// An open transaction has staged an offset, and the group has since rebalanced or replaced the member. A member that
+    /// started at the committed offset would process that transaction's input a second time.
     PendingAcrossRebalance,
 }
 

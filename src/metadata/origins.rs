@@ -1,5 +1,5 @@
-//! The last proposals of each origin, with their outcomes. A proposal that arrives again gets its
-//! first outcomes and is not applied again.
+//! Deduplicates proposals (M5). The image keeps the outcomes of each origin's most recent proposals, so that a duplicate
+//! gets the original outcomes and is not applied again.
 
 use imbl::{OrdMap, OrdSet};
 use quorate_types::{DirectoryId, Incarnation, NodeId, RaftIndex};
@@ -9,27 +9,27 @@ use crate::command::{Origin, Outcome};
 
 /// The number of proposals that are kept for each origin.
 const WINDOW: usize = 1_024;
-/// Outcomes with more items than this are large.
+/// A proposal whose outcomes have more items than this counts as large.
 const LARGE_ITEMS: usize = 32;
 /// The number of large outcomes that are kept for each origin. Clients decide how many items a proposal has, and a whole
 /// window of them would take 200 MiB in a snapshot.
 const LARGE_WINDOW: usize = 64;
-/// The number of data directories of one node whose proposals are kept.
+/// The number of data directories per node for which proposals are kept.
 const DIRECTORIES: usize = 4;
 
 /// The last proposals of each data directory.
 pub(crate) type Origins = OrdMap<(NodeId, DirectoryId), OriginWindow>;
 
-/// Stores the window of an origin. If its node has more than [`DIRECTORIES`], the directory whose
-/// last proposal is the oldest is dropped.
+/// Stores an origin's window. If its node then has more than [`DIRECTORIES`] windows, the least recently used is dropped.
 pub(crate) fn store_window(origins: &mut Origins, origin: &Origin, window: OriginWindow) {
     let node = origin.node;
     origins.insert((node, origin.directory), window);
+
     let first = (node, DirectoryId::from_bytes([0; 16]));
     let last = (node, DirectoryId::from_bytes([255; 16]));
-    let of_node = || origins.range(first..=last);
-    if of_node().count() > DIRECTORIES
-        && let Some((oldest, _)) = of_node().min_by_key(|(_, window)| window.used)
+    let node_windows = || origins.range(first..=last);
+    if node_windows().count() > DIRECTORIES
+        && let Some((oldest, _)) = node_windows().min_by_key(|(_, window)| window.used)
     {
         let oldest = *oldest;
         origins.remove(&oldest);
@@ -43,11 +43,11 @@ pub(crate) struct OriginWindow {
     pub(crate) incarnation: Incarnation,
     /// The log index of the last proposal.
     used: RaftIndex,
-    /// The outcomes of sequences up to this one were dropped.
+    /// The outcomes of all sequence numbers up to and including this one have been dropped.
     floor: u64,
-    /// `None` for large outcomes that were dropped early.
+    /// The outcomes by sequence number. `None` for large outcomes that were dropped early.
     outcomes: OrdMap<u64, Option<Vec<Outcome>>>,
-    /// The sequences in `outcomes` whose outcomes are large.
+    /// The sequence numbers in `outcomes` whose outcomes are large.
     large: OrdSet<u64>,
 }
 
@@ -77,9 +77,10 @@ impl From<StoredWindow> for OriginWindow {
             floor,
             outcomes,
         } = stored;
+
         let large = outcomes
             .iter()
-            .filter(|(_, it)| it.as_deref().is_some_and(is_large));
+            .filter(|(_, outcomes)| outcomes.as_deref().is_some_and(is_large));
         Self {
             large: large.map(|(sequence, _)| *sequence).collect(),
             incarnation,
@@ -108,14 +109,14 @@ impl From<OriginWindow> for StoredWindow {
     }
 }
 
-/// Whether a sequence was applied before.
+/// Whether the proposal with a given sequence number has already been applied.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum SequenceStatus {
-    /// It was not applied.
+    /// The proposal has not been applied.
     New,
-    /// It was applied, with these outcomes.
+    /// The proposal was applied, with these outcomes.
     Repeat(Vec<Outcome>),
-    /// Its outcomes are no longer kept, so it may have been applied.
+    /// The proposal may have been applied, but its outcomes are no longer known.
     Forgotten,
 }
 
@@ -140,6 +141,11 @@ impl OriginWindow {
     }
 
     pub(crate) fn record(&mut self, at: RaftIndex, sequence: u64, outcomes: Vec<Outcome>) {
+        assert!(
+            sequence > self.floor && !self.outcomes.contains_key(&sequence),
+            "proposal {sequence} must be applied at most once"
+        );
+
         self.used = at;
         if is_large(&outcomes) {
             self.large.insert(sequence);
@@ -151,6 +157,7 @@ impl OriginWindow {
         {
             self.outcomes.insert(oldest, None);
         }
+
         while self.outcomes.len() > WINDOW {
             let Some(oldest) = self.outcomes.get_min().map(|(sequence, _)| *sequence) else {
                 break;

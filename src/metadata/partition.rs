@@ -19,9 +19,10 @@ pub struct ReplicaAssignment {
     pub directory: DirectoryId,
 }
 
-/// A data directory that had the best log of an offline partition when its broker registered with another directory, for
-/// example because a volume was not mounted. If it returns before the partition has a leader again, its replica counts as
-/// before (R9).
+/// A replaced data directory that can still bring an offline partition back (R9).
+///
+/// The directory had the partition's best log when its broker registered with a different directory, for example because
+/// a volume was not mounted. If it returns while the partition is still offline, its replica regains its former status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AbsentReplica {
@@ -31,9 +32,9 @@ pub struct AbsentReplica {
     pub directory: DirectoryId,
     /// The broker epoch of the directory's last registration.
     pub broker_epoch: BrokerEpoch,
-    /// The machine's boot at that registration.
+    /// The machine's boot ID at that registration.
     pub boot: BootId,
-    /// How far the directory had seen the metadata log.
+    /// The directory's seen index (M2).
     pub seen: RaftIndex,
     /// Whether the replica was in the ISR or the ELR.
     pub was_electable: bool,
@@ -41,7 +42,7 @@ pub struct AbsentReplica {
     pub led_last: bool,
 }
 
-/// A partition's registration.
+/// A partition's replicas, leader and epochs, like Kafka's `PartitionRegistration`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Registration {
@@ -51,40 +52,39 @@ pub struct Registration {
     pub adding: Vec<NodeId>,
     /// Replicas that leave when the move ends.
     pub removing: Vec<NodeId>,
-    /// In-sync replicas as committed, in the order of `replicas`.
+    /// The in-sync replicas, in the order of `replicas`.
     pub isr: Vec<NodeId>,
     /// Eligible leader replicas (KIP-966).
     pub elr: Vec<NodeId>,
     /// The leader. `None` if the partition is offline.
     pub leader: Option<NodeId>,
-    /// The leader before this one, or before the partition went offline.
+    /// The previous leader, or the last one before the partition went offline.
     pub last_known_leader: Option<NodeId>,
     /// Bumped by every election, even if the leader stays the same or there is none.
     pub leader_epoch: LeaderEpoch,
-    /// Bumped by every change of the registration: the compare-and-set guard.
+    /// Bumped by every change to the registration. Commands use it for compare-and-set.
     pub partition_epoch: PartitionEpoch,
-    /// Leader epoch of the last unclean election.
+    /// The leader epoch of the last unclean election.
     pub unclean_epoch: Option<LeaderEpoch>,
-    /// Offsets that unclean elections lost, as far as replicas have reported them: the last 16
-    /// elections, oldest first (R7).
+    /// The offset ranges that replicas have reported as lost in the last 16 unclean elections, oldest first (R7).
     pub losses: Vec<DataLoss>,
-    /// The highest log end that is known of damaged replicas. An unclean election has lost what is
-    /// missing below it.
+    /// The highest known log end offset of any damaged replica. Records below it that the leader lacks after an unclean
+    /// election count as lost.
     pub damaged_end: Option<Offset>,
-    /// Every record that the ISR has acknowledged is on its disks (R9, R17).
+    /// Whether every record that the ISR has acknowledged is on the disks of all its members (R9, R17).
     pub fsync_established: bool,
-    /// Compaction may remove tombstones below this offset: every replica that may be elected has removed what they delete,
-    /// long ago (R20).
+    /// The offset below which compaction may remove tombstones, because every electable replica has long since removed
+    /// the records that they delete (R20).
     #[serde(default, skip_serializing_if = "is_log_start")]
     pub tombstone_horizon: Offset,
-    /// The move that is under way (OPS-5).
+    /// The move that is in progress (OPS-5).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving: Option<Move>,
-    /// When a move last began, changed or ended, by its proposer's clock. `None` after a move off a draining or dead broker, so
-    /// that the planner can refill that broker at once (OPS-17).
+    /// The time on the proposer's clock at which a move last began, changed or ended. `None` after a move away from a
+    /// draining or dead broker, so that the planner can refill that broker immediately (OPS-17).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moved_at: Option<Timestamp>,
-    /// Replicas that have not been in sync since their logs began empty (OPS-8).
+    /// Incomplete replicas, which started with an empty log and have not been in sync since (OPS-8).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub copies: Vec<NodeId>,
     /// Replaced directories that can still bring this offline partition back, at most one per broker. Empty while the partition
@@ -103,14 +103,14 @@ pub(crate) fn is_log_start(offset: &Offset) -> bool {
 pub struct DataLoss {
     /// The leader epoch of the election.
     pub epoch: LeaderEpoch,
-    /// The first offset.
+    /// The first offset of the range.
     pub from: Offset,
-    /// The offset after the last. `None` until a replica that knows it has reported.
+    /// The exclusive end of the range. `None` until a replica that knows it has reported it.
     pub to: Option<Offset>,
 }
 
 impl DataLoss {
-    /// One range that covers both.
+    /// The smallest range that covers both ranges.
     pub(crate) fn merge(&self, other: &Self) -> Self {
         Self {
             epoch: self.epoch,
@@ -126,14 +126,14 @@ impl DataLoss {
 }
 
 impl Registration {
-    /// Whether the partition moves because a person has asked for it.
+    /// Whether the partition is being moved at an operator's request.
     pub fn has_asked_move(&self) -> bool {
         let moving = self.moving.as_ref();
-        moving.is_some_and(|it| it.reason == MoveReason::Asked)
+        moving.is_some_and(|moving| moving.reason == MoveReason::Asked)
     }
 
-    /// In-sync replicas that `acks=all` needs: `min.insync.replicas`, or all replicas if there are
-    /// fewer. During a move, those from before it count (OPS-7).
+    /// The number of in-sync replicas that `acks=all` requires: `min.insync.replicas`, or the number of replicas if that
+    /// is lower. During a move, only the replicas from before the move are counted (OPS-7).
     pub fn effective_min_isr(&self, settings: &TopicSettings) -> usize {
         (settings.min_insync_replicas as usize).min(self.nodes_before().count())
     }
@@ -143,13 +143,20 @@ impl Registration {
         self.replicas.iter().map(|replica| replica.node)
     }
 
-    /// The brokers of the replicas before the move, or the present ones if there is none.
+    /// The brokers that had the replicas before the move, or the current ones if the partition is not being moved.
     pub fn nodes_before(&self) -> impl Iterator<Item = NodeId> + '_ {
-        let before = self.moving.iter().flat_map(|it| it.before.iter().copied());
-        before.chain(self.nodes().filter(|_| self.moving.is_none()))
+        let before = self
+            .moving
+            .as_ref()
+            .map(|moving| moving.before.iter().copied());
+        let current = before.is_none().then(|| self.nodes());
+        before
+            .into_iter()
+            .flatten()
+            .chain(current.into_iter().flatten())
     }
 
-    /// The brokers of the replicas after the move, or the present ones if there is none.
+    /// The brokers that will have the replicas after the move, or the current ones if the partition is not being moved.
     pub fn target(&self) -> impl Iterator<Item = NodeId> + Clone + '_ {
         self.nodes().take(self.replication_factor())
     }
@@ -159,7 +166,7 @@ impl Registration {
         self.replicas.len() - self.removing.len()
     }
 
-    /// Whether a move has added this replica, and it has not been in sync yet. Nothing is wrong with it (OPS-8).
+    /// Whether a move has added this replica and it is still catching up. It does not count as out of sync (OPS-8).
     pub fn is_added_copy(&self, node: NodeId) -> bool {
         self.adding.contains(&node) && self.copies.contains(&node)
     }

@@ -1,17 +1,18 @@
-//! Places the replicas of a new topic. Leaders are spread over all brokers in turn, and the
-//! replicas of a partition over as many racks as possible.
+//! Places the replicas of new partitions (M10). Leaders are assigned round-robin, and the replicas of each partition are
+//! spread over as many racks as possible.
 
 use quorate_types::NodeId;
 
-/// The brokers that get the replicas of new partitions.
+/// The brokers on which the replicas of new partitions can be placed.
 pub(crate) struct Candidates<'a> {
-    /// The active brokers with their racks, sorted by node id. There is at least one.
+    /// The active brokers with their racks, sorted by node ID. There is at least one.
     pub(crate) active: Vec<(NodeId, Option<&'a str>)>,
-    /// The others, the most recently active one first. They get replicas only if there are not enough active ones.
+    /// The inactive brokers, most recently active first. They get replicas only if there are too few active brokers.
     pub(crate) down: Vec<NodeId>,
 }
 
 impl Candidates<'_> {
+    /// The highest possible replication factor. It is 0 if no broker is active, because a partition needs a leader.
     pub(crate) fn count(&self) -> usize {
         match self.active.len() {
             0 => 0,
@@ -20,22 +21,24 @@ impl Candidates<'_> {
     }
 }
 
-/// Returns the replicas of each partition, the preferred leader first. `factor` is from 1 to the number of brokers. `last` is
-/// the preferred leader of the topic's last partition, if these are added to others.
+/// Returns the replicas of each partition, preferred leader first.
+///
+/// `factor` must be between 1 and the number of brokers. When partitions are added to a topic, `last_leader` is the
+/// preferred leader of its last existing partition.
 pub(crate) fn place_replicas(
     brokers: &Candidates<'_>,
     partitions: u32,
     factor: usize,
     seed: u64,
-    last: Option<NodeId>,
+    last_leader: Option<NodeId>,
 ) -> Vec<Vec<NodeId>> {
     let Candidates { active, down } = brokers;
-    let on_active = factor.min(active.len());
-    let mut placed = place_on_active(active, partitions, on_active, seed, last);
-    for replicas in &mut placed {
-        replicas.extend(down.iter().take(factor - on_active));
+    let active_replicas = factor.min(active.len());
+    let mut assignment = place_on_active(active, partitions, active_replicas, seed, last_leader);
+    for replicas in &mut assignment {
+        replicas.extend(down.iter().take(factor - active_replicas));
     }
-    placed
+    assignment
 }
 
 fn place_on_active(
@@ -43,13 +46,16 @@ fn place_on_active(
     partitions: u32,
     factor: usize,
     seed: u64,
-    last: Option<NodeId>,
+    last_leader: Option<NodeId>,
 ) -> Vec<Vec<NodeId>> {
     let order = interleave(brokers);
     let count = order.len();
-    let after = order.iter().position(|(node, _)| Some(*node) == last);
-    let start = after.map_or((seed % count as u64) as usize, |last| last + 1);
+    let last_position = order
+        .iter()
+        .position(|(node, _)| Some(*node) == last_leader);
+    let start = last_position.map_or((seed % count as u64) as usize, |position| position + 1);
     let shift = (seed / count as u64 % count as u64) as usize;
+
     (0..partitions as usize)
         .map(|partition| {
             let first = (start + partition) % count;
@@ -61,8 +67,10 @@ fn place_on_active(
         .collect()
 }
 
-/// Checks replicas that somebody has chosen, as Kafka does: brokers that exist, each once in a partition, of which one is
-/// active, and `factor` of them. `is_active` is `None` for an unknown broker. Returns what is wrong.
+/// Validates an explicit replica assignment as Kafka does, and returns an error message if it is invalid.
+///
+/// Each partition must have `factor` distinct, registered brokers, at least one of which is active. `is_active` returns
+/// `None` for a broker that is not registered.
 pub(crate) fn check_assignment(
     assignment: &[Vec<NodeId>],
     factor: usize,
@@ -75,14 +83,16 @@ pub(crate) fn check_assignment(
                 "a partition has {count} replicas, but the first partition has {factor}"
             ));
         }
-        for (number, node) in replicas.iter().enumerate() {
+
+        for (index, node) in replicas.iter().enumerate() {
             if is_active(*node).is_none() {
                 return Err(format!("there is no node {node}"));
             }
-            if replicas[..number].contains(node) {
+            if replicas[..index].contains(node) {
                 return Err(format!("node {node} is listed twice for one partition"));
             }
         }
+
         if !replicas.iter().any(|node| is_active(*node) == Some(true)) {
             return Err(format!("none of the nodes {replicas:?} is active"));
         }
@@ -101,21 +111,27 @@ fn choose_replicas(
     let count = order.len();
     let others = (0..count - 1).map(|i| (first + 1 + (gap - 1 + i) % (count - 1).max(1)) % count);
     let ring: Vec<usize> = std::iter::once(first).chain(others).collect();
-    let mut chosen: Vec<usize> = Vec::with_capacity(factor);
-    // First at most one broker of each rack, then the next brokers of any rack.
-    for fresh_racks_only in [true, false] {
-        for at in &ring {
-            let rack = order[*at].1;
-            let known = rack.is_some() && chosen.iter().any(|other| order[*other].1 == rack);
-            if chosen.len() < factor && !chosen.contains(at) && !(fresh_racks_only && known) {
-                chosen.push(*at);
+
+    let mut replicas: Vec<usize> = Vec::with_capacity(factor);
+    // The first pass takes at most one broker from each rack. The second fills up with brokers from any rack.
+    for unused_racks_only in [true, false] {
+        for index in &ring {
+            let rack = order[*index].1;
+            let is_rack_used =
+                rack.is_some() && replicas.iter().any(|other| order[*other].1 == rack);
+            if replicas.len() < factor
+                && !replicas.contains(index)
+                && !(unused_racks_only && is_rack_used)
+            {
+                replicas.push(*index);
             }
         }
     }
-    chosen.into_iter().map(|at| order[at].0).collect()
+
+    replicas.into_iter().map(|index| order[index].0).collect()
 }
 
-/// Orders the brokers so that neighbours are in different racks if possible.
+/// Orders the brokers so that neighbors are in different racks if possible.
 fn interleave<'a>(brokers: &[(NodeId, Option<&'a str>)]) -> Vec<(NodeId, Option<&'a str>)> {
     let mut racks: Vec<Vec<(NodeId, Option<&'a str>)>> = Vec::new();
     for broker in brokers {
@@ -124,12 +140,13 @@ fn interleave<'a>(brokers: &[(NodeId, Option<&'a str>)]) -> Vec<(NodeId, Option<
             None => racks.push(vec![*broker]),
         }
     }
+
     let longest = racks.iter().map(Vec::len).max().unwrap_or(0);
     (0..longest)
-        .flat_map(|at| {
+        .flat_map(|index| {
             racks
                 .iter()
-                .filter_map(move |members| members.get(at).copied())
+                .filter_map(move |members| members.get(index).copied())
         })
         .collect()
 }

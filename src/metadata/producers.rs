@@ -1,36 +1,34 @@
-//! The newest epoch of each producer id (KIP-360). The quorum allocates each epoch to one client
-//! only, so that no two clients write with the same id and epoch.
+//! The newest epoch of each producer ID (KIP-360). The quorum allocates each epoch to one client
+//! only, so that no two clients write with the same ID and epoch.
 //!
-//! An id is listed here only once a client has asked for another epoch. Every other id is at epoch
-//! 0.
+//! An ID is tracked only once its epoch has been bumped. All other IDs are at epoch 0, unless they were evicted (M9).
 
 use imbl::OrdMap;
 use quorate_types::{ProducerEpoch, ProducerId, ProducerOwner};
 use serde::{Deserialize, Serialize};
 
-/// The maximum number of listed ids. Beyond it, the owner that has the most loses its lowest id (SEC-31).
-const KEPT_MAX: usize = 100_000;
+/// The maximum number of tracked IDs. Beyond it, the lowest ID of the owner with the most IDs is evicted (SEC-31).
+const MAX_TRACKED_IDS: usize = 100_000;
 
-/// The epoch of an id that has no epochs left. No batch can have it, so every batch with the id is
-/// fenced.
+/// The epoch of an ID that has run out of epochs. No batch can carry it, so every batch with that ID is fenced.
 pub(crate) const CLOSED: ProducerEpoch = ProducerEpoch::new(ProducerEpoch::LAST.get() + 1);
 
-/// The newest epoch of each id for which an epoch above 0 was allocated.
+/// The newest epoch of each ID for which an epoch above 0 was allocated.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct ProducerEpochs {
-    given: OrdMap<ProducerId, ProducerEpoch>,
-    /// The number of ids in `given`, for each owner that has any.
+    by_id: OrdMap<ProducerId, ProducerEpoch>,
+    /// The number of IDs in `by_id`, for each owner that has any.
     counts: OrdMap<ProducerOwner, usize>,
-    /// The newest epoch is unknown for an owner's ids that are lower than this one and not in `given`.
+    /// For each owner, the ID below which IDs that are not in `by_id` may have been evicted, so their epoch is unknown.
     forgotten_below: OrdMap<ProducerOwner, ProducerId>,
 }
 
-/// [`ProducerEpochs`] as stored in the image.
+/// [`ProducerEpochs`] as stored in snapshots.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct StoredProducerEpochs {
     given: Vec<(ProducerId, ProducerEpoch)>,
-    /// For ids without an owner.
+    /// The eviction bound for IDs without an owner.
     forgotten_below: ProducerId,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     forgotten_by_owner: Vec<(ProducerOwner, ProducerId)>,
@@ -49,7 +47,11 @@ impl From<&ProducerEpochs> for StoredProducerEpochs {
         let mut by_owner = epochs.forgotten_below.clone();
 
         Self {
-            given: epochs.given.iter().map(|(id, at)| (*id, *at)).collect(),
+            given: epochs
+                .by_id
+                .iter()
+                .map(|(id, epoch)| (*id, *epoch))
+                .collect(),
             forgotten_below: by_owner.remove(&ProducerOwner::NOBODY).unwrap_or_default(),
             forgotten_by_owner: by_owner.into_iter().collect(),
         }
@@ -76,43 +78,49 @@ impl From<StoredProducerEpochs> for ProducerEpochs {
 }
 
 impl ProducerEpochs {
-    /// The newest epoch of the id, or 0 if it is unknown.
+    /// The newest epoch of the ID, or 0 if it is unknown.
     pub(crate) fn of(&self, id: ProducerId) -> ProducerEpoch {
-        self.given.get(&id).copied().unwrap_or_default()
+        self.by_id.get(&id).copied().unwrap_or_default()
     }
 
+    /// Whether the ID's epoch is unknown because the ID may have been evicted.
     pub(crate) fn is_forgotten(&self, id: ProducerId) -> bool {
         let below = id
             .owner()
             .and_then(|owner| self.forgotten_below.get(&owner));
-        below.is_some_and(|below| id < *below) && !self.given.contains_key(&id)
+        below.is_some_and(|below| id < *below) && !self.by_id.contains_key(&id)
     }
 
     pub(crate) fn set(&mut self, id: ProducerId, epoch: ProducerEpoch) {
+        assert!(
+            epoch > self.of(id),
+            "epoch {epoch} of producer {id} must not be allocated twice"
+        );
+
         self.insert(id, epoch);
-        if self.given.len() > KEPT_MAX {
+        if self.by_id.len() > MAX_TRACKED_IDS {
             self.forget_one();
         }
     }
 
     fn insert(&mut self, id: ProducerId, epoch: ProducerEpoch) {
-        if self.given.insert(id, epoch).is_none()
+        if self.by_id.insert(id, epoch).is_none()
             && let Some(owner) = id.owner()
         {
             *self.counts.entry(owner).or_default() += 1;
         }
     }
 
-    /// Forgets the lowest id of the owner that has the most.
+    /// Evicts the lowest ID of the owner that has the most IDs.
     fn forget_one(&mut self) {
         let Some((&owner, &count)) = self.counts.iter().max_by_key(|(_, count)| **count) else {
             return;
         };
-        let Some((&lowest, _)) = self.given.range(ProducerId::idempotent(owner, 0)..).next() else {
+        let Some((&lowest, _)) = self.by_id.range(ProducerId::idempotent(owner, 0)..).next() else {
             return;
         };
 
-        self.given.remove(&lowest);
+        self.by_id.remove(&lowest);
         if count == 1 {
             self.counts.remove(&owner);
         } else {
@@ -182,14 +190,14 @@ mod tests {
     #[test]
     fn an_id_whose_epochs_are_forgotten_is_replaced() {
         let mut cluster = Cluster::default();
-        let kept = KEPT_MAX as u64;
+        let kept = MAX_TRACKED_IDS as u64;
         cluster.image.next_producer_id = kept + 2;
         let epochs = &mut cluster.image.producer_epochs;
         for id in 1..=kept {
             epochs.set(ProducerId::new(id), ProducerEpoch::new(1));
         }
         assert_eq!(bump(&mut cluster, kept + 1, 0), Ok((kept + 1, 1)));
-        // The epochs of ids 0 and 1 are forgotten.
+        // The epochs of IDs 0 and 1 are forgotten.
         assert_eq!(bump(&mut cluster, 0, 0), Ok((kept + 2, 0)));
         assert_eq!(bump(&mut cluster, 1, 0), Ok((kept + 3, 0)));
         assert_eq!(bump(&mut cluster, 2, 1), Ok((2, 2)));
@@ -200,7 +208,7 @@ mod tests {
     #[test]
     fn an_owner_with_many_ids_displaces_only_its_own() {
         let mut cluster = Cluster::default();
-        let kept = KEPT_MAX as u64;
+        let kept = MAX_TRACKED_IDS as u64;
         cluster.image.next_producer_id = kept + 2;
         let bob = |serial| ProducerId::idempotent(ProducerOwner::from_hash(1), serial);
         let eve = |serial| ProducerId::idempotent(ProducerOwner::from_hash(2), serial);

@@ -8,8 +8,7 @@ use quorate_types::{Endpoint, NodeId};
 use crate::broker::BrokerState;
 use crate::image::MetadataImage;
 
-/// An address for clients that several active brokers advertise. A client that connects there may reach
-/// another broker than it wants.
+/// A client address that several active brokers advertise. A client that connects to it may reach the wrong broker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SharedAddress {
     /// The address.
@@ -32,24 +31,28 @@ impl Display for SharedAddress {
 }
 
 impl MetadataImage {
-    /// The addresses for clients that several active brokers advertise.
+    /// Finds the client addresses that are advertised by more than one active broker.
     pub fn shared_addresses(&self) -> Vec<SharedAddress> {
-        let mut advertised = BTreeMap::<_, BTreeSet<_>>::new();
+        let mut nodes_by_address = BTreeMap::<_, BTreeSet<_>>::new();
         for broker in self.brokers().values() {
             // A fenced broker may have been replaced by the one that has its address now.
             if broker.state == BrokerState::Active {
                 for address in broker.listeners.values().chain([&broker.client]) {
-                    advertised.entry(address).or_default().insert(broker.node);
+                    nodes_by_address
+                        .entry(address)
+                        .or_default()
+                        .insert(broker.node);
                 }
             }
         }
-        let shared = advertised
+
+        nodes_by_address
             .into_iter()
             .filter(|(_, nodes)| nodes.len() > 1)
             .map(|(address, nodes)| SharedAddress {
                 address: address.clone(),
                 nodes,
-            });
-        shared.collect()
+            })
+            .collect()
     }
 }

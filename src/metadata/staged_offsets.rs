@@ -1,4 +1,4 @@
-//! Offsets that an open transaction has sent, and that count if it commits (TX-2).
+//! Offsets that an open transaction has sent, and that take effect if it commits (TX-2).
 
 use std::collections::BTreeSet;
 
@@ -12,13 +12,13 @@ use crate::transaction_command::TransactionOffsets;
 #[serde(deny_unknown_fields)]
 pub struct StagedOffsets {
     pub(crate) commit: TransactionOffsets,
-    /// The entry that staged them.
+    /// The log index at which the offsets were staged.
     pub(crate) at: RaftIndex,
-    /// The group's epoch at that entry.
+    /// The group epoch when the offsets were staged.
     pub(crate) group_epoch: GroupEpoch,
-    /// They come from a member whose partitions the coordinator assigns. It must still own them at the commit.
+    /// Whether the coordinator assigns the sender's partitions (M22). If so, it must still own them at the commit.
     pub(crate) needs_ownership: bool,
-    /// The partitions whose offset was committed or deleted by a later request. That one stays, as in Kafka.
+    /// The partitions whose offset a later request has committed or deleted. As in Kafka, the later request wins.
     pub(crate) superseded: BTreeSet<TopicPartition>,
 }
 
@@ -27,7 +27,7 @@ impl StagedOffsets {
         self.commit.offsets.iter().map(|offset| offset.partition)
     }
 
-    /// Relies on `commit.offsets` being sorted by partition.
+    /// Whether an offset is staged for the partition. This relies on `commit.offsets` being sorted by partition.
     pub(crate) fn contains(&self, partition: TopicPartition) -> bool {
         let offsets = &self.commit.offsets;
         offsets

@@ -95,7 +95,7 @@ impl StoredTopic {
             tenant: self.tenant,
             replicas: self.replicas,
             changes: self.changes,
-            // Never invalid: settings are checked before the image takes them.
+            // Parsing cannot fail, because settings are validated before they enter the image.
             settings: TopicSettings::parse(&self.config).unwrap_or_default(),
             config: Arc::new(self.config),
         }
@@ -127,12 +127,12 @@ impl MetadataImage {
             partitions: self
                 .partitions
                 .iter()
-                .map(|(id, reg)| (*id, (**reg).clone()))
+                .map(|(id, registration)| (*id, (**registration).clone()))
                 .collect(),
             origins: self
                 .origins
                 .iter()
-                .map(|(producer, window)| (*producer, window.clone()))
+                .map(|(origin, window)| (*origin, window.clone()))
                 .collect(),
             next_producer_id: self.next_producer_id,
             producer_epochs: (&self.producer_epochs).into(),
@@ -154,10 +154,14 @@ impl MetadataImage {
     }
 
     pub(crate) fn from_stored(stored: StoredImage) -> Self {
-        let each = stored.topics.into_iter();
-        let topics: OrdMap<TopicId, Topic> = each.map(|it| (it.id, it.load())).collect();
-        let moving = stored.partitions.iter().filter(|it| it.1.moving.is_some());
-        let moves = moving.map(|(id, _)| *id).collect();
+        let topics = stored.topics.into_iter();
+        let topics: OrdMap<TopicId, Topic> = topics.map(|topic| (topic.id, topic.load())).collect();
+        let moves = stored
+            .partitions
+            .iter()
+            .filter(|(_, registration)| registration.moving.is_some())
+            .map(|(id, _)| *id)
+            .collect();
         let groups = load_groups(stored.groups);
         let offsets = load_offsets(stored.offsets);
 
@@ -180,7 +184,7 @@ impl MetadataImage {
             partitions: stored
                 .partitions
                 .into_iter()
-                .map(|(id, reg)| (id, Arc::new(reg)))
+                .map(|(id, registration)| (id, Arc::new(registration)))
                 .collect(),
             origins: stored.origins.into_iter().collect(),
             next_producer_id: stored.next_producer_id,

@@ -1,7 +1,7 @@
-//! How many bytes the things that clients create take in a snapshot, and how many they may take together (SEC-36).
+//! The snapshot size of the groups, topics and producers that clients create, and the limits on their totals (SEC-36).
 //!
-//! Text counts as it is encoded. Numbers count with their greatest length, so that a commit or an election never changes a
-//! size. Commands are refused by these sizes, so changing one changes the metadata format.
+//! Text is counted at its encoded length. Numbers are counted at their maximum length, so that a commit or an election
+//! never changes a size. These sizes decide which commands are refused, so changing one changes the metadata format.
 
 use quorate_auth::Tenant;
 use quorate_types::{GroupId, InstanceId, MemberId};
@@ -21,10 +21,10 @@ pub(crate) const MAX_TOPIC_BYTES: u64 = 512 << 20;
 pub(crate) const MAX_PRODUCER_BYTES: u64 = 192 << 20;
 /// The limit for the offsets of all open transactions.
 pub(crate) const MAX_STAGED_BYTES: u64 = 64 << 20;
-/// The most aborts that the image remembers.
+/// The maximum number of aborts that the image remembers.
 pub(crate) const MAX_ABORTS: u64 = 1_000_000;
 
-// The rest is for brokers, users, ACLs, producer epochs and the outcomes of recent proposals.
+// The remaining quarter is for brokers, users, ACLs, producer epochs and the outcomes of recent proposals.
 const _: () = assert!(
     MAX_GROUP_BYTES
         + MAX_TOPIC_BYTES
@@ -34,7 +34,7 @@ const _: () = assert!(
         <= MAX_SNAPSHOT_BYTES / 4 * 3
 );
 
-// Field names, punctuation and numbers of each kind of item.
+// The fixed size of each kind of item: its field names, punctuation and numbers.
 const ABORT_BYTES: u64 = 128;
 const GROUP_BYTES: u64 = 256;
 const MEMBER_BYTES: u64 = 256;
@@ -42,14 +42,14 @@ const OWNED_PARTITION_BYTES: u64 = 112;
 const OFFSET_BYTES: u64 = 224;
 pub(crate) const STAGED_COMMIT_BYTES: u64 = 384;
 pub(crate) const OFFSET_ROUTE_BYTES: u64 = 64;
-/// Includes the name of the client, which the gateway shortens.
+/// The fixed size of a producer. It includes the client's name, which the gateway truncates.
 pub(crate) const PRODUCER_BYTES: u64 = 1_024;
-/// A new producer with the longest id and the longest name of a tenant.
+/// The size of a new producer with the longest possible transactional ID and tenant name.
 pub(crate) const MAX_NEW_PRODUCER_BYTES: u64 = 4_096;
 const TOPIC_BYTES: u64 = 512;
 /// An event in the history of a topic, with its cause.
 const TOPIC_EVENT_BYTES: u64 = 1_024;
-/// A registration with a full history, apart from its replicas.
+/// A registration with a full history, excluding its replicas.
 const PARTITION_BYTES: u64 = 2_048;
 const REPLICA_BYTES: u64 = 192;
 
@@ -74,7 +74,7 @@ pub(crate) fn tenant_bytes(tenant: &Tenant) -> u64 {
     }
 }
 
-/// The bytes that a committed offset with this metadata takes at most, in a snapshot or in the metadata log.
+/// An upper bound on the size of a committed offset with this metadata, in a snapshot or in the metadata log.
 pub fn offset_bytes(metadata: &str) -> u64 {
     if crate::offset_metadata::needs_base64(metadata) {
         OFFSET_BYTES + base64_bytes(metadata.len()) + 16
@@ -83,7 +83,7 @@ pub fn offset_bytes(metadata: &str) -> u64 {
     }
 }
 
-/// A group without its members and offsets. Its id is stored once more with the offsets.
+/// The size of a group without its members and offsets. The ID counts twice, because it is also stored with the offsets.
 pub(crate) fn group_bytes(id: &GroupId, tenant: &Tenant) -> u64 {
     GROUP_BYTES + 2 * string_bytes(id.as_str()) + tenant_bytes(tenant)
 }
@@ -122,7 +122,7 @@ pub(crate) fn classic_bytes(classic: &ClassicMembers) -> u64 {
 pub(crate) fn topic_bytes(topic: &Topic) -> u64 {
     let config = topic.config.iter();
     let config = config.map(|(key, value)| string_bytes(key) + string_bytes(value));
-    let events = topic.changes.min(crate::history::EVENTS_KEPT as u64);
+    let events = topic.changes.min(crate::history::MAX_EVENTS as u64);
 
     TOPIC_BYTES
         + string_bytes(topic.name.as_str())

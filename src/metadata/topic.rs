@@ -10,7 +10,7 @@ use quorate_types::{RaftIndex, TopicId, TopicName};
 /// A topic with its settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Topic {
-    /// The topic's id. It is never used again, even for another topic with the same name.
+    /// The topic's ID. It is never reused, even for another topic with the same name.
     pub id: TopicId,
     /// The topic's name.
     pub name: TopicName,
@@ -20,13 +20,13 @@ pub struct Topic {
     pub created: RaftIndex,
     /// The tenant that is charged for the topic (SEC-36).
     pub tenant: Tenant,
-    /// The number of replicas with which its partitions were created.
+    /// The total number of replicas with which the topic's partitions were created.
     pub(crate) replicas: u64,
-    /// How many commands have created or changed it. Each adds an event to its history.
+    /// The number of commands that have created or changed the topic. Each adds an event to its history.
     pub(crate) changes: u64,
     /// The settings, including defaults.
     pub settings: TopicSettings,
-    /// The settings that clients have set, by Kafka's names. They are shared, because a request clones the topic for each
-    /// partition that it names, and a value can have 32 KiB.
+    /// The settings that were set explicitly, by their Kafka names. They are in an `Arc` because a request clones the topic
+    /// for each partition that it names, and a value can be 32 KiB long.
     pub config: Arc<BTreeMap<String, String>>,
 }

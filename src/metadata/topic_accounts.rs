@@ -1,5 +1,5 @@
-//! Charges topics and their partitions to their tenants (SEC-36). The accounts follow from the topics, so snapshots do not
-//! store them.
+//! Charges topics and their partitions to their tenants (SEC-36). The accounts are derived from the topics, so snapshots do
+//! not store them.
 
 use crate::ledger::Ledger;
 use crate::stored_size::topic_bytes;

@@ -24,11 +24,11 @@ impl MetadataImage {
         };
 
         let limit = self.settings.max_partitions;
-        let added = topic.partitions - old.map_or(0, |old| old.partitions);
+        let new_partitions = topic.partitions - old.map_or(0, |old| old.partitions);
         let headroom = accounts.partitions.headroom(tenant, limit);
-        if u64::from(added) > headroom {
+        if u64::from(new_partitions) > headroom {
             let message = format!(
-                "cannot add {added} partitions: `max-partitions` is {limit}, which leaves {headroom} more for \
+                "cannot add {new_partitions} partitions: `max-partitions` is {limit}, which leaves {headroom} more for \
                  {tenant}; delete topics, or raise it with `quorate cluster set`"
             );
             return Err(Outcome::refused(ErrorCode::PolicyViolation, message));
@@ -47,8 +47,14 @@ impl MetadataImage {
 
     /// Stores a new or changed topic.
     pub(crate) fn store_topic(&mut self, topic: Topic) {
-        self.topic_accounts
-            .replace(self.topics.get(&topic.id), Some(&topic));
+        let old = self.topics.get(&topic.id);
+        assert!(
+            old.is_none_or(|old| old.partitions <= topic.partitions),
+            "topic {} must never lose partitions",
+            topic.name
+        );
+
+        self.topic_accounts.replace(old, Some(&topic));
         self.topics.insert(topic.id, topic);
     }
 }

@@ -1,4 +1,4 @@
-//! Changes of transactions. A node proposes many of them in one command, and each has a result of its own.
+//! The items of the command that changes transactions. A node batches many into one command, and each has its own result.
 
 use quorate_auth::Tenant;
 use quorate_types::{ErrorCode, GroupId, NodeId, TransactionKey, TransactionalId};
@@ -8,13 +8,13 @@ use crate::code_by_name;
 use crate::group_command::{Committer, GroupClaim, OffsetToCommit};
 use crate::ledger::is_privileged;
 
-/// Offsets of one group that count if their transaction commits (TX-2).
+/// Offsets of one group that take effect if their transaction commits (TX-2).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TransactionOffsets {
-    /// The group's id.
+    /// The group's ID.
     pub group: GroupId,
-    /// The member that has read the records. `None` from a client that names none.
+    /// The member that consumed the records. `None` if the client does not name one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub by: Option<Committer>,
     /// The node that received the offsets, if the client keeps its epoch (TX-13).
@@ -27,20 +27,20 @@ pub struct TransactionOffsets {
     pub claim: Option<GroupClaim>,
 }
 
-/// Starts a new instance of a transactional producer, and aborts the open transaction of the one before (TX-3).
+/// Starts a new instance of a transactional producer, and aborts the previous instance's open transaction (TX-3).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct InitTransactions {
-    /// The transactional id.
+    /// The transactional ID.
     pub name: TransactionalId,
     /// How long a transaction may stay open in a partition, in milliseconds.
     pub timeout_ms: u32,
-    /// The client's id and host. It is only shown: no decision depends on it.
+    /// The client's ID and host, for display only.
     pub client: String,
-    /// The id and epoch of a running instance that wants to go on after an error (KIP-360).
+    /// The ID and epoch of a running instance that wants to continue after an error (KIP-360).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<TransactionKey>,
-    /// The node that is the producer, for its clients (TX-14).
+    /// The node that acts as the producer on behalf of its gRPC clients, if any (TX-14).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<NodeId>,
     /// The tenant that is charged for the producer from now on (SEC-36).
@@ -54,25 +54,25 @@ pub struct InitTransactions {
 pub struct EndTransaction {
     /// The transaction.
     pub key: TransactionKey,
-    /// Whether to commit it.
+    /// Whether to commit the transaction, as opposed to aborting it.
     pub commits: bool,
-    /// The client goes on with the id and epoch that it has (TX-12).
+    /// Whether the client keeps the same ID and epoch for its next transaction (TX-12).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keeps_epoch: bool,
-    /// The request did not arrive on the connection that began the transaction, so the client may have abandoned an
-    /// earlier attempt that is still on its way (TX-13).
+    /// Whether the request arrived on a different connection than the one that began the transaction. If so, the client
+    /// may have abandoned an earlier attempt that is still in flight (TX-13).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub may_be_retry: bool,
-    /// Offsets besides those that are staged.
+    /// Offsets to commit in addition to the staged ones.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offsets: Option<TransactionOffsets>,
-    /// A writer's number for the transaction. It commits only if that is higher than all committed ones (TX-14).
+    /// A writer's number for the transaction, which commits only if this is above all committed numbers (TX-14).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub number: Option<u64>,
 }
 
 impl EndTransaction {
-    /// An end without offsets, of a client with an epoch for each transaction.
+    /// Creates a commit or abort without offsets, for a client that gets a new epoch for each transaction.
     pub fn new(key: TransactionKey, commits: bool) -> Self {
         Self {
             key,
@@ -89,12 +89,12 @@ impl EndTransaction {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum TransactionChange {
-    /// A client starts.
+    /// A client initializes its producer.
     Init(InitTransactions),
     /// A client that keeps its epoch announces a transaction with AddPartitionsToTxn or AddOffsetsToTxn (TX-12). The result
-    /// is the key of that transaction. A repeat changes nothing.
+    /// is the key of that transaction. A retry has no further effect.
     Begin {
-        /// The id and epoch that the client uses.
+        /// The ID and epoch that the client uses.
         named: TransactionKey,
         /// The node that received the request.
         coordinator: NodeId,
@@ -107,17 +107,17 @@ pub enum TransactionChange {
     Abort(TransactionKey),
 }
 
-/// What became of a [`TransactionChange`].
+/// The result of a [`TransactionChange`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum TransactionResult {
-    /// It has taken effect, now or before. The client goes on with this id and epoch.
+    /// The change has taken effect, now or in an earlier attempt. The client continues with this ID and epoch.
     Done(TransactionKey),
-    /// The transaction was aborted, because its writer has committed its number before. The client goes on with this id and
-    /// epoch.
+    /// The transaction was aborted as a duplicate, because its writer has already committed that number (TX-14). The
+    /// client continues with this ID and epoch.
     Repeated(TransactionKey),
     /// The transaction was aborted, because its group has refused one of its offsets with this code (TX-2).
     OffsetsRefused(#[serde(with = "code_by_name")] ErrorCode),
-    /// It has changed nothing.
+    /// The change was refused and had no effect.
     Refused(#[serde(with = "code_by_name")] ErrorCode),
 }

@@ -1,7 +1,7 @@
 //! Transactional producers and the outcomes of their transactions (TX-1).
 //!
-//! The transactions of a producer are numbered by rising keys. Those from `open` on are undecided, and earlier ones were
-//! committed unless they are listed as aborted. So a commit needs no memory.
+//! A producer's transactions are identified by increasing keys. Those from its `open` key onward are undecided. Earlier
+//! ones were committed unless they are listed as aborted, so a commit uses no memory.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,43 +25,44 @@ use crate::stored_size::{
     string_bytes, tenant_bytes,
 };
 
-/// A producer with a transactional id.
+/// A producer with a transactional ID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TransactionalProducer {
-    /// `None` after the id has expired. Logs may still need the outcomes.
+    /// The transactional ID, or `None` once it has expired. The producer is kept while logs may need its outcomes.
     pub name: Option<TransactionalId>,
-    /// The transaction that is open, or will be next.
+    /// The key of the transaction that is open, or that will be opened next.
     pub open: TransactionKey,
-    /// What the client calls `open`. It differs only for a client that keeps its epoch (TX-12).
+    /// The ID and epoch that the client uses for `open`. They differ only for a client that keeps its epoch (TX-12).
     pub named: TransactionKey,
     /// How long a transaction may stay open in a partition, in milliseconds (TX-9).
     pub timeout_ms: u32,
-    /// The client that has initialized it. It is only shown: no decision depends on it.
+    /// The client that initialized the producer, for display only.
     pub client: String,
-    /// The node that makes the transactions for its clients (TX-14).
+    /// The node that acts as this producer on behalf of its gRPC clients, if any (TX-14).
     pub node: Option<NodeId>,
-    /// The tenant that last initialized it, and is charged for it (SEC-36).
+    /// The tenant that last initialized the producer, and is charged for it (SEC-36).
     #[serde(default, skip_serializing_if = "is_privileged")]
     pub tenant: Tenant,
-    /// The highest number of a committed transaction of a writer (TX-14).
+    /// The highest transaction number that this producer has committed as a writer (TX-14).
     pub written: u64,
-    /// The offsets that count if the open transaction commits (TX-2).
+    /// The offsets that take effect if the open transaction commits (TX-2).
     pub offsets: Vec<StagedOffsets>,
     /// Present once a client that keeps its epoch has announced the open transaction (TX-12).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub begun: Option<BegunTransaction>,
-    /// The last entry with an end that may have been a retry; zero if this instance has sent none (TX-13).
+    /// The log index of this instance's last commit or abort that may have been a retry, or zero if there is none (TX-13).
     pub end_retried_at: RaftIndex,
     /// Where this instance last sent offsets, at most one item for each group shard (TX-13).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub offset_routes: Vec<OffsetRoute>,
-    /// The last change of `open`, to answer a repeat.
+    /// How the previous transaction ended, so that a retry gets the same response.
     pub(crate) last: Option<LastEnd>,
-    /// The outcomes of earlier transactions may be forgotten (TX-11).
+    /// The first key whose outcome is known. The outcomes of earlier transactions may have been forgotten (TX-11).
     pub(crate) known_from: TransactionKey,
+    /// The cluster's uptime when the producer was last used.
     pub(crate) used: ClusterUptime,
-    /// The last entry that used it. Unlike `used`, this orders ids that were used within minutes of each other.
+    /// The log index of the last use. Unlike `used`, this orders IDs that were used within minutes of each other.
     pub(crate) used_at: RaftIndex,
 }
 
@@ -69,7 +70,7 @@ pub struct TransactionalProducer {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BegunTransaction {
-    /// The entry that began the transaction.
+    /// The log index at which the transaction began.
     pub at: RaftIndex,
     /// The node that received the announcement. It remains the client's coordinator until the transaction ends. `None` once
     /// that node has been fenced.
@@ -84,19 +85,19 @@ pub struct OffsetRoute {
     pub shard: GroupShard,
     /// The node that received the offsets.
     pub node: NodeId,
-    /// The entry that staged them.
+    /// The log index at which the offsets were staged.
     pub at: RaftIndex,
 }
 
 impl TransactionalProducer {
-    /// Whether the image shows that the open transaction is in use. One that has only records, from a client with an epoch
-    /// for each transaction, is known only to the leaders of their partitions.
+    /// Whether the image shows that the open transaction is in use. If a client gets a new epoch for each transaction and
+    /// has only written records, this is false: only the leaders of those partitions know of the transaction.
     pub fn is_ongoing(&self) -> bool {
         self.begun.is_some() || !self.offsets.is_empty()
     }
 
-    /// The transaction that an end from a client that keeps its epoch refers to. Until the client announces another
-    /// transaction, an end repeats the last one (TX-12).
+    /// The transaction to which a commit or abort refers, for a client that keeps its epoch. Until the client announces
+    /// another transaction, such a request is treated as a retry of the previous one (TX-12).
     pub fn transaction_to_end(&self) -> TransactionKey {
         match self.last {
             Some(last) if !self.is_ongoing() && last.named == self.named => last.key,
@@ -122,18 +123,19 @@ impl TransactionalProducer {
         }
     }
 
-    /// Whether the producer's last transaction was committed; `None` if it has ended none since its init.
+    /// Whether the producer's last transaction was committed. `None` if none has ended since it was initialized.
     pub fn last_outcome(&self) -> Option<bool> {
-        let ended = self.last.filter(|last| last.by != EndedBy::Init);
-        ended.map(|last| last.by == EndedBy::Commit)
+        let last_end = self.last.filter(|last| last.by != EndedBy::Init);
+        last_end.map(|last| last.by == EndedBy::Commit)
     }
 }
 
+/// How a producer's most recent transaction ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct LastEnd {
     pub(crate) key: TransactionKey,
-    /// What the client called the transaction.
+    /// The ID and epoch that the client used for the transaction.
     pub(crate) named: TransactionKey,
     pub(crate) by: EndedBy,
 }
@@ -141,15 +143,15 @@ pub(crate) struct LastEnd {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum EndedBy {
     Commit,
-    /// An abort that the client asked for.
+    /// An abort that the client requested.
     Abort,
-    /// An abort that it did not ask for.
+    /// An abort that the client did not request, for example after a timeout.
     Cluster,
-    /// An init of the same instance (KIP-360).
+    /// An abort because the same instance initialized the producer again (KIP-360).
     Init,
 }
 
-/// Aborted transactions of one producer. The map that holds it has the key of the last one.
+/// A range of aborted transactions of one producer. It is stored under the key of its last transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct AbortedRange {
@@ -157,62 +159,62 @@ pub(crate) struct AbortedRange {
     pub(crate) at: RaftIndex,
 }
 
-/// What the image says of a transaction.
+/// The status of a transaction according to the image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TransactionStatus {
-    /// It is the open one of its producer.
+    /// The transaction is its producer's open transaction.
     Open,
-    /// It was committed.
+    /// The transaction was committed.
     Committed,
-    /// It was aborted.
+    /// The transaction was aborted.
     Aborted,
-    /// Its outcome or its producer is forgotten, or the image is older than the transaction.
+    /// The outcome or the producer has been forgotten, or the image is older than the transaction.
     Unknown,
 }
 
 /// All transactional producers. Cheap to clone.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Transactions {
-    /// By [`ProducerId::first`].
+    /// The producers, keyed by [`ProducerId::first`].
     producers: OrdMap<ProducerId, Arc<TransactionalProducer>>,
-    /// With the tenant that is charged for each.
+    /// The aborted ranges, keyed by their last transaction, each with the tenant that is charged for it.
     aborted: OrdMap<TransactionKey, (AbortedRange, Tenant)>,
     /// The number of the next new producer.
     pub(crate) next_number: u64,
-    /// The last entry that changed a partition's leader epoch.
+    /// The log index of the last change to any partition's leader epoch.
     pub(crate) last_election: RaftIndex,
-    /// For each broker, the entry up to which the logs that it leads need no outcome (TX-11).
+    /// For each broker, the log index up to which the partitions that it leads no longer need outcomes (TX-11).
     pub(crate) settled: OrdMap<NodeId, RaftIndex>,
-    // The rest follows from `producers` and `aborted`.
+    // The remaining fields are indexes and sums that are derived from `producers` and `aborted`.
     by_name: OrdMap<TransactionalId, ProducerId>,
     by_use: OrdSet<(ClusterUptime, ProducerId)>,
     by_node: OrdSet<(NodeId, ProducerId)>,
-    /// Only the ids of [`Tenant::Privileged`]. No other id expires early.
+    /// The families of the IDs of [`Tenant::Privileged`]. The IDs of other tenants never expire early.
     families: IdFamilies,
     ongoing: OrdSet<ProducerId>,
     staged: OrdSet<(TopicPartition, GroupId, ProducerId)>,
     pub(crate) abort_counts: Ledger,
-    /// The transactional ids that have not expired.
+    /// The number of transactional IDs that have not expired.
     pub(crate) id_counts: Ledger,
     pub(crate) producer_bytes: Ledger,
     pub(crate) staged_bytes: Ledger,
 }
 
 impl Transactions {
-    /// A transactional id without use for this long expires (Kafka's `transactional.id.expiration.ms`).
+    /// The time after which an unused transactional ID expires (Kafka's `transactional.id.expiration.ms`).
     pub const EXPIRATION: Duration = Duration::from_secs(7 * 24 * 3_600);
 
-    /// The producer with this id, which may be any of its ids.
+    /// The producer with this ID, which may be any of its IDs.
     pub fn producer(&self, id: ProducerId) -> Option<&Arc<TransactionalProducer>> {
         self.producers.get(&id.first())
     }
 
-    /// The producer with this transactional id.
+    /// The producer with this transactional ID.
     pub fn by_name(&self, name: &TransactionalId) -> Option<&Arc<TransactionalProducer>> {
         self.producer(*self.by_name.get(name)?)
     }
 
-    /// All producers that have not expired, ordered by their transactional ids.
+    /// All producers that have not expired, ordered by their transactional IDs.
     pub fn iter(&self) -> impl Iterator<Item = (&TransactionalId, &Arc<TransactionalProducer>)> {
         let names = self.by_name.iter();
         names.filter_map(|(name, id)| Some((name, self.producer(*id)?)))
@@ -223,6 +225,7 @@ impl Transactions {
         let Some(producer) = self.producer(key.id) else {
             return TransactionStatus::Unknown;
         };
+
         let next = self.aborted.get_next(&key);
         if next.is_some_and(|(_, (range, _))| range.first <= key) {
             TransactionStatus::Aborted
@@ -245,8 +248,8 @@ impl Transactions {
         self.abort_counts.headroom(tenant, MAX_ABORTS) > 0
     }
 
-    /// Whether a producer must wait until aborts of its tenant are forgotten. The cluster cannot refuse to abort a
-    /// transaction that has timed out, so it does not serve the next one.
+    /// Whether a producer must wait until some of its tenant's aborts are forgotten (TX-11). The cluster cannot refuse to
+    /// abort a transaction that has timed out, so it enforces the limit by not serving the next one.
     pub fn must_wait(&self, producer: &TransactionalProducer) -> bool {
         let was_aborted = producer
             .last
@@ -254,7 +257,7 @@ impl Transactions {
         was_aborted && !self.has_room_for_abort(&producer.tenant)
     }
 
-    /// Remembers aborted transactions, of which `last` is the last.
+    /// Records a range of aborted transactions that ends with `last`.
     pub(crate) fn insert_abort(
         &mut self,
         last: TransactionKey,
@@ -266,14 +269,15 @@ impl Transactions {
         self.abort_counts.replace(old, Some((tenant, 1)));
     }
 
-    /// The first ids of the producers that differ from those in an older image. Takes time in proportion to their number.
+    /// The first ID of each producer that differs from an older image. Takes time proportional to the number of changes.
     pub fn changed_since<'a>(&'a self, old: &'a Self) -> impl Iterator<Item = ProducerId> + 'a {
         let producers = old.producers.diff(&self.producers).map(|item| match item {
             DiffItem::Add(id, _)
             | DiffItem::Remove(id, _)
             | DiffItem::Update { new: (id, _), .. } => *id,
         });
-        // The abort of a forgotten transaction leaves its producer as it is.
+
+        // Aborting a transaction whose outcome was forgotten does not change its producer, so look at the aborts too.
         let aborts = old
             .aborted
             .diff(&self.aborted)
@@ -281,6 +285,7 @@ impl Transactions {
                 DiffItem::Add(key, _) => Some(key.producer()),
                 _ => None,
             });
+
         producers.chain(aborts)
     }
 
@@ -289,23 +294,23 @@ impl Transactions {
         self.next_number > 0
     }
 
-    /// The producer that was not used for the longest time.
-    pub(crate) fn idlest(&self) -> Option<&Arc<TransactionalProducer>> {
+    /// The least recently used producer that has not expired.
+    pub(crate) fn least_recently_used(&self) -> Option<&Arc<TransactionalProducer>> {
         self.producer(self.by_use.get_min()?.1)
     }
 
-    /// The producer that makes room for a new id of [`Tenant::Privileged`] (TX-1).
+    /// The producer to evict for a new ID of [`Tenant::Privileged`] (TX-1).
     pub(crate) fn eviction_candidate(&self) -> Option<&Arc<TransactionalProducer>> {
         let producer = self.producer(self.families.eviction_candidate()?)?;
         (!producer.is_ongoing()).then_some(producer)
     }
 
-    /// The producers for which [`TransactionalProducer::is_ongoing`] holds. Takes time in proportion to their number.
+    /// The producers for which [`TransactionalProducer::is_ongoing`] holds. Takes time proportional to their number.
     pub fn ongoing(&self) -> impl Iterator<Item = &Arc<TransactionalProducer>> {
         self.ongoing.iter().filter_map(|id| self.producer(*id))
     }
 
-    /// The producers whose open transactions have an offset of this group and partition.
+    /// The producers whose open transactions have staged an offset for this group and partition.
     pub(crate) fn staging(
         &self,
         group: &GroupId,
@@ -318,16 +323,16 @@ impl Transactions {
             .filter_map(|(_, _, id)| self.producer(*id))
     }
 
-    /// The producers that a node uses for its clients.
+    /// The producers that a node uses on behalf of its gRPC clients (TX-14).
     pub(crate) fn of_node(&self, node: NodeId) -> Vec<Arc<TransactionalProducer>> {
-        let own = self
+        let ids = self
             .by_node
             .range((node, ProducerId::ZERO)..=(node, ProducerId::new(u64::MAX)));
-        own.filter_map(|(_, id)| self.producer(*id).cloned())
+        ids.filter_map(|(_, id)| self.producer(*id).cloned())
             .collect()
     }
 
-    /// Adds a producer, or replaces the one with the same first id.
+    /// Adds a producer, or replaces the one with the same first ID.
     pub(crate) fn insert(&mut self, producer: TransactionalProducer) {
         let id = producer.open.producer();
         let new = Arc::new(producer);
@@ -348,7 +353,7 @@ impl Transactions {
         }
 
         if let Some(old) = old {
-            // Most changes leave the name alone, and most of the indexes with it.
+            // Most changes do not affect the indexes by name, use and node.
             if let Some(name) = &new.name
                 && (&old.name, old.used, old.node) == (&new.name, new.used, new.node)
                 && old.tenant == new.tenant
@@ -358,6 +363,7 @@ impl Transactions {
                 }
                 return;
             }
+
             if let Some(name) = &old.name {
                 self.by_name.remove(name);
                 self.by_use.remove(&(old.used, id));
@@ -369,6 +375,7 @@ impl Transactions {
                 self.by_node.remove(&(node, id));
             }
         }
+
         if let Some(name) = &new.name {
             self.by_name.insert(name.clone(), id);
             self.by_use.insert((new.used, id));
@@ -390,28 +397,34 @@ impl Transactions {
                 new.map(|new| (&new.tenant, units(new))),
             );
         };
-        update(&mut self.id_counts, |it| it.name.is_some().into());
+        update(&mut self.id_counts, |producer| {
+            producer.name.is_some().into()
+        });
         update(&mut self.producer_bytes, producer_bytes);
         update(&mut self.staged_bytes, staged_bytes);
     }
 
-    /// Forgets the aborts up to an entry, and expired producers that have no others.
+    /// Forgets the aborts up to the log index `settled`, and expired producers that have no aborts left (TX-11).
     pub(crate) fn forget(&mut self, settled: RaftIndex) {
-        let old = self
+        let settled_keys: Vec<TransactionKey> = self
             .aborted
             .iter()
-            .filter(|(_, (range, _))| range.at <= settled);
-        for key in old.map(|(key, _)| *key).collect::<Vec<_>>() {
+            .filter(|(_, (range, _))| range.at <= settled)
+            .map(|(key, _)| *key)
+            .collect();
+
+        for key in settled_keys {
             if let Some((_, tenant)) = self.aborted.remove(&key) {
                 self.abort_counts.replace(Some((&tenant, 1)), None);
             }
+
             let id = key.producer();
-            let has_more = self
+            let next_abort = self
                 .aborted
                 .get_next(&TransactionKey::new(id, Default::default()));
-            let is_needed = has_more.is_some_and(|(other, _)| other.producer() == id);
+            let has_aborts = next_abort.is_some_and(|(other, _)| other.producer() == id);
             match self.producers.get_mut(&id) {
-                Some(producer) if is_needed || producer.name.is_some() => {
+                Some(producer) if has_aborts || producer.name.is_some() => {
                     Arc::make_mut(producer).known_from = producer.known_from.max(key.next());
                 }
                 _ => {
@@ -423,7 +436,7 @@ impl Transactions {
     }
 }
 
-/// [`Transactions`] as stored in the image.
+/// [`Transactions`] as stored in snapshots.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct StoredTransactions {
@@ -441,40 +454,42 @@ impl StoredTransactions {
 }
 
 impl From<&Transactions> for StoredTransactions {
-    fn from(all: &Transactions) -> Self {
+    fn from(transactions: &Transactions) -> Self {
         let mut aborted: BTreeMap<Tenant, Vec<_>> = BTreeMap::new();
-        for (key, (range, tenant)) in &all.aborted {
-            let of_tenant = aborted.entry(tenant.clone()).or_default();
-            of_tenant.push((*key, *range));
+        for (key, (range, tenant)) in &transactions.aborted {
+            let ranges = aborted.entry(tenant.clone()).or_default();
+            ranges.push((*key, *range));
         }
 
         Self {
-            producers: all.producers.values().cloned().collect(),
+            producers: transactions.producers.values().cloned().collect(),
             aborted: aborted.into_iter().collect(),
-            next_number: all.next_number,
-            last_election: all.last_election,
-            settled: all.settled.clone().into_iter().collect(),
+            next_number: transactions.next_number,
+            last_election: transactions.last_election,
+            settled: transactions.settled.clone().into_iter().collect(),
         }
     }
 }
 
 impl From<StoredTransactions> for Transactions {
     fn from(stored: StoredTransactions) -> Self {
-        let mut all = Self {
+        let mut transactions = Self {
             next_number: stored.next_number,
             last_election: stored.last_election,
             settled: stored.settled.into_iter().collect(),
             ..Self::default()
         };
+
         for (tenant, aborted) in stored.aborted {
             for (key, range) in aborted {
-                all.insert_abort(key, range, &tenant);
+                transactions.insert_abort(key, range, &tenant);
             }
         }
+
         for producer in stored.producers {
-            all.insert(Arc::unwrap_or_clone(producer));
+            transactions.insert(Arc::unwrap_or_clone(producer));
         }
-        all
+        transactions
     }
 }
 
@@ -499,7 +514,9 @@ pub(crate) fn staged_bytes(producer: &TransactionalProducer) -> u64 {
             + string_bytes(commit.group.as_str())
             + string_bytes(member)
             + claim.map_or(0, |claim| tenant_bytes(&claim.tenant))
-            + offsets.map(|it| offset_bytes(&it.metadata)).sum::<u64>()
+            + offsets
+                .map(|offset| offset_bytes(&offset.metadata))
+                .sum::<u64>()
     };
     producer.offsets.iter().map(bytes).sum()
 }

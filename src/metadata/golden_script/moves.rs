@@ -48,7 +48,8 @@ pub(super) fn moves_and_marks(life: &mut Life) {
     copies(life);
     life.run(mark(4, BrokerMark::Leaves));
     for id in [1, 4] {
-        let (node, epoch) = (node(id), life.epoch(id));
+        let node = node(id);
+        let epoch = life.epoch(id);
         life.run(Command::ForgetBroker { node, epoch });
     }
     life.run(mark(3, BrokerMark::Drains));
@@ -85,8 +86,10 @@ fn copies(life: &mut Life) {
         });
     }
     for id in [1, 2] {
-        let (epoch, cause) = (life.epoch(id), "test".into());
-        let (partition, chosen) = (ID, node(3));
+        let epoch = life.epoch(id);
+        let cause = "test".into();
+        let partition = ID;
+        let chosen = node(3);
         life.run(Command::FenceBroker {
             node: node(id),
             epoch,

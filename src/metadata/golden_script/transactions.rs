@@ -25,7 +25,8 @@ pub(super) fn transactions(life: &mut Life) {
         ..init("b")
     };
     life.run(alter(vec![Init(init("a")), Init(of_node)]));
-    let (a, b) = (open(life, "a"), open(life, "b"));
+    let a = open(life, "a");
+    let b = open(life, "b");
     let numbered = |key| EndTransaction {
         number: Some(1),
         ..EndTransaction::new(key, true)
