@@ -1,155 +1,195 @@
-//! Spreads replicas over racks, empties full disks, and balances the load (OPS-15 to OPS-17). Each change moves one replica.
+//! Plans the moves that are not repairs: spreading replicas over racks, relieving full disks, and balancing the load
+//! (OPS-15 to OPS-17). Each change moves one replica.
 
 use std::collections::BTreeSet;
 
 use quorate_metadata::MoveReason;
 
-use crate::layout::{Amounts, BYTES, Layout, READS, dot, without};
+use crate::layout::{Amounts, BYTES, Layout, PlannedPartition, READS, dot, without};
 
-/// Moves into one broker that are under way at a time.
+/// The maximum number of concurrent moves to one broker.
 const MAX_INCOMING: usize = 8;
-/// Changes of one run.
+/// The maximum number of changes that one run plans.
 const MAX_CHANGES: usize = 256;
-/// Balancing begins when a broker is this far from the mean.
-const STARTS_AT: f64 = 0.2;
-/// It ends when all are this near.
-const ENDS_AT: f64 = 0.1;
-/// After half of a change, the broker that gives must still be this far above the one that takes. So noise moves nothing back.
+/// Balancing starts when a broker deviates from the mean by more than this fraction.
+const START_THRESHOLD: f64 = 0.2;
+/// Balancing stops when all brokers are within this fraction of the mean.
+const STOP_THRESHOLD: f64 = 0.1;
+/// With half of a change's load transferred, the source broker's deviation must still exceed the destination's by this
+/// much. The margin keeps noise in the measurements from moving a replica back.
 const MIN_GAP: f64 = 0.05;
-/// Only this many of the most loaded brokers are examined, and as many of the least loaded.
-const EXAMINED: usize = 8;
-/// What a copy costs besides its bytes.
+/// The number of most loaded brokers, and of least loaded brokers, that are examined for each step.
+const EXAMINED_BROKERS: usize = 8;
+/// The fixed cost of copying a replica, which is added to its size.
 const COPY_OVERHEAD_BYTES: f64 = 1e6;
 
-/// A broker takes the place of another in a partition's target, or changes places with the preferred leader.
+/// A candidate change. If `to` is not in the partition's target, it replaces the broker at `position`. Otherwise it swaps
+/// positions with the preferred leader.
 #[derive(Clone, Copy)]
 struct Step {
     partition: usize,
-    place: usize,
+    position: usize,
     to: usize,
     gain_per_byte: f64,
 }
 
-/// Why a run has stopped balancing.
+/// The reason why a run has stopped balancing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Progress {
     /// All brokers are close enough to the mean.
     Balanced,
     /// No partition that may move would improve the balance.
     Stuck,
-    /// Enough moves are planned or under way for now. The next run continues.
+    /// Enough moves are planned or in progress for now. The next run continues.
     Continues,
 }
 
-/// A layout, and which of its partitions may move.
+/// Adds balancing moves to a layout.
 pub(crate) struct Balancer<'a, 'b> {
     pub(crate) layout: &'b mut Layout<'a>,
-    pub(crate) is_resting: Vec<bool>,
+    /// For each partition of the layout, whether it must stay in place because it is moving or has moved recently.
+    pub(crate) is_pinned: Vec<bool>,
 }
 
 impl Balancer<'_, '_> {
-    fn may_move(&self, number: usize) -> bool {
-        !self.is_resting[number] && !self.layout.partitions[number].is_changed
+    fn may_move(&self, partition_index: usize) -> bool {
+        !self.is_pinned[partition_index] && !self.layout.partitions[partition_index].is_changed
     }
 
     fn has_planned_enough(&self) -> bool {
         self.layout.changes.len() >= MAX_CHANGES
     }
 
-    /// Moves a replica to the best broker, if that shares no rack where `needs_rack`, and does not get too full.
-    fn move_away(&mut self, number: usize, place: usize, needs_rack: bool, reason: MoveReason) {
+    /// Moves the replica at `position` to the best broker. Does nothing if that broker has too many incoming moves, would
+    /// get too full, or is in the rack of another replica although `needs_own_rack` is set.
+    fn move_away(
+        &mut self,
+        partition_index: usize,
+        position: usize,
+        needs_own_rack: bool,
+        reason: MoveReason,
+    ) {
         let layout = &mut *self.layout;
-        let partition = &layout.partitions[number];
-        let others = without(&partition.target, place);
-        let is_better = |at: &usize| {
-            let to = &layout.brokers[*at];
-            to.incoming < MAX_INCOMING
-                && !to.is_too_full(partition.amounts[BYTES])
-                && !(needs_rack && layout.shares_rack(*at, &others))
+        let partition = &layout.partitions[partition_index];
+        let others = without(&partition.target, position);
+        let Some(to) = layout.best_broker(partition_index, &others) else {
+            return;
         };
-        if let Some(to) = layout.best_broker(number, &others).filter(is_better) {
-            layout.replace(number, place, to, reason);
+
+        let destination = &layout.brokers[to];
+        let is_acceptable = destination.incoming < MAX_INCOMING
+            && !destination.is_too_full(partition.amounts[BYTES])
+            && !(needs_own_rack && layout.shares_rack(to, &others));
+        if is_acceptable {
+            layout.replace(partition_index, position, to, reason);
         }
     }
 
+    /// Moves replicas that share a rack to a rack in which their partition has none.
     pub(crate) fn spread_over_racks(&mut self) {
-        let brokers = &self.layout.brokers;
-        // A broker without a rack shares none.
-        let rack = |at: usize| brokers[at].broker.rack.as_ref().ok_or(at);
-        let open = (0..brokers.len()).filter(|at| brokers[*at].is_open());
-        let racks: BTreeSet<_> = open.map(rack).collect();
-        let crowded = self
-            .layout
+        let layout = &*self.layout;
+        // A broker without a rack counts as a rack of its own.
+        let rack_of = |index: usize| layout.brokers[index].broker.rack.as_ref().ok_or(index);
+        let racks: BTreeSet<_> = (0..layout.brokers.len())
+            .filter(|index| layout.brokers[*index].is_eligible())
+            .map(rack_of)
+            .collect();
+
+        let replica_to_move = |(partition_index, partition): (usize, &PlannedPartition<'_>)| {
+            let target = &partition.target;
+            let position = target
+                .iter()
+                .rposition(|member| layout.shares_rack(*member, target))?;
+            let is_unused = |rack| target.iter().all(|member| rack_of(*member) != rack);
+            let can_spread = self.may_move(partition_index) && racks.iter().copied().any(is_unused);
+            can_spread.then_some((partition_index, position))
+        };
+        let replicas: Vec<_> = layout
             .partitions
             .iter()
             .enumerate()
-            .filter_map(|(number, it)| {
-                let place = it
-                    .target
-                    .iter()
-                    .rposition(|at| self.layout.shares_rack(*at, &it.target))?;
-                let is_unused = |one| it.target.iter().all(|at| rack(*at) != one);
-                (self.may_move(number) && racks.iter().copied().any(is_unused))
-                    .then_some((number, place))
-            });
-        for (number, place) in crowded.take(MAX_CHANGES).collect::<Vec<_>>() {
-            self.move_away(number, place, true, MoveReason::Racks);
+            .filter_map(replica_to_move)
+            .take(MAX_CHANGES)
+            .collect();
+
+        for (partition_index, position) in replicas {
+            self.move_away(partition_index, position, true, MoveReason::Racks);
         }
     }
 
-    pub(crate) fn empty_full_disks(&mut self) {
-        let has_space = |layout: &Layout<'_>| {
-            let mut open = layout.brokers.iter().filter(|it| it.is_open());
-            open.any(|it| it.incoming < MAX_INCOMING && !it.is_too_full(0.0))
+    /// Moves replicas, the largest first, off each disk that is too full until it no longer is.
+    pub(crate) fn relieve_full_disks(&mut self) {
+        let has_destination = |layout: &Layout<'_>| {
+            layout.brokers.iter().any(|broker| {
+                broker.is_eligible() && broker.incoming < MAX_INCOMING && !broker.is_too_full(0.0)
+            })
         };
-        for at in 0..self.layout.brokers.len() {
-            let planned = &self.layout.brokers[at];
-            if !planned.is_too_full(0.0) || !has_space(self.layout) {
+
+        for from in 0..self.layout.brokers.len() {
+            let source = &self.layout.brokers[from];
+            if !source.is_too_full(0.0) || !has_destination(self.layout) {
                 continue;
             }
-            let (node, mut numbers) = (planned.broker.node, planned.partitions.clone());
-            let size = |number: &usize| self.layout.partitions[*number].amounts[BYTES];
-            numbers.retain(|number| self.may_move(*number) && size(number) > 0.0);
-            numbers.sort_by(|a, b| size(b).total_cmp(&size(a)));
-            for number in numbers.into_iter().take(MAX_CHANGES) {
-                if self.has_planned_enough() || !self.layout.brokers[at].is_too_full(0.0) {
+
+            let node = source.broker.node;
+            let size = |index: &usize| self.layout.partitions[*index].amounts[BYTES];
+            let mut candidates = source.partitions.clone();
+            candidates.retain(|index| self.may_move(*index) && size(index) > 0.0);
+            candidates.sort_by(|a, b| size(b).total_cmp(&size(a)));
+
+            for partition_index in candidates.into_iter().take(MAX_CHANGES) {
+                if self.has_planned_enough() || !self.layout.brokers[from].is_too_full(0.0) {
                     break;
                 }
-                let target = &self.layout.partitions[number].target;
-                if let Some(place) = target.iter().position(|member| *member == at) {
-                    let needs_rack = !self.layout.shares_rack(at, target);
-                    self.move_away(number, place, needs_rack, MoveReason::Disk(node));
+                let target = &self.layout.partitions[partition_index].target;
+                if let Some(position) = target.iter().position(|member| *member == from) {
+                    let needs_own_rack = !self.layout.shares_rack(from, target);
+                    self.move_away(
+                        partition_index,
+                        position,
+                        needs_own_rack,
+                        MoveReason::Disk(node),
+                    );
                 }
             }
         }
     }
 
-    /// Lowers the sum of the squared deviations (OPS-16). `has_begun` if the last run ended with [`Progress::Continues`].
-    pub(crate) fn balance(&mut self, mut has_begun: bool) -> Progress {
+    /// Greedily lowers the sum of the brokers' squared deviations from the mean (OPS-16). `has_started` is set if the
+    /// previous run ended with [`Progress::Continues`], so that the lower threshold applies.
+    pub(crate) fn balance(&mut self, mut has_started: bool) -> Progress {
         while !self.has_planned_enough() {
             let layout = &*self.layout;
-            let open =
-                (0..layout.brokers.len()).filter(|at| layout.brokers[*at].broker.takes_replicas());
-            let deviations: Vec<_> = open.map(|at| (at, layout.deviations(at))).collect();
-            let (loaded, highest) = extremes(&deviations, 1.0);
-            let (idle, lowest) = extremes(&deviations, -1.0);
-            if highest.max(lowest) <= if has_begun { ENDS_AT } else { STARTS_AT } {
+            let deviations: Vec<_> = (0..layout.brokers.len())
+                .filter(|index| layout.brokers[*index].broker.takes_replicas())
+                .map(|index| (index, layout.deviations(index)))
+                .collect();
+            let (most_loaded, max_above) = extremes(&deviations, 1.0);
+            let (least_loaded, max_below) = extremes(&deviations, -1.0);
+            let threshold = if has_started {
+                STOP_THRESHOLD
+            } else {
+                START_THRESHOLD
+            };
+            if max_above.max(max_below) <= threshold {
                 return Progress::Balanced;
             }
-            let steps = loaded
+
+            let best_step = most_loaded
                 .iter()
-                .filter_map(|from| self.best_step(*from, &idle));
-            let Some(step) = steps.max_by(|a, b| a.gain_per_byte.total_cmp(&b.gain_per_byte))
-            else {
+                .filter_map(|from| self.best_step(*from, &least_loaded))
+                .max_by(|a, b| a.gain_per_byte.total_cmp(&b.gain_per_byte));
+            let Some(step) = best_step else {
                 return Progress::Stuck;
             };
-            has_begun = true;
+            has_started = true;
+
             let mut target = layout.partitions[step.partition].target.clone();
             match target.iter().position(|member| *member == step.to) {
-                Some(place) => target.swap(0, place),
-                // The second best step would only need another one later.
+                Some(position) => target.swap(0, position),
+                // Wait for the best destination. A move to the second best would only require another move later.
                 None if layout.brokers[step.to].incoming >= MAX_INCOMING => break,
-                None => target[step.place] = step.to,
+                None => target[step.position] = step.to,
             }
             self.layout
                 .set_target(step.partition, target, MoveReason::Balance);
@@ -157,53 +197,61 @@ impl Balancer<'_, '_> {
         Progress::Continues
     }
 
-    /// The step with the most gain for each copied byte that takes load from one broker.
-    fn best_step(&self, from: usize, idle: &[usize]) -> Option<Step> {
+    /// Returns the step with the highest gain per copied byte among those that take load off the broker `from`.
+    fn best_step(&self, from: usize, least_loaded: &[usize]) -> Option<Step> {
         let layout = &*self.layout;
         let gap_to = |to: usize| {
-            let (high, low) = (layout.deviations(from), layout.deviations(to));
-            std::array::from_fn(|at| high[at] - low[at])
+            let source = layout.deviations(from);
+            let destination = layout.deviations(to);
+            std::array::from_fn(|dimension| source[dimension] - destination[dimension])
         };
-        let takers = idle.iter().filter(|at| layout.brokers[**at].is_open());
-        let gaps: Vec<(usize, Amounts)> = takers.map(|to| (*to, gap_to(*to))).collect();
-        let mut best: Option<Step> = None;
-        for &number in layout.brokers[from]
-            .partitions
+        let gaps: Vec<(usize, Amounts)> = least_loaded
             .iter()
-            .filter(|it| self.may_move(**it))
-        {
-            let partition = &layout.partitions[number];
-            let (target, bytes) = (&partition.target, partition.amounts[BYTES]);
-            let place = target.iter().position(|member| *member == from)?;
-            let mut consider = |to, gain: Option<f64>, copied: f64| {
-                let per_byte = gain.map(|it| it / copied);
-                if let Some(gain_per_byte) =
-                    per_byte.filter(|it| best.is_none_or(|known| *it > known.gain_per_byte))
-                {
+            .filter(|to| layout.brokers[**to].is_eligible())
+            .map(|to| (*to, gap_to(*to)))
+            .collect();
+
+        let mut best: Option<Step> = None;
+        for &partition_index in &layout.brokers[from].partitions {
+            if !self.may_move(partition_index) {
+                continue;
+            }
+
+            let partition = &layout.partitions[partition_index];
+            let target = &partition.target;
+            let bytes = partition.amounts[BYTES];
+            let position = target.iter().position(|member| *member == from)?;
+            let weights = layout.relative(partition.amounts_at(position));
+
+            let mut consider = |to, gain: Option<f64>, cost: f64| {
+                let Some(gain) = gain else { return };
+                let gain_per_byte = gain / cost;
+                if best.is_none_or(|step| gain_per_byte > step.gain_per_byte) {
                     best = Some(Step {
-                        partition: number,
-                        place,
+                        partition: partition_index,
+                        position,
                         to,
                         gain_per_byte,
                     });
                 }
             };
-            let weights = layout.relative(partition.amounts_at(place));
+
+            // Making a follower the preferred leader transfers the reads and copies nothing.
             if weights[READS] > 0.0 {
                 let reads = [0.0, 0.0, 0.0, weights[READS]];
-                for to in target[1..]
-                    .iter()
-                    .filter(|at| layout.brokers[**at].is_open())
-                {
-                    consider(*to, gain(gap_to(*to), reads), 1.0);
+                for &to in &target[1..] {
+                    if layout.brokers[to].is_eligible() {
+                        consider(to, gain(gap_to(to), reads), 1.0);
+                    }
                 }
             }
+
+            // Moving the replica to another broker transfers its whole load.
             for (to, gap) in gaps.iter().filter(|(to, _)| !target.contains(to)) {
-                let taker = &layout.brokers[*to];
-                let fits = !taker.is_too_full(bytes)
-                    && taker.room().is_none_or(|room| room as f64 >= bytes);
-                let keeps_racks = !layout.shares_rack(*to, &without(target, place));
-                if fits && (keeps_racks || layout.shares_rack(from, target)) {
+                let destination = &layout.brokers[*to];
+                let fits = !destination.is_too_full(bytes) && destination.has_space_for(bytes);
+                let has_own_rack = !layout.shares_rack(*to, &without(target, position));
+                if fits && (has_own_rack || layout.shares_rack(from, target)) {
                     consider(*to, gain(*gap, weights), bytes + COPY_OVERHEAD_BYTES);
                 }
             }
@@ -212,24 +260,34 @@ impl Balancer<'_, '_> {
     }
 }
 
-/// Half of what the cost falls by if `weights` go from one broker to another that is `gap` lower. `None` if that is too little.
+/// Returns half of the amount by which the sum of squared deviations falls if the load `weights` moves to a broker whose
+/// deviations are lower by `gap`. Returns `None` if the gain is within the margin of [`MIN_GAP`].
 fn gain(gap: Amounts, weights: Amounts) -> Option<f64> {
     let gain = dot(gap, weights) - dot(weights, weights);
     let largest = weights.into_iter().fold(0.0, f64::max);
     (gain > largest * MIN_GAP).then_some(gain)
 }
 
-/// The brokers that are furthest above the mean in any amount, or below it with a `sign` of -1, and how far the first one is.
+/// Returns the brokers that are furthest above the mean in any dimension, or furthest below it if `sign` is -1, together
+/// with the largest such distance.
 fn extremes(deviations: &[(usize, Amounts)], sign: f64) -> (Vec<usize>, f64) {
-    let furthest = |amounts: &Amounts| amounts.iter().map(|it| it * sign).fold(0.0, f64::max);
-    let mut ranked: Vec<_> = deviations
+    let distance = |amounts: &Amounts| {
+        amounts
+            .iter()
+            .map(|amount| amount * sign)
+            .fold(0.0, f64::max)
+    };
+    let mut ranking: Vec<_> = deviations
         .iter()
-        .map(|(at, it)| (furthest(it), *at))
+        .map(|(index, amounts)| (distance(amounts), *index))
         .collect();
-    ranked.sort_by(|a, b| b.0.total_cmp(&a.0));
-    let brokers = ranked.iter().take(EXAMINED).map(|(_, at)| *at).collect();
-    (
-        brokers,
-        ranked.first().map_or(0.0, |(distance, _)| *distance),
-    )
+    ranking.sort_by(|a, b| b.0.total_cmp(&a.0));
+
+    let brokers = ranking
+        .iter()
+        .take(EXAMINED_BROKERS)
+        .map(|(_, index)| *index)
+        .collect();
+    let max_distance = ranking.first().map_or(0.0, |(distance, _)| *distance);
+    (brokers, max_distance)
 }

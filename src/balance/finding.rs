@@ -28,18 +28,18 @@ pub enum Finding {
     DiskTooFull {
         /// The broker.
         node: NodeId,
-        /// The used part of the disk, from 85 to 100.
+        /// The percentage of the disk that is used, from 85 to 100.
         percent: u32,
-        /// Whether another broker has room for one of its replicas.
+        /// Whether another broker has space for one of its replicas.
         has_destination: bool,
     },
-    /// Replicas cannot leave a broker that drains or is dead (OPS-12, OPS-13).
+    /// Replicas cannot leave a broker that is draining or dead (OPS-12, OPS-13).
     CannotLeave {
         /// The broker.
         node: NodeId,
         /// The number of replicas that cannot leave.
         replicas: usize,
-        /// What stops the first of them.
+        /// The obstacle for the first of those replicas.
         obstacle: Obstacle,
     },
 }

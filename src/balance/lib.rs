@@ -1,5 +1,7 @@
-//! The planner: decides which replicas move to which brokers. It is pure: it takes an image, the brokers' loads and the
-//! time, and returns changes. The rules (OPS) are in README.md beside this file.
+//! The planner, which decides which replicas move to which brokers when a node joins, leaves, fails or is overloaded.
+//!
+//! The crate performs no I/O. The active controller passes the metadata image, the brokers' load reports and the time to
+//! [`Planner::plan`], and proposes the changes that it returns. The crate's README specifies the rules (OPS).
 
 mod balance;
 mod drain;

@@ -1,4 +1,4 @@
-//! What brokers report of their disks and replicas, and the traffic that follows from it (OPS-4).
+//! The brokers' reports of their disks and replicas, and the traffic of each partition that is derived from them (OPS-4).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,23 +6,23 @@ use std::time::Duration;
 use quorate_metadata::{MetadataImage, Registration};
 use quorate_types::{NodeId, Offset, TopicPartition};
 
-/// Traffic is averaged over this time.
-const AVERAGE: Duration = Duration::from_secs(600);
+/// The time constant of the exponential moving average of a partition's traffic.
+const AVERAGING_TIME: Duration = Duration::from_secs(600);
 
-/// The disk with a broker's data directory, in bytes.
+/// The use of the file system that holds a broker's data directory, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DiskUse {
     /// The size of the file system.
     pub size: u64,
     /// The free space, including the reserve.
     pub free: u64,
-    /// What records leave free (R19). Copies leave twice as much.
+    /// The space that appends must leave free (R19). Copies must leave twice as much.
     pub reserve: u64,
 }
 
 impl DiskUse {
-    /// The bytes that copies may take.
-    pub(crate) fn room(self) -> u64 {
+    /// The bytes that are available for copies.
+    pub(crate) fn available(self) -> u64 {
         self.free.saturating_sub(self.reserve.saturating_mul(2))
     }
 }
@@ -30,20 +30,20 @@ impl DiskUse {
 /// A replica's log and traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ReplicaLoad {
-    /// The size of its log.
+    /// The size of its log in bytes.
     pub bytes: u64,
     /// Its log end offset.
     pub log_end: Offset,
     /// Bytes that producers have sent to it since its log was opened.
     pub written: u64,
-    /// Bytes that consumers have read from it since then.
+    /// Bytes that consumers have read from it since its log was opened.
     pub read: u64,
 }
 
-/// One report of a broker.
+/// One load report from a broker.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct BrokerLoad {
-    /// `None` if the file system does not tell its size.
+    /// The broker's disk, or `None` if the file system does not report its size.
     pub disk: Option<DiskUse>,
     /// The replicas that have a log.
     pub replicas: BTreeMap<TopicPartition, ReplicaLoad>,
@@ -52,19 +52,26 @@ pub struct BrokerLoad {
 #[derive(Debug)]
 struct Report {
     load: BrokerLoad,
-    at: Duration,
-    /// An earlier report has shown the broker's traffic since.
+    received_at: Duration,
+    /// Whether there was an earlier report. It takes two reports to measure traffic.
     has_traffic: bool,
 }
 
-/// Bytes a second that are written to a partition and read from it, as of a time.
+/// The moving averages of a partition's traffic.
 #[derive(Debug, Clone, Copy, Default)]
-struct Traffic([f64; 2], Duration);
+struct Traffic {
+    /// Bytes written per second and bytes read per second.
+    rates: [f64; 2],
+    updated_at: Duration,
+}
 
 impl Traffic {
-    fn at(self, now: Duration) -> [f64; 2] {
-        let age = now.saturating_sub(self.1).div_duration_f64(AVERAGE);
-        self.0.map(|rate| rate * (-age).exp())
+    /// The rates at `now`, which have decayed since the last update.
+    fn rates_at(self, now: Duration) -> [f64; 2] {
+        let age = now
+            .saturating_sub(self.updated_at)
+            .div_duration_f64(AVERAGING_TIME);
+        self.rates.map(|rate| rate * (-age).exp())
     }
 }
 
@@ -77,27 +84,35 @@ pub struct Loads {
 }
 
 impl Loads {
-    /// Takes a report that has arrived at the monotonic time `now`.
+    /// Records a report that arrived at the monotonic time `now`.
     pub fn add(&mut self, node: NodeId, load: BrokerLoad, now: Duration) {
         self.now = now;
-        let last = self.reports.remove(&node);
-        for (id, replica) in last.iter().flat_map(|_| &load.replicas) {
-            let before = last.as_ref().and_then(|it| it.load.replicas.get(id));
-            let old = before.copied().unwrap_or_default();
-            // A counter that has fallen belongs to a new log.
-            let growth = [(replica.written, old.written), (replica.read, old.read)]
-                .map(|(total, known)| total.checked_sub(known).unwrap_or(total));
-            if growth != [0, 0] {
-                let traffic = self.traffic.entry(*id).or_default();
-                let rates = traffic.at(now);
-                let added = [0, 1].map(|at| rates[at] + growth[at] as f64 / AVERAGE.as_secs_f64());
-                *traffic = Traffic(added, now);
+
+        let previous = self.reports.remove(&node);
+        if let Some(previous) = &previous {
+            for (id, replica) in &load.replicas {
+                let old = previous.load.replicas.get(id).copied().unwrap_or_default();
+                // A counter that has decreased was reset when the log was reopened.
+                let growth = [(replica.written, old.written), (replica.read, old.read)]
+                    .map(|(total, old_total)| total.checked_sub(old_total).unwrap_or(total));
+                if growth != [0, 0] {
+                    let traffic = self.traffic.entry(*id).or_default();
+                    let rates = traffic.rates_at(now);
+                    let rates = [0, 1].map(|index| {
+                        rates[index] + growth[index] as f64 / AVERAGING_TIME.as_secs_f64()
+                    });
+                    *traffic = Traffic {
+                        rates,
+                        updated_at: now,
+                    };
+                }
             }
         }
+
         let report = Report {
             load,
-            at: now,
-            has_traffic: last.is_some(),
+            received_at: now,
+            has_traffic: previous.is_some(),
         };
         self.reports.insert(node, report);
     }
@@ -112,22 +127,25 @@ impl Loads {
         self.of(node)?.replicas.get(id)
     }
 
-    /// The size of a partition in bytes: that of its largest log.
+    /// The size of a partition in bytes, which is the size of its largest replica.
     pub fn size(&self, id: &TopicPartition, registration: &Registration) -> u64 {
         let logs = registration
             .nodes()
-            .filter_map(|it| self.of_replica(it, id));
+            .filter_map(|node| self.of_replica(node, id));
         logs.map(|replica| replica.bytes).max().unwrap_or(0)
     }
 
+    /// The bytes per second that are written to a partition and read from it.
     pub(crate) fn traffic(&self, id: &TopicPartition) -> [f64; 2] {
-        self.traffic.get(id).map_or([0.0; 2], |it| it.at(self.now))
+        self.traffic
+            .get(id)
+            .map_or([0.0; 2], |traffic| traffic.rates_at(self.now))
     }
 
-    /// Whether a broker has reported twice, and last at `since` or later.
+    /// Whether a broker has reported at least twice, most recently at `since` or later.
     pub(crate) fn is_known(&self, node: NodeId, since: Duration) -> bool {
         let report = self.reports.get(&node);
-        report.is_some_and(|it| it.has_traffic && it.at >= since)
+        report.is_some_and(|report| report.has_traffic && report.received_at >= since)
     }
 
     /// Forgets removed brokers and deleted partitions.

@@ -1,4 +1,4 @@
-//! One run of the planner, and what it keeps between runs (OPS-13, OPS-15, OPS-17).
+//! The planner's entry point, and the state that it keeps between runs (OPS-13, OPS-15, OPS-17).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,18 +13,18 @@ use crate::finding::Finding;
 use crate::layout::{BrokerShare, Layout};
 use crate::loads::Loads;
 
-/// Draining and dead brokers whose obstacles a run looks for. Each costs a pass over all partitions.
+/// The maximum number of draining or dead brokers whose obstacles one run reports. Each costs a pass over all partitions.
 const MAX_EXPLAINED: usize = 16;
 
-/// The times of the planner.
+/// The planner's intervals.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BalanceTiming {
     /// Time between two runs if nothing changes.
     pub interval: Duration,
-    /// Time between two reports of a broker. One that is three times as old does not count.
+    /// Time between two load reports of a broker. A report is out of date after three intervals.
     pub load_interval: Duration,
-    /// After a move that was no repair, only repairs move the partition again for this long.
-    pub rest: Duration,
+    /// Time for which a partition is not moved again, except by a repair. A repair does not start this time.
+    pub cooldown: Duration,
 }
 
 impl Default for BalanceTiming {
@@ -32,70 +32,71 @@ impl Default for BalanceTiming {
         Self {
             interval: Duration::from_secs(10),
             load_interval: Duration::from_secs(30),
-            rest: Duration::from_secs(3_600),
+            cooldown: Duration::from_secs(3_600),
         }
     }
 }
 
-/// Why the planner does not balance.
+/// The reason why the planner does not balance the load.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Pause {
-    /// The setting forbids all moves.
+    /// The `balance` setting forbids all automatic moves.
     #[error("automatic moves are disabled because the cluster has balance=off")]
     Off,
     /// Copying would make an outage worse.
     #[error("automatic moves are paused because {0}")]
     Outage(Outage),
-    /// The setting allows only repairs.
+    /// The `balance` setting allows only repairs.
     #[error(
         "replicas move only off dead and draining nodes because the cluster has balance=repair"
     )]
     RepairOnly,
-    /// Repairs come first.
+    /// Repairs are in progress, and take precedence.
     #[error("rebalancing is paused until all replicas have left dead and draining nodes")]
     Repairing,
-    /// A broker with replicas does not serve.
+    /// A broker is not active, and either has replicas or is starting or shutting down.
     #[error("rebalancing is paused until node {0} is back")]
     BrokerAway(NodeId),
-    /// An upgrade is under way.
+    /// A rolling upgrade is in progress.
     #[error("rebalancing is paused until all nodes run the same version")]
     VersionsDiffer,
     /// A replica is out of sync.
     #[error("rebalancing is paused until all replicas are in sync")]
     OutOfSync,
-    /// A broker has not reported its load twice.
+    /// A broker has not yet reported its load twice, or its last report is out of date.
     #[error("rebalancing is paused until the load of node {0} is known")]
     LoadMissing(NodeId),
 }
 
-/// The result of a run.
+/// The result of one run of the planner.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Plan {
     /// At most [`ReplicaChange::MAX_IN_COMMAND`] changes.
     pub changes: Vec<ReplicaChange>,
-    /// Brokers that leave and have no replicas. Each may be forgotten unless it has a vote (OPS-43).
+    /// Brokers that are marked as leaving and have no replicas left. Each can be removed unless it is a voter (OPS-43).
     pub emptied: Vec<(NodeId, BrokerEpoch)>,
-    /// The brokers before these changes.
+    /// The brokers' loads before these changes.
     pub shares: Vec<BrokerShare>,
-    /// Why it has not balanced.
+    /// The reason why this run did not balance the load, if any.
     pub pause: Option<Pause>,
     /// Other reasons why replicas stay where they are. Never empty if there is neither a pause nor a change.
     pub findings: Vec<Finding>,
 }
 
-/// The planner of one active controller.
+/// Plans replica moves. Each active controller starts with a new planner.
 #[derive(Debug)]
 pub struct Planner {
-    /// What the brokers have reported.
+    /// The brokers' load reports.
     pub loads: Loads,
     timing: BalanceTiming,
-    /// Since when brokers have been gone without a break, as far as this controller knows.
+    /// For each broker that is gone, its epoch and the time at which this controller first saw it gone in that epoch.
     gone_since: BTreeMap<NodeId, (BrokerEpoch, Duration)>,
+    /// Whether balancing has started and has not finished yet.
     is_balancing: bool,
 }
 
 impl Planner {
-    /// A planner that knows nothing yet.
+    /// Creates a planner that has no load reports yet.
     pub fn new(timing: BalanceTiming) -> Self {
         Self {
             loads: Loads::default(),
@@ -105,21 +106,22 @@ impl Planner {
         }
     }
 
-    /// Plans the next changes. Call it also when a broker's state has changed. `now` is monotonic, `wall` is compared with
-    /// the times of moves. Takes time in proportion to the partitions.
+    /// Plans the next changes, in time proportional to the number of partitions. Call it periodically, and whenever a
+    /// broker's state has changed. `now` is monotonic time. `wall` is compared with the timestamps of earlier moves.
     pub fn plan(&mut self, image: &MetadataImage, now: Duration, wall: Timestamp) -> Plan {
         self.loads.prune(image);
         let dead = self.find_dead(image, now);
         let mut layout = Layout::new(image, &self.loads);
         let shares = layout.shares();
-        let stop = match image.settings().balance {
+        let blocker = match image.settings().balance {
             BalanceMode::Off => Some(Pause::Off),
             BalanceMode::On | BalanceMode::Repair => Outage::of(image).map(Pause::Outage),
         };
-        let pause = stop.or_else(|| {
+        let pause = blocker.or_else(|| {
             layout.repair(&dead);
             self.reason_to_wait(image, &layout, now)
         });
+
         let mut findings = Vec::new();
         if pause.is_none() {
             findings = self.balance(&mut layout, wall);
@@ -128,12 +130,17 @@ impl Planner {
         if layout.changes.is_empty() {
             findings.extend(self.find_stranded(image, &dead));
         }
-        let leaving = image
+
+        let has_replica = |node| {
+            image
+                .partitions()
+                .values()
+                .any(|registration| registration.has_replica(node))
+        };
+        let emptied = image
             .brokers()
             .values()
-            .filter(|it| it.mark == BrokerMark::Leaves);
-        let has_replica = |node| image.partitions().values().any(|it| it.has_replica(node));
-        let emptied = leaving.filter(|broker| !has_replica(broker.node));
+            .filter(|broker| broker.mark == BrokerMark::Leaves && !has_replica(broker.node));
         Plan {
             changes: layout.changes,
             emptied: emptied.map(|broker| (broker.node, broker.epoch)).collect(),
@@ -143,14 +150,14 @@ impl Planner {
         }
     }
 
-    /// The first few brokers that drain or are dead, and have replicas that cannot leave.
+    /// Returns findings for the draining and dead brokers whose replicas cannot leave.
     fn find_stranded(&self, image: &MetadataImage, dead: &BTreeSet<NodeId>) -> Vec<Finding> {
         let brokers = image.brokers().values();
-        let emptying = brokers.filter(|it| !it.mark.stays() || dead.contains(&it.node));
+        let emptying = brokers.filter(|broker| !broker.mark.stays() || dead.contains(&broker.node));
         let findings = emptying.take(MAX_EXPLAINED).filter_map(|broker| {
-            let mut obstacles = obstacles(image, &self.loads, broker.node);
+            let obstacles = obstacles(image, &self.loads, broker.node);
             let replicas = obstacles.len();
-            let (_, obstacle) = obstacles.drain(..).next()?;
+            let &(_, obstacle) = obstacles.first()?;
             Some(Finding::CannotLeave {
                 node: broker.node,
                 replicas,
@@ -160,98 +167,113 @@ impl Planner {
         findings.collect()
     }
 
-    /// The brokers that have been gone for `replace-after`.
+    /// Updates `gone_since`, and returns the brokers that have been gone for `replace-after`.
     fn find_dead(&mut self, image: &MetadataImage, now: Duration) -> BTreeSet<NodeId> {
         let gone = image.brokers().values().filter(|broker| broker.is_gone());
-        let since = gone.map(|broker| {
-            let known = self.gone_since.get(&broker.node).copied();
-            let unbroken = known.filter(|(epoch, _)| *epoch == broker.epoch);
-            (broker.node, unbroken.unwrap_or((broker.epoch, now)))
+        let gone_since = gone.map(|broker| {
+            let since = match self.gone_since.get(&broker.node) {
+                Some((epoch, since)) if *epoch == broker.epoch => *since,
+                _ => now,
+            };
+            (broker.node, (broker.epoch, since))
         });
-        self.gone_since = since.collect();
-        let limit = image.settings().replace_after;
-        let dead = self
-            .gone_since
+        self.gone_since = gone_since.collect();
+
+        let replace_after = image.settings().replace_after;
+        self.gone_since
             .iter()
-            .filter(|(_, (_, at))| now >= *at + limit);
-        dead.map(|(node, _)| *node).collect()
+            .filter(|(_, (_, since))| now >= *since + replace_after)
+            .map(|(node, _)| *node)
+            .collect()
     }
 
-    /// OPS-17.
+    /// Returns the reason why balancing has to wait, if any (OPS-17).
     fn reason_to_wait(
         &self,
         image: &MetadataImage,
         layout: &Layout<'_>,
         now: Duration,
     ) -> Option<Pause> {
-        let registrations = || layout.partitions.iter().map(|it| it.registration);
-        let mut reasons = registrations().filter_map(|it| Some(it.moving.as_ref()?.reason));
-        let present = layout.brokers.iter();
-        let known = present.filter(|it| !it.broker.is_gone() || !it.partitions.is_empty());
-        let brokers: Vec<_> = known.map(|planned| planned.broker).collect();
-        // Replicas on a full disk stay out of sync until some of them move.
+        let registrations = || {
+            layout
+                .partitions
+                .iter()
+                .map(|partition| partition.registration)
+        };
+        let mut reasons =
+            registrations().filter_map(|registration| Some(registration.moving.as_ref()?.reason));
+        let brokers: Vec<_> = layout
+            .brokers
+            .iter()
+            .filter(|planned| !planned.broker.is_gone() || !planned.partitions.is_empty())
+            .map(|planned| planned.broker)
+            .collect();
+        // Replicas on a full disk stay out of sync until some of them move, so balancing must not wait for them.
         let has_space = |node| {
             image
                 .broker(node)
-                .is_none_or(|it| it.disk == DiskState::HasSpace)
+                .is_none_or(|broker| broker.disk == DiskState::HasSpace)
         };
         let since = now.saturating_sub(self.timing.load_interval * 3);
+
         if image.settings().balance == BalanceMode::Repair {
             Some(Pause::RepairOnly)
         } else if !layout.changes.is_empty()
-            || reasons.any(|it| matches!(it, MoveReason::Drain(_) | MoveReason::Replace(_)))
+            || reasons.any(|reason| matches!(reason, MoveReason::Drain(_) | MoveReason::Replace(_)))
         {
             Some(Pause::Repairing)
-        } else if let Some(away) = brokers.iter().find(|it| !image.is_active(it.node)) {
+        } else if let Some(away) = brokers.iter().find(|broker| !image.is_active(broker.node)) {
             Some(Pause::BrokerAway(away.node))
         } else if brokers
             .windows(2)
-            .any(|two| two[0].max_level != two[1].max_level)
+            .any(|pair| pair[0].max_level != pair[1].max_level)
         {
             Some(Pause::VersionsDiffer)
-        } else if registrations().any(|it| it.out_of_sync().any(has_space)) {
+        } else if registrations().any(|registration| registration.out_of_sync().any(has_space)) {
             Some(Pause::OutOfSync)
         } else {
-            let silent = brokers
+            let unreported = brokers
                 .iter()
-                .find(|it| !self.loads.is_known(it.node, since));
-            silent.map(|broker| Pause::LoadMissing(broker.node))
+                .find(|broker| !self.loads.is_known(broker.node, since));
+            unreported.map(|broker| Pause::LoadMissing(broker.node))
         }
     }
 
-    /// Plans the moves that are no repairs. If there are none, returns why.
+    /// Plans the moves that are not repairs. If it plans none, it returns the reason.
     fn balance(&mut self, layout: &mut Layout<'_>, wall: Timestamp) -> Vec<Finding> {
-        let remaining_rest = |at: Timestamp| {
-            let age = Duration::from_millis(wall.millis().abs_diff(at.millis()));
-            Some(self.timing.rest.saturating_sub(age)).filter(|rest| !rest.is_zero())
+        let remaining_cooldown = |moved_at: Timestamp| {
+            let age = Duration::from_millis(wall.millis().abs_diff(moved_at.millis()));
+            let remaining = self.timing.cooldown.saturating_sub(age);
+            (!remaining.is_zero()).then_some(remaining)
         };
-        let mut is_resting = Vec::with_capacity(layout.partitions.len());
-        let mut rests = Vec::new();
+
+        let mut is_pinned = Vec::with_capacity(layout.partitions.len());
+        let mut cooldowns = Vec::new();
         let mut has_moves = false;
         for partition in &layout.partitions {
             let is_moving = partition.registration.moving.is_some();
-            let rest = partition.registration.moved_at.and_then(remaining_rest);
-            is_resting.push(is_moving || rest.is_some());
+            let cooldown = partition.registration.moved_at.and_then(remaining_cooldown);
+            is_pinned.push(is_moving || cooldown.is_some());
             has_moves |= is_moving;
             if !is_moving {
-                rests.extend(rest);
+                cooldowns.extend(cooldown);
             }
         }
 
-        let mut balancer = Balancer { layout, is_resting };
+        let mut balancer = Balancer { layout, is_pinned };
         balancer.spread_over_racks();
-        balancer.empty_full_disks();
+        balancer.relieve_full_disks();
         let progress = balancer.balance(self.is_balancing);
         self.is_balancing = progress == Progress::Continues;
         if !layout.changes.is_empty() {
             return Vec::new();
         }
 
-        let recently_moved = rests.iter().min().map(|wait| Finding::RecentlyMoved {
-            partitions: rests.len(),
+        let recently_moved = cooldowns.iter().min().map(|wait| Finding::RecentlyMoved {
+            partitions: cooldowns.len(),
             wait: *wait,
         });
-        let has_full_disk = layout.brokers.iter().any(|it| it.is_too_full(0.0));
+        let has_full_disk = layout.brokers.iter().any(|broker| broker.is_too_full(0.0));
         let finding = match progress {
             Progress::Balanced if has_full_disk => recently_moved,
             Progress::Balanced => Some(Finding::Balanced),

@@ -1,4 +1,5 @@
-//! Moves replicas off brokers that are dead, drain or leave (OPS-12, OPS-13), and mends the moves that cannot end.
+//! Plans repairs: moves replicas off brokers that are dead, draining or leaving (OPS-12, OPS-13), and redirects or cancels
+//! moves that cannot finish.
 
 use std::collections::BTreeSet;
 
@@ -7,103 +8,130 @@ use quorate_types::NodeId;
 
 use crate::layout::{Layout, without};
 
-/// Repairs into one broker that are under way at a time. The others are planned when these end, with newer loads.
+/// The maximum number of concurrent repairs to one broker. Further ones are planned later, with newer load reports.
 const MAX_INCOMING: usize = 64;
 
 impl Layout<'_> {
-    /// Plans repairs, first for the partitions with the fewest in-sync replicas. `dead` have been gone for `replace-after`.
+    /// Plans repairs, starting with the partitions that have the fewest in-sync replicas. `dead` contains the brokers that
+    /// have been gone for `replace-after`.
     pub(crate) fn repair(&mut self, dead: &BTreeSet<NodeId>) {
-        let needs_look = |number: &usize| {
-            let partition = &self.partitions[*number];
-            let mut places = 0..partition.target.len();
+        let may_need_repair = |index: &usize| {
+            let partition = &self.partitions[*index];
+            let mut positions = 0..partition.target.len();
             partition.registration.moving.is_some()
-                || places.any(|place| self.must_leave(*number, place, dead).is_some())
+                || positions.any(|position| self.reason_to_leave(*index, position, dead).is_some())
         };
-        let mut numbers: Vec<usize> = (0..self.partitions.len()).filter(needs_look).collect();
-        numbers.sort_by_key(|number| self.partitions[*number].registration.isr.len());
-        let mut searches = 0;
-        for number in numbers {
-            if self.is_needless(number) {
-                self.cancel(number);
-            } else if self.partitions[number].registration.leader.is_some() {
-                searches += usize::from(self.repair_partition(number, dead));
+        let mut candidates: Vec<usize> =
+            (0..self.partitions.len()).filter(may_need_repair).collect();
+        candidates.sort_by_key(|index| self.partitions[*index].registration.isr.len());
+
+        let mut repairable_count = 0;
+        for partition_index in candidates {
+            if self.is_repair_obsolete(partition_index) {
+                self.cancel(partition_index);
+            } else if self.partitions[partition_index]
+                .registration
+                .leader
+                .is_some()
+            {
+                repairable_count += usize::from(self.repair_partition(partition_index, dead));
             }
-            if searches.max(self.changes.len()) == ReplicaChange::MAX_IN_COMMAND {
+            if repairable_count.max(self.changes.len()) == ReplicaChange::MAX_IN_COMMAND {
                 return;
             }
         }
     }
 
-    /// Why the broker at a place of a partition's target has to be replaced. Only a dead one is replaced in a person's move.
-    fn must_leave(
+    /// Returns the reason why the broker at `position` in a partition's target must be replaced, if any. In a manual move,
+    /// only a broker that is dead, or both gone and marked, is replaced.
+    fn reason_to_leave(
         &self,
-        number: usize,
-        place: usize,
+        partition_index: usize,
+        position: usize,
         dead: &BTreeSet<NodeId>,
     ) -> Option<MoveReason> {
-        let partition = &self.partitions[number];
-        let broker = self.brokers[partition.target[place]].broker;
-        let (node, is_asked) = (broker.node, partition.registration.has_asked_move());
-        if !broker.mark.stays() && (!is_asked || broker.is_gone()) {
+        let partition = &self.partitions[partition_index];
+        let broker = self.brokers[partition.target[position]].broker;
+        let node = broker.node;
+        let is_manual = partition.registration.has_asked_move();
+
+        if !broker.mark.stays() && (!is_manual || broker.is_gone()) {
             Some(MoveReason::Drain(node))
         } else if dead.contains(&node) {
             Some(MoveReason::Replace(node))
         } else {
             let is_stuck =
                 broker.disk != DiskState::HasSpace && partition.registration.is_added_copy(node);
-            (is_stuck && !is_asked).then_some(MoveReason::Disk(node))
+            (is_stuck && !is_manual).then_some(MoveReason::Disk(node))
         }
     }
 
-    /// Whether the broker that a repair replaces is back and in sync, or no longer drains.
-    fn is_needless(&self, number: usize) -> bool {
-        let registration = self.partitions[number].registration;
+    /// Whether a partition has a repair that is no longer needed, because the brokers that it replaces are back, in sync
+    /// and not draining.
+    fn is_repair_obsolete(&self, partition_index: usize) -> bool {
+        let registration = self.partitions[partition_index].registration;
         let Some(moving) = &registration.moving else {
             return false;
         };
-        let is_well = |node: &NodeId| {
-            let known = self.places.get(node).map(|at| self.brokers[*at].broker);
-            known.is_some_and(|broker| broker.takes_replicas()) && registration.isr.contains(node)
+        let (MoveReason::Drain(node) | MoveReason::Replace(node)) = moving.reason else {
+            return false;
         };
-        let mut replaced = registration
+
+        let is_healthy = |node: &NodeId| {
+            let broker = self
+                .broker_indexes
+                .get(node)
+                .map(|index| self.brokers[*index].broker);
+            broker.is_some_and(|broker| broker.takes_replicas()) && registration.isr.contains(node)
+        };
+        let mut replaced_nodes = registration
             .removing
             .iter()
-            .filter(|it| moving.before.contains(it));
-        matches!(moving.reason, MoveReason::Drain(node) | MoveReason::Replace(node)
-            if moving.before.contains(&node) && is_well(&node))
+            .filter(|node| moving.before.contains(node));
+        moving.before.contains(&node)
+            && is_healthy(&node)
             && !registration.adding.is_empty()
-            && replaced.all(is_well)
+            && replaced_nodes.all(is_healthy)
     }
 
-    fn cancel(&mut self, number: usize) {
-        let before = self.places_of(self.partitions[number].registration.nodes_before());
-        self.set_target(number, before, MoveReason::Cancelled);
+    fn cancel(&mut self, partition_index: usize) {
+        let original =
+            self.indexes_of(self.partitions[partition_index].registration.nodes_before());
+        self.set_target(partition_index, original, MoveReason::Cancelled);
     }
 
-    /// Replaces the brokers that must leave a partition, as far as others can take their places. Returns whether any can.
-    fn repair_partition(&mut self, number: usize, dead: &BTreeSet<NodeId>) -> bool {
-        let registration = self.partitions[number].registration;
-        let mut target = self.partitions[number].target.clone();
-        let (mut reason, mut has_found, mut is_hopeless) = (None, false, false);
-        let leaves = |place| self.must_leave(number, place, dead);
-        for place in 0..target.len() {
-            let Some(why) = leaves(place) else { continue };
-            let node = self.brokers[target[place]].broker.node;
-            let found = self.best_broker(number, &without(&target, place));
-            has_found |= found.is_some();
-            is_hopeless |= found.is_none() && registration.adding.contains(&node);
-            if let Some(by) = found
-                .filter(|at| self.brokers[*at].incoming < MAX_INCOMING + self.brokers[*at].asked)
-            {
-                target[place] = by;
-                reason = reason.or(Some(why));
+    /// Replaces those brokers of a partition that must leave it and for which there is a replacement. Returns whether any
+    /// replacement exists, even one that cannot accept another copy yet.
+    fn repair_partition(&mut self, partition_index: usize, dead: &BTreeSet<NodeId>) -> bool {
+        let registration = self.partitions[partition_index].registration;
+        let mut target = self.partitions[partition_index].target.clone();
+        let mut first_reason = None;
+        let mut has_replacement = false;
+        let mut is_move_stuck = false;
+
+        for position in 0..target.len() {
+            let Some(reason) = self.reason_to_leave(partition_index, position, dead) else {
+                continue;
+            };
+            let Some(to) = self.best_broker(partition_index, &without(&target, position)) else {
+                let node = self.brokers[target[position]].broker.node;
+                is_move_stuck |= registration.adding.contains(&node);
+                continue;
+            };
+
+            has_replacement = true;
+            let replacement = &self.brokers[to];
+            if replacement.incoming < MAX_INCOMING + replacement.manual_incoming {
+                target[position] = to;
+                first_reason = first_reason.or(Some(reason));
             }
         }
-        if let Some(why) = reason {
-            self.set_target(number, target, why);
-        } else if is_hopeless && !registration.has_asked_move() {
-            self.cancel(number);
+
+        if let Some(reason) = first_reason {
+            self.set_target(partition_index, target, reason);
+        } else if is_move_stuck && !registration.has_asked_move() {
+            self.cancel(partition_index);
         }
-        has_found
+        has_replacement
     }
 }

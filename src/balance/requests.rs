@@ -1,4 +1,4 @@
-//! What the planner does for people: it chooses the brokers for another replication factor (OPS-19), and checks that their
+//! Support for operators' requests: choosing the brokers for a new replication factor (OPS-19), and checking that manual
 //! moves fit on the disks.
 
 use quorate_metadata::{MetadataImage, MoveReason, Refusal, ReplicaChange};
@@ -8,10 +8,10 @@ use quorate_types::{ByteSize, ErrorCode, TopicId};
 use crate::layout::{BYTES, Layout, dot};
 use crate::loads::Loads;
 
-/// The changes that give each partition of a topic `factor` replicas.
+/// Returns the changes that give each partition of a topic `factor` replicas.
 ///
 /// # Errors
-/// `INVALID_REPLICATION_FACTOR` if there are too few brokers, or too few that can take a replica now.
+/// `INVALID_REPLICATION_FACTOR` if there are too few brokers, or too few that can currently accept a replica.
 pub fn with_factor(
     image: &MetadataImage,
     loads: &Loads,
@@ -22,10 +22,11 @@ pub fn with_factor(
         code: ErrorCode::InvalidReplicationFactor,
         message,
     };
+
     let count = image
         .brokers()
         .values()
-        .filter(|it| it.mark.stays())
+        .filter(|broker| broker.mark.stays())
         .count();
     if !(1..=count).contains(&factor) {
         let brokers = counted(count as u64, "node", "nodes");
@@ -33,18 +34,20 @@ pub fn with_factor(
             "replication factor {factor} is not possible with {brokers}; choose a value from 1 to {count}"
         )));
     }
+
     let mut layout = Layout::new(image, loads);
-    for number in 0..layout.partitions.len() {
-        let partition = &layout.partitions[number];
+    for partition_index in 0..layout.partitions.len() {
+        let partition = &layout.partitions[partition_index];
         let mut target = partition.target.clone();
         if partition.id.topic_id != topic || target.len() == factor {
             continue;
         }
+
         while target.len() > factor {
-            target.remove(layout.least_needed(number, &target));
+            target.remove(layout.least_needed(partition_index, &target));
         }
         while target.len() < factor {
-            target.push(layout.best_broker(number, &target).ok_or_else(|| {
+            target.push(layout.best_broker(partition_index, &target).ok_or_else(|| {
                 refuse(format!(
                     "no node can accept another replica of partition {} because the other nodes are down or \
                      lack disk space",
@@ -52,13 +55,14 @@ pub fn with_factor(
                 ))
             })?);
         }
-        layout.set_target(number, target, MoveReason::Asked);
+        layout.set_target(partition_index, target, MoveReason::Asked);
     }
     Ok(layout.changes)
 }
 
-/// For each change, why its new replicas do not fit beside those of the moves under way and of the changes before it. Brokers
-/// without a report count as having room.
+/// Checks that the new replicas of each change fit on their disks, in addition to those of the moves in progress and of the
+/// earlier changes. Returns one entry per change, which is `None` if it fits. A broker that has not reported its disk is
+/// assumed to have enough space.
 pub fn check_room(
     image: &MetadataImage,
     loads: &Loads,
@@ -67,18 +71,21 @@ pub fn check_room(
     let mut layout = Layout::new(image, loads);
     let check = |change: &ReplicaChange| {
         let partitions = &layout.partitions;
-        let found = partitions.binary_search_by_key(&change.partition, |it| it.id);
-        let number = found.ok()?;
-        let target = layout.places_of(image.check_change(change).ok()?.into_iter());
-        let (registration, needed) = (
-            partitions[number].registration,
-            partitions[number].amounts[BYTES] as u64,
-        );
-        for planned in target.iter().map(|at| &layout.brokers[*at]) {
+        let partition_index = partitions
+            .binary_search_by_key(&change.partition, |partition| partition.id)
+            .ok()?;
+        let target = layout.indexes_of(image.check_change(change).ok()?.into_iter());
+        let registration = partitions[partition_index].registration;
+        let bytes = partitions[partition_index].amounts[BYTES] as u64;
+
+        for planned in target.iter().map(|member| &layout.brokers[*member]) {
             let node = planned.broker.node;
-            let too_little = planned.room().filter(|room| *room < needed);
-            if let Some(room) = too_little.filter(|_| !registration.has_replica(node)) {
-                let (free, size) = (ByteSize(room), ByteSize(needed));
+            if let Some(available) = planned.available_bytes()
+                && available < bytes
+                && !registration.has_replica(node)
+            {
+                let free = ByteSize(available);
+                let size = ByteSize(bytes);
                 return Some(Refusal {
                     code: ErrorCode::InvalidReplicaAssignment,
                     message: format!(
@@ -87,26 +94,29 @@ pub fn check_room(
                 });
             }
         }
-        layout.set_target(number, target, MoveReason::Asked);
+
+        layout.set_target(partition_index, target, MoveReason::Asked);
         None
     };
     changes.iter().map(check).collect()
 }
 
 impl Layout<'_> {
-    /// The place of the replica to give up: one that drains or is out of sync, shares a rack, is not the preferred leader,
-    /// and has the most loaded broker, in this order.
-    fn least_needed(&self, number: usize, target: &[usize]) -> usize {
-        let partition = &self.partitions[number];
+    /// Returns the position of the replica to remove. In order of importance, it prefers one that is draining or out of
+    /// sync, shares a rack, is not the preferred leader, and is on the most loaded broker.
+    fn least_needed(&self, partition_index: usize, target: &[usize]) -> usize {
+        let partition = &self.partitions[partition_index];
         let weights = self.relative(partition.amounts);
-        let ranked = target.iter().enumerate().map(|(place, at)| {
-            let broker = self.brokers[*at].broker;
-            let is_well =
+
+        let candidates = target.iter().enumerate().map(|(position, member)| {
+            let broker = self.brokers[*member].broker;
+            let is_healthy =
                 broker.takes_replicas() && partition.registration.isr.contains(&broker.node);
-            let rank = (!is_well, self.shares_rack(*at, target), place > 0);
-            (rank, dot(self.deviations(*at), weights), place)
+            let rank = (!is_healthy, self.shares_rack(*member, target), position > 0);
+            (rank, dot(self.deviations(*member), weights), position)
         });
-        let worst = ranked.max_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)));
-        worst.map_or(0, |(.., place)| place)
+
+        let worst = candidates.max_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)));
+        worst.map_or(0, |(.., position)| position)
     }
 }

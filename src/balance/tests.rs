@@ -330,7 +330,7 @@ fn a_drain_moves_what_it_can_and_names_the_rest() {
     large.create(1, 1, |_| vec![1]);
     large.mark(1, BrokerMark::Drains);
     large.pass(3);
-    assert_eq!(large.obstacles(1), [(P0, Obstacle::NoOpenBroker)]);
+    assert_eq!(large.obstacles(1), [(P0, Obstacle::NoEligibleBroker)]);
 }
 
 #[test]
@@ -421,7 +421,7 @@ fn a_persons_move_is_changed_only_if_its_target_is_dead() {
     cluster.mark(3, BrokerMark::Drains);
     cluster.mark(2, BrokerMark::Drains);
     assert_eq!(cluster.plan().changes, []);
-    assert_eq!(cluster.obstacles(2), [(P0, Obstacle::AskedMove)]);
+    assert_eq!(cluster.obstacles(2), [(P0, Obstacle::ManualMove)]);
     cluster.mark(2, BrokerMark::Stays);
     cluster.set_up(4, false);
     cluster.pass(16);

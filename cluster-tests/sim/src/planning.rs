@@ -17,7 +17,7 @@ pub(super) struct Planning {
 impl Planning {
     pub(super) fn new() -> Self {
         let timing = BalanceTiming {
-            rest: ms(50),
+            cooldown: ms(50),
             ..BalanceTiming::default()
         };
         Self {
