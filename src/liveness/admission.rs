@@ -1,8 +1,8 @@
 //! Decides whether a process may act as its node (M32).
 //!
-//! The lock on a data directory does not stop a second process that has an empty disk or a copy of the
-//! directory. So each process checks in with the other members before it takes part. A member calls the
-//! addresses at which the node is known, and [`Claims::decide`] judges the answers.
+//! The lock on a data directory does not stop a second process that has the same node ID and an empty disk or a copy of
+//! the directory. Every process therefore checks in with the other members of the quorum when it starts. Each member probes
+//! the node's known addresses, and [`Claims::decide`] evaluates the results.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,11 +10,11 @@ use std::time::Duration;
 use quorate_metadata::{Broker, MetadataImage};
 use quorate_types::{BrokerEpoch, Bug, DirectoryId, Incarnation, NodeId, is_injected};
 
-/// Far more nodes than start at the same time.
+/// The maximum number of remembered check-ins, which is far more than the nodes that start at the same time.
 const MAX_CLAIMS: usize = 1_024;
 
-/// How long a process waits before it replaces one that does not answer at another address. That one may be
-/// restarting, or frozen for a moment.
+/// The time for which a process waits before it replaces an unresponsive process at another address, which may only be
+/// restarting or briefly frozen.
 pub fn takeover_delay(session_timeout: Duration) -> Duration {
     session_timeout * 2
 }
@@ -22,7 +22,7 @@ pub fn takeover_delay(session_timeout: Duration) -> Duration {
 /// A process that wants to act as a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Candidate {
-    /// The node id that it was started with.
+    /// The node ID that it was started with.
     pub node: NodeId,
     /// Its data directory.
     pub directory: DirectoryId,
@@ -30,39 +30,39 @@ pub struct Candidate {
     pub incarnation: Incarnation,
     /// Its advertised internal address, `host:port`.
     pub address: String,
-    /// It has passed its check-in earlier, and asks again because a call of it has failed.
+    /// Whether it has already passed its check-in, and is checking in again because one of its requests has failed.
     pub is_admitted: bool,
-    /// It has waited for the [`takeover_delay`].
+    /// Whether it has waited for the [`takeover_delay`].
     pub has_waited: bool,
-    /// Its directory is known to be an older copy of itself (M2).
+    /// Whether its directory is known to be an outdated copy, such as a restored backup (M2).
     pub is_older_copy: bool,
 }
 
-/// An address at which a process of a node may run.
+/// An address at which a process of the node may be running.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Location {
     /// `host:port`.
     pub address: String,
-    /// The directory with which the node has run there. `None` if the address is only configured.
+    /// The data directory with which the node has run at this address. `None` if the address is only configured.
     pub directory: Option<DirectoryId>,
-    /// The address comes from a check-in. Otherwise it is in the metadata or in the settings.
+    /// Whether the address comes from a check-in, rather than from the metadata or the settings.
     pub is_claim: bool,
 }
 
-/// The result of a call to a [`Location`].
+/// The result of probing a [`Location`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Sighting {
-    /// No connection, or another node answers.
+    /// The connection failed, or a different node responded.
     Absent,
-    /// The connection is accepted, but there is no answer: a process may be frozen there.
+    /// The connection was accepted, but there was no response. The process may be frozen.
     Hangs,
-    /// A process of the node answers.
+    /// A process of this node responded.
     Process {
         /// Identifies the process.
         incarnation: Incarnation,
         /// Its data directory.
         directory: DirectoryId,
-        /// It has passed its check-in.
+        /// Whether it has passed its check-in.
         is_admitted: bool,
     },
 }
@@ -70,20 +70,20 @@ pub enum Sighting {
 /// One member's decision about a [`Candidate`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Admission {
-    /// It may act as the node.
+    /// The candidate may act as the node.
     Granted,
-    /// It may act as the node under a new directory id: its directory is a copy of the one that a frozen
-    /// process still has locked.
+    /// The candidate may act as the node, but under a new directory ID, because its directory is a copy of the one that a
+    /// frozen process is still using.
     GrantedAsCopy {
         /// The address of the frozen process.
         original: String,
     },
-    /// It must ask again, because another process of the node may still run at this address.
+    /// The candidate must ask again later, because another process of the node may still be running at this address.
     Postponed {
         /// `host:port`.
         address: String,
     },
-    /// It must stop, because another process of the node runs.
+    /// The candidate must stop, because another process of the node is running.
     Duplicate {
         /// The address of that process.
         address: String,
@@ -92,13 +92,13 @@ pub enum Admission {
     },
 }
 
-/// The last process of a node that was admitted here. It counts until the node registers again.
+/// The process that this member has most recently admitted for a node. The claim is valid until the node registers again.
 #[derive(Debug, Clone)]
 struct Claim {
     incarnation: Incarnation,
     directory: DirectoryId,
     address: String,
-    /// The node's registration at the time of the check-in.
+    /// The node's broker epoch at the time of the check-in.
     registration: Option<BrokerEpoch>,
 }
 
@@ -106,7 +106,7 @@ struct Claim {
 #[derive(Debug, Default)]
 pub struct Claims(BTreeMap<NodeId, Claim>);
 
-/// The registration that has displaced the process that registered with `epoch`, if there is one (M14).
+/// Returns the newer registration that has replaced the process that registered with `epoch`, if there is one (M14).
 pub fn displaced_by(
     image: &MetadataImage,
     node: NodeId,
@@ -126,39 +126,39 @@ impl Claims {
         (claim.registration == registration(image, node)).then_some(claim)
     }
 
-    /// Whether another process of the node was admitted here since the node's last registration.
+    /// Whether this member has admitted another process for the node since the node last registered.
     pub fn is_taken(&self, image: &MetadataImage, node: NodeId, incarnation: Incarnation) -> bool {
         self.current(image, node)
             .is_some_and(|claim| claim.incarnation != incarnation)
     }
 
-    /// Whether the candidate already is the node's process here, so that no address has to be called.
+    /// Whether this member already knows the candidate as the node's current process, so that no probes are needed.
     pub fn is_established(&self, image: &MetadataImage, candidate: &Candidate) -> bool {
-        let claimed = self.current(image, candidate.node);
-        let registered = image.broker(candidate.node);
-        let holder = claimed
+        let claim = self.current(image, candidate.node);
+        let broker = image.broker(candidate.node);
+        let holder = claim
             .map(|claim| claim.incarnation)
-            .or(registered.map(|broker| broker.incarnation));
+            .or(broker.map(|broker| broker.incarnation));
         candidate.is_admitted && holder == Some(candidate.incarnation)
     }
 
-    /// The addresses of the node's registered process, and of the process that was admitted since.
+    /// Returns the addresses of the node's registered process, and of any process that has been admitted since.
     pub fn locations(&self, image: &MetadataImage, node: NodeId) -> Vec<Location> {
-        let registered = image.broker(node).map(|broker| Location {
+        let from_registration = image.broker(node).map(|broker| Location {
             address: broker.internal.to_string(),
             directory: Some(broker.directory),
             is_claim: false,
         });
-        let claimed = self.current(image, node).map(|claim| Location {
+        let from_claim = self.current(image, node).map(|claim| Location {
             address: claim.address.clone(),
             directory: Some(claim.directory),
             is_claim: true,
         });
-        registered.into_iter().chain(claimed).collect()
+        from_registration.into_iter().chain(from_claim).collect()
     }
 
-    /// Judges a candidate by the answers from its node's locations, and remembers it if it is admitted.
-    /// `is_leader` says whether this member leads the quorum.
+    /// Decides whether to admit a candidate, given the results of probing its node's locations, and remembers it if it is
+    /// admitted. `is_leader` says whether this member leads the quorum.
     pub fn decide(
         &mut self,
         image: &MetadataImage,
@@ -166,10 +166,12 @@ impl Claims {
         sightings: &[(Location, Sighting)],
         is_leader: bool,
     ) -> Admission {
-        // Another process may have been admitted while the calls were in progress.
+        // Another process may have been admitted while the probes were in progress.
         if let Some(claim) = self.current(image, candidate.node)
             && claim.incarnation != candidate.incarnation
-            && sightings.iter().all(|(at, _)| at.address != claim.address)
+            && sightings
+                .iter()
+                .all(|(location, _)| location.address != claim.address)
         {
             let address = claim.address.clone();
             return Admission::Postponed { address };
@@ -206,9 +208,10 @@ impl Claims {
     }
 }
 
+/// Applies the table of M32 to the results of the probes.
 fn judge(candidate: &Candidate, sightings: &[(Location, Sighting)], is_leader: bool) -> Admission {
-    // An ordinary restart. It takes precedence over every other process that is still checking in.
-    let is_at_home = sightings.iter().any(|(location, _)| {
+    // A restart with the node's own address and directory takes precedence over other processes that are still checking in.
+    let is_ordinary_restart = sightings.iter().any(|(location, _)| {
         !location.is_claim
             && location.address == candidate.address
             && location.directory == Some(candidate.directory)
@@ -222,8 +225,13 @@ fn judge(candidate: &Candidate, sightings: &[(Location, Sighting)], is_leader: b
         } = *sighting
             && incarnation != candidate.incarnation
         {
-            let is_expected = location.directory.is_none_or(|known| known == directory);
-            if is_admitted || location.address == candidate.address || is_expected && !is_at_home {
+            let is_expected = location
+                .directory
+                .is_none_or(|expected| expected == directory);
+            if is_admitted
+                || location.address == candidate.address
+                || is_expected && !is_ordinary_restart
+            {
                 let address = location.address.clone();
                 return Admission::Duplicate { address, directory };
             }
@@ -238,12 +246,12 @@ fn judge(candidate: &Candidate, sightings: &[(Location, Sighting)], is_leader: b
         let is_same_directory = location.directory == Some(candidate.directory);
         let must_wait = match sighting {
             Sighting::Process { .. } => false,
-            // Calls for the candidate would go to whatever hangs there.
+            // Requests for the candidate would go to the frozen process at its address.
             _ if location.address == candidate.address => *sighting == Sighting::Hangs,
-            _ if is_at_home || location.directory.is_none() => false,
-            // The node has moved with its directory, unless that is outdated.
+            _ if is_ordinary_restart || location.directory.is_none() => false,
+            // The node has moved to a new address together with its current directory.
             Sighting::Absent if is_same_directory && !candidate.is_older_copy => false,
-            // Two processes must never vote under one directory id, and only a leader can add a new id.
+            // Two processes must never vote under the same directory ID, and only a leader can add a new ID.
             Sighting::Hangs if is_same_directory => {
                 let original = location.address.clone();
                 admission = Admission::GrantedAsCopy { original };

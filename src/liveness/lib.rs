@@ -1,12 +1,15 @@
-//! Decides which brokers are alive: sessions, probes, pulses, fencing, controlled shutdown, preferred leaders. This
-//! is pure code: it takes time and events, and returns proposals and probes. Every node runs [`Pulses`], and the active
-//! controller runs [`Liveness`].
+//! Failure detection: decides when a broker is fenced or unfenced, when it may stop after a controlled shutdown, and when
+//! partitions return to their preferred leaders.
+//!
+//! The crate performs no I/O. It receives events and the current time, and returns commands to propose and addresses to
+//! probe. Every node runs [`Pulses`], and the active controller runs [`Liveness`]. The rules (M) are specified in the README
+//! of `quorate-metadata`.
 //!
 //! Invariants:
-//! - A silent broker is fenced before its session ends only if most of its observers do not hear it either (I30), and
-//!   then its lease has ended before (I31).
-//! - A process counts as gone earlier only if its address refuses two connections while its stream is down.
-//!   For the previous leader of the quorum, the same finding by the quorum counts as well.
+//! - A silent broker is fenced before its session expires only if most of its observers also miss its pulses (I30). Its
+//!   lease has expired by then (I31).
+//! - Otherwise, a broker is fenced before its session expires only if its heartbeat stream is down and its address refuses
+//!   two connections. For the previous leader of the quorum, the quorum's own probes count as well.
 //! - A new controller gives every broker that has not vanished one full session.
 
 mod admission;

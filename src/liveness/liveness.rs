@@ -1,4 +1,4 @@
-//! The state machine behind sessions, probes and fencing.
+//! The active controller's state machine for broker sessions, probes and fencing (M14 to M17, M19 and M28).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,16 +17,16 @@ use crate::pulses::Pulses;
 use crate::rebalance::Rebalance;
 use crate::session::{Session, Suspicion};
 
-/// Pause before a fencing that the quorum did not decide is proposed again.
+/// The delay before a `FenceBroker` command that has not taken effect is proposed again.
 const FENCE_RETRY: Duration = Duration::from_millis(50);
 
-/// A broker that was not fenced for this long has no penalty from earlier fencings.
+/// The time without fencing after which a broker's earlier fencings no longer delay its unfencing (M14).
 const PENALTY_EXPIRES: Duration = Duration::from_secs(300);
 
-/// Clocks that differ by less agree.
+/// The maximum difference between two wall clocks that are considered to agree.
 const CLOCK_TOLERANCE_MS: i64 = 60_000;
 
-/// The sessions of all brokers with this controller.
+/// Tracks the sessions of all brokers on the active controller, and decides when to fence and unfence them.
 pub struct Liveness {
     timing: LivenessTiming,
     image: Arc<MetadataImage>,
@@ -39,8 +39,8 @@ pub struct Liveness {
 }
 
 impl Liveness {
-    /// For a node that has just become the active controller. Every broker gets a full session. A broker that
-    /// does not open its stream within [`LivenessTiming::first_contact`] is probed.
+    /// Creates the state for a node that has just become the active controller. Every broker gets a full session. A broker
+    /// that does not open its heartbeat stream within [`LivenessTiming::first_contact`] is probed.
     pub fn new(timing: LivenessTiming, image: Arc<MetadataImage>, now: Duration) -> Self {
         let mut liveness = Self {
             timing,
@@ -51,6 +51,7 @@ impl Liveness {
             rebalance: Rebalance::new(now),
             uptime_step_began: now,
         };
+
         liveness.take_image(image, now);
         for session in liveness.sessions.values_mut() {
             session.suspicion = Suspicion::begin(now + timing.first_contact);
@@ -58,33 +59,35 @@ impl Liveness {
         liveness
     }
 
-    /// Takes a newer metadata image. Each new registration begins a new session.
+    /// Updates the sessions from a newer metadata image. Each new registration starts a new session.
     pub fn take_image(&mut self, image: Arc<MetadataImage>, now: Duration) {
         self.sessions
             .retain(|node, _| image.broker(*node).is_some());
+
         for broker in image.brokers().values() {
             let session = self
                 .sessions
                 .entry(broker.node)
                 .or_insert_with(|| Session::new(broker.epoch, now));
             if session.epoch != broker.epoch {
-                let (fence_count, fenced_until) = (session.fence_count, session.fenced_until);
                 *session = Session {
-                    fence_count,
-                    fenced_until,
+                    fence_count: session.fence_count,
+                    fenced_until: session.fenced_until,
                     ..Session::new(broker.epoch, now)
                 };
             }
-            // Only an applied fencing counts: without a quorum it is proposed many times.
+
+            // Count a fencing only once it is applied. Without a quorum, the same one is proposed many times.
             if broker.state == BrokerState::Fenced && session.fencing.take().is_some() {
                 if now > session.fenced_until + PENALTY_EXPIRES {
                     session.fence_count = 0;
                 }
                 session.fence_count += 1;
-                // The first three fencings cost nothing. A broker that keeps failing waits longer each time.
+                // The first three fencings cause no delay. After that, the broker waits longer each time.
                 let wait = Duration::from_secs(1) * session.fence_count.saturating_sub(3).min(30);
                 session.fenced_until = now + wait;
             }
+
             match broker.state {
                 BrokerState::ShuttingDown => {
                     session.shutdown_at.get_or_insert(image.applied().index);
@@ -99,87 +102,102 @@ impl Liveness {
     pub fn heartbeat(
         &mut self,
         connection: ConnectionId,
-        beat: &Heartbeat,
+        heartbeat: &Heartbeat,
         now: Duration,
         out: &mut Vec<Action>,
     ) -> HeartbeatAnswer {
         let image = Arc::clone(&self.image);
         let Some((broker, session)) = image
-            .broker(beat.node)
-            .zip(self.sessions.get_mut(&beat.node))
+            .broker(heartbeat.node)
+            .zip(self.sessions.get_mut(&heartbeat.node))
         else {
             return HeartbeatAnswer::default();
         };
-        // From another process of the node, or from a registration that this image does not show yet.
-        if beat.broker_epoch != Some(broker.epoch) || beat.incarnation != broker.incarnation {
+        // Ignore a heartbeat from another process of the node, or from a registration that this image does not show yet.
+        if heartbeat.broker_epoch != Some(broker.epoch)
+            || heartbeat.incarnation != broker.incarnation
+        {
             return HeartbeatAnswer::default();
         }
+
         let stalled_for = if is_injected(Bug::IgnoreStalls) {
             Duration::ZERO
         } else {
-            beat.stalled_for
-                .max(session.behind_for(beat.applied, image.applied().index, now))
+            heartbeat.stalled_for.max(session.behind_for(
+                heartbeat.applied,
+                image.applied().index,
+                now,
+            ))
         };
         session.last_progress = session.last_progress.max(now.saturating_sub(stalled_for));
         session.last_heartbeat = Some(now);
         session.connection = Some(connection);
-        session.applied = beat.applied;
+        session.applied = heartbeat.applied;
         session.suspicion = Suspicion::None;
-        session.clock_ahead = beat.wall.map(|wall| wall.millis() - millis(now));
-        let reached = beat.applied.get() >= broker.epoch.get();
+        session.clock_ahead = heartbeat.wall.map(|wall| wall.millis() - millis(now));
+
+        let has_caught_up = heartbeat.applied.get() >= broker.epoch.get();
         let mut stays_fenced = None;
         let is_withheld = session.fencing.is_some() && !is_injected(Bug::AnswerWhileFencing);
         match broker.state {
             // A stalled broker stays fenced. It reports the reason itself.
             BrokerState::Fenced
-                if beat.ready
-                    && reached
+                if heartbeat.ready
+                    && has_caught_up
                     && stalled_for < self.timing.session_timeout / 2
-                    && !beat.wants_shutdown =>
+                    && !heartbeat.wants_shutdown =>
             {
                 if now < session.fenced_until {
                     stays_fenced = Some(StaysFenced::Often);
                 } else {
                     stays_fenced = session.stays_fenced;
-                    if !session.calling_back && !session.proposing {
-                        session.calling_back = true;
+                    if !session.is_verifying_address && !session.is_proposing {
+                        session.is_verifying_address = true;
                         out.push(Action::Probe(probe_of(broker)));
                     }
                 }
             }
-            BrokerState::Active if beat.wants_shutdown && !session.proposing => {
-                session.proposing = true;
-                let (node, epoch) = (broker.node, broker.epoch);
-                let command = Command::BeginControlledShutdown { node, epoch };
+            BrokerState::Active if heartbeat.wants_shutdown && !session.is_proposing => {
+                session.is_proposing = true;
+                let command = Command::BeginControlledShutdown {
+                    node: broker.node,
+                    epoch: broker.epoch,
+                };
                 out.push(Action::Propose {
-                    node: Some(node),
+                    node: Some(broker.node),
                     command,
                 });
             }
             _ => {}
         }
+
         HeartbeatAnswer {
-            may_stop: beat.wants_shutdown && self.may_stop(broker),
+            may_stop: heartbeat.wants_shutdown && self.may_stop(broker),
             is_withheld,
             stays_fenced,
             cluster_time: self.cluster_time(now),
         }
     }
 
-    /// The lower median of the living brokers' wall clocks, if most of them are known. While a broker is missing that would
-    /// decide between two clocks, nobody knows: each broker keeps the time that it was told last.
+    /// Returns the lower median of the live brokers' wall clocks, if most of those clocks are known.
+    ///
+    /// Returns `None` if the two middle clocks disagree and a broker that could break the tie is missing. Each broker then
+    /// keeps the last cluster time that it received.
     fn cluster_time(&self, now: Duration) -> Option<Timestamp> {
         let brokers = self.image.brokers().values();
-        let living: Vec<_> = brokers.filter(|broker| !broker.is_gone()).collect();
-        let sessions = living
+        let live_brokers: Vec<_> = brokers.filter(|broker| !broker.is_gone()).collect();
+        let sessions = live_brokers
             .iter()
             .filter_map(|broker| self.sessions.get(&broker.node));
         let mut clocks: Vec<i64> = sessions.filter_map(|session| session.clock_ahead).collect();
-        if clocks.len() * 2 <= living.len() {
+
+        if clocks.len() * 2 <= live_brokers.len() {
             return None;
         }
+
         clocks.sort_unstable();
-        let (lower, upper) = (clocks[(clocks.len() - 1) / 2], clocks[clocks.len() / 2]);
+        let lower = clocks[(clocks.len() - 1) / 2];
+        let upper = clocks[clocks.len() / 2];
         let is_complete = clocks.len() == self.image.brokers().len();
         if !is_complete && upper - lower > CLOCK_TOLERANCE_MS {
             return None;
@@ -187,17 +205,19 @@ impl Liveness {
         Some(Timestamp::from_millis(lower + millis(now)))
     }
 
+    /// Whether a broker that is shutting down leads no partition, and all active brokers have applied its shutdown (M19).
     fn may_stop(&self, broker: &Broker) -> bool {
         let leads = |node| {
             self.image
                 .partitions()
                 .values()
-                .any(|reg| reg.leader == Some(node))
+                .any(|registration| registration.leader == Some(node))
         };
         // A fenced broker leads nothing.
         if broker.state == BrokerState::Fenced {
             return true;
         }
+
         let shutdown_at = self
             .sessions
             .get(&broker.node)
@@ -205,7 +225,8 @@ impl Liveness {
         let (BrokerState::ShuttingDown, Some(since)) = (broker.state, shutdown_at) else {
             return false;
         };
-        let others_know = self
+
+        let is_known_to_others = self
             .image
             .brokers()
             .values()
@@ -215,10 +236,10 @@ impl Liveness {
                     .get(&other.node)
                     .is_some_and(|session| session.applied >= since)
             });
-        others_know && !leads(broker.node)
+        is_known_to_others && !leads(broker.node)
     }
 
-    /// A connection has ended. If it was reset, the broker is probed at once.
+    /// Handles the end of a heartbeat connection. If it was reset, the broker is probed immediately (M17).
     pub fn connection_ended(&mut self, connection: ConnectionId, reset: bool, now: Duration) {
         for session in self.sessions.values_mut() {
             if session.connection == Some(connection) {
@@ -239,19 +260,28 @@ impl Liveness {
         out: &mut Vec<Action>,
     ) {
         let image = Arc::clone(&self.image);
-        let Some(broker) = image.broker(probe.node).filter(|b| b.epoch == probe.epoch) else {
+        let Some(broker) = image
+            .broker(probe.node)
+            .filter(|broker| broker.epoch == probe.epoch)
+        else {
             return;
         };
         let interval = self.timing.probe_interval;
         let Some(session) = self.sessions.get_mut(&probe.node) else {
             return;
         };
-        if std::mem::take(&mut session.calling_back) {
-            let (node, incarnation) = (broker.node, broker.incarnation);
-            let answered = result == ProbeResult::Alive { node, incarnation };
-            session.stays_fenced = (!answered).then(|| StaysFenced::after(result));
-            if answered && broker.state == BrokerState::Fenced && !session.proposing {
-                session.proposing = true;
+
+        // The probe verified the address of a fenced broker, which is the last step before unfencing it (M14).
+        if std::mem::take(&mut session.is_verifying_address) {
+            let node = broker.node;
+            let is_verified = result
+                == ProbeResult::Alive {
+                    node,
+                    incarnation: broker.incarnation,
+                };
+            session.stays_fenced = (!is_verified).then(|| StaysFenced::after(result));
+            if is_verified && broker.state == BrokerState::Fenced && !session.is_proposing {
+                session.is_proposing = true;
                 let command = Command::UnfenceBroker {
                     node,
                     epoch: broker.epoch,
@@ -263,40 +293,43 @@ impl Liveness {
             }
             return;
         }
+
+        // Otherwise it checked whether the broker's process has died (M17).
         let Suspicion::Probing {
-            refused,
+            refusals,
             in_flight: true,
-            left,
+            attempts_left,
             ..
         } = session.suspicion
         else {
             return;
         };
+
         session.suspicion = match result {
-            ProbeResult::Refused if refused == 0 => Suspicion::Probing {
-                at: now + interval,
-                refused: 1,
+            ProbeResult::Refused if refusals == 0 => Suspicion::Probing {
+                next_probe_at: now + interval,
+                refusals: 1,
                 in_flight: false,
-                left,
+                attempts_left,
             },
             ProbeResult::Refused => {
                 let cause = format!("{PROCESS_GONE} (connection refused)");
                 self.fence(broker, cause, now, out);
                 return;
             }
-            ProbeResult::Silent if left > 1 => Suspicion::Probing {
-                at: now + interval,
-                refused: 0,
+            ProbeResult::Silent if attempts_left > 1 => Suspicion::Probing {
+                next_probe_at: now + interval,
+                refusals: 0,
                 in_flight: false,
-                left: left - 1,
+                attempts_left: attempts_left - 1,
             },
-            // The process may only be slow: the session decides.
+            // The process may only be slow, so wait for its session to expire.
             ProbeResult::Silent | ProbeResult::Alive { .. } => Suspicion::None,
         };
     }
 
-    /// The quorum has found a node's process gone before this controller was active: its address refused two
-    /// connections after its Raft stream broke.
+    /// Fences a node that the quorum found dead before this controller became active: the node's Raft stream broke, and
+    /// its address then refused two connections (M18).
     pub fn on_process_gone(
         &mut self,
         node: NodeId,
@@ -309,29 +342,33 @@ impl Liveness {
         if self.sessions.get(&node).is_none_or(is_back) {
             return;
         }
+
         if let Some(broker) = image.broker(node).filter(|broker| broker.epoch == epoch) {
             let cause = format!("{PROCESS_GONE} (connection was refused)");
             self.fence(broker, cause, now, out);
         }
     }
 
-    /// Fences the brokers that have vanished (M28). Call it with each [`Self::tick`]. `pulses` must have an image that is
-    /// at least as new as this one's, and the same clock.
+    /// Fences the brokers that have vanished (M28). Call it with each [`Self::tick`]. `pulses` must use the same clock as
+    /// this state machine, and an image that is at least as new.
     pub fn check_pulses(&mut self, pulses: &Pulses, now: Duration, out: &mut Vec<Action>) {
         let image = Arc::clone(&self.image);
         for (node, session) in &mut self.sessions {
             let sender = pulses.senders.get(node);
-            session.timeout = sender.map_or(Duration::ZERO, |known| known.last.session);
+            session.timeout = sender.map_or(Duration::ZERO, |sender| sender.last.session);
         }
+
         let pause = self.timing.rebalance_pause;
         self.rebalance.is_paused = pulses.roster.members.values().any(|member| {
             !member.is_active && member.vanished_at.is_some_and(|at| now < at + pause)
         });
+
         for (node, _) in pulses.silent(now) {
             let (Some(broker), Some(session)) = (image.broker(node), self.sessions.get(&node))
             else {
                 continue;
             };
+
             let last_heartbeat = if is_injected(Bug::ForgetSilence) {
                 session.last_heartbeat.unwrap_or(self.active_since)
             } else {
@@ -349,55 +386,68 @@ impl Liveness {
         }
     }
 
-    /// M30: whether silence will have fenced a minority of the brokers in this session, if it fences one more.
-    fn stays_a_minority(&self, pulses: &Pulses, next: NodeId, now: Duration) -> bool {
+    /// Whether the brokers that were fenced for silence within the last session would still be a minority after fencing
+    /// `candidate` (M30).
+    fn stays_a_minority(&self, pulses: &Pulses, candidate: NodeId, now: Duration) -> bool {
         let members = &pulses.roster.members;
-        let fenced = members.iter().filter(|(node, member)| {
-            let pending = self
+        let vanished_members = members.iter().filter(|(node, member)| {
+            let pending_cause = self
                 .sessions
                 .get(node)
-                .and_then(|known| known.fencing.as_ref());
-            **node == next
-                || pending.is_some_and(|cause| cause.starts_with(VANISHED))
+                .and_then(|session| session.fencing.as_ref());
+            **node == candidate
+                || pending_cause.is_some_and(|cause| cause.starts_with(VANISHED))
                 || member
                     .vanished_at
                     .is_some_and(|at| pulses.is_recent(at, now))
         });
-        let all = members
+        let active_members = members
             .values()
             .filter(|member| pulses.may_be_active(member, now));
-        fenced.count() * 2 < all.count() || is_injected(Bug::FenceWithoutBound)
+        vanished_members.count() * 2 < active_members.count() || is_injected(Bug::FenceWithoutBound)
     }
 
+    /// Proposes to fence a broker, unless it is already gone or another proposal about it is in flight.
     fn fence(&mut self, broker: &Broker, cause: String, now: Duration, out: &mut Vec<Action>) {
         let Some(session) = self.sessions.get_mut(&broker.node) else {
             return;
         };
-        if session.proposing || broker.is_gone() {
-            // Probe again later: the proposal in flight has to be decided first.
-            if let Suspicion::Probing { in_flight, at, .. } = &mut session.suspicion {
-                (*in_flight, *at) = (false, now + self.timing.probe_interval);
+        if session.is_proposing || broker.is_gone() {
+            // Probe again later, when the proposal in flight has been decided.
+            if let Suspicion::Probing {
+                in_flight,
+                next_probe_at,
+                ..
+            } = &mut session.suspicion
+            {
+                *in_flight = false;
+                *next_probe_at = now + self.timing.probe_interval;
             }
             return;
         }
+
         session.suspicion = Suspicion::None;
-        session.proposing = true;
+        session.is_proposing = true;
         session.fencing = Some(cause.clone());
         session.fence_retry_at = now + FENCE_RETRY;
-        let (node, epoch) = (broker.node, broker.epoch);
-        let command = Command::FenceBroker { node, epoch, cause };
+
+        let command = Command::FenceBroker {
+            node: broker.node,
+            epoch: broker.epoch,
+            cause,
+        };
         out.push(Action::Propose {
-            node: Some(node),
+            node: Some(broker.node),
             command,
         });
     }
 
-    /// An [`Action::Propose`] has ended. Its outcome does not matter here: the next image shows it.
+    /// Handles the end of an [`Action::Propose`]. The outcome is not needed, because the next image shows it.
     pub fn on_proposal_done(&mut self, node: Option<NodeId>) {
         match node {
-            Some(broker) => {
-                if let Some(session) = self.sessions.get_mut(&broker) {
-                    session.proposing = false;
+            Some(node) => {
+                if let Some(session) = self.sessions.get_mut(&node) {
+                    session.is_proposing = false;
                 }
             }
             None => self.rebalance.on_proposal_done(),
@@ -406,10 +456,14 @@ impl Liveness {
 
     /// Whether a broker may have to be fenced before the next pulse.
     pub fn is_in_doubt(&self, pulses: &Pulses, now: Duration) -> bool {
-        let is_living = |node| self.image.broker(node).is_some_and(|it| !it.is_gone());
-        let mut living = self.sessions.iter().filter(|(node, _)| is_living(**node));
+        let is_live = |node| {
+            self.image
+                .broker(node)
+                .is_some_and(|broker| !broker.is_gone())
+        };
+        let mut live_sessions = self.sessions.iter().filter(|(node, _)| is_live(**node));
         pulses.silence_in(now).is_some()
-            || living.any(|(node, session)| {
+            || live_sessions.any(|(node, session)| {
                 session.fencing.is_some()
                     || session.suspicion != Suspicion::None
                     || pulses.silent_for(*node, now).is_some()
@@ -420,13 +474,14 @@ impl Liveness {
     /// [`Self::is_in_doubt`].
     pub fn tick(&mut self, now: Duration, out: &mut Vec<Action>) {
         let image = Arc::clone(&self.image);
-        // If this process itself stood still, it could not receive heartbeats. So every session begins anew.
+        // If this process was paused, it could not receive heartbeats, so restart every session.
         if now.saturating_sub(self.last_tick) > self.timing.session_timeout / 2 {
             for session in self.sessions.values_mut() {
                 session.last_progress = now;
             }
         }
         self.last_tick = now;
+
         for broker in image.brokers().values().filter(|broker| !broker.is_gone()) {
             let Some(session) = self.sessions.get_mut(&broker.node) else {
                 continue;
@@ -437,56 +492,71 @@ impl Liveness {
                 }
                 continue;
             }
-            let silent = now.saturating_sub(session.last_progress);
+
+            let no_progress_for = now.saturating_sub(session.last_progress);
             let timeout = self.timing.session_timeout.max(session.timeout);
-            if silent > timeout {
-                let since_heartbeat = session
-                    .last_heartbeat
-                    .map_or(silent, |at| now.saturating_sub(at));
-                let is_behind = session
-                    .behind
-                    .is_some_and(|(_, since)| since <= session.last_progress);
-                // Even a healthy broker's last heartbeat tells of some milliseconds without progress.
-                let is_silent = since_heartbeat > timeout / 2;
-                let (what, lasts) = match (is_silent, is_behind) {
-                    (true, _) => ("no heartbeat", since_heartbeat),
-                    (_, true) => (
-                        "it sends heartbeats, but has not received the metadata log",
-                        silent,
-                    ),
-                    _ => (
-                        "it sends heartbeats, but its partitions have made no progress",
-                        silent,
-                    ),
-                };
-                let cause = format!("{what} for {} ms", lasts.as_millis());
+            if no_progress_for > timeout {
+                let cause = expiry_cause(session, timeout, now);
                 self.fence(broker, cause, now, out);
                 continue;
             }
+
             if let Suspicion::Probing {
-                at,
-                refused,
+                next_probe_at,
+                refusals,
                 in_flight: false,
-                left,
+                attempts_left,
             } = session.suspicion
-                && at <= now
+                && next_probe_at <= now
             {
                 session.suspicion = Suspicion::Probing {
-                    at,
-                    refused,
+                    next_probe_at,
+                    refusals,
                     in_flight: true,
-                    left,
+                    attempts_left,
                 };
                 out.push(Action::Probe(probe_of(broker)));
             }
         }
+
         self.rebalance.tick(&image, &self.timing, now, out);
+
         if now.saturating_sub(self.uptime_step_began) >= ClusterUptime::STEP {
             self.uptime_step_began = now;
-            let (node, command) = (None, Command::CountUptime);
-            out.push(Action::Propose { node, command });
+            out.push(Action::Propose {
+                node: None,
+                command: Command::CountUptime,
+            });
         }
     }
+}
+
+/// Explains to users why a session has expired.
+fn expiry_cause(session: &Session, timeout: Duration, now: Duration) -> String {
+    let no_progress_for = now.saturating_sub(session.last_progress);
+    let no_heartbeat_for = session
+        .last_heartbeat
+        .map_or(no_progress_for, |at| now.saturating_sub(at));
+    let is_behind = session
+        .behind
+        .is_some_and(|(_, since)| since <= session.last_progress);
+
+    // Even a healthy broker's last heartbeat reports a few milliseconds without progress, so a broker that went silent
+    // can expire slightly less than `timeout` after that heartbeat.
+    let (problem, duration) = if no_heartbeat_for > timeout / 2 {
+        ("no heartbeat", no_heartbeat_for)
+    } else if is_behind {
+        (
+            "it sends heartbeats, but has not received the metadata log",
+            no_progress_for,
+        )
+    } else {
+        (
+            "it sends heartbeats, but its partitions have made no progress",
+            no_progress_for,
+        )
+    };
+    format!("{problem} for {} ms", duration.as_millis())
 }
 
 fn millis(time: Duration) -> i64 {

@@ -1,4 +1,4 @@
-//! The inputs and outputs of the state machine.
+//! The inputs and outputs of [`Liveness`](crate::Liveness).
 
 use std::fmt;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_metadata::Command;
 use quorate_types::{BrokerEpoch, Endpoint, Incarnation, NodeId, RaftIndex, Timestamp};
 
-/// The id of a connection that carries heartbeats. A controller never uses one twice.
+/// The ID of a connection that carries heartbeats. A controller never reuses one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnectionId(pub u64);
 
@@ -15,16 +15,16 @@ pub struct ConnectionId(pub u64);
 pub struct LivenessTiming {
     /// A broker without a heartbeat for this long is fenced.
     pub session_timeout: Duration,
-    /// Pause between two probes of one address. Short, because a container's address disappears soon after
-    /// its process, and then nothing refuses the connection.
+    /// The interval between two probes of one address. It is short because a container's address disappears soon after
+    /// its process exits, and connections then time out instead of being refused.
     pub probe_interval: Duration,
     /// How long a new controller waits for a broker's stream before it probes the broker.
     pub first_contact: Duration,
-    /// How often leaderships are given back to preferred leaders.
+    /// The interval at which partitions are moved back to their preferred leaders.
     pub rebalance_interval: Duration,
-    /// The most leaderships given back at a time.
+    /// The maximum number of partitions that are moved back at a time.
     pub rebalance_batch: usize,
-    /// For how long none is given back after a broker has vanished, unless it returns (M20).
+    /// The time for which no partition is moved back after a broker has vanished, unless that broker returns (M20).
     pub rebalance_pause: Duration,
 }
 
@@ -53,38 +53,39 @@ pub struct Heartbeat {
     pub broker_epoch: Option<BrokerEpoch>,
     /// Last entry of the metadata log that the broker has applied.
     pub applied: RaftIndex,
-    /// The broker asks for a controlled shutdown.
+    /// Whether the broker requests a controlled shutdown.
     pub wants_shutdown: bool,
-    /// The broker's logs are recovered.
+    /// Whether the broker has recovered its logs.
     pub ready: bool,
-    /// Time since the broker last made progress, although it sends heartbeats.
+    /// The time since the thread that owns the broker's replicas last made progress (M15).
     pub stalled_for: Duration,
     /// The sender's wall clock, if it reports one.
     pub wall: Option<Timestamp>,
 }
 
-/// The answer to a heartbeat.
+/// The controller's response to a heartbeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct HeartbeatAnswer {
-    /// The broker leads nothing any more, and the other brokers know: it may stop.
+    /// Whether the broker may stop, because it leads no partition and the other brokers know that.
     pub may_stop: bool,
-    /// The controller is fencing the broker. The answer must not be sent, because it would renew the broker's lease (M16).
+    /// Whether the response must not be sent. This is the case while the controller is fencing the broker, because a
+    /// response would renew the broker's lease (M16).
     pub is_withheld: bool,
     /// Why the broker stays fenced although it is ready.
     pub stays_fenced: Option<StaysFenced>,
-    /// The middle one of the brokers' wall clocks, so that one wrong clock deletes no records (R15). `None` until most
-    /// brokers have told theirs.
+    /// The median of the brokers' wall clocks. Retention uses it, so that one wrong clock cannot delete records (R15).
+    /// `None` until most brokers have reported their clocks.
     pub cluster_time: Option<Timestamp>,
 }
 
-/// Why a broker that is ready stays fenced.
+/// The reason why a broker stays fenced although it is ready.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StaysFenced {
     /// Its internal address refused the controller's connection.
     Refused,
-    /// Its internal address did not answer the controller in time.
+    /// Its internal address did not respond to the controller in time.
     Silent,
-    /// Another process answers at its internal address, with this node id.
+    /// A different process, which has this node ID, responds at its internal address.
     Other(NodeId),
     /// It was fenced several times recently.
     Often,
@@ -127,7 +128,7 @@ impl StaysFenced {
 pub struct Probe {
     /// The broker.
     pub node: NodeId,
-    /// The registration that the probe is about.
+    /// The broker epoch of the registration that is being checked.
     pub epoch: BrokerEpoch,
     /// The broker's internal address.
     pub endpoint: Endpoint,
@@ -136,26 +137,26 @@ pub struct Probe {
 /// The result of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProbeResult {
-    /// The connection was refused: no process listens there.
+    /// The connection was refused, so no process is listening at the address.
     Refused,
-    /// No valid answer in time. This proves nothing.
+    /// There was no valid response in time. The process may or may not be running.
     Silent,
-    /// A process answered.
+    /// A process responded.
     Alive {
-        /// Its node id.
+        /// Its node ID.
         node: NodeId,
         /// Its incarnation.
         incarnation: Incarnation,
     },
 }
 
-/// A task for the caller.
+/// An action that the caller must perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
     /// Propose a command under the controller's term, then call [`crate::Liveness::on_proposal_done`] with
     /// `node`.
     Propose {
-        /// The broker concerned. `None` for preferred leaders and the uptime.
+        /// The affected broker. `None` for preferred leader elections and for advancing the cluster's uptime.
         node: Option<NodeId>,
         /// The command.
         command: Command,

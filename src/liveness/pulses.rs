@@ -1,8 +1,8 @@
-//! Pulses, by which nodes find out that a machine has vanished long before its session ends (M27 to M29).
+//! Pulses let nodes detect a vanished machine long before its session expires (M27 to M29).
 //!
-//! A node sends one to each node that it observes or that observes it. Each pulse names the nodes that its sender does not
-//! hear, and echoes the newest pulse of its receiver. From the first the controller learns that a broker has vanished. From
-//! the second a broker learns that it cannot have been fenced for that.
+//! A node sends pulses to each node that it observes or that observes it. A pulse carries two things:
+//! - The nodes that are silent to its sender. From these reports, the controller learns that a broker has vanished.
+//! - An echo of the receiver's latest pulse. From the echoes, a broker learns that it cannot have been fenced as vanished.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,14 +14,14 @@ use quorate_types::{Bug, Incarnation, NodeId, is_injected};
 use crate::roster::{Member, Roster};
 use crate::sender::{Echo, Pulse, PulseTiming, Sender};
 
-/// Fewer witnesses prove nothing.
+/// The minimum number of observers that must report a broker as silent before it is fenced.
 const MIN_WITNESSES: usize = 2;
 
-/// The pulse is not from the registered process of a broker.
+/// The error for a pulse that does not come from the registered process of a broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UnknownSender;
 
-/// What this node hears of the others. Bounded by the registered brokers.
+/// Tracks the pulses that this node receives from other nodes. Its size is bounded by the number of registered brokers.
 #[derive(Debug)]
 pub struct Pulses {
     pub(crate) me: NodeId,
@@ -31,12 +31,12 @@ pub struct Pulses {
     pub(crate) roster: Roster,
     pub(crate) senders: BTreeMap<NodeId, Sender>,
     last_tick: Duration,
-    /// This process stood still before, and could not hear anybody.
+    /// When this process started or last resumed after a pause. It could not receive pulses before that time.
     awake_since: Duration,
 }
 
 impl Pulses {
-    /// For a process that knows no broker yet.
+    /// Creates the state for a process that knows no brokers yet.
     pub fn new(me: NodeId, incarnation: Incarnation, timing: PulseTiming, now: Duration) -> Self {
         Self {
             me,
@@ -50,7 +50,7 @@ impl Pulses {
         }
     }
 
-    /// Takes this node's newest metadata image. Call it before any question about a broker.
+    /// Updates the brokers from this node's latest metadata image. Call it before any query about a broker.
     pub fn take_image(&mut self, image: &Arc<MetadataImage>, now: Duration) {
         if image.applied().index <= self.image.applied().index {
             return;
@@ -61,7 +61,7 @@ impl Pulses {
         }
     }
 
-    /// Takes the voters of the metadata quorum, sorted by id.
+    /// Sets the voters of the metadata quorum, which must be sorted by ID.
     pub fn set_voters(&mut self, voters: &[NodeId], now: Duration) {
         if self.roster.voters != voters {
             self.roster.voters = voters.to_vec();
@@ -75,31 +75,38 @@ impl Pulses {
                 sender.on_false_alarm(now);
             }
         }
+
         let roster = &self.roster;
         self.senders.retain(|node, sender| {
-            let registered = roster.members.get(node).map(|member| member.incarnation);
-            let is_near = roster.observes(self.me, *node) || roster.observes(*node, self.me);
-            is_near && registered == Some(sender.incarnation)
+            let incarnation = roster.members.get(node).map(|member| member.incarnation);
+            let is_peer = roster.observes(self.me, *node) || roster.observes(*node, self.me);
+            is_peer && incarnation == Some(sender.incarnation)
         });
     }
 
-    /// The nodes that this one observes or is observed by. None before this process is registered.
+    /// Returns the nodes that this node observes or is observed by. There are none until this process has registered.
     pub fn receivers(&self) -> impl Iterator<Item = NodeId> {
-        let (me, roster) = (self.me, &self.roster);
-        let registered = roster.members.get(&me).map(|member| member.incarnation);
-        let sends = registered == Some(self.incarnation);
-        let brokers = roster.members.keys().copied().filter(move |_| sends);
-        brokers.filter(move |node| roster.observes(me, *node) || roster.observes(*node, me))
+        let me = self.me;
+        let roster = &self.roster;
+        let incarnation = roster.members.get(&me).map(|member| member.incarnation);
+        let is_sending = incarnation == Some(self.incarnation);
+        roster.members.keys().copied().filter(move |node| {
+            is_sending && (roster.observes(me, *node) || roster.observes(*node, me))
+        })
     }
 
-    /// Call this at least once in each [`PulseTiming::interval`], and send the pulses that it returns.
+    /// Returns the pulses to send. Call it at least once per [`PulseTiming::interval`].
     pub fn tick(&mut self, now: Duration) -> Vec<(NodeId, Pulse)> {
-        if self.has_stood_still(now) {
+        if self.was_paused(now) {
             self.awake_since = now;
         }
         self.last_tick = now;
-        let missed = self.silent(now).map(|(node, _)| node);
-        let silent: Vec<NodeId> = missed.chain(self.never_heard(now)).collect();
+
+        let silent: Vec<NodeId> = self
+            .silent(now)
+            .map(|(node, _)| node)
+            .chain(self.never_heard(now))
+            .collect();
         let pulse = |to: NodeId| Pulse {
             sent: now,
             echo: self.senders.get(&to).map(|sender| Echo {
@@ -115,16 +122,17 @@ impl Pulses {
         self.receivers().map(|to| (to, pulse(to))).collect()
     }
 
-    fn has_stood_still(&self, now: Duration) -> bool {
+    /// Whether the last tick is so long ago that this process must have been paused.
+    fn was_paused(&self, now: Duration) -> bool {
         now.saturating_sub(self.last_tick) > self.timing.stale_after()
             && !is_injected(Bug::AccuseAfterStall)
     }
 
-    /// Handles a pulse. Returns whether the sender has begun to echo this node's pulses, or begun again: that counts for
-    /// the [lease](Self::leased_until) only after the next heartbeat, which should not wait.
+    /// Handles a pulse. Returns whether the sender has started or resumed echoing this node's pulses. The caller should then
+    /// send a heartbeat immediately, because the echoes count toward the [lease](Self::leased_until) only after that.
     ///
     /// # Errors
-    /// [`UnknownSender`]. The pulse keeps nobody alive.
+    /// [`UnknownSender`], in which case the pulse is ignored.
     pub fn on_pulse(
         &mut self,
         from: NodeId,
@@ -132,60 +140,66 @@ impl Pulses {
         mut pulse: Pulse,
         now: Duration,
     ) -> Result<bool, UnknownSender> {
-        let registered = self.roster.members.get(&from);
-        if from == self.me || registered.is_none_or(|member| member.incarnation != incarnation) {
+        let member = self.roster.members.get(&from);
+        if from == self.me || member.is_none_or(|member| member.incarnation != incarnation) {
             return Err(UnknownSender);
         }
+
         let is_ours = |echo: &Echo| echo.incarnation == self.incarnation && echo.sent <= now;
         pulse.echo = pulse.echo.filter(is_ours);
-        // The gap that ends now may be this node's own pause.
-        let awake_since = if self.has_stood_still(now) {
+        // The gap before this pulse may be due to a pause of this node.
+        let awake_since = if self.was_paused(now) {
             now
         } else {
             self.awake_since
         };
-        let first = || Sender::new(incarnation, pulse.clone(), now);
-        let sender = self.senders.entry(from).or_insert_with(first);
-        // An older connection may still deliver.
+        let new_sender = || Sender::new(incarnation, pulse.clone(), now);
+        let sender = self.senders.entry(from).or_insert_with(new_sender);
+
+        // Ignore an outdated pulse, which may still arrive on an older connection.
         if pulse.sent < sender.last.sent && now <= sender.heard_at + self.timing.session {
             return Ok(false);
         }
-        let promised = pulse.echo.map(|echo| {
+
+        let promised_until = pulse.echo.map(|echo| {
             if is_injected(Bug::LeaseFromArrival) {
                 now + echo.limit
             } else {
-                // An eighth less, because clocks differ.
+                // Subtract an eighth for clock drift.
                 echo.sent + echo.limit - echo.limit / 8
             }
         });
+
         sender.hear(pulse, self.timing, awake_since, now);
-        Ok(promised.is_some_and(|until| sender.extend_support(until, now)))
+        Ok(promised_until.is_some_and(|until| sender.extend_support(until, now)))
     }
 
-    /// For how long a node has been silent to this one. A node that was never heard is not silent.
+    /// Returns for how long a node has been silent to this node. A node that has never sent a pulse is not silent.
     pub fn silent_for(&self, node: NodeId, now: Duration) -> Option<Duration> {
         let since = self.senders.get(&node)?.silent_at(self.awake_since);
-        (now > since && !self.has_stood_still(now)).then(|| now - since)
+        (now > since && !self.was_paused(now)).then(|| now - since)
     }
 
-    /// The nodes that are silent to this one, and for how long they have been.
+    /// Returns the nodes that are silent to this node, each with the duration of its silence.
     pub fn silent(&self, now: Duration) -> impl Iterator<Item = (NodeId, Duration)> {
         let nodes = self.senders.keys();
         nodes.filter_map(move |node| Some((*node, self.silent_for(*node, now)?)))
     }
 
-    /// How soon the next node becomes silent unless it sends a pulse, if that is within one interval. The others should
-    /// learn of it at once (M27).
+    /// Returns the time until the next node becomes silent, if that is less than one interval. The caller then sends an
+    /// extra pulse at that time, so that the other nodes learn of the silence immediately (M27).
     pub fn silence_in(&self, now: Duration) -> Option<Duration> {
-        let limits = self
+        let deadlines = self
             .senders
             .values()
-            .map(|it| it.silent_at(self.awake_since));
-        let soonest = limits.filter_map(|at| at.checked_sub(now)).min();
-        soonest.filter(|left| *left < self.timing.interval)
+            .map(|sender| sender.silent_at(self.awake_since));
+        let soonest = deadlines
+            .filter_map(|deadline| deadline.checked_sub(now))
+            .min();
+        soonest.filter(|remaining| *remaining < self.timing.interval)
     }
 
-    /// The brokers whose pulses have never arrived, although they and this node have long known of each other.
+    /// Returns the brokers from which no pulse has ever arrived, although they and this node have known each other for a session.
     pub(crate) fn never_heard(&self, now: Duration) -> impl Iterator<Item = NodeId> {
         let has_listened = self.is_settled(self.me, now) && !self.is_recent(self.awake_since, now);
         let unheard = self
@@ -194,24 +208,30 @@ impl Pulses {
         unheard.filter(move |node| has_listened && self.is_settled(*node, now))
     }
 
-    /// Whether all brokers know a broker's present state and its observers.
+    /// Whether a broker's state and observers have been unchanged for so long that all brokers know them.
     pub(crate) fn is_settled(&self, node: NodeId, now: Duration) -> bool {
-        let known = self.roster.members.get(&node);
-        known.is_some_and(|member| {
+        self.roster.members.get(&node).is_some_and(|member| {
             !self.is_recent(member.changed_at.max(self.roster.reshuffled_at), now)
         })
     }
 
-    /// The last pulse of a node, unless it is out of date.
+    /// Returns the last pulse from a node, unless it is out of date.
     pub(crate) fn fresh_pulse(&self, from: NodeId, now: Duration) -> Option<&Pulse> {
         let sender = self.senders.get(&from)?;
         let stale_after = self.timing.with(sender.last.session).stale_after();
         (now.saturating_sub(sender.heard_at) <= stale_after).then_some(&sender.last)
     }
 
-    /// Whether an observer says that it does not hear a node, and has said so after `since` and in this node's term. What
-    /// it said earlier may be older than an answer to the node's heartbeat, by this controller or a former one (M29).
-    fn accuses(&self, observer: NodeId, node: NodeId, since: Duration, now: Duration) -> bool {
+    /// Whether `observer` reports `node` as silent, in a pulse that it sent after `since` and in the current Raft term.
+    /// An earlier report does not count, because this controller or a previous one may have responded to a heartbeat from
+    /// `node` after it (M29).
+    fn reports_silent(
+        &self,
+        observer: NodeId,
+        node: NodeId,
+        since: Duration,
+        now: Duration,
+    ) -> bool {
         if observer == self.me {
             return self.silent_for(node, now).is_some();
         }
@@ -222,21 +242,22 @@ impl Pulses {
         })
     }
 
-    /// Whether a broker may still serve by an image from before a change that this node saw at `changed_at`.
+    /// Whether a change that this node saw at `changed_at` is so recent that some broker may still be serving clients with
+    /// an image from before the change.
     pub(crate) fn is_recent(&self, changed_at: Duration, now: Duration) -> bool {
         let sessions = self.senders.values().map(|sender| sender.last.session);
         let longest = sessions.fold(self.timing.session, Duration::max);
-        // A sixth more, because clocks differ.
+        // Add a sixth for clock drift.
         now.saturating_sub(changed_at) <= longest + longest / 6
     }
 
-    /// Whether a broker is active in an image by which some broker may still serve.
+    /// Whether a broker is active in any image that some broker may still be using.
     pub(crate) fn may_be_active(&self, member: &Member, now: Duration) -> bool {
         member.is_active || self.is_recent(member.changed_at, now)
     }
 
-    /// M28: if a broker has vanished, for how long this node has had no pulse from it. `last_heartbeat` is when this node,
-    /// as the active controller, last had a heartbeat from it.
+    /// If a broker has vanished, returns the time since its last pulse (M28). `last_heartbeat` is when this node, as the
+    /// active controller, last received a heartbeat from it.
     pub(crate) fn vanished_for(
         &self,
         node: NodeId,
@@ -250,86 +271,96 @@ impl Pulses {
         if now.saturating_sub(last_heartbeat) <= silence || !self.is_settled(node, now) {
             return None;
         }
-        // The witnesses must be most of the observers in every image by which the broker may count its lease.
-        let all = self.roster.observers_of(node);
-        let observers = all.filter(|(_, member)| self.may_be_active(member, now));
-        let all_along = self
+
+        // The witnesses must be a majority of the observers in every image from which the broker may compute its lease.
+        let observer_count = self
             .roster
             .observers_of(node)
-            .filter(|(_, member)| member.is_active && !self.is_recent(member.changed_at, now));
-        let witnesses = all_along.filter(|(id, _)| self.accuses(*id, node, last_heartbeat, now));
+            .filter(|(_, member)| self.may_be_active(member, now))
+            .count();
+        let witness_count = self
+            .roster
+            .observers_of(node)
+            .filter(|(_, member)| member.is_active && !self.is_recent(member.changed_at, now))
+            .filter(|(id, _)| self.reports_silent(*id, node, last_heartbeat, now))
+            .count();
         let is_proven =
-            witnesses.count() > most_accusers(observers.count()) || is_injected(Bug::OneWitness);
+            witness_count >= required_witnesses(observer_count) || is_injected(Bug::OneWitness);
         is_proven.then(|| now.saturating_sub(sender.heard_at))
     }
 
-    /// Whether this node and a majority of all voters do not hear the leader of the quorum (M18).
+    /// Whether the leader of the quorum is silent to this node and to a majority of the voters (M18).
     pub fn has_leader_vanished(&self, leader: NodeId, now: Duration) -> bool {
         let voters = &self.roster.voters;
-        let accuses = |voter: &&NodeId| self.accuses(**voter, leader, Duration::ZERO, now);
+        let is_witness =
+            |voter: &&NodeId| self.reports_silent(**voter, leader, Duration::ZERO, now);
         self.silent_for(leader, now).is_some()
-            && voters.iter().filter(accuses).count() > most_accusers(voters.len())
+            && voters.iter().filter(is_witness).count() >= required_witnesses(voters.len())
     }
 
-    /// M29: until when this broker cannot be fenced for silence without its image showing it. `contact` is when it sent the
-    /// last heartbeat that counts as answered (M16); the lease ends a session after that at the latest.
+    /// Returns the end of this broker's lease: the time until which it cannot have been fenced for silence without its image
+    /// showing that (M29). `contact` is when it sent the last heartbeat that got a valid response (M16). The lease ends one
+    /// session after `contact` at the latest.
     pub fn leased_until(&self, contact: Duration) -> Duration {
         let session_ends = contact + self.timing.session;
-        // The controller may decide by an older image than this node's, but not by one from before this node was unfenced.
-        let unfenced = self
+
+        // The controller's image may be older than this node's, but it includes the entry that unfenced this node.
+        let unfenced_at = self
             .roster
             .members
             .get(&self.me)
-            .and_then(|own| own.record.changed);
+            .and_then(|member| member.record.changed);
         let is_stable = |member: &Member| {
-            member.record.changed <= unfenced || !self.is_recent(member.changed_at, contact)
+            member.record.changed <= unfenced_at || !self.is_recent(member.changed_at, contact)
         };
+
         let observers = self.roster.observers_of(self.me);
         let mut promises: Vec<(Duration, bool)> = observers
             .filter(|(_, member)| member.is_active || !is_stable(member))
             .map(|(id, member)| {
                 let support = self.senders.get(&id).and_then(|sender| sender.support);
-                // Before its support began, the observer may have accused this broker. Only the controller knows what came of it.
-                let counts = support.filter(|known| {
-                    known.since <= contact || is_injected(Bug::LeaseWithoutController)
+                // The observer may have reported this broker as silent before its support began. Only a later response
+                // from the controller shows that the broker was not fenced as a result.
+                let support = support.filter(|support| {
+                    support.since <= contact || is_injected(Bug::LeaseWithoutController)
                 });
-                (
-                    counts.map_or(Duration::ZERO, |known| known.until),
-                    is_stable(member),
-                )
+                let until = support.map_or(Duration::ZERO, |support| support.until);
+                (until, is_stable(member))
             })
             .collect();
         promises.sort_unstable();
-        let mut supporters = promises.iter().filter(|(_, stable)| *stable).count();
-        for (accusers, (until, stable)) in (1..).zip(promises) {
-            supporters -= usize::from(stable);
-            if accusers > most_accusers(accusers + supporters) {
+
+        // Each expired promise adds a possible witness. The lease ends when there are enough of them to fence this broker.
+        let mut supporters = promises.iter().filter(|(_, is_stable)| *is_stable).count();
+        for (witnesses, (until, is_stable)) in (1..).zip(promises) {
+            supporters -= usize::from(is_stable);
+            if witnesses >= required_witnesses(witnesses + supporters) {
                 return session_ends.min(until);
             }
         }
         session_ends
     }
 
-    /// Whether this node does not hear another one, although `controller` does (R6).
+    /// Whether `node` is silent to this node but not to `controller`, which means that only their link is broken (R6).
     pub fn is_link_cut(&self, node: NodeId, controller: NodeId, now: Duration) -> bool {
-        let told = self.fresh_pulse(controller, now);
+        let controller_pulse = self.fresh_pulse(controller, now);
         self.silent_for(node, now).is_some()
-            && told.is_some_and(|pulse| !pulse.silent.contains(&node))
+            && controller_pulse.is_some_and(|pulse| !pulse.silent.contains(&node))
     }
 
-    /// The longest round trip to another node; zero if none is known.
+    /// Returns the longest round-trip time to another node, or zero if none is known.
     pub fn longest_round_trip(&self) -> Duration {
-        let known = self.senders.values().filter_map(|sender| sender.round_trip);
-        known.max().unwrap_or_default()
+        let round_trips = self.senders.values().filter_map(|sender| sender.round_trip);
+        round_trips.max().unwrap_or_default()
     }
 
-    /// For how long a node may be without a pulse before it is silent to this one; `None` if it was never heard.
+    /// Returns a node's silence limit: the time without a pulse after which it is silent. `None` if it has never sent one.
     pub fn limit(&self, node: NodeId) -> Option<Duration> {
         self.senders.get(&node).map(|sender| sender.limit)
     }
 }
 
-/// How many of a broker's observers can accuse it without proving anything.
-fn most_accusers(observers: usize) -> usize {
-    (observers / 2).max(MIN_WITNESSES - 1)
+/// The number of a broker's observers that must report it as silent to prove that it has vanished.
+fn required_witnesses(observers: usize) -> usize {
+    (observers / 2 + 1).max(MIN_WITNESSES)
 }

@@ -1,50 +1,56 @@
-//! Gives leaderships back to their preferred leaders (Kafka's `auto.leader.rebalance.enable`).
+//! Moves partitions back to their preferred leaders, like Kafka's `auto.leader.rebalance.enable` (M20).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_metadata::{BrokerState, Command, MetadataImage, Registration};
-use quorate_types::{BrokerEpoch, NodeId, TopicPartition};
+use quorate_types::{BrokerEpoch, TopicPartition};
 
 use crate::messages::{Action, LivenessTiming};
 
-/// The last transfer of a leadership to its preferred leader. A broker may lose the leadership again because
-/// its disk hangs or fails. It then waits twice as long each time, since every transfer interrupts the clients
-/// for a moment.
+/// The last transfer of a partition to its preferred leader.
+///
+/// A broker may lose the leadership again because its disk hangs or fails. Every transfer briefly interrupts clients, so
+/// the backoff before the next transfer to that broker doubles each time.
 #[derive(Debug, Clone, Copy)]
 struct Transfer {
     at: Duration,
-    /// Transfers in a row to the same broker.
-    in_a_row: u32,
+    /// The number of consecutive transfers to the same broker.
+    streak: u32,
     to: BrokerEpoch,
 }
 
 impl Transfer {
-    /// The pause doubles at most this often.
+    /// The maximum number of times that the backoff doubles.
     const MAX_DOUBLINGS: u32 = 7;
-    /// A transfer from another leader is remembered for this many intervals at least: a leader with a slow disk
-    /// resigns once a minute at most.
-    const REMEMBERED: u32 = 40;
+    /// The minimum number of intervals for which a transfer is remembered if the partition has another leader. It must
+    /// cover the time that a leader with a slow disk takes to resign again, which it does at most once a minute.
+    const MIN_MEMORY_INTERVALS: u32 = 40;
 
-    /// The pause before the next transfer to the same broker.
-    fn pause(&self, interval: Duration) -> Duration {
-        interval * (1 << self.in_a_row.saturating_sub(1).min(Self::MAX_DOUBLINGS))
+    /// The minimum time before the next transfer to the same broker.
+    fn backoff(&self, interval: Duration) -> Duration {
+        interval * (1 << self.streak.saturating_sub(1).min(Self::MAX_DOUBLINGS))
     }
 
-    /// Transfers in a row to `to` so far. The count starts anew after a restart of the broker, and after it has
+    /// The number of consecutive transfers to `to` so far. The count is reset when the broker restarts, and when it has
     /// kept the leadership for some time.
-    fn in_a_row_to(
+    fn streak_to(
         &self,
         to: BrokerEpoch,
         interval: Duration,
         now: Duration,
         has_leader: bool,
     ) -> u32 {
-        let least = interval * if has_leader { Self::REMEMBERED } else { 0 };
-        let remembered = (self.pause(interval) * 4).max(least);
-        let is_recent = now.saturating_sub(self.at) <= remembered;
+        let min_memory = interval
+            * if has_leader {
+                Self::MIN_MEMORY_INTERVALS
+            } else {
+                0
+            };
+        let memory = (self.backoff(interval) * 4).max(min_memory);
+        let is_recent = now.saturating_sub(self.at) <= memory;
         if self.to == to && is_recent {
-            self.in_a_row
+            self.streak
         } else {
             0
         }
@@ -52,37 +58,38 @@ impl Transfer {
 
     fn is_allowed(last: Option<&Self>, to: BrokerEpoch, interval: Duration, now: Duration) -> bool {
         last.is_none_or(|transfer| {
-            transfer.to != to || now.saturating_sub(transfer.at) >= transfer.pause(interval)
+            transfer.to != to || now.saturating_sub(transfer.at) >= transfer.backoff(interval)
         })
     }
 }
 
+/// Proposes preferred leader elections at regular intervals.
 pub(crate) struct Rebalance {
-    last: Duration,
-    /// A proposal is in flight.
-    proposing: bool,
-    /// Only partitions without a leader get one.
+    last_run: Duration,
+    /// Whether a proposal is in flight.
+    is_proposing: bool,
+    /// Whether elections are limited to partitions that have no leader, because a broker has recently vanished.
     pub(crate) is_paused: bool,
-    /// The last transfer of each leadership, at most one per partition.
+    /// The last transfer of each partition.
     transfers: BTreeMap<TopicPartition, Transfer>,
 }
 
 impl Rebalance {
     pub(crate) fn new(now: Duration) -> Self {
         Self {
-            last: now,
-            proposing: false,
+            last_run: now,
+            is_proposing: false,
             is_paused: false,
             transfers: BTreeMap::new(),
         }
     }
 
     pub(crate) fn on_proposal_done(&mut self) {
-        self.proposing = false;
+        self.is_proposing = false;
     }
 
-    /// Proposes the transfers that are due. A partition without a leader goes to an in-sync replica: its
-    /// last leader was damaged, and may be able to lead all the same (R13).
+    /// Proposes the transfers that are due. A partition without a leader goes to an in-sync replica, because its last
+    /// leader resigned with a damaged log and may be able to lead again (R13).
     pub(crate) fn tick(
         &mut self,
         image: &MetadataImage,
@@ -91,60 +98,73 @@ impl Rebalance {
         out: &mut Vec<Action>,
     ) {
         let interval = timing.rebalance_interval;
-        if self.proposing || now.saturating_sub(self.last) < interval {
+        if self.is_proposing || now.saturating_sub(self.last_run) < interval {
             return;
         }
-        self.last = now;
+        self.last_run = now;
         self.transfers.retain(|id, _| image.partition(id).is_some());
-        let active = |node: &NodeId| {
-            image
-                .broker(*node)
-                .filter(|broker| broker.state == BrokerState::Active && !broker.avoids_leading())
-        };
-        let is_paused = self.is_paused;
-        let due = |reg: &Registration| {
-            let to = if reg.leader.is_none() {
-                // Also with a full disk: only a leader deletes expired records.
-                let mut members = reg.isr.iter().filter_map(|node| image.broker(*node));
-                members.find(|broker| broker.state == BrokerState::Active)
-            } else {
-                // The end of a move elects the preferred leader (OPS-6).
-                let preferred = reg.nodes().next().filter(|_| reg.moving.is_none());
-                preferred
-                    .filter(|node| {
-                        !is_paused && reg.leader != Some(*node) && reg.isr.contains(node)
-                    })
-                    .and_then(|node| active(&node))
-            };
-            to.map(|broker| broker.epoch)
-        };
-        let (transfers, mut partitions) = (&mut self.transfers, Vec::new());
-        for (id, reg) in image.partitions() {
+
+        let mut partitions = Vec::new();
+        for (id, registration) in image.partitions() {
             if partitions.len() == timing.rebalance_batch {
                 break;
             }
-            if let Some(to) = due(reg)
-                && Transfer::is_allowed(transfers.get(id), to, interval, now)
+
+            let last = self.transfers.get(id);
+            if let Some(to) = self.next_leader(image, registration)
+                && Transfer::is_allowed(last, to, interval, now)
             {
-                let in_a_row = transfers.get(id).map_or(0, |last| {
-                    last.in_a_row_to(to, interval, now, reg.leader.is_some())
-                });
-                let transfer = Transfer {
-                    at: now,
-                    in_a_row: in_a_row + 1,
-                    to,
-                };
-                transfers.insert(*id, transfer);
+                let has_leader = registration.leader.is_some();
+                let streak = last.map_or(0, |last| last.streak_to(to, interval, now, has_leader));
+                self.transfers.insert(
+                    *id,
+                    Transfer {
+                        at: now,
+                        streak: streak + 1,
+                        to,
+                    },
+                );
                 partitions.push(*id);
             }
         }
+
         if !partitions.is_empty() {
-            self.proposing = true;
+            self.is_proposing = true;
             let command = Command::ElectPreferredLeaders { partitions };
             out.push(Action::Propose {
                 node: None,
                 command,
             });
         }
+    }
+
+    /// Returns the epoch of the broker that should take over a partition, if there is one.
+    fn next_leader(
+        &self,
+        image: &MetadataImage,
+        registration: &Registration,
+    ) -> Option<BrokerEpoch> {
+        if registration.leader.is_none() {
+            // A broker with a full disk qualifies too, because only a leader can delete expired records.
+            let mut members = registration
+                .isr
+                .iter()
+                .filter_map(|node| image.broker(*node));
+            return members
+                .find(|broker| broker.state == BrokerState::Active)
+                .map(|broker| broker.epoch);
+        }
+        // A moving partition gets its preferred leader when the move finishes (OPS-6).
+        if self.is_paused || registration.moving.is_some() {
+            return None;
+        }
+
+        let preferred = registration.nodes().next()?;
+        let broker = image.broker(preferred)?;
+        let should_lead = registration.leader != Some(preferred)
+            && registration.isr.contains(&preferred)
+            && broker.state == BrokerState::Active
+            && !broker.avoids_leading();
+        should_lead.then_some(broker.epoch)
     }
 }

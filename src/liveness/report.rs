@@ -1,4 +1,4 @@
-//! What the pulses show to people: when a vanished machine is noticed, and what stands in the way.
+//! Diagnostics for operators: how quickly a vanished machine would be detected, and which links between nodes are broken.
 
 use std::time::Duration;
 
@@ -9,45 +9,45 @@ use crate::pulses::Pulses;
 /// With fewer active brokers, a broker cannot have two witnesses.
 const MIN_BROKERS: usize = 3;
 
-/// What one node knows from pulses.
+/// One node's view of the pulses in the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PulseReport {
     /// This node's `broker-session-timeout`.
     pub session: Duration,
-    /// After how long without a pulse a node is silent, or why only the session counts.
+    /// The time without a pulse after which a node is silent, or the reason why only the session timeout applies.
     pub silence: Result<Duration, SessionOnly>,
-    /// The nodes that this one has heard, sorted by id.
+    /// The nodes from which this node has received pulses, sorted by ID.
     pub peers: Vec<PeerReport>,
-    /// Pairs of living nodes of which the first does not hear the second, sorted.
+    /// The sorted pairs of running nodes in which the first node receives no pulses from the second.
     pub cut_links: Vec<(NodeId, NodeId)>,
 }
 
-/// Why a vanished machine is noticed only when its session ends.
+/// The reason why a vanished machine would be detected only when its session expires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SessionOnly {
     /// Fewer than three brokers are active.
     FewBrokers,
-    /// Too few brokers have been active for a session, and can be witnesses (M28).
+    /// Too few brokers have been active for a whole session, which they must be to act as witnesses (M28).
     NewBrokers,
 }
 
-/// What a node knows about another one.
+/// One node's view of the pulses from another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerReport {
     /// The other node.
     pub node: NodeId,
     /// Its `broker-session-timeout`.
     pub session: Duration,
-    /// After how long without a pulse it is silent.
+    /// Its silence limit: the time without a pulse after which it is silent.
     pub limit: Duration,
-    /// Whether that is longer because it was fenced by a false alarm in the last ten minutes.
+    /// Whether the limit is raised because the node was fenced by a false alarm in the last ten minutes.
     pub had_false_alarm: bool,
-    /// The longest gap between two of its pulses in the last five minutes, unless it was silent.
+    /// The longest gap between two of its pulses in the last five minutes, not counting gaps that exceeded the limit.
     pub longest_gap: Duration,
 }
 
 impl Pulses {
-    /// What this node knows at present.
+    /// Returns this node's current view of the pulses.
     pub fn report(&self, now: Duration) -> PulseReport {
         let active = self
             .roster
@@ -64,6 +64,7 @@ impl Pulses {
         } else {
             Ok(self.timing.silence)
         };
+
         let peers = self.senders.iter().map(|(node, sender)| PeerReport {
             node: *node,
             session: sender.last.session,
@@ -81,21 +82,26 @@ impl Pulses {
 
     fn cut_links(&self, now: Duration) -> Vec<(NodeId, NodeId)> {
         let others = self.senders.keys().copied();
-        let fresh: Vec<_> = others
+        let fresh_pulses: Vec<_> = others
             .filter_map(|node| Some((node, self.fresh_pulse(node, now)?)))
             .collect();
-        let lives = |node: NodeId| node == self.me || self.fresh_pulse(node, now).is_some();
+        let is_running = |node: NodeId| node == self.me || self.fresh_pulse(node, now).is_some();
+
         let mut links = Vec::new();
-        for (observer, pulse) in &fresh {
-            let missed = pulse.silent.iter().filter(|node| lives(**node));
-            links.extend(missed.map(|node| (*observer, *node)));
+        for (observer, pulse) in &fresh_pulses {
+            let silent_nodes = pulse.silent.iter().filter(|node| is_running(**node));
+            links.extend(silent_nodes.map(|node| (*observer, *node)));
         }
-        // The others may need longer to notice that a node has vanished.
-        let lasting = self
+
+        // Wait a session before blaming a link of this node: the node may have vanished, and the others not noticed yet.
+        let long_silent = self
             .silent(now)
-            .filter(|(_, lasts)| *lasts > self.timing.session);
-        for node in lasting.map(|(node, _)| node).chain(self.never_heard(now)) {
-            let is_heard = fresh.iter().any(|(observer, pulse)| {
+            .filter(|(_, duration)| *duration > self.timing.session);
+        for node in long_silent
+            .map(|(node, _)| node)
+            .chain(self.never_heard(now))
+        {
+            let is_heard = fresh_pulses.iter().any(|(observer, pulse)| {
                 self.roster.observes(*observer, node)
                     && self.is_settled(*observer, now)
                     && !pulse.silent.contains(&node)
@@ -104,6 +110,7 @@ impl Pulses {
                 links.push((self.me, node));
             }
         }
+
         links.sort_unstable();
         links
     }

@@ -1,4 +1,4 @@
-//! Which brokers observe which, and which of them may testify (M27, M28).
+//! Tracks which brokers observe each other, and when each broker's state last changed (M27, M28).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_metadata::{BrokerRecord, BrokerState, MetadataImage};
 use quorate_types::{Incarnation, NodeId};
 
-/// The most nodes that observe a broker.
+/// The maximum number of nodes that observe one broker.
 const MAX_OBSERVERS: usize = 8;
 
 /// A registered broker.
@@ -28,18 +28,20 @@ pub(crate) struct Member {
 pub(crate) struct Roster {
     pub(crate) members: BTreeMap<NodeId, Member>,
     pub(crate) voters: Vec<NodeId>,
-    /// When a broker last lost an observer to another node, which happens only with more than nine brokers.
+    /// When one of a broker's observers was last replaced or removed. Observers are replaced only with more than nine brokers.
     pub(crate) reshuffled_at: Duration,
 }
 
 impl Roster {
-    /// Takes the brokers of a newer image. Returns those with a new false alarm.
+    /// Updates the brokers from a newer image. Returns those that have had a new false alarm (M30).
     pub(crate) fn update(&mut self, image: &MetadataImage, now: Duration) -> Vec<NodeId> {
         let ids: Vec<NodeId> = image.brokers().keys().copied().collect();
-        let mut before = std::mem::take(&mut self.members);
+        let mut old_members = std::mem::take(&mut self.members);
         let mut false_alarms = Vec::new();
+
         for broker in image.brokers().values() {
-            let (node, record) = (broker.node, image.broker_record(broker.node));
+            let node = broker.node;
+            let record = image.broker_record(node);
             let mut member = Member {
                 incarnation: broker.incarnation,
                 is_active: broker.state == BrokerState::Active,
@@ -48,7 +50,8 @@ impl Roster {
                 vanished_at: None,
                 observers: observers(node, &ids, &self.voters),
             };
-            if let Some(old) = before.remove(&node) {
+
+            if let Some(old) = old_members.remove(&node) {
                 if old.record.changed == record.changed {
                     member.changed_at = old.changed_at;
                 }
@@ -69,8 +72,9 @@ impl Roster {
     /// The observers of a broker, active or not.
     pub(crate) fn observers_of(&self, node: NodeId) -> impl Iterator<Item = (NodeId, &Member)> {
         let ids = self.members.get(&node).map(|member| &member.observers);
-        let each = ids.into_iter().flatten();
-        each.filter_map(|id| Some((*id, self.members.get(id)?)))
+        ids.into_iter()
+            .flatten()
+            .filter_map(|id| Some((*id, self.members.get(id)?)))
     }
 
     pub(crate) fn observes(&self, observer: NodeId, node: NodeId) -> bool {
@@ -78,17 +82,23 @@ impl Roster {
     }
 
     pub(crate) fn is_active(&self, node: NodeId) -> bool {
-        self.members.get(&node).is_some_and(|known| known.is_active)
+        self.members
+            .get(&node)
+            .is_some_and(|member| member.is_active)
     }
 }
 
-/// The nodes that observe `node`: the other voters, then the next brokers by id, eight at most. `brokers` is sorted.
+/// Chooses up to [`MAX_OBSERVERS`] observers for `node`: first the other voters, then the brokers that follow it in ID
+/// order. `brokers` must be sorted.
 fn observers(node: NodeId, brokers: &[NodeId], voters: &[NodeId]) -> Vec<NodeId> {
     let after = brokers.iter().filter(|other| **other > node);
     let ring = after.chain(brokers.iter().filter(|other| **other < node));
-    let (first, others): (Vec<NodeId>, Vec<NodeId>) = ring.partition(|id| voters.contains(id));
-    let all = first.into_iter().chain(others);
-    all.take(MAX_OBSERVERS).collect()
+    let (voting, others): (Vec<NodeId>, Vec<NodeId>) = ring.partition(|id| voters.contains(id));
+    voting
+        .into_iter()
+        .chain(others)
+        .take(MAX_OBSERVERS)
+        .collect()
 }
 
 #[cfg(test)]
@@ -99,8 +109,8 @@ mod tests {
     fn voters_observe_first() {
         let brokers: Vec<NodeId> = (1..=20).map(NodeId::new).collect();
         let ids = |observed: u32| -> Vec<u32> {
-            let found = observers(NodeId::new(observed), &brokers, &brokers[..3]);
-            found.iter().map(|id| id.get()).collect()
+            let nodes = observers(NodeId::new(observed), &brokers, &brokers[..3]);
+            nodes.iter().map(|id| id.get()).collect()
         };
         assert_eq!(ids(2), [3, 1, 4, 5, 6, 7, 8, 9]);
         assert_eq!(ids(18), [1, 2, 3, 19, 20, 4, 5, 6]);

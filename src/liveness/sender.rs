@@ -1,32 +1,32 @@
-//! Pulses, and what a node knows about one other process from them (M27).
+//! The pulse message, and the state that a node keeps for each process that sends it pulses (M27).
 
 use std::time::Duration;
 
 use quorate_types::{Incarnation, NodeId, Term};
 
-/// How many times the longest recent gap a silence must last.
+/// The silence limit is at least this multiple of the longest recent gap between pulses.
 const GAP_FACTOR: u32 = 3;
-/// For how many minutes a gap counts as recent.
+/// The number of minutes for which a gap counts as recent.
 const GAP_MINUTES: usize = 5;
 const MINUTE: Duration = Duration::from_secs(60);
-/// For how long a false alarm doubles a broker's limit (M30).
+/// The time for which a false alarm doubles a broker's silence limit (M30).
 const DOUBLED_FOR: Duration = Duration::from_secs(600);
 /// Three doublings make the limit as long as the session.
 const MAX_DOUBLINGS: u32 = 3;
 
-/// The times of pulses, which follow from the session timeout.
+/// The interval and timeouts of pulses, which are derived from the session timeout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PulseTiming {
-    /// The pause between two pulses.
+    /// The time between two pulses.
     pub interval: Duration,
-    /// A node without a pulse for this long is silent, unless its limit has grown.
+    /// The minimum silence limit. A node is silent once it has sent no pulse for its silence limit.
     pub silence: Duration,
-    /// A node without a pulse for this long is silent in any case.
+    /// The session timeout, which is also the maximum silence limit.
     pub session: Duration,
 }
 
 impl PulseTiming {
-    /// A sixtieth and a sixth of the session.
+    /// Uses a sixtieth of the session as the interval, and a sixth as the minimum silence limit.
     pub fn new(session: Duration) -> Self {
         Self {
             interval: session / 60,
@@ -35,7 +35,7 @@ impl PulseTiming {
         }
     }
 
-    /// The times between this node and one with that session: the longer ones count.
+    /// Returns the timing that applies to a peer with the given session timeout. The longer of the two sessions applies.
     pub(crate) fn with(self, session: Duration) -> Self {
         if session > self.session {
             Self::new(session)
@@ -44,20 +44,20 @@ impl PulseTiming {
         }
     }
 
-    /// A pulse or a tick that is older than this is out of date.
+    /// The age at which a pulse or a tick is out of date.
     pub(crate) fn stale_after(self) -> Duration {
         self.interval * 3
     }
 }
 
-/// What a node tells another one.
+/// A small heartbeat that nodes send directly to each other.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pulse {
     /// When it was sent, by the sender's monotonic clock.
     pub sent: Duration,
-    /// The newest pulse that the sender has from the receiver.
+    /// Confirms the latest pulse that the sender has received from the receiver.
     pub echo: Option<Echo>,
-    /// The nodes that the sender does not hear.
+    /// The nodes that are silent to the sender.
     pub silent: Vec<NodeId>,
     /// The Raft term of the last entry that the sender has applied.
     pub term: Term,
@@ -65,16 +65,16 @@ pub struct Pulse {
     pub session: Duration,
 }
 
-/// Confirms a pulse to the process that sent it.
+/// The confirmation of a pulse, which is returned to the process that sent it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Echo {
-    /// That process.
+    /// The process that sent the confirmed pulse.
     pub incarnation: Incarnation,
-    /// [`Pulse::sent`] of that pulse.
+    /// [`Pulse::sent`] of the confirmed pulse.
     pub sent: Duration,
-    /// The time since it arrived.
+    /// The time since the confirmed pulse arrived.
     pub age: Duration,
-    /// A promise: the process does not count as silent until this long after that pulse arrived.
+    /// A promise not to report the process as silent until this long after the confirmed pulse arrived.
     pub limit: Duration,
 }
 
@@ -89,8 +89,8 @@ impl Gaps {
     fn add(&mut self, gap: Duration, now: Duration) {
         let minute = now.as_secs() / MINUTE.as_secs();
         let slot = |number: u64| (number % GAP_MINUTES as u64) as usize;
-        for passed in (self.minute + 1..=minute).take(GAP_MINUTES) {
-            self.longest[slot(passed)] = Duration::ZERO;
+        for elapsed_minute in (self.minute + 1..=minute).take(GAP_MINUTES) {
+            self.longest[slot(elapsed_minute)] = Duration::ZERO;
         }
         self.minute = minute;
         self.longest[slot(minute)] = gap.max(self.longest[slot(minute)]);
@@ -101,26 +101,26 @@ impl Gaps {
     }
 }
 
-/// A time in which an observer has not called this node silent, and will not (M29). By this node's clock.
+/// A period, on this node's clock, in which an observer has promised not to report this node as silent (M29).
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Support {
     pub(crate) since: Duration,
     pub(crate) until: Duration,
 }
 
-/// A process from which pulses have come.
+/// A process from which this node has received pulses.
 #[derive(Debug, Clone)]
 pub(crate) struct Sender {
     pub(crate) incarnation: Incarnation,
     pub(crate) last: Pulse,
     pub(crate) heard_at: Duration,
-    /// How long it may be without a pulse.
+    /// Its silence limit: the time without a pulse after which it is silent.
     pub(crate) limit: Duration,
-    /// It is not silent before this time: an echo may have promised that.
+    /// The time before which it must not be reported as silent, because an echo may have promised that.
     promised_until: Duration,
     pub(crate) gaps: Gaps,
     pub(crate) round_trip: Option<Duration>,
-    /// Recent false alarms, and when the last one was.
+    /// The number of recent false alarms, and the time of the last one.
     false_alarms: (u32, Duration),
     pub(crate) support: Option<Support>,
 }
@@ -140,39 +140,47 @@ impl Sender {
         }
     }
 
-    /// When it becomes silent for an observer that has listened since `awake_since`.
+    /// The time at which the sender becomes silent, given that this node has been listening since `awake_since`.
     pub(crate) fn silent_at(&self, awake_since: Duration) -> Duration {
         self.promised_until.max(awake_since + self.limit)
     }
 
-    /// Takes its next pulse. The gap does not count if it was silent: that is no sign of load, and M30 judges it.
+    /// Records the sender's next pulse, and adapts its silence limit. A gap that exceeded the limit does not raise it,
+    /// because it indicates an outage rather than load. M30 handles such gaps.
     pub(crate) fn hear(
         &mut self,
         pulse: Pulse,
-        own: PulseTiming,
+        own_timing: PulseTiming,
         awake_since: Duration,
         now: Duration,
     ) {
-        let timing = own.with(pulse.session);
-        let is_usual = now <= self.silent_at(awake_since);
+        let timing = own_timing.with(pulse.session);
+        let is_in_time = now <= self.silent_at(awake_since);
         let gap = now.saturating_sub(self.heard_at.max(awake_since));
-        self.gaps.add(gap * u32::from(is_usual), now);
+        self.gaps.add(gap * u32::from(is_in_time), now);
+
         if let Some(echo) = pulse.echo {
-            // It rises slowly, because a node that stood still measures its own pause.
-            let measured = now.saturating_sub(echo.sent + echo.age);
-            let most = self.round_trip.map(|known| known + timing.interval / 4);
-            self.round_trip = Some(most.map_or(measured, |limit| limit.min(measured)));
+            // Let the estimate rise only slowly, because the measurement includes any pause of this node.
+            let sample = now.saturating_sub(echo.sent + echo.age);
+            let ceiling = self
+                .round_trip
+                .map(|round_trip| round_trip + timing.interval / 4);
+            self.round_trip = Some(ceiling.map_or(sample, |ceiling| ceiling.min(sample)));
         }
+
         // The echoes to a distant node must arrive before its lease ends.
-        let distance = self.round_trip.unwrap_or_default() * 2 + timing.stale_after();
-        let usual = (self.gaps.longest() * GAP_FACTOR).max(distance);
-        let doubled = timing.silence.max(usual) * (1 << self.doublings(now));
-        self.limit = doubled.min(timing.session);
+        let limit_for_distance = self.round_trip.unwrap_or_default() * 2 + timing.stale_after();
+        let adaptive_limit = (self.gaps.longest() * GAP_FACTOR).max(limit_for_distance);
+        let limit = timing.silence.max(adaptive_limit) * (1 << self.doublings(now));
+        self.limit = limit.min(timing.session);
         self.promised_until = self.promised_until.max(now + self.limit);
-        (self.last, self.heard_at) = (pulse, now);
+
+        self.last = pulse;
+        self.heard_at = now;
     }
 
-    /// Takes its promise not to call this node silent before `until`. Returns whether its support begins anew.
+    /// Records the sender's promise not to report this node as silent before `until`. Returns whether this starts a new
+    /// period of support.
     pub(crate) fn extend_support(&mut self, until: Duration, now: Duration) -> bool {
         match &mut self.support {
             Some(support) if now <= support.until => support.until = support.until.max(until),
@@ -185,6 +193,7 @@ impl Sender {
         false
     }
 
+    /// The number of times that the silence limit is currently doubled because of false alarms.
     pub(crate) fn doublings(&self, now: Duration) -> u32 {
         let (count, last) = self.false_alarms;
         if now < last + DOUBLED_FOR { count } else { 0 }

@@ -1,4 +1,4 @@
-//! What the controller knows about one broker.
+//! The state that the active controller keeps for each broker.
 
 use std::time::Duration;
 
@@ -6,68 +6,70 @@ use quorate_types::{BrokerEpoch, RaftIndex};
 
 use crate::messages::{ConnectionId, StaysFenced};
 
-/// Unanswered probes before a suspicion is dropped. There are several, because a process that is being killed
-/// loses its connections before its listener closes.
+/// The number of unanswered probes after which a suspicion is dropped. One is not enough, because a process that is being
+/// killed loses its connections before its listener closes.
 const MAX_SILENT_PROBES: u8 = 10;
 
-/// Whether a broker's process may be gone, and what the probes have shown.
+/// Whether a broker's process is suspected to have died, and what the probes have shown so far (M17).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Suspicion {
     None,
     Probing {
         /// When to send the next probe.
-        at: Duration,
-        /// Connections refused in a row.
-        refused: u8,
-        /// The probe is in flight.
+        next_probe_at: Duration,
+        /// The number of consecutive probes whose connection was refused.
+        refusals: u8,
+        /// Whether a probe is in flight.
         in_flight: bool,
-        /// Probes left that may go unanswered before the suspicion is dropped.
-        left: u8,
+        /// The number of probes that may still go unanswered before the suspicion is dropped.
+        attempts_left: u8,
     },
 }
 
 impl Suspicion {
-    pub(crate) fn begin(at: Duration) -> Self {
+    pub(crate) fn begin(next_probe_at: Duration) -> Self {
         Self::Probing {
-            at,
-            refused: 0,
+            next_probe_at,
+            refusals: 0,
             in_flight: false,
-            left: MAX_SILENT_PROBES,
+            attempts_left: MAX_SILENT_PROBES,
         }
     }
 }
 
+/// The session of one registration of a broker.
 #[derive(Debug, Clone)]
 pub(crate) struct Session {
     pub(crate) epoch: BrokerEpoch,
-    /// When the broker last made progress, as its heartbeats say. The session runs from then.
+    /// When the broker last made progress, according to its heartbeats. The session timeout counts from this time.
     pub(crate) last_progress: Duration,
-    /// `None` until this controller has had one.
+    /// When the last heartbeat arrived. `None` until this controller has received one.
     pub(crate) last_heartbeat: Option<Duration>,
-    /// The broker's own `broker-session-timeout`, as its pulses say; zero if it sends none.
+    /// The broker's own `broker-session-timeout`, according to its pulses. Zero if it sends none.
     pub(crate) timeout: Duration,
     pub(crate) connection: Option<ConnectionId>,
     pub(crate) applied: RaftIndex,
-    /// An entry of the metadata log that the broker had not applied at a heartbeat, and when that was.
+    /// An entry of the metadata log that the broker has not applied yet, and when a heartbeat first showed that.
     pub(crate) behind: Option<(RaftIndex, Duration)>,
     pub(crate) suspicion: Suspicion,
-    /// A proposal about this broker is in flight.
-    pub(crate) proposing: bool,
-    /// The probe that must succeed before the broker is unfenced is in flight.
-    pub(crate) calling_back: bool,
-    /// Why the last such probe failed.
+    /// Whether a proposal about this broker is in flight.
+    pub(crate) is_proposing: bool,
+    /// Whether the probe that must succeed before the broker is unfenced is in flight.
+    pub(crate) is_verifying_address: bool,
+    /// The reason why the last probe before unfencing failed.
     pub(crate) stays_fenced: Option<StaysFenced>,
     /// The cause of a fencing that is not in the image yet. An attempt that timed out may still be applied, so the
     /// controller repeats it until the image shows it (M16).
     pub(crate) fencing: Option<String>,
     /// The fencing is not proposed again before this time.
     pub(crate) fence_retry_at: Duration,
-    /// Fencings in a row.
+    /// The number of times that the broker was fenced recently.
     pub(crate) fence_count: u32,
+    /// The broker is not unfenced before this time.
     pub(crate) fenced_until: Duration,
     /// The entry of the metadata log that began the broker's shutdown.
     pub(crate) shutdown_at: Option<RaftIndex>,
-    /// Milliseconds by which its wall clock is ahead of this controller's monotonic one.
+    /// The milliseconds by which the broker's wall clock is ahead of this controller's monotonic clock.
     pub(crate) clock_ahead: Option<i64>,
 }
 
@@ -82,8 +84,8 @@ impl Session {
             applied: RaftIndex::ZERO,
             behind: None,
             suspicion: Suspicion::None,
-            proposing: false,
-            calling_back: false,
+            is_proposing: false,
+            is_verifying_address: false,
             stays_fenced: None,
             fencing: None,
             fence_retry_at: Duration::ZERO,
@@ -94,15 +96,15 @@ impl Session {
         }
     }
 
-    /// How long the broker has sent heartbeats without applying an entry that the controller has applied.
+    /// Records the broker's applied index, and returns for how long it has been missing an entry that the controller has applied.
     pub(crate) fn behind_for(
         &mut self,
         applied: RaftIndex,
-        controller: RaftIndex,
+        controller_applied: RaftIndex,
         now: Duration,
     ) -> Duration {
         if self.behind.is_none_or(|(index, _)| index <= applied) {
-            self.behind = (applied < controller).then_some((controller, now));
+            self.behind = (applied < controller_applied).then_some((controller_applied, now));
         }
         self.behind
             .map_or(Duration::ZERO, |(_, since)| now.saturating_sub(since))
