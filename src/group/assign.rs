@@ -1,5 +1,5 @@
-//! Assignors: they compute the target assignment of a group. Pure functions of the members, their
-//! topics and the partitions they own now, so every node computes the same result.
+//! The assignors, which compute the target assignment of a group. They depend only on the members, their subscriptions and
+//! the partitions that they currently own, so every node computes the same result.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,13 +8,13 @@ use quorate_types::{Assignor, InstanceId, MemberId, PartitionId, TopicId, TopicP
 /// A group member as the assignor sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Subscriber {
-    /// The instance id of a static member. A restarted member takes its predecessor's place.
+    /// The instance ID of a static member, which lets a restarted member take its predecessor's place.
     pub instance: Option<InstanceId>,
     /// The subscribed topics that exist.
     pub topics: BTreeSet<TopicId>,
     /// The partitions that the member owns and is not revoking.
     pub owned: BTreeSet<TopicPartition>,
-    /// The owned partitions that the member could not revoke soon.
+    /// The owned partitions that the member is still processing, and therefore could not release soon.
     pub in_use: BTreeSet<TopicPartition>,
 }
 
@@ -39,26 +39,30 @@ fn partitions(topic: TopicId, count: u32) -> impl Iterator<Item = TopicPartition
     (0..count).map(move |number| TopicPartition::new(topic, PartitionId::new(number)))
 }
 
-/// The subscribers of each topic, as indexes into `members`. They are ordered by instance id if
-/// there is one, else by member id.
+/// Returns the subscribers of each topic, as indexes into `members`. They are ordered by instance ID, or by member ID if
+/// they have none.
 fn subscribers(
     members: &BTreeMap<MemberId, Subscriber>,
     topics: &BTreeMap<TopicId, u32>,
 ) -> BTreeMap<TopicId, Vec<usize>> {
-    let mut ordered: Vec<(&str, usize, &Subscriber)> = members
+    let mut sorted_members: Vec<(&str, usize, &Subscriber)> = members
         .iter()
         .enumerate()
-        .map(|(number, (id, member))| {
-            let place = member.instance.as_ref().map(InstanceId::as_str);
-            (place.unwrap_or(id.as_str()), number, member)
+        .map(|(index, (id, member))| {
+            let sort_key = member
+                .instance
+                .as_ref()
+                .map_or(id.as_str(), InstanceId::as_str);
+            (sort_key, index, member)
         })
         .collect();
-    ordered.sort_unstable_by_key(|(place, number, _)| (*place, *number));
+    sorted_members.sort_unstable_by_key(|(sort_key, index, _)| (*sort_key, *index));
+
     let subscribers_of = |topic: &TopicId| {
-        let subscribed = ordered
+        let subscribers = sorted_members
             .iter()
             .filter(|(_, _, subscriber)| subscriber.topics.contains(topic));
-        subscribed.map(|(_, number, _)| *number).collect()
+        subscribers.map(|(_, index, _)| *index).collect()
     };
     topics
         .keys()
@@ -74,18 +78,20 @@ fn range(members: &BTreeMap<MemberId, Subscriber>, topics: &BTreeMap<TopicId, u3
         if subscribers.is_empty() {
             continue;
         }
+
         let count = topics[&topic] as usize;
-        let (each, remainder) = (count / subscribers.len(), count % subscribers.len());
-        let mut rest = partitions(topic, topics[&topic]);
-        for (place, member) in subscribers.into_iter().enumerate() {
-            let share = each + usize::from(place < remainder);
-            shares[member].extend(rest.by_ref().take(share));
+        let min_share = count / subscribers.len();
+        let remainder = count % subscribers.len();
+        let mut unassigned = partitions(topic, topics[&topic]);
+        for (position, member) in subscribers.into_iter().enumerate() {
+            let share = min_share + usize::from(position < remainder);
+            shares[member].extend(unassigned.by_ref().take(share));
         }
     }
     by_member_id(members, shares)
 }
 
-/// Maps the member indexes back to member ids.
+/// Maps the member indexes back to member IDs.
 fn by_member_id(
     members: &BTreeMap<MemberId, Subscriber>,
     shares: Vec<BTreeSet<TopicPartition>>,
@@ -134,8 +140,8 @@ impl TargetBuilder {
     }
 }
 
-/// Balances the partitions: no single move to another subscriber would make the assignment more
-/// even. A member keeps what it owns unless balance requires a move.
+/// The uniform sticky assignor. In its result, no single move to another subscriber would make the assignment more even.
+/// A member keeps the partitions that it owns unless the balance requires a move.
 fn uniform(
     members: &BTreeMap<MemberId, Subscriber>,
     topics: &BTreeMap<TopicId, u32>,
@@ -145,21 +151,24 @@ fn uniform(
         in_use: vec![BTreeSet::new(); members.len()],
         subscribers: subscribers(members, topics),
     };
+
+    // Members keep the partitions that still exist and that they still subscribe to.
     let mut assigned = BTreeSet::new();
-    for (number, member) in members.values().enumerate() {
+    for (index, member) in members.values().enumerate() {
         for partition in &member.owned {
             let topic = partition.topic_id;
             let exists = topics.get(&topic) > Some(&partition.partition.get());
             if exists && member.topics.contains(&topic) && assigned.insert(*partition) {
                 if member.in_use.contains(partition) {
-                    target.in_use[number].insert(*partition);
+                    target.in_use[index].insert(*partition);
                 } else {
-                    target.add(number, *partition);
+                    target.add(index, *partition);
                 }
             }
         }
     }
-    // Topics with few subscribers come first.
+
+    // Assign the remaining partitions, starting with the topics that have the fewest subscribers.
     let mut order: Vec<(usize, TopicId)> = target
         .subscribers
         .iter()
@@ -169,12 +178,13 @@ fn uniform(
     for (_, topic) in &order {
         for partition in partitions(*topic, topics[topic]) {
             if !assigned.contains(&partition)
-                && let Some(least) = target.least_loaded(*topic)
+                && let Some(least_loaded) = target.least_loaded(*topic)
             {
-                target.add(least, partition);
+                target.add(least_loaded, partition);
             }
         }
     }
+
     balance(&mut target, &order);
     for (share, in_use) in target.movable.iter_mut().zip(target.in_use) {
         share.extend(in_use);
@@ -186,32 +196,32 @@ fn uniform(
 /// sum of the squared loads, so the loop ends.
 fn balance(target: &mut TargetBuilder, order: &[(usize, TopicId)]) {
     loop {
-        let mut moved = false;
+        let mut has_moved = false;
         for (_, topic) in order {
             let Some(subscribers) = target.subscribers.get(topic).cloned() else {
                 continue;
             };
             // Take the last partition of the member with the most partitions.
-            while let Some(least) = target.least_loaded(*topic) {
+            while let Some(least_loaded) = target.least_loaded(*topic) {
                 let owners = subscribers
                     .iter()
                     .copied()
                     .filter(|member| target.next_to_move(*member, *topic).is_some());
-                let Some(most) = owners.max_by_key(|member| target.load(*member)) else {
+                let Some(most_loaded) = owners.max_by_key(|member| target.load(*member)) else {
                     break;
                 };
-                if target.load(least) + 1 >= target.load(most) {
+                if target.load(least_loaded) + 1 >= target.load(most_loaded) {
                     break;
                 }
-                let Some(partition) = target.next_to_move(most, *topic) else {
+                let Some(partition) = target.next_to_move(most_loaded, *topic) else {
                     break;
                 };
-                target.remove(most, partition);
-                target.add(least, partition);
-                moved = true;
+                target.remove(most_loaded, partition);
+                target.add(least_loaded, partition);
+                has_moved = true;
             }
         }
-        if !moved {
+        if !has_moved {
             return;
         }
     }

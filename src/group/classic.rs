@@ -1,9 +1,9 @@
-//! One classic group, as its coordinator sees it. Its generation is in the metadata image. Only sessions, requests
-//! that wait, and what members offer for the next generation are local to the coordinator.
+//! The coordinator's state machine for one classic group (M23). The current generation is in the metadata image. Only
+//! sessions, waiting requests, and the members' metadata for the next generation are local to the coordinator.
 //!
-//! A rebalance has two phases. In the first, members join; it ends with a new generation in the image. In the
-//! second, the leader's assignments are stored, and every member fetches its own. Both take effect when the image
-//! shows them, so a new coordinator goes on where the last one stopped.
+//! A rebalance has two phases. In the join phase, the members join, and a new generation is stored. In the sync phase, the
+//! group leader's assignments are stored, and every member fetches its own. Each phase ends when the image shows its result,
+//! so a new coordinator can continue where the previous one stopped.
 
 mod generation;
 mod requests;
@@ -23,8 +23,8 @@ use crate::events::{Action, GroupError, ProposalId, RequestId};
 use crate::memory::{ITEM_MEMORY, MEMBER_MEMORY};
 use crate::timing::GroupTiming;
 
-/// What a classic group's state is checked against.
-pub(crate) struct Surroundings<'a> {
+/// The inputs that [`ClassicState`] needs for every event.
+pub(crate) struct ClassicContext<'a> {
     pub(crate) now: Duration,
     pub(crate) timing: &'a GroupTiming,
     /// The group in the newest image.
@@ -34,34 +34,36 @@ pub(crate) struct Surroundings<'a> {
 /// The coordinator's state of a classic group.
 #[derive(Debug, Default)]
 pub(crate) struct ClassicState {
-    /// The members of the generation in the image, without those that have left since, and those that join.
-    seats: BTreeMap<MemberId, Seat>,
-    /// Ids that new members have got and not used yet (KIP-394), with the end of their validity.
+    /// The sessions of the current generation's members that have not left, and of the members that are joining.
+    sessions: BTreeMap<MemberId, ClassicSession>,
+    /// The IDs that new members have been given but have not joined with yet (KIP-394), each with its expiry time.
     new_ids: BTreeMap<MemberId, Duration>,
-    /// The version in the image, as of the last update.
+    /// The group's version in the image, as of the last update.
     version: Option<GroupVersion>,
-    /// While members join for the next generation: when to go on without the others.
+    /// Set while the members are joining the next generation.
     joining: Option<JoinPhase>,
-    /// The leader's assignments that are not in the image yet.
+    /// The group leader's assignments, until they are in the image.
     assignments: Option<Vec<ClassicAssignment>>,
-    /// A static member that has come back under another id, with its old one.
+    /// A static member that has returned under a new member ID, until the image shows that.
     replacement: Option<Replacement>,
-    /// Members that have not fetched their assignment by then are removed.
+    /// The deadline for SyncGroup. Members that have not sent one by then are removed.
     sync_until: Option<Duration>,
-    /// The last members, which have left, but are still in the image.
+    /// LeaveGroup requests that have emptied the group, and wait until the image no longer shows their member.
     leaving: Vec<(RequestId, MemberId)>,
-    in_flight: Option<Proposed>,
-    /// The earliest time of the next proposal, after one that failed.
+    in_flight: Option<Proposal>,
+    /// The earliest time for the next proposal, after one has failed.
     not_before: Duration,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct JoinPhase {
+    /// When the rebalance continues without the members that have not joined.
     until: Duration,
-    /// Others may join that the group does not know yet.
+    /// Whether to wait until the deadline even if all known members have joined. The first members of a group do that.
     waits_for_more: bool,
 }
 
+/// A static member that takes over the place of its `former` member ID without a rebalance (KIP-345).
 #[derive(Debug)]
 struct Replacement {
     former: MemberId,
@@ -70,28 +72,32 @@ struct Replacement {
     join: Box<Join>,
 }
 
+/// A change that has been proposed to the quorum.
 #[derive(Debug)]
-struct Proposed {
+struct Proposal {
     id: ProposalId,
     change: ClassicChange,
+    /// The group's version before the change.
     from: Option<GroupVersion>,
     is_applied: bool,
 }
 
-/// A member's place in the group.
+/// The session of one member of a classic group.
 #[derive(Debug)]
-struct Seat {
+struct ClassicSession {
     instance: Option<InstanceId>,
-    session: Duration,
-    rebalance: Duration,
+    session_timeout: Duration,
+    rebalance_timeout: Duration,
     expires_at: Duration,
     /// The assignors that the member supports.
     protocols: Vec<String>,
-    /// What the member counts against `group-max-bytes`.
+    /// The bytes that the member counts against `group-max-bytes`.
     bytes: usize,
-    /// About the bytes of this seat, without `join`.
+    /// The approximate memory use of this session in bytes, excluding `join`.
     memory: usize,
+    /// The member's waiting JoinGroup request.
     join: Option<PendingJoin>,
+    /// The member's waiting SyncGroup request.
     sync: Option<RequestId>,
     has_synced: bool,
 }
@@ -102,7 +108,7 @@ struct PendingJoin {
     join: Box<Join>,
     /// See [`Join::memory`].
     memory: usize,
-    /// Whether a proposed generation has it.
+    /// Whether the member is part of a generation that has been proposed.
     is_proposed: bool,
 }
 
@@ -114,7 +120,7 @@ fn answer(out: &mut Vec<Action>, request: RequestId, result: Result<ClassicAnswe
     out.push(Action::AnswerClassic { request, result });
 }
 
-impl<'a> Surroundings<'a> {
+impl<'a> ClassicContext<'a> {
     fn members(&self) -> Option<&'a ClassicMembers> {
         self.group?.members.classic()
     }
@@ -124,16 +130,16 @@ impl<'a> Surroundings<'a> {
     }
 }
 
-impl Seat {
+impl ClassicSession {
     fn new(profile: &ClassicMember, protocols: Vec<String>, bytes: usize, now: Duration) -> Self {
-        let session = milliseconds(profile.session_timeout_ms);
-        let names = protocols.iter().map(|name| ITEM_MEMORY + name.len());
+        let session_timeout = milliseconds(profile.session_timeout_ms);
+        let protocol_bytes = protocols.iter().map(|name| ITEM_MEMORY + name.len());
         Self {
-            memory: MEMBER_MEMORY + names.sum::<usize>(),
+            memory: MEMBER_MEMORY + protocol_bytes.sum::<usize>(),
             instance: profile.instance.clone(),
-            session,
-            rebalance: milliseconds(profile.rebalance_timeout_ms),
-            expires_at: now + session,
+            session_timeout,
+            rebalance_timeout: milliseconds(profile.rebalance_timeout_ms),
+            expires_at: now + session_timeout,
             protocols,
             bytes,
             join: None,
@@ -142,14 +148,14 @@ impl Seat {
         }
     }
 
-    /// The place of a member that sends this request.
+    /// Creates the session of the member that has sent this JoinGroup request.
     fn joining(join: &Join, now: Duration) -> Self {
         let protocols = join.protocols.iter().map(|(name, _)| name.clone());
         Self::new(&join.profile, protocols.collect(), join.size(), now)
     }
 
-    /// Ends the requests that wait.
-    fn refuse(&mut self, error: &GroupError, out: &mut Vec<Action>) {
+    /// Fails the member's waiting requests with `error`.
+    fn fail_requests(&mut self, error: &GroupError, out: &mut Vec<Action>) {
         let join = self.join.take().map(|join| join.request);
         for request in join.into_iter().chain(self.sync.take()) {
             answer(out, request, Err(error.clone()));
@@ -158,7 +164,7 @@ impl Seat {
 }
 
 impl ClassicState {
-    /// The state of a group without members, at this version.
+    /// Creates the state of a group that has no members and is at `version`.
     pub(crate) fn new(version: Option<GroupVersion>) -> Self {
         Self {
             version,
@@ -166,87 +172,97 @@ impl ClassicState {
         }
     }
 
-    /// Whether the members have to join again, or the generation in which they did is not in the image yet.
-    pub(crate) fn is_rebalancing(&self, at: &Surroundings<'_>) -> bool {
-        let proposed = self.undecided(at).map(|proposed| &proposed.change);
-        self.joining.is_some() || matches!(proposed, Some(ClassicChange::Generation(_)))
+    /// Whether the members must rejoin, or have rejoined but the new generation is not in the image yet.
+    pub(crate) fn is_rebalancing(&self, cx: &ClassicContext<'_>) -> bool {
+        let change = self.pending_proposal(cx).map(|proposal| &proposal.change);
+        self.joining.is_some() || matches!(change, Some(ClassicChange::Generation(_)))
     }
 
-    /// The proposal that the image does not show yet. The image may show it before the quorum has answered.
-    fn undecided(&self, at: &Surroundings<'_>) -> Option<&Proposed> {
+    /// Returns the proposal in flight, unless the image already shows it. That can happen before its result arrives.
+    fn pending_proposal(&self, cx: &ClassicContext<'_>) -> Option<&Proposal> {
         self.in_flight
             .as_ref()
-            .filter(|proposal| !proposal.is_shown(at))
+            .filter(|proposal| !proposal.is_shown(cx))
     }
 
-    /// About the bytes that this state takes beyond the image.
+    /// The approximate number of bytes that this state holds outside the image.
     pub(crate) fn memory(&self) -> usize {
-        let seats = self.seats.values().map(|seat| seat.memory);
-        let pending = self.seats.values().filter_map(|seat| seat.join.as_ref());
+        let sessions = self.sessions.values().map(|session| session.memory);
+        let joins = self
+            .sessions
+            .values()
+            .filter_map(|session| session.join.as_ref());
         let replacement = self.replacement.as_ref();
         let assignments = self.assignments.iter().flatten();
 
-        seats.sum::<usize>()
-            + pending.map(|pending| pending.memory).sum::<usize>()
+        sessions.sum::<usize>()
+            + joins.map(|join| join.memory).sum::<usize>()
             + replacement.map_or(0, |replacement| replacement.join.memory())
             + assignments.map(ClassicAssignment::size).sum::<usize>()
             + self.new_ids.len() * MEMBER_MEMORY
     }
 
-    /// Removes the members whose proposal the quorum has no room for. The others rebalance without them.
+    /// Handles a proposal that the quorum has rejected because of a limit. The members that caused the growth are removed,
+    /// and the others rebalance without them.
     pub(crate) fn refuse_growth(
         &mut self,
-        at: &Surroundings<'_>,
+        cx: &ClassicContext<'_>,
         id: ProposalId,
         error: &GroupError,
         out: &mut Vec<Action>,
     ) {
-        let Some(proposed) = self.in_flight.as_ref().filter(|it| it.id == id) else {
+        let Some(proposal) = self.in_flight.as_ref().filter(|proposal| proposal.id == id) else {
             return;
         };
-        let refused: Vec<MemberId> = match &proposed.change {
-            ClassicChange::Generation(_) => self.grown_members(at),
+        let rejected_members: Vec<MemberId> = match &proposal.change {
+            ClassicChange::Generation(_) => self.grown_members(cx),
             ClassicChange::Assignments(_) => {
-                let leader = at.members().and_then(|members| members.leader.clone());
+                let leader = cx.members().and_then(|members| members.leader.clone());
                 leader.into_iter().collect()
             }
             ClassicChange::Replacement { member, .. } => vec![member.clone()],
         };
 
-        if let Some(replacement) = self.replacement.take_if(|it| refused.contains(&it.member)) {
+        if let Some(replacement) = self
+            .replacement
+            .take_if(|replacement| rejected_members.contains(&replacement.member))
+        {
             answer(out, replacement.request, Err(error.clone()));
         }
-        for member in &refused {
-            if let Some(mut seat) = self.seats.remove(member) {
-                seat.refuse(error, out);
+        for member in &rejected_members {
+            if let Some(mut session) = self.sessions.remove(member) {
+                session.fail_requests(error, out);
             }
         }
-        self.start_rebalance(at, out);
+        self.start_rebalance(cx, out);
     }
 
-    /// The joining members that are new or larger than in the image; all joining members if there are no such.
-    fn grown_members(&self, at: &Surroundings<'_>) -> Vec<MemberId> {
-        let joining = self.seats.iter().filter(|(_, seat)| seat.join.is_some());
-        let (grown, others): (Vec<_>, Vec<_>) = joining.partition(|(id, seat)| {
-            let member = at.members().and_then(|members| members.members.get(*id));
-            member.is_none_or(|member| seat.bytes > member.size(id, member.metadata.len()))
+    /// Returns the joining members that are new or larger than in the image, or all joining members if none has grown.
+    fn grown_members(&self, cx: &ClassicContext<'_>) -> Vec<MemberId> {
+        let joining = self
+            .sessions
+            .iter()
+            .filter(|(_, session)| session.join.is_some());
+        let (grown, others): (Vec<_>, Vec<_>) = joining.partition(|(id, session)| {
+            let member = cx.members().and_then(|members| members.members.get(*id));
+            member.is_none_or(|member| session.bytes > member.size(id, member.metadata.len()))
         });
 
-        let refused = if grown.is_empty() { others } else { grown };
-        refused.into_iter().map(|(id, _)| id.clone()).collect()
+        let members = if grown.is_empty() { others } else { grown };
+        members.into_iter().map(|(id, _)| id.clone()).collect()
     }
 
-    fn remove(&mut self, at: &Surroundings<'_>, member: &MemberId, out: &mut Vec<Action>) {
-        if let Some(mut seat) = self.seats.remove(member) {
-            seat.refuse(&GroupError::UnknownMember(member.clone()), out);
-            self.start_rebalance(at, out);
+    fn remove(&mut self, cx: &ClassicContext<'_>, member: &MemberId, out: &mut Vec<Action>) {
+        if let Some(mut session) = self.sessions.remove(member) {
+            session.fail_requests(&GroupError::UnknownMember(member.clone()), out);
+            self.start_rebalance(cx, out);
         }
     }
 
-    /// Ends all requests that wait, because this node does not coordinate the group any more.
-    pub(crate) fn give_up(mut self, error: &GroupError, out: &mut Vec<Action>) {
-        for seat in self.seats.values_mut() {
-            seat.refuse(error, out);
+    /// Fails all waiting requests with `error`, because this state is being discarded.
+    pub(crate) fn fail_all(mut self, error: &GroupError, out: &mut Vec<Action>) {
+        for session in self.sessions.values_mut() {
+            session.fail_requests(error, out);
         }
         let leaving = self.leaving.into_iter().map(|(request, _)| request);
         for request in leaving.chain(self.replacement.map(|replacement| replacement.request)) {
@@ -254,10 +270,10 @@ impl ClassicState {
         }
     }
 
-    /// Extends all times by one in which this node could not receive requests.
+    /// Extends all deadlines by a period in which this node could not receive requests.
     pub(crate) fn extend(&mut self, by: Duration) {
-        for seat in self.seats.values_mut() {
-            seat.expires_at += by;
+        for session in self.sessions.values_mut() {
+            session.expires_at += by;
         }
         for until in self.new_ids.values_mut().chain(&mut self.sync_until) {
             *until += by;
@@ -267,138 +283,174 @@ impl ClassicState {
         }
     }
 
-    /// Takes over what the image shows: members whose coordinator was another node, or a new generation.
-    pub(crate) fn update_from_image(&mut self, at: &Surroundings<'_>, out: &mut Vec<Action>) {
-        let version = at.version();
+    /// Updates the state from the image, which may show a new generation, or a group that this node has just taken over.
+    pub(crate) fn update_from_image(&mut self, cx: &ClassicContext<'_>, out: &mut Vec<Action>) {
+        let version = cx.version();
         if version == self.version {
             return;
         }
-        let is_known = self.version.is_some() || !self.seats.is_empty();
+
+        let was_tracked = self.version.is_some() || !self.sessions.is_empty();
         self.version = version;
         self.assignments = None;
-        let Some(members) = at.members() else {
-            if at.group.is_some_and(|group| !group.members.is_empty()) {
-                // Members of the other protocol were faster.
-                std::mem::take(self).give_up(&GroupError::OtherProtocol, out);
+
+        let Some(members) = cx.members() else {
+            if cx.group.is_some_and(|group| !group.members.is_empty()) {
+                // Members that use the other group protocol have joined first.
+                std::mem::take(self).fail_all(&GroupError::OtherProtocol, out);
             }
             return;
         };
-        if !is_known {
+
+        // The group comes from another coordinator. Its members get a full session after the takeover (M21).
+        if !was_tracked {
             for (id, member) in &members.members {
-                let now = at.now + at.timing.takeover_grace();
+                let session_start = cx.now + cx.timing.takeover_grace();
                 let bytes = member.size(id, member.metadata.len());
-                let seat = Seat::new(member, vec![members.protocol.clone()], bytes, now);
-                self.seats.insert(id.clone(), seat);
+                let session = ClassicSession::new(
+                    member,
+                    vec![members.protocol.clone()],
+                    bytes,
+                    session_start,
+                );
+                self.sessions.insert(id.clone(), session);
             }
         }
-        let longest = self.seats.values().map(|seat| seat.rebalance).max();
-        self.sync_until = longest.map(|timeout| at.now + timeout);
-        let mut is_complete = members.members.keys().all(|id| self.seats.contains_key(id));
-        for (id, seat) in &mut self.seats {
+
+        let longest_timeout = self
+            .sessions
+            .values()
+            .map(|session| session.rebalance_timeout)
+            .max();
+        self.sync_until = longest_timeout.map(|timeout| cx.now + timeout);
+
+        // Respond to the members of the new generation. If others have joined or left meanwhile, rebalance again.
+        let mut is_complete = members
+            .members
+            .keys()
+            .all(|id| self.sessions.contains_key(id));
+        for (id, session) in &mut self.sessions {
             if members.members.contains_key(id) {
-                seat.has_synced = members.is_assigned && !is_known;
+                session.has_synced = members.is_assigned && !was_tracked;
             }
-            if let Some(request) = seat.sync.take_if(|_| is_known) {
+            if was_tracked && let Some(request) = session.sync.take() {
                 answer(out, request, Err(GroupError::Rebalancing));
             }
-            let Some(pending) = &mut seat.join else {
+
+            let Some(pending) = &mut session.join else {
                 continue;
             };
             if !pending.is_proposed || !members.members.contains_key(id) {
-                // It came too late for this generation.
-                (pending.is_proposed, is_complete) = (false, false);
+                // The member joined too late for this generation.
+                pending.is_proposed = false;
+                is_complete = false;
                 continue;
             }
-            seat.expires_at = at.now + seat.session;
-            let joined = joined(at, members, id, false);
+
+            session.expires_at = cx.now + session.session_timeout;
+            let joined = joined(cx, members, id, false);
             answer(out, pending.request, Ok(ClassicAnswer::Joined(joined)));
-            seat.join = None;
+            session.join = None;
         }
+
         self.joining = None;
         if !is_complete {
-            self.start_rebalance(at, out);
+            self.start_rebalance(cx, out);
         }
     }
 
     /// Treats a proposed generation as if it were stored. Only the injected bug `ReuseGeneration` does this.
     pub(crate) fn show_early(
         &mut self,
-        at: &Surroundings<'_>,
+        cx: &ClassicContext<'_>,
         change: ClassicChange,
         out: &mut Vec<Action>,
     ) {
-        if let (Some(mut applied), ClassicChange::Generation(next)) = (at.group.cloned(), change) {
-            applied.epoch = applied.epoch.checked_next().unwrap_or_default();
-            applied.members = GroupMembers::Classic(next.into());
-            let group = Some(&applied);
-            self.update_from_image(&Surroundings { group, ..*at }, out);
+        if let (Some(mut next_group), ClassicChange::Generation(next)) = (cx.group.cloned(), change)
+        {
+            next_group.epoch = next_group.epoch.checked_next().unwrap_or_default();
+            next_group.members = GroupMembers::Classic(next.into());
+            let group = Some(&next_group);
+            self.update_from_image(&ClassicContext { group, ..*cx }, out);
         }
     }
 
-    /// Records the outcome of a proposal. One that failed is made again at `retry`.
-    pub(crate) fn on_proposal_result(&mut self, id: ProposalId, is_applied: bool, retry: Duration) {
-        let Some(mut proposed) = self.in_flight.take_if(|proposal| proposal.id == id) else {
+    /// Records the outcome of a proposal. A failed proposal is retried at `retry_at`.
+    pub(crate) fn on_proposal_result(
+        &mut self,
+        id: ProposalId,
+        is_applied: bool,
+        retry_at: Duration,
+    ) {
+        let Some(mut proposal) = self.in_flight.take_if(|proposal| proposal.id == id) else {
             return;
         };
         if is_applied {
-            proposed.is_applied = true;
-            self.in_flight = Some(proposed);
+            proposal.is_applied = true;
+            self.in_flight = Some(proposal);
             return;
         }
-        self.not_before = retry;
-        let is_generation = matches!(proposed.change, ClassicChange::Generation(_));
-        let waits = self.seats.values().any(|seat| seat.join.is_some());
-        if is_generation && self.joining.is_none() && (waits || self.seats.is_empty()) {
+
+        self.not_before = retry_at;
+        let is_generation = matches!(proposal.change, ClassicChange::Generation(_));
+        let has_waiting_join = self.sessions.values().any(|session| session.join.is_some());
+        if is_generation && self.joining.is_none() && (has_waiting_join || self.sessions.is_empty())
+        {
             self.joining = Some(JoinPhase {
-                until: retry,
+                until: retry_at,
                 waits_for_more: false,
             });
         }
     }
 
-    /// Runs after every event: removes members whose time is over, answers what the image decides, and returns the
-    /// next change to propose, if there is one.
+    /// Runs after every event. Removes expired members, responds to the requests whose result the image now shows, and
+    /// returns the next change to propose, if any.
     pub(crate) fn advance(
         &mut self,
-        at: &Surroundings<'_>,
+        cx: &ClassicContext<'_>,
         out: &mut Vec<Action>,
     ) -> Option<ClassicChange> {
-        self.new_ids.retain(|_, until| *until > at.now);
-        self.remove_late(at, out);
+        self.new_ids.retain(|_, until| *until > cx.now);
+        self.remove_expired(cx, out);
+
         if self
             .in_flight
             .as_ref()
-            .is_some_and(|proposal| proposal.is_applied && proposal.is_shown(at))
+            .is_some_and(|proposal| proposal.is_applied && proposal.is_shown(cx))
         {
             self.in_flight = None;
         }
-        self.answer_syncs(at, out);
+        self.answer_syncs(cx, out);
         self.leaving.retain(|(request, member)| {
-            let is_left = at
+            let has_left = cx
                 .members()
                 .is_none_or(|generation| !generation.members.contains_key(member));
-            if is_left {
+            if has_left {
                 answer(out, *request, Ok(ClassicAnswer::Done));
             }
-            !is_left
+            !has_left
         });
-        if self.in_flight.is_some() || self.not_before > at.now {
+
+        if self.in_flight.is_some() || self.not_before > cx.now {
             return None;
         }
-        if let Some(change) = self.finish_replacement(at, out) {
+        if let Some(change) = self.finish_replacement(cx, out) {
             return Some(change);
         }
         if self.joining.is_some() {
-            return self.next_generation(at, out);
+            return self.next_generation(cx, out);
         }
-        let is_assigned = at.members().is_none_or(|members| members.is_assigned);
-        let assignments = self.assignments.as_ref().filter(|_| !is_assigned)?;
+        let is_assigned = cx.members().is_none_or(|members| members.is_assigned);
+        if is_assigned {
+            return None;
+        }
+        let assignments = self.assignments.as_ref()?;
         Some(ClassicChange::Assignments(assignments.clone()))
     }
 
-    /// Notes a proposal of what [`Self::advance`] returned.
-    pub(crate) fn proposed(&mut self, id: ProposalId, change: ClassicChange) {
-        self.in_flight = Some(Proposed {
+    /// Records that the change returned by [`Self::advance`] has been proposed.
+    pub(crate) fn on_proposed(&mut self, id: ProposalId, change: ClassicChange) {
+        self.in_flight = Some(Proposal {
             id,
             change,
             from: self.version,
@@ -406,53 +458,61 @@ impl ClassicState {
         });
     }
 
-    fn remove_late(&mut self, at: &Surroundings<'_>, out: &mut Vec<Action>) {
-        let is_sync_over = self.sync_until.is_some_and(|until| until <= at.now);
-        let is_late = |seat: &Seat| {
-            let is_silent = seat.join.is_none() && seat.sync.is_none() && seat.expires_at <= at.now;
-            is_silent || is_sync_over && !seat.has_synced && seat.join.is_none()
+    /// Removes the members whose session has expired, or that have missed the deadline for SyncGroup.
+    fn remove_expired(&mut self, cx: &ClassicContext<'_>, out: &mut Vec<Action>) {
+        let is_sync_over = self.sync_until.is_some_and(|until| until <= cx.now);
+        let is_expired = |session: &ClassicSession| {
+            let has_timed_out =
+                session.join.is_none() && session.sync.is_none() && session.expires_at <= cx.now;
+            has_timed_out || is_sync_over && !session.has_synced && session.join.is_none()
         };
-        let late: Vec<MemberId> = self
-            .seats
+
+        let expired_members: Vec<MemberId> = self
+            .sessions
             .iter()
-            .filter(|(_, seat)| is_late(seat))
+            .filter(|(_, session)| is_expired(session))
             .map(|(id, _)| id.clone())
             .collect();
-        for member in &late {
-            self.remove(at, member, out);
+        for member in &expired_members {
+            self.remove(cx, member, out);
         }
+
         if is_sync_over {
             self.sync_until = None;
         }
     }
 
-    fn answer_syncs(&mut self, at: &Surroundings<'_>, out: &mut Vec<Action>) {
-        let Some(members) = at.members().filter(|members| members.is_assigned) else {
+    /// Responds to the waiting SyncGroup requests once the image has the assignments.
+    fn answer_syncs(&mut self, cx: &ClassicContext<'_>, out: &mut Vec<Action>) {
+        let Some(members) = cx.members().filter(|members| members.is_assigned) else {
             return;
         };
         if self.joining.is_some() {
             return;
         }
+
         self.assignments = None;
-        for (id, seat) in &mut self.seats {
+        for (id, session) in &mut self.sessions {
             let Some(member) = members.members.get(id) else {
                 continue;
             };
-            if let Some(request) = seat.sync.take() {
-                seat.expires_at = at.now + seat.session;
-                let synced = ClassicAnswer::Synced {
+            if let Some(request) = session.sync.take() {
+                session.expires_at = cx.now + session.session_timeout;
+                let response = ClassicAnswer::Synced {
                     protocol_type: members.protocol_type.clone(),
                     protocol: members.protocol.clone(),
                     assignment: Arc::clone(&member.assignment),
                 };
-                answer(out, request, Ok(synced));
+                answer(out, request, Ok(response));
             }
         }
     }
 
+    /// Advances the replacement of a static member. Returns the change to propose if the image does not show the
+    /// replacement yet, and otherwise responds to the member.
     fn finish_replacement(
         &mut self,
-        at: &Surroundings<'_>,
+        cx: &ClassicContext<'_>,
         out: &mut Vec<Action>,
     ) -> Option<ClassicChange> {
         let Replacement {
@@ -461,9 +521,10 @@ impl ClassicState {
             request,
             join,
         } = self.replacement.take()?;
-        let known = at.members().map(|members| (members, &members.members));
-        let (members, _) = match known {
-            Some((members, ids)) if !ids.contains_key(&member) && ids.contains_key(&former) => {
+
+        let members = match cx.members() {
+            Some(members) if members.members.contains_key(&member) => members,
+            Some(members) if members.members.contains_key(&former) => {
                 let mut profile = join.profile.clone();
                 let mut protocols = join.protocols.iter();
                 if let Some((_, metadata)) = protocols.find(|(name, _)| *name == members.protocol) {
@@ -482,43 +543,48 @@ impl ClassicState {
                 });
                 return Some(change);
             }
-            Some(shown) if shown.1.contains_key(&member) => shown,
-            // A new generation has come without it.
+            // A new generation contains neither ID, so the member has to join like any other.
             _ => {
-                self.take_part(at, request, member, join, out);
+                self.add_to_next_generation(cx, request, member, join, out);
                 return None;
             }
         };
-        let mut joined = joined(at, members, &member, true);
+
+        let mut joined = joined(cx, members, &member, true);
         if joined.leader == member && !join.can_skip_assignment {
-            // The client would assign anew. It does not if it believes that another member leads.
-            (joined.leader, joined.members) = (former, Vec::new());
+            // An older client would compute a new assignment, unless it believes that another member is the leader.
+            joined.leader = former;
+            joined.members = Vec::new();
         }
         joined.skips_assignment &= join.can_skip_assignment;
         answer(out, request, Ok(ClassicAnswer::Joined(joined)));
         None
     }
 
-    /// When [`Self::advance`] must run again at the latest; `None` if there is nothing to wait for.
+    /// Returns the time at which [`Self::advance`] must run again, or `None` if no timer is running.
     pub(crate) fn deadline(&self, now: Duration) -> Option<Duration> {
-        // The outcome of a proposal triggers the next step.
-        let joining = self.joining.filter(|_| self.in_flight.is_none());
-        let silent = self
-            .seats
+        // While a proposal is in flight, its outcome triggers the next step of the join phase.
+        let join_deadline = match self.joining {
+            Some(phase) if self.in_flight.is_none() => Some(phase.until.max(self.not_before)),
+            _ => None,
+        };
+        let retry_at = (self.not_before > now).then_some(self.not_before);
+
+        // A session cannot expire while one of its requests is waiting.
+        self.sessions
             .values()
-            .filter(|seat| seat.join.is_none() && seat.sync.is_none());
-        let times = silent
-            .map(|seat| seat.expires_at)
+            .filter(|session| session.join.is_none() && session.sync.is_none())
+            .map(|session| session.expires_at)
             .chain(self.new_ids.values().copied())
-            .chain(joining.map(|phase| phase.until.max(self.not_before)))
+            .chain(join_deadline)
             .chain(self.sync_until)
-            .chain(Some(self.not_before).filter(|at| *at > now));
-        times.min()
+            .chain(retry_at)
+            .min()
     }
 
     /// Whether the coordinator can forget this state.
     pub(crate) fn is_idle(&self) -> bool {
-        self.seats.is_empty()
+        self.sessions.is_empty()
             && self.new_ids.is_empty()
             && self.leaving.is_empty()
             && self.joining.is_none()
@@ -527,39 +593,47 @@ impl ClassicState {
     }
 }
 
-impl Proposed {
-    /// Whether the image shows the change, or one that has overtaken it.
-    fn is_shown(&self, at: &Surroundings<'_>) -> bool {
-        at.version() != self.from
+impl Proposal {
+    /// Whether the image shows this change, or another change that has superseded it.
+    fn is_shown(&self, cx: &ClassicContext<'_>) -> bool {
+        cx.version() != self.from
             || match &self.change {
                 ClassicChange::Generation(_) => false,
-                ClassicChange::Assignments(_) => at
+                ClassicChange::Assignments(_) => cx
                     .members()
                     .is_some_and(|generation| generation.is_assigned),
-                ClassicChange::Replacement { member, .. } => at
+                ClassicChange::Replacement { member, .. } => cx
                     .members()
                     .is_some_and(|generation| generation.members.contains_key(member)),
             }
     }
 }
 
+/// Builds the JoinGroup response for `member`.
 fn joined(
-    at: &Surroundings<'_>,
+    cx: &ClassicContext<'_>,
     members: &ClassicMembers,
     member: &MemberId,
     skips_assignment: bool,
 ) -> Joined {
     let leader = members.leader.clone().unwrap_or_else(|| member.clone());
     let is_leader = leader == *member;
-    let listed = members.members.iter().filter(|_| is_leader);
+    let member_list = if is_leader {
+        members
+            .members
+            .iter()
+            .map(|(id, member)| (id.clone(), Arc::clone(member)))
+            .collect()
+    } else {
+        Vec::new()
+    };
+
     Joined {
         member: member.clone(),
-        generation: at.group.map_or(GroupEpoch::ZERO, |group| group.epoch),
+        generation: cx.group.map_or(GroupEpoch::ZERO, |group| group.epoch),
         protocol_type: members.protocol_type.clone(),
         protocol: members.protocol.clone(),
-        members: listed
-            .map(|(id, member)| (id.clone(), Arc::clone(member)))
-            .collect(),
+        members: member_list,
         skips_assignment: skips_assignment && is_leader,
         leader,
     }

@@ -1,4 +1,4 @@
-//! The requests of members of classic groups, and their answers.
+//! The requests and responses of the classic group protocol, independent of their encoding.
 
 use std::sync::Arc;
 
@@ -7,39 +7,39 @@ use quorate_types::{GroupEpoch, GroupId, InstanceId, MemberId};
 
 use crate::memory::{ITEM_MEMORY, MEMBER_MEMORY};
 
-/// A request of a member.
+/// A request from a member of a classic group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ClassicRequest {
-    /// JoinGroup: take part in the next generation.
+    /// JoinGroup: join the next generation.
     Join(Box<Join>),
-    /// SyncGroup: fetch the member's assignment. The leader brings all assignments.
+    /// SyncGroup: fetch the member's assignment. The group leader's request carries the assignments of all members.
     Sync {
         /// The member.
         caller: ClassicCaller,
-        /// What the leader assigns. Empty from others.
+        /// The assignments of all members. Empty unless the caller is the group leader.
         assignments: Vec<ClassicAssignment>,
     },
     /// Heartbeat: extend the session.
     Heartbeat(ClassicCaller),
-    /// LeaveGroup. A tool names a static member by its instance id alone.
+    /// LeaveGroup: remove a member. Admin tools identify a static member by its instance ID alone.
     Leave {
         /// The group.
         group: GroupId,
-        /// The member's id, if known.
+        /// The member ID, if known.
         member: Option<MemberId>,
-        /// Its instance id, if it has one.
+        /// The instance ID of a static member.
         instance: Option<InstanceId>,
     },
 }
 
-/// A member of a generation.
+/// Identifies the member that sends a request, and the generation that it believes to be current.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClassicCaller {
     /// The group.
     pub group: GroupId,
     /// The member.
     pub member: MemberId,
-    /// The instance id of a static member.
+    /// The instance ID of a static member.
     pub instance: Option<InstanceId>,
     /// The generation that the member knows.
     pub generation: GroupEpoch,
@@ -50,17 +50,17 @@ pub struct ClassicCaller {
 pub struct Join {
     /// The group.
     pub group: GroupId,
-    /// The member's id; `None` if it has none yet.
+    /// The member ID, or `None` if the member has none yet.
     pub member: Option<MemberId>,
-    /// The id that a new member gets. It was never used before.
+    /// The ID to give to a new member. It must never have been used before.
     pub new_id: MemberId,
-    /// Whether a new member without instance id first gets its id, and joins again with it (KIP-394).
+    /// Whether a new dynamic member is first told its member ID, and must then join again with it (KIP-394).
     pub joins_twice: bool,
-    /// Whether the client understands an answer that tells a leader to keep its last assignment (KIP-814).
+    /// Whether the client understands a response that tells the group leader to keep the current assignment (KIP-814).
     pub can_skip_assignment: bool,
-    /// What the members are to each other, such as `consumer`.
+    /// The kind of group, such as `consumer` or `connect`.
     pub protocol_type: String,
-    /// The assignors that the member supports, by preference, with what it says of itself for each.
+    /// The assignors that the member supports, in order of preference, each with the member's metadata for it.
     pub protocols: Vec<(String, Arc<[u8]>)>,
     /// The member's settings. Metadata and assignment are empty.
     pub profile: ClassicMember,
@@ -69,7 +69,7 @@ pub struct Join {
 }
 
 impl Join {
-    /// About the bytes that the coordinator keeps while the request waits.
+    /// The approximate number of bytes that the coordinator holds while the request waits.
     pub(crate) fn memory(&self) -> usize {
         let protocols = self.protocols.iter();
         let protocols = protocols.map(|(name, metadata)| ITEM_MEMORY + name.len() + metadata.len());
@@ -87,28 +87,28 @@ impl Join {
     }
 }
 
-/// The answer to a [`ClassicRequest`].
+/// The response to a [`ClassicRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ClassicAnswer {
-    /// To [`ClassicRequest::Join`].
+    /// The response to [`ClassicRequest::Join`].
     Joined(Joined),
-    /// To [`ClassicRequest::Sync`].
+    /// The response to [`ClassicRequest::Sync`].
     Synced {
         /// As in [`Join::protocol_type`].
         protocol_type: String,
         /// The assignor of the generation.
         protocol: String,
-        /// What the leader assigned to the member.
+        /// The member's assignment, as encoded by the group leader.
         assignment: Arc<[u8]>,
     },
-    /// To the others.
+    /// The response to a heartbeat or a request to leave.
     Done,
 }
 
-/// A generation that a member belongs to.
+/// A JoinGroup response, which describes the generation that the member has joined.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Joined {
-    /// The member's id.
+    /// The member ID.
     pub member: MemberId,
     /// The generation.
     pub generation: GroupEpoch,
@@ -116,11 +116,11 @@ pub struct Joined {
     pub protocol_type: String,
     /// The assignor that all members support.
     pub protocol: String,
-    /// The member that assigns.
+    /// The group leader, which computes the assignment.
     pub leader: MemberId,
-    /// For the leader: all members.
+    /// All members of the generation. Empty unless the member is the group leader.
     pub members: Vec<(MemberId, Arc<ClassicMember>)>,
-    /// Whether the leader must keep the last assignment.
+    /// Whether the group leader must keep the current assignment instead of computing a new one.
     pub skips_assignment: bool,
 }
 

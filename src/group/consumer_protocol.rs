@@ -1,6 +1,6 @@
-//! What Kafka's consumers tell each other through the coordinator of a classic group: the topics that a member
-//! subscribes to (ConsumerProtocolSubscription), and what the leader assigns to it (ConsumerProtocolAssignment).
-//! Newer versions of both only add fields at the end, which are not read here.
+//! Decodes the messages that Kafka's consumers exchange through the coordinator of a classic group: a member's subscription
+//! (ConsumerProtocolSubscription) and its assignment (ConsumerProtocolAssignment). Newer versions of both only add fields at
+//! the end, which are ignored here.
 
 use std::collections::BTreeSet;
 
@@ -9,14 +9,14 @@ use quorate_metadata::{ClassicMember, ClassicMembers};
 /// The [`ClassicMembers::protocol_type`] of members that use these formats.
 const CONSUMER: &str = "consumer";
 
-/// The rest of a message. Its lists are read item by item, so a wrong length costs no memory.
+/// The unread part of a message. Lists are read item by item, so an invalid length cannot cause a large allocation.
 struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {
     fn take(&mut self, count: usize) -> Option<&'a [u8]> {
-        let (taken, rest) = self.0.split_at_checked(count)?;
+        let (bytes, rest) = self.0.split_at_checked(count)?;
         self.0 = rest;
-        Some(taken)
+        Some(bytes)
     }
 
     fn i16(&mut self) -> Option<i16> {
@@ -54,12 +54,13 @@ pub fn assigned_partitions(member: &ClassicMember) -> Option<Vec<(&str, Vec<i32>
     fields.list(|topic| Some((topic.string()?, topic.list(Fields::i32)?)))
 }
 
-/// The topics that any member subscribes to. `None` if the members are no consumers, or one has metadata of
-/// another format.
+/// The topics that at least one member subscribes to. `None` if the members are not consumers, or if the metadata of one
+/// of them has another format.
 pub fn topics_of_all(members: &ClassicMembers) -> Option<BTreeSet<&str>> {
     if members.protocol_type != CONSUMER {
         return None;
     }
+
     let mut topics = BTreeSet::new();
     for member in members.members.values() {
         topics.extend(subscribed_topics(member)?);

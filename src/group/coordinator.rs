@@ -1,11 +1,11 @@
-//! The group coordinator of one node. It expires sessions and proposes changes of its groups to the
-//! metadata quorum. It answers members when the image shows the change.
+//! The group coordinator of one node (M21). It tracks the members' sessions, proposes changes to its groups to the metadata
+//! quorum, and responds to the members when the image shows a change.
 
 mod classic;
 mod commits;
 mod deletions;
 mod heartbeats;
-mod room;
+mod limits;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use quorate_metadata::{
 use quorate_types::{Bug, CoordinatorEpoch, ErrorCode, GroupId, GroupShard, NodeId, is_injected};
 
 use crate::by_time::ByTime;
-use crate::classic::{ClassicState, Surroundings};
+use crate::classic::{ClassicContext, ClassicState};
 use crate::events::{Action, Context, GroupError, ProposalId, ProposalResult, RequestId};
 use crate::plan::{next_change, without_growth};
 use crate::sessions::{GroupSessions, ProposalInFlight};
@@ -27,12 +27,12 @@ use crate::timing::GroupTiming;
 
 /// How long to wait before proposing again after a proposal was refused or its outcome is unknown.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// How long a group waits before it tries to grow again, after the quorum had no room for it.
+/// How long a group waits before it tries to grow again, after the quorum has rejected a change because of a limit.
 const FULL_DELAY: Duration = Duration::from_secs(1);
-/// A longer gap between two events means that this node was paused. The gap then ends no session.
-const PAUSE: Duration = Duration::from_millis(500);
+/// A gap between two events that is longer than this means that the node was paused. Sessions are extended by such a gap.
+const PAUSE_THRESHOLD: Duration = Duration::from_millis(500);
 
-/// The last tenant that used a group here, and the memory that it is charged for it.
+/// The tenant that last used a group on this coordinator, and the memory that is charged to it for that group.
 #[derive(Debug, Default)]
 struct GroupClient {
     tenant: Tenant,
@@ -58,21 +58,21 @@ pub struct Coordinator {
     deadlines: ByTime,
     classic: BTreeMap<GroupId, ClassicState>,
     classic_deadlines: ByTime,
-    /// All groups of the cluster without members, by the cluster's uptime when they were last used. Classic groups without
-    /// offsets have no uptime, so they come first.
+    /// All groups of the cluster that have no members, ordered by the cluster's uptime at their last use. Classic groups
+    /// without offsets have `None`, so they expire first.
     idle: ByTime<Option<ClusterUptime>>,
-    /// Has an entry for each group in `groups` or `classic` that a client has used here.
+    /// The tenant of each group in `groups` or `classic` that a client has used on this coordinator.
     clients: BTreeMap<GroupId, GroupClient>,
     /// The bytes in `clients`, by tenant.
     memory: Ledger,
     last_tick: Duration,
     last_event: Duration,
-    /// Sessions have been extended for pauses before this time.
+    /// When sessions were last extended for a pause. [`Self::tick`] must not extend them for the same period again.
     extended_at: Duration,
 }
 
 impl Coordinator {
-    /// The coordinator of node `me`. It coordinates nothing until it has an image.
+    /// Creates the coordinator of node `me`. It coordinates no groups until it has an image.
     pub fn new(me: NodeId, timing: GroupTiming, now: Duration) -> Self {
         Self {
             me,
@@ -96,13 +96,13 @@ impl Coordinator {
         }
     }
 
-    /// When [`Self::tick`] must be called at the latest, in addition to the regular calls.
+    /// Returns the time by which [`Self::tick`] must be called, in addition to the regular calls.
     pub fn next_deadline(&self) -> Option<Duration> {
         let deadlines = [self.deadlines.first(), self.classic_deadlines.first()];
         deadlines.into_iter().flatten().min()
     }
 
-    /// The number of groups here that have members or pending changes.
+    /// The number of this coordinator's groups that have members or pending changes.
     pub fn active_groups(&self) -> usize {
         self.groups.len() + self.classic.len()
     }
@@ -110,9 +110,10 @@ impl Coordinator {
     /// Applies the newest image.
     pub fn take_image(&mut self, cx: &Context<'_>, out: &mut Vec<Action>) {
         self.detect_pause(cx);
-        let old = std::mem::replace(&mut self.image, Arc::clone(cx.image));
-        let mut affected = self.update_shards(out);
-        for item in old.groups().diff(cx.image.groups()) {
+        let old_image = std::mem::replace(&mut self.image, Arc::clone(cx.image));
+
+        let mut affected_groups = self.update_shards(out);
+        for item in old_image.groups().diff(cx.image.groups()) {
             let (id, group) = match item {
                 DiffItem::Add(id, group)
                 | DiffItem::Update {
@@ -122,17 +123,22 @@ impl Coordinator {
             };
             self.update_idle(id, group);
             if self.shards.contains_key(&group_shard(id)) {
-                affected.insert(id.clone());
+                affected_groups.insert(id.clone());
             }
         }
-        let counts = |image: &MetadataImage| -> Vec<_> {
+
+        // A topic that was created, deleted or expanded can change the assignment of any group.
+        let partition_counts = |image: &MetadataImage| -> Vec<_> {
             let topics = image.topics().values();
             topics.map(|topic| (topic.id, topic.partitions)).collect()
         };
-        if !old.topics().ptr_eq(self.image.topics()) && counts(&old) != counts(&self.image) {
-            affected.extend(self.groups.keys().cloned());
+        if !old_image.topics().ptr_eq(self.image.topics())
+            && partition_counts(&old_image) != partition_counts(&self.image)
+        {
+            affected_groups.extend(self.groups.keys().cloned());
         }
-        for id in affected {
+
+        for id in affected_groups {
             self.update_classic(cx, &id, out);
             let image = Arc::clone(&self.image);
             let group = image.consumer_members(&id);
@@ -143,8 +149,9 @@ impl Coordinator {
             state.update_from_image(group, cx.now, &self.timing);
             self.advance(cx, &id, out);
         }
-        // Retention is counted in the cluster's uptime, which rises in steps of ten minutes.
-        if old.cluster_uptime() != self.image.cluster_uptime() {
+
+        // Retention is measured in the cluster's uptime, which advances in steps of ten minutes.
+        if old_image.cluster_uptime() != self.image.cluster_uptime() {
             self.delete_expired_groups(cx, out);
         }
     }
@@ -152,30 +159,33 @@ impl Coordinator {
     /// Updates the shards that this node coordinates and drops the groups of lost shards. Returns
     /// the groups with members in the gained shards.
     fn update_shards(&mut self, out: &mut Vec<Action>) -> BTreeSet<GroupId> {
-        let (mut gained, mut lost) = (BTreeSet::new(), BTreeSet::new());
+        let mut gained = BTreeSet::new();
+        let mut lost = BTreeSet::new();
         for shard in (0..GROUP_SHARDS).map(GroupShard::new) {
-            let now = self.image.shard(shard);
-            let mine = (now.coordinator == Some(self.me)).then_some(now.epoch);
-            let before = match mine {
+            let assignment = self.image.shard(shard);
+            let new_epoch = (assignment.coordinator == Some(self.me)).then_some(assignment.epoch);
+            let old_epoch = match new_epoch {
                 Some(epoch) => self.shards.insert(shard, epoch),
                 None => self.shards.remove(&shard),
             };
-            if before.is_some() && before != mine {
+            if old_epoch.is_some() && old_epoch != new_epoch {
                 lost.insert(shard);
             }
-            if mine.is_some() && before != mine {
+            if new_epoch.is_some() && old_epoch != new_epoch {
                 gained.insert(shard);
             }
         }
+
         if !lost.is_empty() {
             let groups = self.groups.keys().chain(self.classic.keys());
-            let gone = groups.filter(|id| lost.contains(&group_shard(id)));
-            for id in gone.cloned().collect::<Vec<_>>() {
+            let lost_groups = groups.filter(|id| lost.contains(&group_shard(id)));
+            for id in lost_groups.cloned().collect::<Vec<_>>() {
                 self.drop_group(&id, out);
                 self.drop_classic(&id, out);
                 self.update_memory(&id);
             }
         }
+
         if gained.is_empty() {
             return BTreeSet::new();
         }
@@ -193,6 +203,7 @@ impl Coordinator {
         let Some(state) = self.groups.remove(id) else {
             return;
         };
+
         let waiting = state
             .sessions
             .into_values()
@@ -212,7 +223,7 @@ impl Coordinator {
         }
     }
 
-    /// Checks that this node may answer for a group now.
+    /// Checks that this node may currently act as the coordinator of a group, and returns its coordinator epoch.
     ///
     /// # Errors
     /// [`GroupError::NotCoordinator`], [`GroupError::CutOff`].
@@ -227,7 +238,7 @@ impl Coordinator {
         Ok(*epoch)
     }
 
-    /// Checks that a member can join a group: it has no members of the other protocol, and a new one is allowed.
+    /// Checks that a group has no members that use the other protocol or, if it does not exist, that it may be created.
     fn check_joinable(
         &self,
         tenant: &Tenant,
@@ -235,17 +246,17 @@ impl Coordinator {
         is_same_type: impl Fn(&GroupMembers) -> bool,
     ) -> Result<(), GroupError> {
         match group {
-            Some(known) if known.members.is_empty() || is_same_type(&known.members) => Ok(()),
+            Some(group) if group.members.is_empty() || is_same_type(&group.members) => Ok(()),
             Some(_) => Err(GroupError::OtherProtocol),
-            None => self.check_room(tenant),
+            None => self.check_group_limit(tenant),
         }
     }
 
     fn is_cut_off(&self, cx: &Context<'_>) -> bool {
-        let silent = cx.now.saturating_sub(cx.controller_contact);
-        let cut_off =
-            silent > self.timing.controller_timeout || cx.controller_contact < self.started_at;
-        cut_off && !is_injected(Bug::AnswerCutOff)
+        let since_contact = cx.now.saturating_sub(cx.controller_contact);
+        let is_cut_off = since_contact > self.timing.controller_timeout
+            || cx.controller_contact < self.started_at;
+        is_cut_off && !is_injected(Bug::AnswerCutOff)
     }
 
     fn new_proposal_id(&mut self) -> ProposalId {
@@ -271,6 +282,7 @@ impl Coordinator {
             out.push(Action::Answer { request, result });
             return;
         }
+
         let Some(group) = self.proposals.remove(&id) else {
             return;
         };
@@ -281,23 +293,24 @@ impl Coordinator {
 
         if let Some(state) = self.classic.get_mut(&group) {
             if let Some(error) = &limit_error {
-                let at = Surroundings {
+                let classic_cx = ClassicContext {
                     now: cx.now,
                     timing: &self.timing,
                     group: self.image.group(&group).map(Arc::as_ref),
                 };
-                state.refuse_growth(&at, id, error, out);
+                state.refuse_growth(&classic_cx, id, error, out);
             }
             let is_applied = outcome == ProposalResult::Applied;
             state.on_proposal_result(id, is_applied, cx.now + RETRY_DELAY);
             self.advance_classic(cx, &group, out);
         }
+
         if let Some(state) = self.groups.get_mut(&group)
-            && let Some(proposed) = &mut state.in_flight
-            && proposed.id == id
+            && let Some(proposal) = &mut state.in_flight
+            && proposal.id == id
         {
             if outcome == ProposalResult::Applied {
-                proposed.applied = true;
+                proposal.applied = true;
             } else {
                 state.in_flight = None;
                 state.not_before = cx.now + RETRY_DELAY;
@@ -313,11 +326,12 @@ impl Coordinator {
     /// Expires sessions, answers heartbeats and retries proposals that are due at `cx.now`.
     pub fn tick(&mut self, cx: &Context<'_>, out: &mut Vec<Action>) {
         self.detect_pause(cx);
-        let since = cx.now.saturating_sub(self.last_tick.max(self.extended_at));
+        let elapsed = cx.now.saturating_sub(self.last_tick.max(self.extended_at));
         self.last_tick = cx.now;
         if self.is_cut_off(cx) {
-            self.extend_sessions(since);
+            self.extend_sessions(elapsed);
         }
+
         while let Some(id) = self.deadlines.pop_due(cx.now) {
             self.advance(cx, &id, out);
         }
@@ -326,18 +340,18 @@ impl Coordinator {
         }
     }
 
-    /// Runs first on every event. If this node was paused, heartbeats may be queued that it has not
-    /// seen yet, so it extends all sessions.
+    /// Extends all sessions if this node was paused, because heartbeats may be queued that it has not seen yet. Every event
+    /// handler calls this first.
     fn detect_pause(&mut self, cx: &Context<'_>) {
-        let since = cx.now.saturating_sub(self.last_event);
+        let elapsed = cx.now.saturating_sub(self.last_event);
         self.last_event = cx.now;
-        if since > PAUSE {
+        if elapsed > PAUSE_THRESHOLD {
             self.extended_at = cx.now;
-            self.extend_sessions(since);
+            self.extend_sessions(elapsed);
         }
     }
 
-    /// Extends every session by a time in which this node could not receive heartbeats.
+    /// Extends every session by a period in which this node could not receive heartbeats.
     fn extend_sessions(&mut self, by: Duration) {
         for session in self
             .groups
@@ -345,7 +359,7 @@ impl Coordinator {
             .flat_map(|state| state.sessions.values_mut())
         {
             session.expires_at += by;
-            session.revocation_deadline = session.revocation_deadline.map(|at| at + by);
+            session.revocation_deadline = session.revocation_deadline.map(|deadline| deadline + by);
         }
         self.classic.values_mut().for_each(|state| state.extend(by));
     }
@@ -361,6 +375,7 @@ impl Coordinator {
         };
         state.update_sessions(&self.timing, group, cx.now, out);
         state.clear_applied_proposal(version);
+
         if state.dirty && state.in_flight.is_none() && state.not_before <= cx.now {
             state.dirty = false;
             let mut change = next_change(&image, id, &state.pending);
@@ -381,6 +396,7 @@ impl Coordinator {
         let Some(state) = self.groups.get(id) else {
             return self.deadlines.set(id, None);
         };
+
         // Members whose removal is pending need no timer: the proposal's outcome triggers the next
         // step.
         let sessions = state
@@ -389,18 +405,18 @@ impl Coordinator {
             .filter(|(id, _)| !state.pending.removed.contains(*id))
             .map(|(_, session)| session.deadline());
         let leaving = state.leaving.values().map(|(_, until)| *until);
-        let retry = state
+        let retry_at = state
             .dirty
             .then_some(state.not_before.max(cx.now + RETRY_DELAY));
-        let until = sessions.chain(leaving).chain(retry).min();
+        let deadline = sessions.chain(leaving).chain(retry_at).min();
         self.deadlines.set(
             id,
-            until.map(|at| at.max(cx.now + Duration::from_millis(1))),
+            deadline.map(|deadline| deadline.max(cx.now + Duration::from_millis(1))),
         );
     }
 
     fn propose(&mut self, mut change: AlterGroup, out: &mut Vec<Action>) {
-        // Taking a group over makes it larger, which must not hold up the removal of members.
+        // A claim can move the group to another tenant and fail at a limit, so changes that only remove members have none.
         let grows = |member: &MemberChange| member.profile.is_some() || !member.assign.is_empty();
         if change.members.iter().any(grows) {
             change.claim = self.claim_for(&change.group);

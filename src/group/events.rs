@@ -4,17 +4,17 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::classic_events::ClassicAnswer;
 use quorate_metadata::{AlterGroup, MemberProfile, MetadataImage, Tenant};
 use quorate_types::{ErrorCode, GroupEpoch, GroupId, MemberId, NodeId, TopicPartition};
+
+use crate::classic_events::ClassicAnswer;
 
 /// The state of the node when the coordinator handles an event.
 pub struct Context<'a> {
     /// The time on this node's clock.
     pub now: Duration,
-    /// When this node sent the last controller heartbeat that counts. One counts when the
-    /// controller has answered it and this node's image has reached the controller's image of that
-    /// moment. Earlier than the coordinator's start if there is none.
+    /// When this node sent the last heartbeat to the controller that got a valid response. A response is valid once this
+    /// node's image has caught up with the controller's (M16). If there has been none, this is before the coordinator started.
     pub controller_contact: Duration,
     /// The newest metadata image.
     pub image: &'a Arc<MetadataImage>,
@@ -45,39 +45,39 @@ pub enum Leave {
     /// The member stays.
     #[default]
     No,
-    /// The member leaves the group.
+    /// The member leaves the group permanently.
     ForGood,
-    /// A static member stops and will return under its instance id. It keeps its partitions until
-    /// its session times out (KIP-345). Any other member leaves for good.
+    /// A static member stops and will return under its instance ID. It keeps its partitions until its session times out
+    /// (KIP-345). For a dynamic member, this is the same as [`Leave::ForGood`].
     ForNow,
 }
 
 /// A member's heartbeat (KIP-848).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Heartbeat {
-    /// The group's id.
+    /// The group ID.
     pub group: GroupId,
-    /// The member's id.
+    /// The member ID.
     pub member: MemberId,
     /// The member epoch that the member knows; 0 to join.
     pub epoch: GroupEpoch,
-    /// All partitions that the member owns and may read. If `epoch` is current, a partition that it
-    /// must revoke and does not list here counts as revoked.
+    /// All partitions that the member owns. If `epoch` is current, a partition that the member must revoke and does not
+    /// list here counts as released.
     pub owned: BTreeSet<TopicPartition>,
-    /// The owned partitions that the member's application will be busy with for long.
+    /// The owned partitions that the member's application is still processing, and is not expected to finish soon.
     pub in_use: BTreeSet<TopicPartition>,
-    /// The member's subscription and settings. Required to join. Send it with every heartbeat: a
-    /// coordinator may answer before a changed profile is committed, and lose the change if it fails.
+    /// The member's subscription and settings, which are required to join. Send them with every heartbeat, because a
+    /// coordinator may respond before a changed profile is committed, and loses the change if it then fails.
     pub profile: Option<MemberProfile>,
     /// Whether the member leaves.
     pub leave: Leave,
-    /// How long the answer may wait for a new assignment.
+    /// How long the coordinator may delay its response while it waits for a new assignment.
     pub wait: Duration,
     /// The tenant that sent the heartbeat.
     pub tenant: Tenant,
 }
 
-/// The coordinator's answer to a heartbeat. `P` names a partition, as in [`crate::Member`].
+/// The coordinator's response to a heartbeat. `P` identifies a partition, as in [`crate::Member`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer<P = TopicPartition> {
     /// The member epoch.
@@ -118,7 +118,7 @@ pub enum GroupError {
         /// The member's current epoch.
         current: GroupEpoch,
     },
-    /// Another member uses the same instance id.
+    /// Another member is using the same instance ID.
     #[error(
         "another member is using this instance id; wait until its session times out, or choose another instance id"
     )]
@@ -126,19 +126,19 @@ pub enum GroupError {
     /// The group has the maximum number of members.
     #[error("the group already has {0} members, which is the limit set by `group-max-members`")]
     GroupFull(usize),
-    /// The tenant has its share of the groups, and no idle group can make room.
+    /// The tenant has reached its share of `max-groups`, and has no idle group that could be evicted.
     #[error(
         "there is no room for another group: `max-groups` is {0}, and the groups that count against this user's \
          share all have members; stop some of them, or raise it on every node"
     )]
     TooManyGroups(usize),
-    /// The groups of the tenant take its whole share of the cluster's metadata.
+    /// The tenant's groups use its whole share of the cluster's metadata.
     #[error(
         "the members and committed offsets of this user's groups fill its share of the cluster's metadata; delete \
          groups that are no longer needed"
     )]
     MetadataFull,
-    /// The members of the tenant take its whole share of the coordinator's memory.
+    /// The tenant's members use its whole share of the coordinator's memory.
     #[error(
         "too many members of this user are joining groups at this coordinator; try again later"
     )]
@@ -155,24 +155,24 @@ pub enum GroupError {
     /// The members of a classic group must join again.
     #[error("the group is rebalancing; rejoin the group")]
     Rebalancing,
-    /// The request names another generation of a classic group.
+    /// The request carries a generation that is not the classic group's current one.
     #[error("the group is now at generation {current}; rejoin the group")]
     IllegalGeneration {
         /// The current generation.
         current: GroupEpoch,
     },
-    /// A new member of a classic group has to join with this id (KIP-394).
+    /// A new member of a classic group must join again with this ID (KIP-394).
     #[error("join the group again with the member id {0}")]
     MemberIdRequired(MemberId),
-    /// Another member has taken over the instance id.
+    /// Another member has taken over the instance ID.
     #[error(
         "another member has joined with this instance id; each member needs a unique instance id"
     )]
     FencedInstance,
-    /// No member has the instance id.
+    /// No member has the instance ID.
     #[error("the group has no member with this instance id")]
     UnknownInstance,
-    /// What the members say of themselves, or what the leader assigns, is too large.
+    /// The members' metadata or the group leader's assignments are too large.
     #[error(
         "the group's subscriptions or assignments would take {bytes} bytes, but `group-max-bytes` is {limit}; \
          raise it on every node"
@@ -189,7 +189,7 @@ pub enum GroupError {
     /// The quorum did not decide in time.
     #[error("the metadata quorum did not confirm the change in time")]
     Undecided,
-    /// Too many commits wait for the quorum.
+    /// Too many commits are waiting for the quorum.
     #[error("too many offset commits are waiting for the metadata quorum; try again later")]
     Throttled,
 }
@@ -222,27 +222,27 @@ impl GroupError {
     }
 }
 
-/// What the caller must do for the coordinator.
+/// An action that the caller must perform for the coordinator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
     /// Propose a change to the quorum, then report its outcome with
     /// [`crate::Coordinator::on_proposal_result`].
     Propose {
-        /// The proposal's id.
+        /// The proposal's ID.
         id: ProposalId,
         /// The change to propose.
         change: AlterGroup,
     },
     /// Answer a request. Each request gets exactly one answer.
     Answer {
-        /// The request's id.
+        /// The request's ID.
         request: RequestId,
         /// The answer.
         result: Result<Answer, GroupError>,
     },
     /// Answer a request of a classic group's member.
     AnswerClassic {
-        /// The request's id.
+        /// The request's ID.
         request: RequestId,
         /// The answer.
         result: Result<ClassicAnswer, GroupError>,

@@ -1,13 +1,13 @@
-//! Consumer groups: membership, the target assignment, and how partitions move from one member to
-//! the next (KIP-848). [`Coordinator`] decides for a group, [`Member`] for one of its members. This
-//! crate is pure: it takes values and the time, and returns decisions. Servers, clients and the
-//! simulator run the same code. Each decision of a coordinator is proposed to the metadata quorum and
-//! takes effect when the image shows it. A new coordinator therefore has nothing to load.
+//! Consumer groups: membership, the target assignment, and the handover of partitions from one member to the next. Both
+//! the server-side protocol of KIP-848 and Kafka's classic protocol are supported.
 //!
-//! Invariant: a partition is assigned to its next owner only after the image shows that the last
-//! owner has revoked it or is no longer a member. Only two things are local to a coordinator and
-//! not in the image: when it last heard from each member, and the heartbeats that wait for an
-//! answer.
+//! [`Coordinator`] makes the decisions for a group, and [`Member`] those for one of its members. The crate performs no I/O,
+//! so servers, clients and the simulator run the same code. A coordinator proposes each decision to the metadata quorum, and
+//! it takes effect when the image shows it. Only session timers and waiting requests are local to the coordinator, so a new
+//! coordinator has nothing to load. The crate's README specifies the rules (M21 to M26).
+//!
+//! Invariant: the coordinator assigns a partition to its next owner only after the image shows that the previous owner has
+//! released it or is no longer a member.
 
 mod assign;
 #[cfg(test)]

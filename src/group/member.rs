@@ -1,17 +1,18 @@
-//! A group member (KIP-848): which partitions it may read, what its heartbeats say, how far its program has
-//! processed the records, and when it gives a partition up. The client library, the `Subscribe` call and the
-//! simulator run this code. They pass in the time and the answers, send heartbeats and commits, and read the records.
+//! The state machine of a group member (KIP-848). It decides which partitions the member may read, what its heartbeats
+//! report, which offsets it commits, and when it releases a partition. The client library, the `Subscribe` call and the
+//! simulator all use it. They pass in the time and the coordinator's responses, send the heartbeats and commits, and read
+//! the records.
 //!
 //! These invariants keep two members from reading a partition at the same time:
 //! - A partition stays in the heartbeats until it is released, even after it was revoked.
-//! - A revoked partition is released before it is read again, even if the coordinator assigns it
-//!   back first: some of its records may have been skipped.
-//! - A member owns nothing once its session timeout has passed since it sent the last heartbeat
-//!   that was answered. A margin allows for clocks that differ. It keeps its id and epoch, so it gets
-//!   its partitions back if the coordinator still counts it as a member, as after an outage.
+//! - A revoked partition is released before it is read again, even if the coordinator assigns it back first, because some
+//!   of its records may have been skipped.
+//! - A member owns nothing once its session timeout, less a margin for clock drift, has passed since it sent the last
+//!   heartbeat that got a response. It keeps its ID and epoch, so it gets its partitions back if it is still in the group,
+//!   for example after an outage of the quorum.
 //!
-//! Records are *in hand* from when they are returned to the program until it has processed them. With auto commit,
-//! the next poll or returned credit says so, otherwise a commit does.
+//! Records are *unprocessed* from when they are returned to the application until it reports them as processed. With auto
+//! commit, it does that by polling again or by returning flow-control credit. Otherwise it does that by committing them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,37 +25,37 @@ use crate::events::Answer;
 
 /// The heartbeat interval until the coordinator sets one.
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(5);
-/// The part of a session by which this member's clock may be slower than the coordinator's: an
-/// eighth, as the coordinator itself assumes for earlier coordinators.
+/// The member shortens its session by one part in this many, because its clock may be slower than the coordinator's. A new
+/// coordinator allows the same eighth for the clock of its predecessor.
 const CLOCK_DRIFT: u32 = 8;
-/// The least number of heartbeats in a session. Each may wait one interval for changes, so the last
-/// answered one was sent up to two intervals ago, and one may be lost.
+/// The minimum number of heartbeats per session. Each one may wait a whole interval at the coordinator, so the last one that
+/// got a response was sent up to two intervals ago. The session must also survive the loss of a heartbeat.
 pub const HEARTBEATS_PER_SESSION: u32 = 6;
 /// The coordinator may hold a heartbeat only while at least this many intervals of the session remain.
 const INTERVALS_TO_WAIT: u32 = 3;
 
-/// A program that has shown no sign of life for this long may hang, or be busy with its records. Its member reports
-/// those as in use, and releases revoked partitions without it.
+/// The time without activity after which an application is assumed to be stuck or busy with its records. The member then
+/// reports those partitions as in use, and releases revoked partitions without waiting for the application.
 pub const SILENT_AFTER: Duration = Duration::from_secs(1);
 
 /// An offset, and the leader epoch of the record before it.
 pub type OffsetAndEpoch = (Offset, Option<LeaderEpoch>);
 
-/// Identifies the reading of a partition from one start offset. A new assignment and a seek change it, so that events
-/// from before can be ignored.
+/// Identifies one period of reading a partition from a start offset. It changes with each new assignment and each seek, so
+/// that events from an earlier period can be ignored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct AssignmentId(u64);
 
 /// The state of a partition that a member owns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PartitionState {
-    /// The start offset is being looked up. The program does not know of the partition yet.
+    /// The start offset is being looked up. The application has not been told about the partition yet.
     Starting,
-    /// The program may read the partition.
+    /// The application may read the partition.
     Reading,
-    /// The member has to release the partition.
+    /// The member must release the partition.
     Revoked,
-    /// The same, and the program's next poll releases it.
+    /// The application has been told that the partition is revoked, and its next poll releases it.
     Finishing,
 }
 
@@ -87,7 +88,7 @@ impl OwnedPartition {
         }
     }
 
-    fn is_in_hand(&self) -> bool {
+    fn has_unprocessed(&self) -> bool {
         self.processed.0 != self.next.0
     }
 
@@ -97,19 +98,19 @@ impl OwnedPartition {
     }
 }
 
-/// What a heartbeat says of its member, besides the id, the epoch and the subscription.
+/// The member's state that a heartbeat reports, in addition to its ID, epoch and subscription.
 #[derive(Debug)]
 pub struct MemberReport<P> {
     /// The partitions that the member owns.
     pub owned: Vec<P>,
-    /// The partitions with records that a silent program is busy with.
+    /// The partitions for which an inactive application has unprocessed records.
     pub in_use: Vec<P>,
     /// How long the coordinator may hold the heartbeat while nothing changes.
     pub wait: Duration,
 }
 
-/// Whether an error means that the coordinator has ended the membership. `FENCED_MEMBER_EPOCH` does not mean that:
-/// the answering node has not yet seen the latest epoch that the member was given.
+/// Whether an error means that the coordinator has ended the membership. `FENCED_MEMBER_EPOCH` does not: it only means that
+/// the responding node has not yet seen the member's latest epoch.
 pub fn is_membership_lost(code: ErrorCode) -> bool {
     use ErrorCode as E;
     matches!(
@@ -118,11 +119,11 @@ pub fn is_membership_lost(code: ErrorCode) -> bool {
     )
 }
 
-/// A group member. `P` names a partition: for some callers by its topic's id, for others also by the topic's name.
+/// A group member. `P` identifies a partition, by topic ID and for some callers also by topic name.
 #[derive(Debug)]
 pub struct Member<P> {
     id: MemberId,
-    /// Counts its sessions: answers to an earlier one no longer count.
+    /// The number of the current session. Responses to heartbeats from an earlier session are ignored.
     incarnation: u64,
     previous_id: Option<MemberId>,
     epoch: GroupEpoch,
@@ -133,21 +134,21 @@ pub struct Member<P> {
     assigned: BTreeSet<P>,
     /// The partitions that it owns, including those that it has to release.
     partitions: BTreeMap<P, OwnedPartition>,
-    /// Lost partitions that the program has not been told about yet.
+    /// Lost partitions that the application has not been told about yet.
     lost: BTreeMap<P, OwnedPartition>,
-    /// A partition was lost or released with records in hand.
+    /// Whether a partition with unprocessed records has been lost or released.
     has_dropped_records: bool,
     auto_commit: bool,
     /// The partition whose records were returned last.
     returned: Option<P>,
-    /// Since when the program has shown no sign of life; `None` during a poll.
+    /// The time of the application's last activity, or `None` while it is polling.
     silent_since: Option<Duration>,
     last_assignment: u64,
     last_commit: u64,
 }
 
 impl<P: Ord + Clone> Member<P> {
-    /// Makes a member that has not joined yet.
+    /// Creates a member that has not joined yet.
     pub fn new(id: MemberId, auto_commit: bool, now: Duration) -> Self {
         Self {
             id,
@@ -168,7 +169,7 @@ impl<P: Ord + Clone> Member<P> {
         }
     }
 
-    /// The member id. It changes when the member has to join again.
+    /// The member ID, which changes when the member has to rejoin.
     pub fn id(&self) -> &MemberId {
         &self.id
     }
@@ -178,7 +179,7 @@ impl<P: Ord + Clone> Member<P> {
         self.epoch
     }
 
-    /// Counts the member's sessions.
+    /// The number of the current session, which increases whenever a session ends.
     pub fn incarnation(&self) -> u64 {
         self.incarnation
     }
@@ -190,8 +191,9 @@ impl<P: Ord + Clone> Member<P> {
 
     /// Whether the member has a session at this time.
     pub fn is_in_session(&self, now: Duration) -> bool {
-        let outlives = is_injected(Bug::OutliveSession);
-        self.session_end.is_some_and(|end| now < end || outlives)
+        let outlives_session = is_injected(Bug::OutliveSession);
+        self.session_end
+            .is_some_and(|end| now < end || outlives_session)
     }
 
     /// How long the coordinator may hold a heartbeat while nothing changes.
@@ -199,24 +201,25 @@ impl<P: Ord + Clone> Member<P> {
         self.interval
     }
 
-    /// What the next heartbeat says.
+    /// Returns the state to report in the next heartbeat.
     pub fn report(&self, now: Duration) -> MemberReport<P> {
-        let hides = |owned: &OwnedPartition| {
+        let is_hidden = |owned: &OwnedPartition| {
             is_injected(Bug::HideRevoked) && owned.state == PartitionState::Revoked
         };
         let is_silent = self.is_silent_for(SILENT_AFTER, now);
-        // The program will soon release what it is finishing.
+        // A finishing partition is not reported as in use, because the next poll releases it.
         let is_in_use = |owned: &OwnedPartition| {
-            is_silent && owned.is_in_hand() && owned.state != PartitionState::Finishing
+            is_silent && owned.has_unprocessed() && owned.state != PartitionState::Finishing
         };
-        // A member whose session is missing or close to its end needs the answer more than news of a change. A held
-        // heartbeat would also take longer than `answer_timeout` then allows.
+
+        // A member whose session is missing or about to expire needs a response more urgently than it needs to wait for a
+        // new assignment. A delayed response would also take longer than `answer_timeout` allows at that point.
         let can_wait = self
             .session_end
             .is_some_and(|end| now + self.interval * INTERVALS_TO_WAIT <= end);
 
         MemberReport {
-            owned: self.select(|owned| !hides(owned)),
+            owned: self.select(|owned| !is_hidden(owned)),
             in_use: self.select(is_in_use),
             wait: if can_wait {
                 self.interval
@@ -226,33 +229,35 @@ impl<P: Ord + Clone> Member<P> {
         }
     }
 
-    /// How long to wait for the answer to a heartbeat: if it is lost, there must be time for another one within the
-    /// session. An answer may take `grace` longer than the coordinator may hold the heartbeat. `None` without a session.
+    /// Returns how long to wait for the response to a heartbeat, or `None` without a session. If the response is lost, there
+    /// must be time for another heartbeat within the session. A response may take `grace` longer than the heartbeat interval.
     pub fn answer_timeout(&self, now: Duration, grace: Duration) -> Option<Duration> {
         let half = self.session_end?.saturating_sub(now) / 2;
         Some(half.clamp(self.interval, self.interval + grace))
     }
 
-    /// Applies the answer to the heartbeat that this incarnation of the member sent at `sent`. Returns the partitions
-    /// that are newly revoked. Call [`Self::expire`] before: an answer that arrives after the session has ended does
-    /// not revive it.
-    pub fn on_answer(&mut self, incarnation: u64, sent: Duration, answer: Answer<P>) -> Vec<P> {
+    /// Applies the response to a heartbeat that this incarnation of the member sent at `sent_at`, and returns the newly
+    /// revoked partitions. Call [`Self::expire`] first, so that a late response does not revive an expired session.
+    pub fn on_answer(&mut self, incarnation: u64, sent_at: Duration, answer: Answer<P>) -> Vec<P> {
         if incarnation != self.incarnation {
             return Vec::new();
         }
-        let session = answer.session_timeout;
-        let session_end = sent + session - session / CLOCK_DRIFT;
+
+        let session_timeout = answer.session_timeout;
+        let session_end = sent_at + session_timeout - session_timeout / CLOCK_DRIFT;
         self.session_end = self.session_end.max(Some(session_end));
         if answer.epoch < self.epoch {
             // A newer answer has arrived already.
             return Vec::new();
         }
+
         let interval = answer.heartbeat_interval;
         self.interval = interval
-            .min(session / HEARTBEATS_PER_SESSION)
+            .min(session_timeout / HEARTBEATS_PER_SESSION)
             .max(Duration::from_millis(1));
         self.epoch = answer.epoch;
         self.assigned = answer.assigned.into_iter().collect();
+
         let mut revoked = Vec::new();
         self.partitions.retain(|partition, owned| {
             if self.assigned.contains(partition) {
@@ -262,19 +267,19 @@ impl<P: Ord + Clone> Member<P> {
                 owned.state = PartitionState::Revoked;
                 revoked.push(partition.clone());
             }
-            // The program has no records of a partition that it does not know.
+            // A partition that has not started yet can be dropped immediately, because the application has no records of it.
             owned.state != PartitionState::Starting
         });
         revoked
     }
 
-    /// Ends the session if its time is over: all partitions are lost. Returns whether it was.
+    /// Ends the session if it has expired, in which case all partitions are lost. Returns whether it has.
     pub fn expire(&mut self, now: Duration) -> bool {
-        let is_over = self.session_end.is_some() && !self.is_in_session(now);
-        if is_over {
+        let has_expired = self.session_end.is_some() && !self.is_in_session(now);
+        if has_expired {
             self.end_session();
         }
-        is_over
+        has_expired
     }
 
     fn end_session(&mut self) {
@@ -284,9 +289,9 @@ impl<P: Ord + Clone> Member<P> {
         self.lost.append(&mut self.partitions);
     }
 
-    /// Ends the membership: all partitions are lost, and the member joins again under the id `next`.
-    pub fn join_again(&mut self, next: MemberId) {
-        let previous_id = std::mem::replace(&mut self.id, next);
+    /// Ends the membership. All partitions are lost, and the member rejoins under `new_id`.
+    pub fn join_again(&mut self, new_id: MemberId) {
+        let previous_id = std::mem::replace(&mut self.id, new_id);
         if self.epoch > GroupEpoch::ZERO {
             self.previous_id = Some(previous_id);
         }
@@ -294,54 +299,61 @@ impl<P: Ord + Clone> Member<P> {
         self.end_session();
     }
 
-    /// The id under which it has to leave before it joins again: otherwise the group waits for that
-    /// one's session to end.
+    /// The member's previous ID, under which it must leave before it rejoins. Otherwise, the group would wait for the old
+    /// session to expire.
     pub fn previous_id(&self) -> Option<&MemberId> {
         self.previous_id.as_ref()
     }
 
-    /// The member has left under its previous id.
+    /// Records that the member has left under its previous ID.
     pub fn on_previous_left(&mut self) {
         self.previous_id = None;
     }
 
-    /// The program polls. With auto commit, it has processed the records that were returned last.
+    /// Records the start of a poll. With auto commit, the records that were returned last now count as processed.
     pub fn on_poll_start(&mut self) {
         self.silent_since = None;
-        let returned = self.returned.take().filter(|_| self.auto_commit);
-        if let Some(owned) = returned.and_then(|partition| self.partitions.get_mut(&partition)) {
+        if let Some(partition) = self.returned.take()
+            && self.auto_commit
+            && let Some(owned) = self.partitions.get_mut(&partition)
+        {
             owned.processed = owned.next;
         }
     }
 
-    /// The program has shown a sign of life: a poll has ended, or a message has arrived.
+    /// Records activity of the application, such as the end of a poll or the arrival of a message from it.
     pub fn on_sign_of_life(&mut self, now: Duration) {
         self.silent_since = Some(now);
     }
 
-    /// Since when the program has shown no sign of life; `None` during a poll.
+    /// The time of the application's last activity, or `None` while it is polling.
     pub fn silent_since(&self) -> Option<Duration> {
         self.silent_since
     }
 
-    /// Whether the program has shown no sign of life for this long.
-    pub fn is_silent_for(&self, time: Duration, now: Duration) -> bool {
-        self.silent_since.is_some_and(|since| now >= since + time)
+    /// Whether the application has been inactive for at least `duration`.
+    pub fn is_silent_for(&self, duration: Duration, now: Duration) -> bool {
+        self.silent_since
+            .is_some_and(|since| now >= since + duration)
     }
 
-    fn select(&self, is_wanted: impl Fn(&OwnedPartition) -> bool) -> Vec<P> {
-        let wanted = self.partitions.iter().filter(|(_, owned)| is_wanted(owned));
-        wanted.map(|(partition, _)| partition.clone()).collect()
+    fn select(&self, predicate: impl Fn(&OwnedPartition) -> bool) -> Vec<P> {
+        self.partitions
+            .iter()
+            .filter(|(_, owned)| predicate(owned))
+            .map(|(partition, _)| partition.clone())
+            .collect()
     }
 
     /// The partitions in this state.
     pub fn in_state(&self, state: PartitionState) -> impl Iterator<Item = (&P, AssignmentId)> {
-        let all = self.partitions.iter();
-        let matching = all.filter(move |(_, owned)| owned.state == state);
-        matching.map(|(partition, owned)| (partition, owned.id))
+        self.partitions
+            .iter()
+            .filter(move |(_, owned)| owned.state == state)
+            .map(|(partition, owned)| (partition, owned.id))
     }
 
-    /// Whether the member has to release partitions that its program has not been told about.
+    /// Whether there are revoked partitions that the application has not been told about.
     pub fn has_revoked(&self) -> bool {
         self.in_state(PartitionState::Revoked).next().is_some()
     }
@@ -351,18 +363,19 @@ impl<P: Ord + Clone> Member<P> {
         self.partitions.keys()
     }
 
-    /// The state of a partition; `None` if the id is outdated.
+    /// The state of a partition, or `None` if the assignment ID is out of date.
     pub fn state(&self, partition: &P, id: AssignmentId) -> Option<PartitionState> {
-        let found = self.partitions.get(partition)?;
-        (found.id == id).then_some(found.state)
+        let owned = self.partitions.get(partition)?;
+        (owned.id == id).then_some(owned.state)
     }
 
     fn is_in(&self, partition: &P, state: PartitionState) -> bool {
-        let found = self.partitions.get(partition);
-        found.is_some_and(|owned| owned.state == state)
+        self.partitions
+            .get(partition)
+            .is_some_and(|owned| owned.state == state)
     }
 
-    /// Whether the program may read a partition.
+    /// Whether the application may read a partition.
     pub fn may_read(&self, partition: &P) -> bool {
         self.is_in(partition, PartitionState::Reading)
     }
@@ -372,12 +385,12 @@ impl<P: Ord + Clone> Member<P> {
         AssignmentId(self.last_assignment)
     }
 
-    /// Takes ownership of newly assigned partitions, also of those that were assigned again before they were released.
-    /// [`Self::on_started`] has to follow for each.
+    /// Takes ownership of the newly assigned partitions, including those that were assigned back before the member had
+    /// released them. The caller must look up the start offset of each one and call [`Self::on_started`].
     pub fn take_assigned(&mut self) -> Vec<(P, AssignmentId)> {
-        let assigned = self.assigned.iter();
         let is_new = |partition: &&P| !self.partitions.contains_key(partition);
-        let new: Vec<P> = assigned.filter(is_new).cloned().collect();
+        let new_partitions: Vec<P> = self.assigned.iter().filter(is_new).cloned().collect();
+
         let take = |partition: P| {
             let id = self.next_assignment_id();
             let start = (Offset::ZERO, None);
@@ -385,12 +398,12 @@ impl<P: Ord + Clone> Member<P> {
             self.partitions.insert(partition.clone(), owned);
             (partition, id)
         };
-        new.into_iter().map(take).collect()
+        new_partitions.into_iter().map(take).collect()
     }
 
-    /// The start offset is known. If it is not the committed one, it will be committed, so that the next owner starts
-    /// there even if no record arrives until then. Returns false if the partition was revoked or assigned again
-    /// meanwhile.
+    /// Records a partition's start offset, which lets the application read it. If the offset is not the committed one, it
+    /// will be committed, so that the next owner starts there even if no record arrives until then. Returns `false` if the
+    /// partition has been revoked or assigned again in the meantime.
     pub fn on_started(
         &mut self,
         partition: &P,
@@ -399,20 +412,21 @@ impl<P: Ord + Clone> Member<P> {
         is_committed: bool,
     ) -> bool {
         let is_starting = self.state(partition, id) == Some(PartitionState::Starting);
-        if let Some(owned) = self.partitions.get_mut(partition).filter(|_| is_starting) {
+        if is_starting && let Some(owned) = self.partitions.get_mut(partition) {
             let committed = is_committed.then_some(start.0);
             *owned = OwnedPartition::new(id, PartitionState::Reading, start, committed);
         }
         is_starting
     }
 
-    /// A partition that the program knows of.
+    /// Returns an owned partition, unless it is still starting.
     fn started(&mut self, partition: &P) -> Option<&mut OwnedPartition> {
-        let found = self.partitions.get_mut(partition);
-        found.filter(|owned| owned.state != PartitionState::Starting)
+        self.partitions
+            .get_mut(partition)
+            .filter(|owned| owned.state != PartitionState::Starting)
     }
 
-    /// The records before `next` are returned to the program, or skipped.
+    /// Records that everything before `next` has been returned to the application or skipped.
     pub fn on_returned(&mut self, partition: &P, next: OffsetAndEpoch) {
         if let Some(owned) = self.started(partition) {
             owned.next = next;
@@ -420,29 +434,29 @@ impl<P: Ord + Clone> Member<P> {
         }
     }
 
-    /// The offsets before `next` have no records for the program, for example because they are transaction markers.
+    /// Records that the offsets before `next` hold nothing for the application, for example only transaction markers.
     pub fn on_returned_nothing(&mut self, partition: &P, next: OffsetAndEpoch) {
         let auto_commit = self.auto_commit;
         if let Some(owned) = self.started(partition)
             && !auto_commit
-            && !owned.is_in_hand()
+            && !owned.has_unprocessed()
         {
             owned.processed = next;
         }
         self.on_returned(partition, next);
     }
 
-    /// The program has processed the records before `upto`. With auto commit, an earlier offset changes nothing.
-    pub fn on_processed(&mut self, partition: &P, upto: OffsetAndEpoch) {
+    /// Records that the application has processed everything before `end`. With auto commit, the position never moves back.
+    pub fn on_processed(&mut self, partition: &P, end: OffsetAndEpoch) {
         let auto_commit = self.auto_commit;
         if let Some(owned) = self.started(partition)
-            && (!auto_commit || upto.0 > owned.processed.0)
+            && (!auto_commit || end.0 > owned.processed.0)
         {
-            owned.processed = upto;
+            owned.processed = end;
         }
     }
 
-    /// The program continues at another offset. Earlier records no longer count as in hand.
+    /// Moves the read position to `to`. The records that were returned before no longer count as unprocessed.
     pub fn seek(&mut self, partition: &P, to: OffsetAndEpoch) -> Option<AssignmentId> {
         let id = self.next_assignment_id();
         let owned = self.started(partition)?;
@@ -450,77 +464,83 @@ impl<P: Ord + Clone> Member<P> {
         Some(id)
     }
 
-    /// The log lacks the next records, so the program continues at `to`. With auto commit, the records that it has in hand stay
-    /// so until [`Self::on_processed`] names `to` or a later offset.
+    /// Moves the read position to `to`, because the next records are no longer in the log. With auto commit, unprocessed
+    /// records stay unprocessed until [`Self::on_processed`] is called with `to` or a later offset.
     pub fn skip_to(&mut self, partition: &P, to: OffsetAndEpoch) -> Option<AssignmentId> {
         let owned = self.started(partition)?;
-        let (start, processed) = (owned.start, owned.processed);
+        let start = owned.start;
+        let processed = owned.processed;
+
         let id = self.seek(partition, to)?;
-        let auto_commit = self.auto_commit;
-        if let Some(owned) = self.started(partition).filter(|_| auto_commit) {
-            (owned.start, owned.processed) = (start.min(to.0), processed.min(to));
+        if self.auto_commit
+            && let Some(owned) = self.started(partition)
+        {
+            owned.start = start.min(to.0);
+            owned.processed = processed.min(to);
         }
         Some(id)
     }
 
-    /// The number of the next commit, which orders it after all earlier ones.
+    /// Returns the sequence number for the next commit, which orders it after all earlier ones.
     pub fn next_commit_seq(&mut self) -> CommitSeq {
         self.last_commit += 1;
         CommitSeq::new(self.last_commit)
     }
 
-    /// The offsets after all returned records, where they are not committed yet.
+    /// Returns the offset after the last returned record, for each partition where that offset is not committed yet.
     pub fn uncommitted_returned(&self) -> Vec<(P, OffsetAndEpoch)> {
         self.uncommitted(|owned| owned.next)
     }
 
-    /// The offsets after all processed records, where they are not committed yet.
+    /// Returns the offset after the last processed record, for each partition where that offset is not committed yet.
     pub fn uncommitted_processed(&self) -> Vec<(P, OffsetAndEpoch)> {
         self.uncommitted(|owned| owned.processed)
     }
 
     fn uncommitted(
         &self,
-        upto: impl Fn(&OwnedPartition) -> OffsetAndEpoch,
+        position: impl Fn(&OwnedPartition) -> OffsetAndEpoch,
     ) -> Vec<(P, OffsetAndEpoch)> {
-        let all = self.partitions.iter();
-        let uncommitted = all.filter(|(_, owned)| owned.committed != Some(upto(owned).0));
-        uncommitted
-            .map(|(partition, owned)| (partition.clone(), upto(owned)))
+        self.partitions
+            .iter()
+            .filter(|(_, owned)| owned.committed != Some(position(owned).0))
+            .map(|(partition, owned)| (partition.clone(), position(owned)))
             .collect()
     }
 
-    /// Whether the program may commit this offset: it was returned since reading started, not in an earlier assignment
-    /// or for another topic of that name.
+    /// Checks that the application may commit this offset. It must have been returned since reading started, and not in an
+    /// earlier assignment or from a deleted topic with the same name.
     ///
     /// # Errors
     /// `PARTITION_NOT_OWNED`, `OFFSET_OUT_OF_RANGE`.
     pub fn check_commit(&self, partition: &P, offset: Offset) -> Result<(), ErrorCode> {
-        let found = self.partitions.get(partition);
-        let started = found.filter(|owned| owned.state != PartitionState::Starting);
-        let has_returned = started
-            .ok_or(ErrorCode::PartitionNotOwned)?
-            .has_returned(offset);
-        has_returned
-            .then_some(())
-            .ok_or(ErrorCode::OffsetOutOfRange)
+        let owned = self
+            .partitions
+            .get(partition)
+            .filter(|owned| owned.state != PartitionState::Starting)
+            .ok_or(ErrorCode::PartitionNotOwned)?;
+        if owned.has_returned(offset) {
+            Ok(())
+        } else {
+            Err(ErrorCode::OffsetOutOfRange)
+        }
     }
 
-    /// The coordinator has accepted these commits. Without auto commit, the program has processed the records before
-    /// them; an offset from an earlier assignment says nothing of this one.
+    /// Records that the coordinator has accepted these commits. Without auto commit, the records before them now count as
+    /// processed, unless the offset belongs to an earlier assignment.
     pub fn on_committed(&mut self, commits: &[(P, OffsetAndEpoch)]) {
         let auto_commit = self.auto_commit;
-        for (partition, upto) in commits {
+        for (partition, position) in commits {
             if let Some(owned) = self.started(partition) {
-                owned.committed = Some(upto.0);
-                if !auto_commit && owned.has_returned(upto.0) {
-                    owned.processed = *upto;
+                owned.committed = Some(position.0);
+                if !auto_commit && owned.has_returned(position.0) {
+                    owned.processed = *position;
                 }
             }
         }
     }
 
-    /// The revoked partitions that the program has not been told about yet. Its next poll releases them.
+    /// Returns the revoked partitions that the application has not been told about yet. Its next poll releases them.
     pub fn take_revoked(&mut self) -> Vec<P> {
         let revoked = self.select(|owned| owned.state == PartitionState::Revoked);
         for partition in &revoked {
@@ -531,7 +551,7 @@ impl<P: Ord + Clone> Member<P> {
         revoked
     }
 
-    /// The program will not process the records of a revoked partition that it has in hand.
+    /// Records that the application will not process its remaining records of a revoked partition.
     pub fn abandon(&mut self, partition: &P) {
         if self.is_in(partition, PartitionState::Revoked) {
             let processed = self.partitions[partition].processed;
@@ -539,12 +559,12 @@ impl<P: Ord + Clone> Member<P> {
         }
     }
 
-    /// The revoked partitions that can be released without the program: it has no records of them in hand and, with
-    /// auto commit, all that it has processed are committed.
+    /// Returns the revoked partitions that can be released without waiting for the application: they have no unprocessed
+    /// records and, with auto commit, all processed records are committed.
     pub fn releasable(&self) -> Vec<P> {
         self.select(|owned| {
             let is_committed = !self.auto_commit || owned.committed == Some(owned.processed.0);
-            owned.state == PartitionState::Revoked && !owned.is_in_hand() && is_committed
+            owned.state == PartitionState::Revoked && !owned.has_unprocessed() && is_committed
         })
     }
 
@@ -553,22 +573,24 @@ impl<P: Ord + Clone> Member<P> {
         let is_revoked = self.is_in(partition, PartitionState::Revoked)
             || self.is_in(partition, PartitionState::Finishing);
         if is_revoked && let Some(owned) = self.partitions.remove(partition) {
-            self.has_dropped_records |= owned.is_in_hand();
+            self.has_dropped_records |= owned.has_unprocessed();
         }
         is_revoked
     }
 
-    /// Gives up ownership of a partition that the program still counts as its own: it is told that it is lost.
+    /// Gives up ownership of a partition that the application believes it owns. [`Self::take_lost`] then reports it.
     pub fn lose(&mut self, partition: &P) {
         self.lost.extend(self.partitions.remove_entry(partition));
     }
 
-    /// The partitions that were lost since the last call, without those that the program does not know of.
+    /// Returns the partitions that were lost since the last call, except those that the application was never told about.
     pub fn take_lost(&mut self) -> Vec<P> {
         self.has_dropped_records |= self.has_lost_records();
-        let lost = std::mem::take(&mut self.lost).into_iter();
-        let known = lost.filter(|(_, owned)| owned.state != PartitionState::Starting);
-        known.map(|(partition, _)| partition).collect()
+        std::mem::take(&mut self.lost)
+            .into_iter()
+            .filter(|(_, owned)| owned.state != PartitionState::Starting)
+            .map(|(partition, _)| partition)
+            .collect()
     }
 
     /// Whether the member has ever lost or released a partition before its returned records were committed. Results of those
@@ -577,14 +599,14 @@ impl<P: Ord + Clone> Member<P> {
         self.has_dropped_records || self.has_lost_records()
     }
 
-    /// Whether returned records of partitions that [`Self::take_lost`] would return are not committed.
+    /// Whether a partition that [`Self::take_lost`] would report has records that were returned but not committed.
     pub fn has_lost_records(&self) -> bool {
         let mut lost = self.lost.values();
         lost.any(|owned| {
             if self.auto_commit {
                 owned.committed != Some(owned.next.0) && owned.next.0 != owned.start
             } else {
-                owned.is_in_hand()
+                owned.has_unprocessed()
             }
         })
     }

@@ -1,23 +1,23 @@
-//! The members of consumer groups, of both kinds: which partitions each of them reads.
+//! Describes a group of either protocol: its state, and which member reads which partitions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_metadata::{ClassicMember, Group, GroupMembers, MetadataImage};
 use quorate_types::{MemberId, PartitionId, TopicName, TopicPartition};
 
-/// What a group is doing.
+/// The state of a group, as far as the image shows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GroupState {
-    /// It has no members.
+    /// The group has no members.
     Empty,
-    /// Partitions move between its members.
+    /// Partitions are being reassigned between its members.
     Reconciling,
-    /// Each partition has its reader.
+    /// The members have their assignments.
     Stable,
 }
 
 impl GroupState {
-    /// What a group is doing.
+    /// Returns the state of a group.
     pub fn of(group: &Group) -> Self {
         let is_moving = match &group.members {
             GroupMembers::Classic(classic) => !classic.is_assigned,
@@ -26,10 +26,13 @@ impl GroupState {
                 members.any(|member| member.revoking().next().is_some())
             }
         };
-        match is_moving {
-            _ if group.members.is_empty() => Self::Empty,
-            true => Self::Reconciling,
-            false => Self::Stable,
+
+        if group.members.is_empty() {
+            Self::Empty
+        } else if is_moving {
+            Self::Reconciling
+        } else {
+            Self::Stable
         }
     }
 }
@@ -39,11 +42,12 @@ pub fn classic_partitions(
     image: &MetadataImage,
     member: &ClassicMember,
 ) -> BTreeSet<TopicPartition> {
-    let assigned = crate::assigned_partitions(member).unwrap_or_default();
-    let topics = assigned.into_iter().filter_map(|(name, numbers)| {
+    let assignment = crate::assigned_partitions(member).unwrap_or_default();
+    let topics = assignment.into_iter().filter_map(|(name, numbers)| {
         let topic = image.topic_by_name(&TopicName::new(name).ok()?)?;
         Some((topic.id, numbers))
     });
+
     let partitions = topics.flat_map(|(topic_id, numbers)| {
         let ids = numbers.into_iter().flat_map(PartitionId::from_signed);
         ids.map(move |partition| TopicPartition {

@@ -1,6 +1,6 @@
 //! Estimates of the memory that a coordinator needs for members (SEC-36).
 
-/// About the bytes that a coordinator needs for a member, with its names.
+/// The approximate number of bytes that a coordinator needs for one member, including its IDs and names.
 pub(crate) const MEMBER_MEMORY: usize = 1_024;
-/// The same for an item in a member's list of topics or assignors, without its text.
+/// The approximate overhead in bytes of one item in a member's list of topics or assignors, excluding its text.
 pub(crate) const ITEM_MEMORY: usize = 64;

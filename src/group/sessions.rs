@@ -1,5 +1,5 @@
-//! What a coordinator knows about a group beyond the image: when it last heard from each member,
-//! which heartbeats wait for an answer, and the pending changes.
+//! The coordinator's local state for a group with server-side assignment: the members' sessions, the heartbeats that are
+//! waiting for a response, and the changes that are not in the image yet (M22, M24).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::memory::{ITEM_MEMORY, MEMBER_MEMORY};
 use crate::plan::PendingChanges;
 use crate::timing::{GroupTiming, session_timeout};
 
-/// About the bytes that a profile takes until it is in the image.
+/// The approximate number of bytes that the coordinator holds for a profile until it is in the image.
 pub(crate) fn profile_memory(profile: &MemberProfile) -> usize {
     let topics = profile.topics.iter();
     let topics = topics.map(|name| ITEM_MEMORY + name.as_str().len());
@@ -33,17 +33,17 @@ pub(crate) struct WaitingHeartbeat {
 pub(crate) struct Session {
     /// When the session times out unless another heartbeat arrives.
     pub(crate) expires_at: Duration,
-    /// When the rebalance timeout ends. If the member has not revoked its partitions by then, its
-    /// heartbeats no longer count.
+    /// When the rebalance timeout expires. If the member has not released its revoked partitions by then, its heartbeats
+    /// are rejected.
     pub(crate) revocation_deadline: Option<Duration>,
     /// The partitions that the member must revoke.
     revoking: BTreeSet<TopicPartition>,
-    /// The member missed its session timeout or its rebalance timeout, so its heartbeats are
-    /// refused. It is removed when the session that it was last promised has timed out.
+    /// Whether the member has exceeded its session timeout or its rebalance timeout, so that its heartbeats are rejected.
+    /// It is removed once the session that it was last granted has expired.
     pub(crate) being_removed: bool,
-    /// The image does not show the member yet. Its session starts when it does.
+    /// Whether the member is not in the image yet. Its session starts when it is.
     pub(crate) joining: bool,
-    /// A static member that has stopped and will return (KIP-345).
+    /// Whether this is a static member that has stopped and will return (KIP-345).
     pub(crate) away: bool,
     pub(crate) waiting: Option<WaitingHeartbeat>,
 }
@@ -54,7 +54,7 @@ pub(crate) struct ProposalInFlight {
     pub(crate) id: ProposalId,
     /// The group's version before the proposal.
     pub(crate) from: Option<GroupVersion>,
-    /// The proposal was applied, but the image does not show it yet.
+    /// Whether the proposal has been applied, although the image does not show it yet.
     pub(crate) applied: bool,
 }
 
@@ -66,21 +66,21 @@ pub(crate) struct GroupSessions {
     /// Members that are leaving, with the request to answer and its timeout.
     pub(crate) leaving: BTreeMap<MemberId, (RequestId, Duration)>,
     pub(crate) in_flight: Option<ProposalInFlight>,
-    /// The earliest time of the next proposal, after one that failed.
+    /// The earliest time for the next proposal, after one has failed.
     pub(crate) not_before: Duration,
-    /// A new change may be needed.
+    /// Whether something has happened that may require a new change.
     pub(crate) dirty: bool,
-    /// The last change was refused for lack of room, so the next one only removes members and frees partitions.
+    /// Whether the last change was rejected because of a limit, so that the next may only remove members and free partitions.
     pub(crate) must_not_grow: bool,
 }
 
 impl GroupSessions {
-    /// About the bytes of the profiles that are not in the image yet. Everything else is bounded by what the image has.
+    /// The approximate bytes of the profiles that are not in the image yet. The rest of the state is bounded by the image.
     pub(crate) fn memory(&self) -> usize {
         self.pending.profiles.values().map(profile_memory).sum()
     }
 
-    /// Drops the new members and subscriptions for which the quorum has no room.
+    /// Drops the pending members and subscriptions after the quorum has rejected them because of a limit.
     pub(crate) fn refuse_growth(&mut self, error: &GroupError, out: &mut Vec<Action>) {
         self.must_not_grow = true;
         self.pending.profiles.clear();
@@ -97,17 +97,18 @@ impl GroupSessions {
         });
     }
 
-    /// Updates the sessions from the image. Every member in the image gets a session. If this
-    /// coordinator does not know the member, its whole session starts when the old coordinator can
-    /// have answered for the last time.
+    /// Updates the sessions and the pending changes from the image. Every member in the image gets a session. For a member
+    /// that this coordinator does not know, the session starts at the latest time at which the previous coordinator could
+    /// still have responded to it.
     pub(crate) fn update_from_image(
         &mut self,
-        known: Option<&ConsumerMembers>,
+        group: Option<&ConsumerMembers>,
         now: Duration,
         timing: &GroupTiming,
     ) {
         let empty = ConsumerMembers::default();
-        let group = known.unwrap_or(&empty);
+        let group = group.unwrap_or(&empty);
+
         for (id, member) in &group.members {
             let session = self.sessions.entry(id.clone()).or_insert_with(|| {
                 Session::new(if is_injected(Bug::NoSessionAtTakeover) {
@@ -121,30 +122,38 @@ impl GroupSessions {
             }
             session.update_revocation_deadline(member, now);
         }
+
+        // Drop the pending changes that the image now shows, or that no longer apply.
         let pending = &mut self.pending;
         pending.removed.retain(|id| group.members.contains_key(id));
         pending.profiles.retain(|id, profile| {
-            // A member that sent two joins may have sent another profile in the second.
+            // A member that sent two join requests may have changed its profile in the second.
             group
                 .members
                 .get(id)
                 .is_none_or(|member| restore_fixed_fields(profile, member))
         });
         pending.released.retain(|id, released| {
-            let known = group.members.get(id);
-            released.retain(|at| {
-                known.is_some_and(|member| member.owned.get(at).is_some_and(|how| how.revoking))
+            let member = group.members.get(id);
+            released.retain(|partition| {
+                member.is_some_and(|member| {
+                    member
+                        .owned
+                        .get(partition)
+                        .is_some_and(|ownership| ownership.revoking)
+                })
             });
             !released.is_empty()
         });
         pending
             .in_use
             .retain(|id, _| group.members.contains_key(id));
+
         self.dirty = true;
     }
 
-    /// Whether the member's removal is proposed or certain. Answering it would promise partitions
-    /// that others may own by then.
+    /// Whether the member's removal is proposed or certain. Such a member must not get a successful response, which would
+    /// grant it partitions that other members may own by then.
     pub(crate) fn is_being_removed(&self, id: &MemberId, now: Duration) -> bool {
         self.pending.removed.contains(id)
             || self.sessions.get(id).is_some_and(|session| {
@@ -154,48 +163,56 @@ impl GroupSessions {
             })
     }
 
-    /// Whether another member is about to join under this instance id.
+    /// Whether a member other than `except` is joining with this instance ID.
     pub(crate) fn is_instance_joining(&self, instance: &InstanceId, except: &MemberId) -> bool {
         let mut profiles = self.pending.profiles.iter();
         profiles.any(|(id, profile)| id != except && profile.instance.as_ref() == Some(instance))
     }
 
-    /// Adds what a heartbeat reports to the pending changes: a changed profile, partitions in use
-    /// and revoked partitions.
-    pub(crate) fn add_reported_changes(&mut self, member: &Member, mut beat: Heartbeat) {
+    /// Adds the contents of a heartbeat to the pending changes: a changed profile, the partitions in use, and the released
+    /// partitions.
+    pub(crate) fn add_reported_changes(&mut self, member: &Member, mut heartbeat: Heartbeat) {
         let pending = &mut self.pending;
-        if let Some(mut profile) = beat.profile
+        if let Some(mut profile) = heartbeat.profile
             && restore_fixed_fields(&mut profile, member)
         {
-            pending.profiles.insert(beat.member.clone(), profile);
+            pending.profiles.insert(heartbeat.member.clone(), profile);
             self.dirty = true;
         }
-        beat.in_use.retain(|at| member.owned.contains_key(at));
-        // If the member is busy with a partition that it must revoke, plan again: it may revoke
-        // another one instead.
-        if member.revoking().any(|at| beat.in_use.contains(&at)) {
-            self.dirty |= pending.in_use.get(&beat.member) != Some(&beat.in_use);
+
+        heartbeat
+            .in_use
+            .retain(|partition| member.owned.contains_key(partition));
+        // If the member is still processing a partition that it must revoke, plan again, so that it can revoke another one.
+        if member
+            .revoking()
+            .any(|partition| heartbeat.in_use.contains(&partition))
+        {
+            self.dirty |= pending.in_use.get(&heartbeat.member) != Some(&heartbeat.in_use);
         }
-        if beat.in_use.is_empty() {
-            pending.in_use.remove(&beat.member);
+        if heartbeat.in_use.is_empty() {
+            pending.in_use.remove(&heartbeat.member);
         } else {
-            pending.in_use.insert(beat.member.clone(), beat.in_use);
+            pending
+                .in_use
+                .insert(heartbeat.member.clone(), heartbeat.in_use);
         }
+
         // A heartbeat with an older member epoch does not say what the member owns now.
-        if beat.epoch == member.epoch || is_injected(Bug::AcceptOldEpochRelease) {
+        if heartbeat.epoch == member.epoch || is_injected(Bug::AcceptOldEpochRelease) {
             let released: BTreeSet<_> = member
                 .revoking()
-                .filter(|at| !beat.owned.contains(at))
+                .filter(|partition| !heartbeat.owned.contains(partition))
                 .collect();
             if !released.is_empty() {
-                pending.released.insert(beat.member, released);
+                pending.released.insert(heartbeat.member, released);
                 self.dirty = true;
             }
         }
     }
 
-    /// Marks members whose sessions have expired for removal. Answers heartbeats that have waited
-    /// long enough or whose member has a new epoch.
+    /// Marks the members whose sessions have expired for removal. Responds to the heartbeats that have waited long enough
+    /// or whose member has a new epoch, and to the members that are leaving.
     pub(crate) fn update_sessions(
         &mut self,
         timing: &GroupTiming,
@@ -204,15 +221,15 @@ impl GroupSessions {
         out: &mut Vec<Action>,
     ) {
         let member_of = |id: &MemberId| group.and_then(|members| members.members.get(id));
-        let mut ended = Vec::new();
+        let mut ended_sessions = Vec::new();
         for (id, session) in &mut self.sessions {
             let Some(member) = member_of(id) else {
-                let joining = self.pending.profiles.contains_key(id);
-                if joining && session.expires_at > now {
+                let is_joining = self.pending.profiles.contains_key(id);
+                if is_joining && session.expires_at > now {
                     continue;
                 }
                 if let Some(waiting) = session.waiting.take() {
-                    let error = if joining {
+                    let error = if is_joining {
                         GroupError::Undecided
                     } else {
                         GroupError::UnknownMember(id.clone())
@@ -221,14 +238,15 @@ impl GroupSessions {
                     let result = Err(error);
                     out.push(Action::Answer { request, result });
                 }
-                ended.push(id.clone());
+                ended_sessions.push(id.clone());
                 continue;
             };
-            let expired = session.has_expired(now);
-            if expired && self.pending.removed.insert(id.clone()) {
+
+            let has_expired = session.has_expired(now);
+            if has_expired && self.pending.removed.insert(id.clone()) {
                 self.dirty = true;
             }
-            session.being_removed |= (expired || session.is_revocation_overdue(now))
+            session.being_removed |= (has_expired || session.is_revocation_overdue(now))
                 && !is_injected(Bug::AnswerRemovedMember);
             if session.being_removed
                 && let Some(waiting) = session.waiting.take()
@@ -237,6 +255,7 @@ impl GroupSessions {
                 let result = Err(GroupError::UnknownMember(id.clone()));
                 out.push(Action::Answer { request, result });
             }
+
             if let Some(waiting) = session.waiting
                 && (waiting.epoch != member.epoch || waiting.until <= now)
             {
@@ -246,12 +265,14 @@ impl GroupSessions {
                 out.push(Action::Answer { request, result });
             }
         }
-        for id in ended {
+
+        for id in ended_sessions {
             self.sessions.remove(&id);
             if self.pending.profiles.remove(&id).is_some() {
                 self.dirty = true;
             }
         }
+
         self.leaving.retain(|id, (request, until)| {
             let result = match member_of(id) {
                 None => Ok(timing.leave_answer()),
@@ -264,10 +285,10 @@ impl GroupSessions {
         });
     }
 
-    /// Allows the next proposal when the image shows the last one or a newer change.
+    /// Allows the next proposal once the image shows the last one or a newer change.
     pub(crate) fn clear_applied_proposal(&mut self, version: Option<GroupVersion>) {
-        let seen = |proposed: &ProposalInFlight| proposed.applied && version != proposed.from;
-        if self.in_flight.as_ref().is_some_and(seen) {
+        let is_shown = |proposal: &ProposalInFlight| proposal.applied && version != proposal.from;
+        if self.in_flight.as_ref().is_some_and(is_shown) {
             self.in_flight = None;
         }
     }
@@ -294,25 +315,30 @@ impl Session {
         }
     }
 
-    /// Gives the member the rebalance timeout to revoke its partitions. The time starts again
-    /// whenever it has revoked one, so that a later revocation does not get a shorter time. It does
-    /// not start again when the member is only asked for other partitions instead.
+    /// Gives the member the rebalance timeout to release its revoked partitions. The timer restarts whenever it has released
+    /// one, so that a later revocation does not get less time. It does not restart if the member is merely asked to revoke
+    /// different partitions.
     fn update_revocation_deadline(&mut self, member: &Member, now: Duration) {
         let revoking: BTreeSet<TopicPartition> = member.revoking().collect();
-        let owned = |at| member.owned.contains_key(at);
-        let revoked_none = !revoking.is_empty() && self.revoking.iter().all(owned);
-        let limit = Duration::from_millis(member.profile.rebalance_timeout_ms.into());
+        let is_owned = |partition| member.owned.contains_key(partition);
+        let has_released_none = !revoking.is_empty() && self.revoking.iter().all(is_owned);
+        let timeout = Duration::from_millis(member.profile.rebalance_timeout_ms.into());
+
         self.revocation_deadline = match self.revocation_deadline {
-            Some(by) if revoked_none => Some(by),
-            _ => (!revoking.is_empty()).then_some(now + limit),
+            Some(deadline) if has_released_none => Some(deadline),
+            _ => (!revoking.is_empty()).then_some(now + timeout),
         };
         self.revoking = revoking;
     }
 
-    /// When this session needs attention next.
+    /// The earliest time at which one of this session's timers expires.
     pub(crate) fn deadline(&self) -> Duration {
         let answer_due = self.waiting.map(|waiting| waiting.until);
-        let revocation_deadline = self.revocation_deadline.filter(|_| !self.being_removed);
+        let revocation_deadline = if self.being_removed {
+            None
+        } else {
+            self.revocation_deadline
+        };
         let deadlines = [Some(self.expires_at), revocation_deadline, answer_due];
         deadlines
             .into_iter()
@@ -323,20 +349,21 @@ impl Session {
 
     /// Whether the member has exceeded its rebalance timeout.
     pub(crate) fn is_revocation_overdue(&self, now: Duration) -> bool {
-        self.revocation_deadline.is_some_and(|by| by <= now)
+        self.revocation_deadline
+            .is_some_and(|deadline| deadline <= now)
     }
 
-    /// Whether the member can be removed: the session that it was last promised is over.
+    /// Whether the member can be removed, because the session that it was last granted has expired.
     pub(crate) fn has_expired(&self, now: Duration) -> bool {
         self.expires_at <= now
             || is_injected(Bug::ExpireOverdueAtOnce) && self.is_revocation_overdue(now)
     }
 }
 
-/// Restores the parts of a profile that are fixed when a member joins, and returns whether anything
-/// else has changed. The host is fixed because nodes may see the member at different addresses. The
-/// instance id is its identity. The session timeout is fixed because a member that missed the last
-/// answer relies on the old one.
+/// Restores the fields of a profile that are fixed when a member joins, and returns whether any other field has changed.
+///
+/// The host is fixed because different nodes may see the member at different addresses. The instance ID is the member's
+/// identity. The session timeout is fixed because a member that has missed the last response relies on the old one.
 pub(crate) fn restore_fixed_fields(profile: &mut MemberProfile, member: &Member) -> bool {
     profile.client_host.clone_from(&member.profile.client_host);
     profile.instance.clone_from(&member.profile.instance);

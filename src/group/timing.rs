@@ -1,4 +1,4 @@
-//! Timeouts and limits of consumer groups, and the times that the coordinator tells members.
+//! The timeouts and limits of consumer groups, and the heartbeat responses that tell members about them.
 
 use std::time::Duration;
 
@@ -16,31 +16,31 @@ const ANSWER_SLOTS: u32 = 32;
 pub struct GroupTiming {
     /// How often members should send heartbeats. A heartbeat waits at most this long for a new assignment.
     pub heartbeat_interval: Duration,
-    /// The session timeouts: minimum, default and maximum. A member may ask for one in between.
+    /// The minimum, default and maximum session timeout. A member may request any value in that range.
     pub session: (Duration, Duration, Duration),
-    /// How long the first members of a classic group wait for more. (Kafka: 3 s,
-    /// `group.initial.rebalance.delay.ms`.)
+    /// How long the first members of a classic group wait for others to join. This corresponds to Kafka's
+    /// `group.initial.rebalance.delay.ms`, which defaults to 3 s.
     pub first_join_delay: Duration,
-    /// The maximum number of members in a group whose coordinator assigns.
+    /// The maximum number of members in a group with server-side assignment.
     pub max_members: usize,
     /// The maximum number of members in a classic group.
     pub max_classic_members: usize,
-    /// The maximum size in bytes of the members of a classic group with their metadata, and separately of their
-    /// assignments. One entry of the metadata log holds each (M23).
+    /// The maximum size in bytes of a classic group's members with their metadata. The same limit applies separately to
+    /// their assignments. Each of the two is stored in one entry of the metadata log (M23).
     pub max_classic_bytes: usize,
     /// The maximum number of groups in the cluster.
     pub max_groups: usize,
-    /// The bytes that a coordinator keeps beyond the image: for members that are joining, and for those of classic groups.
+    /// The maximum bytes that a coordinator holds outside the image, for joining members and for members of classic groups.
     pub max_memory: u64,
-    /// How long a group without members keeps its offsets. The deletion may come up to two uptime
-    /// steps later.
+    /// How long a group without members keeps its offsets. It may be deleted up to two steps of the cluster's uptime
+    /// later than that (M26).
     pub offsets_retention: Duration,
-    /// A coordinator that has not heard from the controller for this long answers nothing, because
-    /// it may have been replaced.
+    /// The time without contact to the controller after which a coordinator stops serving its groups, because it may
+    /// have been replaced.
     pub controller_timeout: Duration,
 }
 
-/// From this share of [`GroupTiming::max_groups`] on, in percent, people are warned.
+/// The percentage of [`GroupTiming::max_groups`] from which operators are warned.
 pub const MANY_GROUPS_PERCENT: usize = 80;
 
 impl Default for GroupTiming {
@@ -62,7 +62,7 @@ impl Default for GroupTiming {
 }
 
 impl GroupTiming {
-    /// The claim of a command that uses a group on behalf of `tenant`.
+    /// Returns the claim with which a command charges a group to `tenant`.
     pub fn claim_of(&self, tenant: &Tenant) -> GroupClaim {
         GroupClaim {
             tenant: tenant.clone(),
@@ -70,7 +70,7 @@ impl GroupTiming {
         }
     }
 
-    /// How much of [`Self::max_groups`] this many groups are, in percent.
+    /// Converts a number of groups to a percentage of [`Self::max_groups`].
     pub fn groups_percent(&self, groups: usize) -> usize {
         groups * 100 / self.max_groups.max(1)
     }
@@ -81,8 +81,8 @@ impl GroupTiming {
         self.controller_timeout + self.controller_timeout / 8
     }
 
-    /// When to answer a heartbeat that has no news: after `wait`, but at most one heartbeat
-    /// interval. A long wait is shortened to the start of its slot (see [`ANSWER_SLOTS`]).
+    /// Returns when to answer a heartbeat if the assignment does not change: after `wait`, but after one heartbeat interval
+    /// at the latest. A long wait is rounded down to the start of its slot (see [`ANSWER_SLOTS`]).
     pub(crate) fn answer_at(&self, now: Duration, wait: Duration) -> Duration {
         let delay = wait.min(self.heartbeat_interval);
         let until = now + delay;
@@ -90,8 +90,9 @@ impl GroupTiming {
         if delay < slot * 8 || slot.is_zero() {
             return until;
         }
-        let sooner = u64::try_from(until.as_nanos() % slot.as_nanos()).unwrap_or(0);
-        until - Duration::from_nanos(sooner)
+
+        let nanos_into_slot = u64::try_from(until.as_nanos() % slot.as_nanos()).unwrap_or(0);
+        until - Duration::from_nanos(nanos_into_slot)
     }
 
     pub(crate) fn answer(&self, member: &Member) -> Answer {

@@ -1,4 +1,4 @@
-//! The requests of members: JoinGroup, SyncGroup, Heartbeat, LeaveGroup.
+//! Handles the requests of a classic group's members: JoinGroup, SyncGroup, Heartbeat and LeaveGroup.
 
 use std::time::Duration;
 
@@ -6,116 +6,127 @@ use quorate_metadata::{Assignment as ClassicAssignment, ClassicMember, ClassicMe
 use quorate_types::{GroupEpoch, InstanceId, MemberId};
 
 use super::{
-    ClassicState, PendingJoin, Replacement, Seat, Surroundings, answer, joined, milliseconds,
+    ClassicContext, ClassicSession, ClassicState, PendingJoin, Replacement, answer, joined,
+    milliseconds,
 };
 use crate::classic_events::{ClassicAnswer, ClassicCaller, Join};
 use crate::events::{Action, GroupError, RequestId};
 
-/// The longest name of a protocol or its type in bytes, as in Kafka. A generation stores both.
+/// The maximum length in bytes of a protocol name or protocol type, as in Kafka. Both are stored with the generation.
 const MAX_PROTOCOL_NAME: usize = i16::MAX as usize;
-/// The most protocols of a member. Clients have a few, and each is compared with all those of the other members.
+/// The maximum number of protocols per member. Real clients have only a few, and each one is compared with those of all
+/// other members.
 const MAX_PROTOCOLS: usize = 64;
-/// How long a new member may take to join with the id that it got.
+/// The maximum time that a new member may take to join with the ID that it was given.
 const NEW_ID_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl ClassicState {
-    /// Handles a JoinGroup. It is answered when the image shows the next generation, or at once if nothing changes.
+    /// Handles a JoinGroup request. The response is sent when the image shows the next generation, or immediately if the
+    /// request causes no rebalance.
     pub(crate) fn join(
         &mut self,
-        at: &Surroundings<'_>,
+        cx: &ClassicContext<'_>,
         request: RequestId,
         join: Box<Join>,
         out: &mut Vec<Action>,
     ) -> Result<(), GroupError> {
-        self.check_protocols(at, &join)?;
-        let known = join
+        self.check_protocols(cx, &join)?;
+
+        let instance_holder = join
             .profile
             .instance
             .as_ref()
             .and_then(|instance| self.member_with_instance(instance));
         let member = match (&join.member, &join.profile.instance) {
-            (None, Some(_)) => match known {
-                Some(former) => return self.replace(at, request, former, join, out),
+            (None, Some(_)) => match instance_holder {
+                Some(former) => return self.replace(cx, request, former, join, out),
                 None => join.new_id.clone(),
             },
             (None, None) if join.joins_twice => {
-                if self.new_ids.len() + self.seats.len() >= at.timing.max_classic_members {
-                    return Err(GroupError::GroupFull(self.seats.len()));
+                if self.new_ids.len() + self.sessions.len() >= cx.timing.max_classic_members {
+                    return Err(GroupError::GroupFull(self.sessions.len()));
                 }
-                let session = milliseconds(join.profile.session_timeout_ms);
-                let valid_until = at.now + session.min(NEW_ID_TIMEOUT);
+                let session_timeout = milliseconds(join.profile.session_timeout_ms);
+                let valid_until = cx.now + session_timeout.min(NEW_ID_TIMEOUT);
                 self.new_ids.insert(join.new_id.clone(), valid_until);
                 return Err(GroupError::MemberIdRequired(join.new_id));
             }
             (None, None) => join.new_id.clone(),
-            (Some(id), Some(_)) if known.as_ref().is_some_and(|member| member != id) => {
+            (Some(id), Some(_)) if instance_holder.as_ref().is_some_and(|member| member != id) => {
                 return Err(GroupError::FencedInstance);
             }
             (Some(id), _) => {
-                if !self.seats.contains_key(id) && self.new_ids.remove(id).is_none() {
+                if !self.sessions.contains_key(id) && self.new_ids.remove(id).is_none() {
                     return Err(GroupError::UnknownMember(id.clone()));
                 }
                 id.clone()
             }
         };
-        if !self.seats.contains_key(&member) && self.seats.len() >= at.timing.max_classic_members {
-            return Err(GroupError::GroupFull(self.seats.len()));
+
+        if !self.sessions.contains_key(&member)
+            && self.sessions.len() >= cx.timing.max_classic_members
+        {
+            return Err(GroupError::GroupFull(self.sessions.len()));
         }
+
+        // A member that rejoins with unchanged metadata gets the current generation again.
         if self.joining.is_none()
-            && self.undecided(at).is_none()
-            && let Some(members) = at.members()
-            && let Some(known) = members.members.get(&member)
-            && self.seats.contains_key(&member)
-            && says_the_same(&join, members, known)
-            // A leader joins again to assign anew, for example after topics have got more partitions.
+            && self.pending_proposal(cx).is_none()
+            && let Some(members) = cx.members()
+            && let Some(stored_member) = members.members.get(&member)
+            && self.sessions.contains_key(&member)
+            && has_same_metadata(&join, members, stored_member)
+            // The leader rejoins to trigger a new assignment, for example after partitions were added to a topic.
             && !(members.is_assigned && members.leader.as_ref() == Some(&member))
         {
-            self.extend_session(&member, at.now);
-            let joined = joined(at, members, &member, false);
+            self.extend_session(&member, cx.now);
+            let joined = joined(cx, members, &member, false);
             answer(out, request, Ok(ClassicAnswer::Joined(joined)));
             return Ok(());
         }
-        self.take_part(at, request, member, join, out);
+
+        self.add_to_next_generation(cx, request, member, join, out);
         Ok(())
     }
 
-    /// Lets a member join the next generation.
-    pub(super) fn take_part(
+    /// Adds a member to the next generation, and starts a rebalance.
+    pub(super) fn add_to_next_generation(
         &mut self,
-        at: &Surroundings<'_>,
+        cx: &ClassicContext<'_>,
         request: RequestId,
         member: MemberId,
         join: Box<Join>,
         out: &mut Vec<Action>,
     ) {
-        let mut seat = Seat::joining(&join, at.now);
-        seat.join = Some(PendingJoin {
+        let mut session = ClassicSession::joining(&join, cx.now);
+        session.join = Some(PendingJoin {
             request,
             memory: join.memory(),
             join,
             is_proposed: false,
         });
-        if let Some(mut former) = self.seats.insert(member, seat) {
-            former.refuse(&GroupError::Undecided, out);
+        if let Some(mut former) = self.sessions.insert(member, session) {
+            former.fail_requests(&GroupError::Undecided, out);
         }
-        self.start_rebalance(at, out);
+        self.start_rebalance(cx, out);
     }
 
-    /// A static member has come back under another id (KIP-345). If it still supports the group's assignor, the
-    /// others notice nothing. What it says of itself may differ: it may have forgotten what it owned.
+    /// Handles a static member that has returned under a new member ID (KIP-345). If it still supports the group's assignor,
+    /// there is no rebalance. Its metadata may differ, because it may have forgotten which partitions it owned.
     fn replace(
         &mut self,
-        at: &Surroundings<'_>,
+        cx: &ClassicContext<'_>,
         request: RequestId,
         former: MemberId,
         join: Box<Join>,
         out: &mut Vec<Action>,
     ) -> Result<(), GroupError> {
-        if let Some(mut seat) = self.seats.remove(&former) {
-            seat.refuse(&GroupError::FencedInstance, out);
+        if let Some(mut session) = self.sessions.remove(&former) {
+            session.fail_requests(&GroupError::FencedInstance, out);
         }
         let member = join.new_id.clone();
-        let keeps_place = at.members().is_some_and(|members| {
+
+        let keeps_place = cx.members().is_some_and(|members| {
             let mut protocols = join.protocols.iter();
             members.is_assigned
                 && members.members.contains_key(&former)
@@ -123,15 +134,16 @@ impl ClassicState {
         });
         if !keeps_place
             || self.joining.is_some()
-            || self.undecided(at).is_some()
+            || self.pending_proposal(cx).is_some()
             || self.replacement.is_some()
         {
-            self.take_part(at, request, member, join, out);
+            self.add_to_next_generation(cx, request, member, join, out);
             return Ok(());
         }
-        let mut seat = Seat::joining(&join, at.now);
-        seat.has_synced = true;
-        self.seats.insert(member.clone(), seat);
+
+        let mut session = ClassicSession::joining(&join, cx.now);
+        session.has_synced = true;
+        self.sessions.insert(member.clone(), session);
         self.replacement = Some(Replacement {
             former,
             member,
@@ -141,34 +153,37 @@ impl ClassicState {
         Ok(())
     }
 
-    /// Handles a SyncGroup. It is answered when the image has the assignments.
+    /// Handles a SyncGroup request. The response is sent when the image has the assignments.
     pub(crate) fn sync(
         &mut self,
-        at: &Surroundings<'_>,
+        cx: &ClassicContext<'_>,
         request: RequestId,
         caller: &ClassicCaller,
         assignments: Vec<ClassicAssignment>,
         out: &mut Vec<Action>,
     ) -> Result<(), GroupError> {
-        let members = self.check_caller(at, caller)?;
-        if self.is_rebalancing(at) {
+        let members = self.check_caller(cx, caller)?;
+        if self.is_rebalancing(cx) {
             return Err(GroupError::Rebalancing);
         }
+
         let is_leader = members.leader.as_ref() == Some(&caller.member);
         if is_leader && !members.is_assigned && self.assignments.is_none() {
-            let known = |it: &ClassicAssignment| members.members.contains_key(&it.member);
-            let assignments: Vec<_> = assignments.into_iter().filter(known).collect();
+            let is_for_member =
+                |assignment: &ClassicAssignment| members.members.contains_key(&assignment.member);
+            let assignments: Vec<_> = assignments.into_iter().filter(is_for_member).collect();
 
             let bytes = assignments.iter().map(ClassicAssignment::size).sum();
-            let limit = at.timing.max_classic_bytes;
+            let limit = cx.timing.max_classic_bytes;
             if bytes > limit {
                 return Err(GroupError::TooLarge { bytes, limit });
             }
             self.assignments = Some(assignments);
         }
-        if let Some(seat) = self.seats.get_mut(&caller.member) {
-            seat.has_synced = true;
-            if let Some(former) = seat.sync.replace(request) {
+
+        if let Some(session) = self.sessions.get_mut(&caller.member) {
+            session.has_synced = true;
+            if let Some(former) = session.sync.replace(request) {
                 answer(out, former, Err(GroupError::Undecided));
             }
         }
@@ -178,44 +193,46 @@ impl ClassicState {
     /// Handles a heartbeat.
     pub(crate) fn heartbeat(
         &mut self,
-        at: &Surroundings<'_>,
+        cx: &ClassicContext<'_>,
         caller: &ClassicCaller,
     ) -> Result<(), GroupError> {
-        self.check_caller(at, caller)?;
-        if self.is_rebalancing(at) {
+        self.check_caller(cx, caller)?;
+        if self.is_rebalancing(cx) {
             Err(GroupError::Rebalancing)
         } else {
             Ok(())
         }
     }
 
-    /// Removes a member at its own wish, or at a tool's. The last one is answered when the image shows the empty
-    /// group, because tools may change its offsets next.
+    /// Removes a member at its own request or that of an admin tool. For the last member, the response waits until the
+    /// image shows the empty group, because a tool may reset the group's offsets next.
     pub(crate) fn leave(
         &mut self,
-        at: &Surroundings<'_>,
+        cx: &ClassicContext<'_>,
         request: RequestId,
-        requested: Option<MemberId>,
+        member: Option<MemberId>,
         instance: Option<&InstanceId>,
         out: &mut Vec<Action>,
     ) -> Result<(), GroupError> {
-        let known = instance.and_then(|id| self.member_with_instance(id));
-        let member = match (requested, instance, known) {
+        let instance_holder = instance.and_then(|id| self.member_with_instance(id));
+        let member = match (member, instance, instance_holder) {
             (Some(member), Some(_), Some(holder)) if member != holder => {
                 return Err(GroupError::FencedInstance);
             }
             (Some(member), ..) | (None, _, Some(member)) => member,
             (None, _, None) => return Err(GroupError::UnknownInstance),
         };
+
         if self.new_ids.remove(&member).is_some() {
             answer(out, request, Ok(ClassicAnswer::Done));
             return Ok(());
         }
-        if !self.seats.contains_key(&member) {
+        if !self.sessions.contains_key(&member) {
             return Err(GroupError::UnknownMember(member));
         }
-        self.remove(at, &member, out);
-        if self.seats.is_empty() {
+
+        self.remove(cx, &member, out);
+        if self.sessions.is_empty() {
             self.leaving.push((request, member))
         } else {
             answer(out, request, Ok(ClassicAnswer::Done))
@@ -224,44 +241,48 @@ impl ClassicState {
     }
 
     pub(crate) fn extend_session(&mut self, member: &MemberId, now: Duration) {
-        if let Some(seat) = self.seats.get_mut(member) {
-            seat.expires_at = now + seat.session;
+        if let Some(session) = self.sessions.get_mut(member) {
+            session.expires_at = now + session.session_timeout;
         }
     }
 
     fn member_with_instance(&self, instance: &InstanceId) -> Option<MemberId> {
-        let mut seats = self.seats.iter();
-        let found = seats.find(|(_, seat)| seat.instance.as_ref() == Some(instance));
-        found.map(|(id, _)| id.clone())
+        self.sessions
+            .iter()
+            .find(|(_, session)| session.instance.as_ref() == Some(instance))
+            .map(|(id, _)| id.clone())
     }
 
-    /// Checks that a member belongs to the generation, and extends its session.
+    /// Checks that the caller is a member of the current generation, and extends its session.
     fn check_caller<'a>(
         &mut self,
-        at: &Surroundings<'a>,
+        cx: &ClassicContext<'a>,
         caller: &ClassicCaller,
     ) -> Result<&'a ClassicMembers, GroupError> {
-        let known = caller
+        let instance_holder = caller
             .instance
             .as_ref()
             .and_then(|instance| self.member_with_instance(instance));
-        if known.is_some_and(|member| member != caller.member) {
+        if instance_holder.is_some_and(|member| member != caller.member) {
             return Err(GroupError::FencedInstance);
         }
-        let members = at
-            .members()
-            .filter(|_| self.seats.contains_key(&caller.member))
-            .ok_or_else(|| GroupError::UnknownMember(caller.member.clone()))?;
-        let current = at.group.map_or(GroupEpoch::ZERO, |group| group.epoch);
+
+        let members = match cx.members() {
+            Some(members) if self.sessions.contains_key(&caller.member) => members,
+            _ => return Err(GroupError::UnknownMember(caller.member.clone())),
+        };
+        let current = cx.group.map_or(GroupEpoch::ZERO, |group| group.epoch);
         if caller.generation != current || !members.members.contains_key(&caller.member) {
             return Err(GroupError::IllegalGeneration { current });
         }
-        self.extend_session(&caller.member, at.now);
+
+        self.extend_session(&caller.member, cx.now);
         Ok(members)
     }
 
-    /// Checks that the members would still have an assignor in common, and that their metadata fits into an entry.
-    fn check_protocols(&self, at: &Surroundings<'_>, join: &Join) -> Result<(), GroupError> {
+    /// Checks that the members would still have an assignor in common after this join, and that their metadata would fit
+    /// into one entry of the metadata log.
+    fn check_protocols(&self, cx: &ClassicContext<'_>, join: &Join) -> Result<(), GroupError> {
         let names = join.protocols.iter().map(|(name, _)| name);
         let has_long_name = names
             .chain([&join.protocol_type])
@@ -270,48 +291,48 @@ impl ClassicState {
         if join.protocol_type.is_empty() || !has_valid_count || has_long_name {
             return Err(GroupError::OtherProtocol);
         }
+
         let others = || {
-            let seats = self.seats.iter();
-            let is_other = |(id, seat): &(&MemberId, &Seat)| {
+            self.sessions.iter().filter_map(|(id, session)| {
                 let is_same_instance =
-                    seat.instance.is_some() && seat.instance == join.profile.instance;
-                join.member.as_ref() != Some(*id) && !is_same_instance
-            };
-            seats.filter(is_other).map(|(_, seat)| seat)
+                    session.instance.is_some() && session.instance == join.profile.instance;
+                let is_other = join.member.as_ref() != Some(id) && !is_same_instance;
+                is_other.then_some(session)
+            })
         };
-        let is_common =
-            |(name, _): &(String, _)| others().all(|seat| seat.protocols.contains(name));
-        let joiner = others().find_map(|seat| seat.join.as_ref());
-        let known = at
+
+        let has_common_protocol = join
+            .protocols
+            .iter()
+            .any(|(name, _)| others().all(|session| session.protocols.contains(name)));
+        let stored_type = cx
             .members()
-            .filter(|generation| !generation.members.is_empty())
-            .map(|generation| &generation.protocol_type)
-            .filter(|_| others().next().is_some());
-        let of_another_type = joiner
+            .filter(|generation| !generation.members.is_empty() && others().next().is_some())
+            .map(|generation| &generation.protocol_type);
+        let has_other_type = others()
+            .find_map(|session| session.join.as_ref())
             .map(|pending| &pending.join.protocol_type)
-            .or(known)
+            .or(stored_type)
             .is_some_and(|protocol_type| *protocol_type != join.protocol_type);
-        if of_another_type || !join.protocols.iter().any(is_common) {
+        if has_other_type || !has_common_protocol {
             return Err(GroupError::OtherProtocol);
         }
 
-        // Members that have not joined again yet count too. Otherwise a newcomer could take the place of the slowest one.
-        let bytes = others().map(|seat| seat.bytes).sum::<usize>() + join.size();
-        let present_bytes: usize = self.seats.values().map(|seat| seat.bytes).sum();
-        let limit = at.timing.max_classic_bytes;
-        // A group that is above a lowered limit keeps its members.
-        if bytes > limit.max(present_bytes) {
+        // Members that have not rejoined yet count too. Otherwise, a new member could displace the slowest one.
+        let bytes = others().map(|session| session.bytes).sum::<usize>() + join.size();
+        let current_bytes: usize = self.sessions.values().map(|session| session.bytes).sum();
+        let limit = cx.timing.max_classic_bytes;
+        // If the limit was lowered, a group that already exceeds it keeps its members.
+        if bytes > limit.max(current_bytes) {
             return Err(GroupError::TooLarge { bytes, limit });
         }
         Ok(())
     }
 }
 
-/// Whether a member that joins again says what the group knows already.
-fn says_the_same(join: &Join, members: &ClassicMembers, known: &ClassicMember) -> bool {
-    let mut says = join
-        .protocols
+/// Whether a rejoining member has sent the same metadata for the group's assignor as the generation has stored for it.
+fn has_same_metadata(join: &Join, members: &ClassicMembers, stored_member: &ClassicMember) -> bool {
+    join.protocols
         .iter()
-        .filter(|(name, _)| *name == members.protocol);
-    says.any(|(_, metadata)| *metadata == known.metadata)
+        .any(|(name, metadata)| *name == members.protocol && *metadata == stored_member.metadata)
 }

@@ -1,4 +1,4 @@
-//! Classic groups: takes their members' requests to [`ClassicState`], and proposes its changes.
+//! The coordinator's side of classic groups: passes the members' requests to [`ClassicState`], and proposes its changes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,12 +8,12 @@ use quorate_metadata::{AlterGroup, ClassicChange, Group};
 use quorate_types::{Bug, GroupId, is_injected};
 
 use super::Coordinator;
-use crate::classic::{ClassicState, Surroundings};
+use crate::classic::{ClassicContext, ClassicState};
 use crate::classic_events::{ClassicAnswer, ClassicRequest};
 use crate::events::{Action, Context, GroupError, RequestId};
 
 impl Coordinator {
-    /// Handles a request of a member of a classic group. It is answered exactly once, now or later.
+    /// Handles a request from a member of a classic group. It is answered exactly once, now or later.
     pub fn classic(
         &mut self,
         cx: &Context<'_>,
@@ -24,10 +24,11 @@ impl Coordinator {
         self.detect_pause(cx);
         let id = event.group().clone();
         let is_heartbeat = matches!(event, ClassicRequest::Heartbeat(_));
-        let handled = self.handle_classic(cx, request, event, out).transpose();
-        // A heartbeat extends a session, and nothing else becomes due. Its cost must not grow with the group.
-        let has_changed = !is_heartbeat || matches!(handled, Some(Err(_)));
-        if let Some(result) = handled {
+        let result = self.handle_classic(cx, request, event, out).transpose();
+
+        // A successful heartbeat only extends a session. Skip `advance_classic`, whose cost grows with the size of the group.
+        let has_changed = !is_heartbeat || matches!(result, Some(Err(_)));
+        if let Some(result) = result {
             out.push(Action::AnswerClassic { request, result });
         }
         if has_changed {
@@ -35,10 +36,10 @@ impl Coordinator {
         }
     }
 
-    /// The classic groups of this coordinator that wait for their members to join. The image does not show that.
+    /// Returns this coordinator's classic groups that are waiting for their members to join. The image does not show that.
     pub fn rebalancing_groups(&self, cx: &Context<'_>) -> BTreeSet<GroupId> {
         let rebalancing = self.classic.iter().filter(|(id, state)| {
-            state.is_rebalancing(&Surroundings {
+            state.is_rebalancing(&ClassicContext {
                 now: cx.now,
                 timing: &self.timing,
                 group: self.image.group(id).map(|group| &**group),
@@ -47,7 +48,7 @@ impl Coordinator {
         rebalancing.map(|(id, _)| id.clone()).collect()
     }
 
-    /// Returns the answer if there is one already.
+    /// Returns the response if it is available immediately and has not been added to `out`.
     fn handle_classic(
         &mut self,
         cx: &Context<'_>,
@@ -64,7 +65,8 @@ impl Coordinator {
             self.check_memory(&join.tenant, join.memory())?;
             self.set_client(&id, &join.tenant);
         }
-        let at = Surroundings {
+
+        let classic_cx = ClassicContext {
             now: cx.now,
             timing: &self.timing,
             group,
@@ -74,26 +76,27 @@ impl Coordinator {
             .classic
             .entry(id)
             .or_insert_with(|| ClassicState::new(version));
+
         match event {
-            ClassicRequest::Join(join) => state.join(&at, request, join, out)?,
+            ClassicRequest::Join(join) => state.join(&classic_cx, request, join, out)?,
             ClassicRequest::Sync {
                 caller,
                 assignments,
-            } => state.sync(&at, request, &caller, assignments, out)?,
+            } => state.sync(&classic_cx, request, &caller, assignments, out)?,
             ClassicRequest::Heartbeat(caller) => {
-                state.heartbeat(&at, &caller)?;
+                state.heartbeat(&classic_cx, &caller)?;
                 return Ok(Some(ClassicAnswer::Done));
             }
             ClassicRequest::Leave {
                 member, instance, ..
             } => {
-                state.leave(&at, request, member, instance.as_ref(), out)?;
+                state.leave(&classic_cx, request, member, instance.as_ref(), out)?;
             }
         }
         Ok(None)
     }
 
-    /// Takes over a classic group's state from the image.
+    /// Updates a classic group's state from the image.
     pub(super) fn update_classic(&mut self, cx: &Context<'_>, id: &GroupId, out: &mut Vec<Action>) {
         let image = Arc::clone(&self.image);
         let group = image.group(id).map(|group| &**group);
@@ -101,48 +104,56 @@ impl Coordinator {
         if !group.is_some_and(is_classic) && !self.classic.contains_key(id) {
             return;
         }
-        let at = Surroundings {
+
+        let classic_cx = ClassicContext {
             now: cx.now,
             timing: &self.timing,
             group,
         };
         let state = self.classic.entry(id.clone()).or_default();
-        state.update_from_image(&at, out);
+        state.update_from_image(&classic_cx, out);
         self.advance_classic(cx, id, out);
     }
 
-    /// Runs after every change of a classic group.
+    /// Runs after every change of a classic group: proposes its next change, and updates its deadline and its memory use.
     pub(super) fn advance_classic(
         &mut self,
         cx: &Context<'_>,
         id: &GroupId,
         out: &mut Vec<Action>,
     ) {
-        let (image, timing) = (Arc::clone(&self.image), self.timing);
-        let at = Surroundings {
+        let image = Arc::clone(&self.image);
+        let timing = self.timing;
+        let classic_cx = ClassicContext {
             now: cx.now,
             timing: &timing,
             group: image.group(id).map(|group| &**group),
         };
+
         let Some(state) = self.classic.get_mut(id) else {
             return;
         };
-        if let Some(change) = state.advance(&at, out) {
-            let early = (is_injected(Bug::ReuseGeneration)).then(|| change.clone());
+        if let Some(change) = state.advance(&classic_cx, out) {
+            let early_change = is_injected(Bug::ReuseGeneration).then(|| change.clone());
             self.propose_classic(id, change, out);
-            if let Some((change, state)) = early.zip(self.classic.get_mut(id)) {
-                state.show_early(&at, change, out);
+            if let Some((change, state)) = early_change.zip(self.classic.get_mut(id)) {
+                state.show_early(&classic_cx, change, out);
             }
         }
-        let busy = self.classic.get(id).filter(|state| !state.is_idle());
-        // Never now, so that a tick ends.
-        let soon = cx.now + Duration::from_millis(1);
-        let until = busy.map(|state| state.deadline(cx.now).map(|at| at.max(soon)));
-        if until.is_none() {
-            self.classic.remove(id);
-        }
+
+        let deadline = match self.classic.get(id) {
+            Some(state) if !state.is_idle() => state.deadline(cx.now),
+            _ => {
+                self.classic.remove(id);
+                None
+            }
+        };
         self.update_memory(id);
-        self.classic_deadlines.set(id, until.flatten());
+
+        // The deadline must be in the future, or `tick` would loop forever.
+        let earliest = cx.now + Duration::from_millis(1);
+        self.classic_deadlines
+            .set(id, deadline.map(|deadline| deadline.max(earliest)));
     }
 
     fn propose_classic(&mut self, id: &GroupId, classic: ClassicChange, out: &mut Vec<Action>) {
@@ -150,8 +161,9 @@ impl Coordinator {
         let proposal = self.new_proposal_id();
         self.proposals.insert(proposal, id.clone());
         if let Some(state) = self.classic.get_mut(id) {
-            state.proposed(proposal, classic.clone());
+            state.on_proposed(proposal, classic.clone());
         }
+
         let coordinator_epoch = self.image.coordinator(id).epoch;
         let change = AlterGroup {
             classic: Some(classic),
@@ -164,11 +176,11 @@ impl Coordinator {
         });
     }
 
-    /// Ends the requests of a group that another node coordinates now.
+    /// Fails the waiting requests of a group that this node no longer coordinates.
     pub(super) fn drop_classic(&mut self, id: &GroupId, out: &mut Vec<Action>) {
         self.classic_deadlines.set(id, None);
         if let Some(state) = self.classic.remove(id) {
-            state.give_up(&self.not_coordinator(id), out);
+            state.fail_all(&self.not_coordinator(id), out);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Checks commits of offsets before they are proposed.
+//! Checks offset commits before they are proposed (M25).
 
 use std::sync::Arc;
 
@@ -9,9 +9,10 @@ use super::Coordinator;
 use crate::events::{Context, GroupError};
 
 impl Coordinator {
-    /// Refuses a commit early if its proposal would fail anyway; returns the coordinator epoch and the claim for the
-    /// proposal. The image already has every member whose join was acknowledged. All other checks are made when the commit is applied.
-    /// A member of a classic group that commits needs no heartbeat, as in Kafka.
+    /// Rejects a commit that is certain to fail, and otherwise returns the coordinator epoch and the claim for its proposal.
+    ///
+    /// Membership can be checked here because the image has every member whose join was acknowledged. All other checks are
+    /// made when the commit is applied. As in Kafka, a commit also extends the session of a classic group's member.
     ///
     /// # Errors
     /// [`GroupError`].
@@ -24,25 +25,28 @@ impl Coordinator {
     ) -> Result<(CoordinatorEpoch, Option<GroupClaim>), GroupError> {
         self.detect_pause(cx);
         let epoch = self.check(cx, id)?;
+
         let image = Arc::clone(&self.image);
-        let known = image.group(id);
-        match (committer, known) {
+        let group = image.group(id);
+        match (committer, group) {
             // Committing offsets creates the group.
-            (None, None) => self.check_room(tenant)?,
+            (None, None) => self.check_group_limit(tenant)?,
             (None, Some(group)) if !group.members.is_empty() => return Err(GroupError::NonEmpty),
             (None, Some(_)) => {}
-            (Some(by), Some(group)) if group.members.contains(&by.member) => {
-                if by.epoch == group.epoch
+            (Some(committer), Some(group)) if group.members.contains(&committer.member) => {
+                if committer.epoch == group.epoch
                     && let Some(state) = self.classic.get_mut(id)
                 {
-                    state.extend_session(&by.member, cx.now);
+                    state.extend_session(&committer.member, cx.now);
                 }
             }
-            (Some(by), _) => return Err(GroupError::UnknownMember(by.member.clone())),
+            (Some(committer), _) => {
+                return Err(GroupError::UnknownMember(committer.member.clone()));
+            }
         }
 
-        // A member's commit cannot create the group, so it needs a claim only to take the group over.
-        let is_claimed = committer.is_some() && known.is_some_and(|group| group.tenant == *tenant);
+        // A member's commit cannot create the group, so it needs a claim only if the group belongs to another tenant.
+        let is_claimed = committer.is_some() && group.is_some_and(|group| group.tenant == *tenant);
         Ok((epoch, (!is_claimed).then(|| self.timing.claim_of(tenant))))
     }
 }

@@ -18,7 +18,7 @@ impl Coordinator {
         id: &GroupId,
         out: &mut Vec<Action>,
     ) {
-        let checked = self.check(cx, id).and_then(|coordinator_epoch| {
+        let change = self.check(cx, id).and_then(|coordinator_epoch| {
             let group = self
                 .image
                 .group(id)
@@ -28,7 +28,8 @@ impl Coordinator {
             }
             Ok(deletion(id, coordinator_epoch, group))
         });
-        match checked {
+
+        match change {
             Ok(change) => {
                 let id = self.new_proposal_id();
                 self.deletions.insert(id, request);
@@ -41,9 +42,9 @@ impl Coordinator {
         }
     }
 
-    /// Notes since when a group has had no members.
+    /// Updates a group's entry in the index of groups without members.
     pub(super) fn update_idle(&mut self, id: &GroupId, group: Option<&Arc<Group>>) {
-        // Every program that reads a topic once leaves such a group behind.
+        // Every Kafka consumer that reads a topic once without committing leaves a classic group without offsets behind.
         let is_leftover = group.is_some_and(|group| group.members.classic().is_some())
             && self.image.offsets(id).is_empty();
         let empty_since = group.and_then(|group| group.empty_since);
@@ -51,21 +52,22 @@ impl Coordinator {
             .set(id, empty_since.map(|since| (!is_leftover).then_some(since)));
     }
 
-    /// Deletes groups that have had no members for `offsets-retention`, with their offsets, and
-    /// classic groups without members and offsets. Runs at each step of the cluster's uptime, which also
-    /// repeats a deletion that has failed.
+    /// Deletes the groups that have had no members for `offsets-retention`, together with their offsets, and the classic
+    /// groups that have neither members nor offsets. It runs at each step of the cluster's uptime, so a failed deletion is
+    /// retried at the next step.
     pub(super) fn delete_expired_groups(&mut self, cx: &Context<'_>, out: &mut Vec<Action>) {
-        let keep = self.timing.offsets_retention;
+        let retention = self.timing.offsets_retention;
         let image = Arc::clone(&self.image);
         let idle = self.idle.iter();
-        let expired: Vec<GroupId> = idle
+        let expired_groups: Vec<GroupId> = idle
             .take_while(|(since, _)| {
-                since.is_none_or(|since| image.cluster_uptime().since(since) >= keep)
+                since.is_none_or(|since| image.cluster_uptime().since(since) >= retention)
             })
             .filter(|(since, id)| since.is_some() || image.offsets(id).is_empty())
             .map(|(_, id)| id.clone())
             .collect();
-        for id in expired {
+
+        for id in expired_groups {
             if let Some(group) = image.group(&id)
                 && let Ok(epoch) = self.check(cx, &id)
             {

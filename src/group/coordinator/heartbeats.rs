@@ -1,4 +1,5 @@
-//! Handles heartbeats. With them, a member joins, keeps its session, reports what it owns, and leaves.
+//! Handles the heartbeats of KIP-848, with which a member joins a group, keeps its session alive, reports the partitions
+//! that it owns, and leaves (M22).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,12 +21,12 @@ impl Coordinator {
         &mut self,
         cx: &Context<'_>,
         request: RequestId,
-        beat: Heartbeat,
+        heartbeat: Heartbeat,
         out: &mut Vec<Action>,
     ) {
         self.detect_pause(cx);
-        let id = beat.group.clone();
-        match self.handle_heartbeat(cx, request, beat, out) {
+        let id = heartbeat.group.clone();
+        match self.handle_heartbeat(cx, request, heartbeat, out) {
             Ok(()) => self.advance(cx, &id, out),
             Err(error) => {
                 let result = Err(error);
@@ -38,54 +39,59 @@ impl Coordinator {
         &mut self,
         cx: &Context<'_>,
         request: RequestId,
-        beat: Heartbeat,
+        heartbeat: Heartbeat,
         out: &mut Vec<Action>,
     ) -> Result<(), GroupError> {
-        self.check(cx, &beat.group)?;
+        self.check(cx, &heartbeat.group)?;
+
         let image = Arc::clone(&self.image);
-        let group = image.group(&beat.group).map(|group| &**group);
-        let registered = group
-            .and_then(|known| known.members.consumer())
-            .and_then(|consumer| consumer.members.get(&beat.member));
-        let Some(member) = registered else {
-            return self.join(cx, request, beat, group, out);
+        let group = image.group(&heartbeat.group).map(|group| &**group);
+        let member = group
+            .and_then(|group| group.members.consumer())
+            .and_then(|consumer| consumer.members.get(&heartbeat.member));
+        let Some(member) = member else {
+            return self.join(cx, request, heartbeat, group, out);
         };
-        if beat.epoch > member.epoch {
+
+        if heartbeat.epoch > member.epoch {
             let current = member.epoch;
             return Err(GroupError::FencedEpoch { current });
         }
-        if let Some(profile) = &beat.profile
+        if let Some(profile) = &heartbeat.profile
             && profile.topics != member.profile.topics
-            && beat.leave == Leave::No
+            && heartbeat.leave == Leave::No
         {
-            self.check_memory(&beat.tenant, profile_memory(profile))?;
-            self.set_client(&beat.group, &beat.tenant);
+            self.check_memory(&heartbeat.tenant, profile_memory(profile))?;
+            self.set_client(&heartbeat.group, &heartbeat.tenant);
         }
 
-        let will_return = beat.leave == Leave::ForNow && member.profile.instance.is_some();
-        let leaves = beat.leave != Leave::No && !will_return;
-        let state = self.groups.entry(beat.group.clone()).or_default();
-        if state.is_being_removed(&beat.member, cx.now)
-            && !leaves
+        let will_return = heartbeat.leave == Leave::ForNow && member.profile.instance.is_some();
+        let is_leaving = heartbeat.leave != Leave::No && !will_return;
+        let state = self.groups.entry(heartbeat.group.clone()).or_default();
+        if state.is_being_removed(&heartbeat.member, cx.now)
+            && !is_leaving
             && !is_injected(Bug::AnswerRemovedMember)
         {
-            return Err(GroupError::UnknownMember(beat.member));
+            return Err(GroupError::UnknownMember(heartbeat.member));
         }
+
         let expires_at = cx.now + session_timeout(member);
         let session = state
             .sessions
-            .entry(beat.member.clone())
+            .entry(heartbeat.member.clone())
             .or_insert_with(|| Session::new(expires_at));
         session.expires_at = session.expires_at.max(expires_at);
+        // The new heartbeat replaces one that is still waiting.
         if let Some(waiting) = session.waiting.take() {
             let result = Ok(self.timing.answer(member));
             let request = waiting.request;
             out.push(Action::Answer { request, result });
         }
-        if leaves {
-            state.pending.removed.insert(beat.member.clone());
-            let until = cx.now + DECISION_TIMEOUT;
-            if let Some((former, _)) = state.leaving.insert(beat.member, (request, until)) {
+
+        if is_leaving {
+            state.pending.removed.insert(heartbeat.member.clone());
+            let deadline = cx.now + DECISION_TIMEOUT;
+            if let Some((former, _)) = state.leaving.insert(heartbeat.member, (request, deadline)) {
                 let result = Err(GroupError::Undecided);
                 let request = former;
                 out.push(Action::Answer { request, result });
@@ -93,57 +99,65 @@ impl Coordinator {
             state.dirty = true;
             return Ok(());
         }
+
         session.away = will_return;
         if will_return {
             let result = Ok(self.timing.answer(member));
             out.push(Action::Answer { request, result });
             return Ok(());
         }
+
         session.waiting = Some(WaitingHeartbeat {
             request,
-            epoch: beat.epoch,
-            until: self.timing.answer_at(cx.now, beat.wait),
+            epoch: heartbeat.epoch,
+            until: self.timing.answer_at(cx.now, heartbeat.wait),
         });
-        state.add_reported_changes(member, beat);
+        state.add_reported_changes(member, heartbeat);
         Ok(())
     }
 
+    /// Handles a heartbeat from a member that is not in the image.
     fn join(
         &mut self,
         cx: &Context<'_>,
         request: RequestId,
-        beat: Heartbeat,
+        heartbeat: Heartbeat,
         group: Option<&Group>,
         out: &mut Vec<Action>,
     ) -> Result<(), GroupError> {
-        if beat.leave != Leave::No {
+        if heartbeat.leave != Leave::No {
             return Err(match group {
-                Some(_) => GroupError::UnknownMember(beat.member),
-                None => GroupError::UnknownGroup(beat.group),
+                Some(_) => GroupError::UnknownMember(heartbeat.member),
+                None => GroupError::UnknownGroup(heartbeat.group),
             });
         }
-        if beat.epoch > GroupEpoch::ZERO {
-            return Err(GroupError::UnknownMember(beat.member));
+        if heartbeat.epoch > GroupEpoch::ZERO {
+            return Err(GroupError::UnknownMember(heartbeat.member));
         }
-        let Some(profile) = beat.profile else {
+        let Some(profile) = heartbeat.profile else {
             let message =
                 "a joining member must specify the topics that it subscribes to".to_owned();
             return Err(GroupError::Invalid(message));
         };
-        self.check_joinable(&beat.tenant, group, |members| members.consumer().is_some())?;
-        self.check_memory(&beat.tenant, profile_memory(&profile))?;
 
-        let members = group.and_then(|known| known.members.consumer());
-        let state = self.groups.entry(beat.group.clone()).or_default();
+        self.check_joinable(&heartbeat.tenant, group, |members| {
+            members.consumer().is_some()
+        })?;
+        self.check_memory(&heartbeat.tenant, profile_memory(&profile))?;
+
+        let members = group.and_then(|group| group.members.consumer());
+        let state = self.groups.entry(heartbeat.group.clone()).or_default();
         let joining = state
             .pending
             .profiles
             .keys()
-            .filter(|id| **id != beat.member)
+            .filter(|id| **id != heartbeat.member)
             .filter(|id| members.is_none_or(|consumer| !consumer.members.contains_key(*id)));
         let count = members.map_or(0, |consumer| consumer.members.len()) + joining.count();
-        let joining_as = |instance| state.is_instance_joining(instance, &beat.member);
-        if profile.instance.as_ref().is_some_and(joining_as) {
+
+        // A static member may replace its predecessor only if that one has announced that it is stopping.
+        let is_instance_joining = |instance| state.is_instance_joining(instance, &heartbeat.member);
+        if profile.instance.as_ref().is_some_and(is_instance_joining) {
             return Err(GroupError::UnreleasedInstance);
         }
         let predecessor = profile
@@ -152,17 +166,18 @@ impl Coordinator {
             .and_then(|instance| member_with_instance(members?, instance));
         if let Some(former) = predecessor {
             let session = state.sessions.get(former);
-            if session.is_none_or(|known| !known.away) {
+            if session.is_none_or(|session| !session.away) {
                 return Err(GroupError::UnreleasedInstance);
             }
             state.pending.removed.insert(former.clone());
         } else if count >= self.timing.max_members {
             return Err(GroupError::GroupFull(count));
         }
+
         let until = cx.now + DECISION_TIMEOUT;
         let session = state
             .sessions
-            .entry(beat.member.clone())
+            .entry(heartbeat.member.clone())
             .or_insert_with(|| Session::new(until));
         session.expires_at = until;
         session.joining = true;
@@ -176,9 +191,10 @@ impl Coordinator {
             let request = former.request;
             out.push(Action::Answer { request, result });
         }
-        state.pending.profiles.insert(beat.member, profile);
+
+        state.pending.profiles.insert(heartbeat.member, profile);
         state.dirty = true;
-        self.set_client(&beat.group, &beat.tenant);
+        self.set_client(&heartbeat.group, &heartbeat.tenant);
         Ok(())
     }
 }
@@ -187,7 +203,9 @@ fn member_with_instance<'a>(
     group: &'a ConsumerMembers,
     instance: &InstanceId,
 ) -> Option<&'a MemberId> {
-    let mut members = group.members.iter();
-    let found = members.find(|(_, member)| member.profile.instance.as_ref() == Some(instance));
-    found.map(|(id, _)| id)
+    group
+        .members
+        .iter()
+        .find(|(_, member)| member.profile.instance.as_ref() == Some(instance))
+        .map(|(id, _)| id)
 }

@@ -1,5 +1,5 @@
-//! The limits that tenants share at a coordinator (SEC-31): its memory, and the number of groups. The quorum enforces the
-//! latter when it creates a group (M26). The coordinator only refuses early what would fail there.
+//! The limits that tenants share (SEC-31): the coordinator's memory, and the number of groups. The quorum enforces the
+//! number of groups when it creates one (M26). The coordinator checks it only to fail early.
 
 use quorate_metadata::{GroupClaim, Tenant};
 use quorate_types::{ErrorCode, GroupId};
@@ -10,7 +10,7 @@ use crate::events::GroupError;
 use crate::sessions::GroupSessions;
 
 impl Coordinator {
-    /// The claim for a change of a group's members.
+    /// Returns the claim that charges a change of a group's members to the tenant that last used the group.
     pub(super) fn claim_for(&self, id: &GroupId) -> Option<GroupClaim> {
         let client = self.clients.get(id)?;
         Some(self.timing.claim_of(&client.tenant))
@@ -20,7 +20,7 @@ impl Coordinator {
     ///
     /// # Errors
     /// [`GroupError::TooManyGroups`].
-    pub(super) fn check_room(&self, tenant: &Tenant) -> Result<(), GroupError> {
+    pub(super) fn check_group_limit(&self, tenant: &Tenant) -> Result<(), GroupError> {
         if self.image.has_room_for_group(&self.timing.claim_of(tenant)) {
             Ok(())
         } else {
@@ -28,7 +28,7 @@ impl Coordinator {
         }
     }
 
-    /// The error for members if the quorum has refused their change with `code` because of a shared limit.
+    /// Returns the error for the members if `code` means that the quorum has rejected their change because of a limit.
     pub(super) fn limit_error(&self, code: ErrorCode) -> Option<GroupError> {
         match code {
             ErrorCode::PolicyViolation => Some(GroupError::TooManyGroups(self.timing.max_groups)),
@@ -37,7 +37,7 @@ impl Coordinator {
         }
     }
 
-    /// Checks that this coordinator may keep `bytes` more for `tenant`.
+    /// Checks that this coordinator may hold another `bytes` for `tenant`.
     ///
     /// # Errors
     /// [`GroupError::Overloaded`].
@@ -49,7 +49,7 @@ impl Coordinator {
         }
     }
 
-    /// Charges a group's memory and its next changes to `tenant`. Call [`Self::update_memory`] afterwards.
+    /// Charges a group's memory and its next changes to `tenant`. Call [`Self::update_memory`] afterward.
     pub(super) fn set_client(&mut self, id: &GroupId, tenant: &Tenant) {
         let client = self.clients.entry(id.clone()).or_default();
         self.memory.replace(
@@ -59,7 +59,7 @@ impl Coordinator {
         client.tenant.clone_from(tenant);
     }
 
-    /// Measures what this coordinator keeps for a group beyond the image.
+    /// Recalculates the memory that this coordinator holds for a group outside the image, and charges it to the tenant.
     pub(super) fn update_memory(&mut self, id: &GroupId) {
         let Some(client) = self.clients.get_mut(id) else {
             return;
