@@ -14,7 +14,7 @@ pub struct Context<'a> {
     /// The time on this node's clock.
     pub now: Duration,
     /// When this node sent the last heartbeat to the controller that got a valid response. A response is valid once this
-    /// node's image has caught up with the controller's (M16). If there has been none, this is before the coordinator started.
+    /// node's image has caught up with the controller's (M16). Until then, this is before the coordinator's start.
     pub controller_contact: Duration,
     /// The newest metadata image.
     pub image: &'a Arc<MetadataImage>,

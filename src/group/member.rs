@@ -230,7 +230,7 @@ impl<P: Ord + Clone> Member<P> {
     }
 
     /// Returns how long to wait for the response to a heartbeat, or `None` without a session. If the response is lost, there
-    /// must be time for another heartbeat within the session. A response may take `grace` longer than the heartbeat interval.
+    /// must be time for another heartbeat within the session. A response may take one interval plus `grace`.
     pub fn answer_timeout(&self, now: Duration, grace: Duration) -> Option<Duration> {
         let half = self.session_end?.saturating_sub(now) / 2;
         Some(half.clamp(self.interval, self.interval + grace))

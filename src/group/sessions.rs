@@ -70,7 +70,7 @@ pub(crate) struct GroupSessions {
     pub(crate) not_before: Duration,
     /// Whether something has happened that may require a new change.
     pub(crate) dirty: bool,
-    /// Whether the last change was rejected because of a limit, so that the next may only remove members and free partitions.
+    /// Whether the last change hit a limit, so that the next one may only remove members and free partitions.
     pub(crate) must_not_grow: bool,
 }
 

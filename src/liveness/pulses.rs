@@ -199,7 +199,7 @@ impl Pulses {
         soonest.filter(|remaining| *remaining < self.timing.interval)
     }
 
-    /// Returns the brokers from which no pulse has ever arrived, although they and this node have known each other for a session.
+    /// Returns the brokers that have never sent a pulse, although they and this node have known each other for a session.
     pub(crate) fn never_heard(&self, now: Duration) -> impl Iterator<Item = NodeId> {
         let has_listened = self.is_settled(self.me, now) && !self.is_recent(self.awake_since, now);
         let unheard = self

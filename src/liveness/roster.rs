@@ -28,7 +28,7 @@ pub(crate) struct Member {
 pub(crate) struct Roster {
     pub(crate) members: BTreeMap<NodeId, Member>,
     pub(crate) voters: Vec<NodeId>,
-    /// When one of a broker's observers was last replaced or removed. Observers are replaced only with more than nine brokers.
+    /// When an observer of any broker was last replaced or removed. Replacements need more than nine brokers.
     pub(crate) reshuffled_at: Duration,
 }
 

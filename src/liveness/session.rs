@@ -96,7 +96,7 @@ impl Session {
         }
     }
 
-    /// Records the broker's applied index, and returns for how long it has been missing an entry that the controller has applied.
+    /// Returns for how long the broker's heartbeats have shown that it lacks an entry that the controller has applied.
     pub(crate) fn behind_for(
         &mut self,
         applied: RaftIndex,

@@ -26,7 +26,7 @@ impl Coordinator {
         let is_heartbeat = matches!(event, ClassicRequest::Heartbeat(_));
         let result = self.handle_classic(cx, request, event, out).transpose();
 
-        // A successful heartbeat only extends a session. Skip `advance_classic`, whose cost grows with the size of the group.
+        // A successful heartbeat only extends a session. Skip `advance_classic`, whose cost grows with the group.
         let has_changed = !is_heartbeat || matches!(result, Some(Err(_)));
         if let Some(result) = result {
             out.push(Action::AnswerClassic { request, result });
