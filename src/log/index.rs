@@ -63,7 +63,7 @@ impl Index {
         self.bytes_since += header.size as u64;
         self.max_timestamp = self.max_timestamp.max(Some(header.newest()));
         self.heads = header.extend_head_checksum(self.heads);
-        if let Some(aborted) = AbortedTransaction::of_marker(header) {
+        if let Some(aborted) = AbortedTransaction::from_marker(header) {
             self.add_aborted(aborted);
         }
     }

@@ -136,7 +136,7 @@ impl<D: Dir> LogReader<D> {
             let source = if is_short {
                 BatchError::OutOfPlace { expected, got }
             } else {
-                BatchError::OtherHeads
+                BatchError::HeadChecksum
             };
             return Err(corrupt(segment.size(), first, source));
         }

@@ -11,14 +11,14 @@ use crate::header::{
 use crate::record::Record;
 use crate::record_codec::Records;
 
-/// Copies the bytes if others share them.
+/// Makes the bytes mutable. Copies them only if they are shared.
 fn into_mut(bytes: Bytes) -> BytesMut {
     bytes
         .try_into_mut()
         .unwrap_or_else(|shared| BytesMut::from(&shared[..]))
 }
 
-/// A record batch of Kafka's message format v2. Clones share the bytes.
+/// A record batch in Kafka's message format v2. Clones share the bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Batch {
     bytes: Bytes,
@@ -33,7 +33,7 @@ impl Batch {
     /// decode the records.
     ///
     /// # Errors
-    /// [`BatchError`] says what is wrong.
+    /// [`BatchError`] if the bytes are not exactly one valid batch.
     pub fn parse(bytes: Bytes) -> Result<Self, BatchError> {
         let size = BatchHeader::size_of(&bytes)?;
         if bytes.len() > size {
@@ -47,6 +47,7 @@ impl Batch {
                 need: size,
             });
         }
+
         let header = BatchHeader::read(&bytes)?;
         let computed = crc32c(&bytes[ATTRIBUTES_AT..]);
         if computed != header.crc {
@@ -55,13 +56,15 @@ impl Batch {
                 computed,
             });
         }
+
         Ok(Self { bytes, header })
     }
 
-    /// Parses a batch from a producer. Unlike a batch of a log, it has a record for each offset.
+    /// Parses a batch from a producer. Unlike a stored batch, which may be compacted, it must have a record for each
+    /// offset.
     ///
     /// # Errors
-    /// [`BatchError`] says what is wrong.
+    /// Those of [`Self::parse`], and [`BatchError::RecordCount`] if an offset has no record.
     pub fn parse_produced(bytes: Bytes) -> Result<Self, BatchError> {
         let batch = Self::parse(bytes)?;
         let header = &batch.header;
@@ -77,7 +80,7 @@ impl Batch {
     /// Parses consecutive batches.
     ///
     /// # Errors
-    /// [`BatchError`] for the first invalid batch, also if the last one is incomplete.
+    /// [`BatchError`] for the first invalid batch. An incomplete last batch is an error, too.
     pub fn split(mut bytes: Bytes) -> Result<Vec<Self>, BatchError> {
         let mut batches = Vec::new();
         while !bytes.is_empty() {
@@ -113,12 +116,12 @@ impl Batch {
         self.header.base_offset
     }
 
-    /// The end of the range that the batch covers.
+    /// The exclusive end of the range that the batch covers.
     pub fn end_offset(&self) -> Offset {
         self.header.end_offset()
     }
 
-    /// The epoch of the leader that appended the batch; 0 before that.
+    /// The epoch of the leader that appended the batch, or 0 if it has not been appended yet.
     pub fn leader_epoch(&self) -> LeaderEpoch {
         self.header.leader_epoch
     }
@@ -139,6 +142,7 @@ impl Batch {
         bytes[BASE_OFFSET_AT..BASE_OFFSET_AT + 8].copy_from_slice(&base.to_signed().to_be_bytes());
         bytes[LEADER_EPOCH_AT..LEADER_EPOCH_AT + 4]
             .copy_from_slice(&epoch.to_signed().to_be_bytes());
+
         header.base_offset = base;
         header.leader_epoch = epoch;
         Self {
@@ -147,8 +151,8 @@ impl Batch {
         }
     }
 
-    /// Sets the producer id, epoch and sequence, and updates the CRC. A producer does this if it
-    /// got a new id or epoch before it retries the batch.
+    /// Sets the producer ID, epoch and sequence, and updates the CRC. A producer uses this to retry a batch after it
+    /// has received a new ID or epoch.
     #[must_use]
     pub fn with_producer(self, tag: ProducerTag) -> Self {
         self.with_header(|header| header.producer = Some(tag))
@@ -157,16 +161,22 @@ impl Batch {
     /// Like [`Self::with_producer`], and makes the batch part of that producer's transaction.
     #[must_use]
     pub fn in_transaction(self, tag: ProducerTag) -> Self {
-        self.with_header(|header| (header.producer, header.is_transactional) = (Some(tag), true))
+        self.with_header(|header| {
+            header.producer = Some(tag);
+            header.is_transactional = true;
+        })
     }
 
-    /// Makes an ordinary batch of one whose transaction has ended, so that it needs no marker (TX-10). Remove the record of
-    /// a marker first.
+    /// Turns a batch of a completed transaction into an ordinary batch, which needs no marker (TX-10). If the batch is
+    /// itself a marker, the caller must remove its record first.
     #[must_use]
     pub fn without_transaction(self) -> Self {
         self.with_header(|header| {
-            header.producer = header.producer.filter(|_| !header.is_control);
-            (header.is_control, header.is_transactional) = (false, false);
+            if header.is_control {
+                header.producer = None;
+            }
+            header.is_control = false;
+            header.is_transactional = false;
         })
     }
 
@@ -175,39 +185,42 @@ impl Batch {
         change(&mut self.header);
         let mut head = Vec::with_capacity(HEADER_LEN);
         self.header.write(&mut head);
+
         let mut bytes = into_mut(self.bytes);
         bytes[ATTRIBUTES_AT..HEADER_LEN].copy_from_slice(&head[ATTRIBUTES_AT..]);
         seal(&mut bytes);
-        Self::of_sealed(bytes.freeze())
+        Self::from_sealed(bytes.freeze())
     }
 
-    /// A batch whose length and CRC this crate has just written.
-    pub(crate) fn of_sealed(bytes: Bytes) -> Self {
-        let read = BatchHeader::read(&bytes);
-        let header = read.expect("a header that was just written is well formed");
+    /// Wraps bytes whose length and CRC this crate has just written, without checking them again.
+    pub(crate) fn from_sealed(bytes: Bytes) -> Self {
+        let header =
+            BatchHeader::read(&bytes).expect("a header that was just written is well formed");
         Self { bytes, header }
     }
 
-    /// Gives all records the leader's time (`message.timestamp.type=LogAppendTime`), and updates
-    /// the CRC.
+    /// Sets the timestamp of all records to the leader's time (`message.timestamp.type=LogAppendTime`), and updates the
+    /// CRC.
     #[must_use]
-    pub fn with_log_append_time(self, at: Timestamp) -> Self {
-        self.with_time(at, TimestampType::LogAppendTime)
+    pub fn with_log_append_time(self, timestamp: Timestamp) -> Self {
+        self.with_time(timestamp, TimestampType::LogAppendTime)
     }
 
-    fn with_time(self, newest: Timestamp, kind: TimestampType) -> Self {
+    fn with_time(self, max_timestamp: Timestamp, timestamp_type: TimestampType) -> Self {
         let mut header = self.header;
         let mut bytes = into_mut(self.bytes);
-        let time = newest.millis().to_be_bytes();
-        bytes[MAX_TIMESTAMP_AT..MAX_TIMESTAMP_AT + 8].copy_from_slice(&time);
+
+        let millis = max_timestamp.millis().to_be_bytes();
+        bytes[MAX_TIMESTAMP_AT..MAX_TIMESTAMP_AT + 8].copy_from_slice(&millis);
         // The flag is in the low byte of the attributes.
-        match kind {
+        match timestamp_type {
             TimestampType::CreateTime => bytes[ATTRIBUTES_AT + 1] &= !(LOG_APPEND_TIME_BIT as u8),
             TimestampType::LogAppendTime => bytes[ATTRIBUTES_AT + 1] |= LOG_APPEND_TIME_BIT as u8,
         }
         seal(&mut bytes);
-        header.max_timestamp = newest;
-        header.timestamp_type = kind;
+
+        header.max_timestamp = max_timestamp;
+        header.timestamp_type = timestamp_type;
         header.crc = crc_of(&bytes);
         Self {
             bytes: bytes.freeze(),
@@ -215,23 +228,28 @@ impl Batch {
         }
     }
 
-    /// Sets the highest timestamp that [`Self::check_records`] has found, and updates the CRC if the producer had another
-    /// one. The records keep their own timestamps, whatever the producer says of the leader's.
+    /// Corrects the header's maximum timestamp to the one that [`Self::check_records`] found, and updates the CRC if
+    /// anything changes. Also resets the timestamp type to `CreateTime`, because a producer may not choose
+    /// `LogAppendTime`.
     #[must_use]
-    pub fn with_max_timestamp(self, newest: Timestamp) -> Self {
+    pub fn with_max_timestamp(self, max_timestamp: Timestamp) -> Self {
         let header = &self.header;
-        if header.max_timestamp == newest && header.timestamp_type == TimestampType::CreateTime {
+        if header.max_timestamp == max_timestamp
+            && header.timestamp_type == TimestampType::CreateTime
+        {
             self
         } else {
-            self.with_time(newest, TimestampType::CreateTime)
+            self.with_time(max_timestamp, TimestampType::CreateTime)
         }
     }
 
-    /// Compresses the records with another codec (the topic's `compression.type`) and at this level of the codec, or at its
-    /// default, and updates the CRC. Check the records first: otherwise a batch that no consumer can decode would get a valid one.
+    /// Recompresses the records with another codec (the topic's `compression.type`), and updates the CRC. A `level` of
+    /// `None` selects the codec's default.
+    ///
+    /// Check the records first. Otherwise a batch that no consumer can decode would get a valid CRC.
     ///
     /// # Errors
-    /// [`BatchError`] if the records cannot be decompressed, or are then larger than `limit` bytes.
+    /// [`BatchError`] if the records cannot be decompressed, or are larger than `limit` bytes when decompressed.
     pub fn recompressed(
         self,
         codec: Compression,
@@ -241,8 +259,10 @@ impl Batch {
         if self.header.compression == codec {
             return Ok(self);
         }
-        let packed = self.bytes.slice(HEADER_LEN..);
-        let body = decompress(self.header.compression, packed, limit)?;
+
+        let compressed = self.bytes.slice(HEADER_LEN..);
+        let body = decompress(self.header.compression, compressed, limit)?;
+
         let mut header = self.header;
         header.compression = codec;
         let mut bytes = Vec::with_capacity(HEADER_LEN + body.len());
@@ -252,8 +272,8 @@ impl Batch {
         Self::parse(bytes.into())
     }
 
-    /// Decodes all records. An empty record takes 17 times as much memory as in the batch, so a node uses [`Self::scan`] or
-    /// [`Self::iter`] instead (SEC-35).
+    /// Decodes all records. A decoded empty record takes 17 times as much memory as an encoded one, so server code must
+    /// use [`Self::scan`] or [`Self::iter`] instead (SEC-35).
     ///
     /// # Errors
     /// [`BatchError::TooLarge`] if they are larger than 256 MiB when decompressed,
@@ -267,14 +287,14 @@ impl Batch {
         Ok(records)
     }
 
-    /// Decodes the records one by one. The records of a compressed batch are decompressed at once.
+    /// Decodes the records one by one. A compressed batch is first decompressed as a whole.
     ///
     /// # Errors
     /// [`BatchError::TooLarge`] if they are larger than `limit` bytes when decompressed,
     /// [`BatchError::Records`] if they cannot be decompressed.
     pub fn iter(&self, limit: usize) -> Result<Records<'_>, BatchError> {
-        let packed = self.bytes.slice(HEADER_LEN..);
-        let body = decompress(self.header.compression, packed, limit)?;
+        let compressed = self.bytes.slice(HEADER_LEN..);
+        let body = decompress(self.header.compression, compressed, limit)?;
         Ok(Records::new(&self.header, body))
     }
 }

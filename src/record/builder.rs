@@ -41,12 +41,12 @@ impl BatchBuilder {
         self
     }
 
-    /// Makes room for a batch of this size without compression, so that adding records does not move the earlier ones.
+    /// Reserves memory for a batch of `bytes` uncompressed bytes, so that adding records does not reallocate.
     pub fn reserve(&mut self, bytes: usize) {
         self.body.reserve(bytes.saturating_sub(self.body.len()));
     }
 
-    /// Leaves out the next `count` offsets, as if their records had been removed from the log (S34).
+    /// Skips the next `count` offsets, as if their records had been removed from the log (S34).
     pub fn skip_offsets(&mut self, count: u32) {
         self.next_offset_delta += count;
     }
@@ -65,13 +65,16 @@ impl BatchBuilder {
             self.max_timestamp = timestamp;
         }
         self.max_timestamp = self.max_timestamp.max(timestamp);
+
         let timestamp_delta = timestamp
             .millis()
             .wrapping_sub(self.base_timestamp.millis());
         let offset_delta = i64::from(self.next_offset_delta);
         let headers_len: usize = headers
             .iter()
-            .map(|h| field_len(Some(h.key.as_bytes())) + field_len(h.value.as_deref()))
+            .map(|header| {
+                field_len(Some(header.key.as_bytes())) + field_len(header.value.as_deref())
+            })
             .sum();
         let length = 1
             + varint_len(timestamp_delta)
@@ -80,6 +83,7 @@ impl BatchBuilder {
             + field_len(value)
             + varint_len(headers.len() as i64)
             + headers_len;
+
         let out = &mut self.body;
         out.reserve(length + 5);
         write_varint(out, length as i64);
@@ -93,6 +97,7 @@ impl BatchBuilder {
             write_field(out, Some(header.key.as_bytes()));
             write_field(out, header.value.as_deref());
         }
+
         self.count += 1;
         self.next_offset_delta += 1;
     }
@@ -102,7 +107,7 @@ impl BatchBuilder {
         self.count as usize
     }
 
-    /// Whether no record was added yet.
+    /// Whether no record has been added yet.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
@@ -115,9 +120,10 @@ impl BatchBuilder {
     /// Encodes the batch.
     ///
     /// # Panics
-    /// If no record was added: a batch has at least one.
+    /// If no record has been added.
     pub fn build(self) -> Batch {
         assert!(self.count > 0, "a batch holds at least one record");
+
         let header = BatchHeader {
             base_offset: Offset::ZERO,
             size: 0,
@@ -136,16 +142,18 @@ impl BatchBuilder {
         };
         let mut head = Vec::with_capacity(HEADER_LEN);
         header.write(&mut head);
+
         let mut body = self.body;
         let mut bytes = if self.compression == Compression::None {
             body[..HEADER_LEN].copy_from_slice(&head);
             body
         } else {
-            let packed = compress(self.compression, &body.split_off(HEADER_LEN));
-            head.extend_from_slice(&packed);
+            let compressed = compress(self.compression, &body.split_off(HEADER_LEN));
+            head.extend_from_slice(&compressed);
             head
         };
+
         seal(&mut bytes);
-        Batch::of_sealed(bytes.into())
+        Batch::from_sealed(bytes.into())
     }
 }

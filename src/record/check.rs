@@ -1,5 +1,5 @@
-//! Looks into the records of a produced batch once, without copying keys and values. Refuses what Kafka's `LogValidator`
-//! refuses, so that every consumer can read what is in a log.
+//! Validates the records of a produced batch in one pass, without copying keys and values. It rejects what Kafka's
+//! `LogValidator` rejects, so that every consumer can read everything in a log.
 
 use std::io::{BufRead, Read};
 
@@ -12,10 +12,10 @@ use crate::fields::{read_header_count, read_int, read_long, skip, skip_headers};
 use crate::header::{BatchError, BatchHeader, HEADER_LEN};
 use crate::record::Record;
 
-/// What the records of a batch say together.
+/// A summary of the records in a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecordSummary {
-    /// The highest timestamp; −1 if no record has one. Producers get it wrong in the header.
+    /// The highest timestamp, or −1 if no record has one. Some producers write a wrong value into the header.
     pub max_timestamp: Timestamp,
     /// The lowest timestamp; `None` if no record has one.
     pub min_timestamp: Option<Timestamp>,
@@ -23,19 +23,20 @@ pub struct RecordSummary {
     pub has_all_keys: bool,
 }
 
-/// The most invalid records that are listed for one batch. By default, librdkafka puts no more into a batch.
+/// The maximum number of invalid records that are reported for one batch. By default, librdkafka's batches are no
+/// larger.
 const MAX_INVALID_RECORDS: usize = 10_000;
 
-/// A record because of which a topic refuses the whole batch (KIP-467).
+/// A record that causes its whole batch to be rejected (KIP-467).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InvalidRecord {
     /// Its position in the batch, from 0.
     pub index: u32,
-    /// The reason why the topic refuses it.
+    /// The reason why the topic rejects it.
     pub defect: RecordDefect,
 }
 
-/// Why a topic refuses a well-formed record.
+/// Why a topic rejects a well-formed record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RecordDefect {
     /// It has no key, and the topic is compacted.
@@ -84,21 +85,23 @@ impl Batch {
     /// [`BatchError::TooLarge`] if they are larger than `limit` bytes when decompressed, or if they would fill a zstd window of
     /// more than 32 MiB. [`BatchError::Records`] if they are malformed.
     pub fn check_records(&self, limit: usize) -> Result<RecordSummary, BatchError> {
-        let (header, body) = (self.header(), &self.bytes()[HEADER_LEN..]);
+        let header = self.header();
+        let body = &self.bytes()[HEADER_LEN..];
+
         match header.compression {
             Compression::None => check_body(header, body, usize::MAX),
-            // Kafka's clients could not read them.
+            // Kafka's clients cannot read linked blocks.
             Compression::Lz4 if has_linked_blocks(body) => Err(BatchError::Records(
                 "the blocks of the LZ4 frame depend on each other",
             )),
             // Every reader needs memory for the part of the window that the records fill. The highest levels declare a
-            // large window even for a few records, so it is refused only if it is used.
+            // large window even for a few records, so a large window is rejected only if the records actually use it.
             Compression::Zstd if limit > MAX_ZSTD_WINDOW => {
                 let records =
                     small_window_reader(body).map_err(|_| BatchError::Records(CORRUPT))?;
                 match check_body(header, records, limit) {
                     Err(BatchError::Records(CORRUPT)) => self.check_records(MAX_ZSTD_WINDOW),
-                    checked => checked,
+                    result => result,
                 }
             }
             codec => {
@@ -114,35 +117,40 @@ fn check_body(
     mut records: impl BufRead,
     limit: usize,
 ) -> Result<RecordSummary, BatchError> {
-    const LENGTH: BatchError = BatchError::Records("a record's length does not match its fields");
+    const LENGTH_MISMATCH: BatchError =
+        BatchError::Records("a record's length does not match its fields");
+
     let mut summary = RecordSummary {
         max_timestamp: Timestamp::from_millis(-1),
         min_timestamp: None,
         has_all_keys: true,
     };
-    let mut left = limit;
-    for number in 0..header.record_count {
-        let length = usize::try_from(read_int(&mut records)?).map_err(|_| LENGTH)?;
-        left = left
+
+    let mut bytes_left = limit;
+    for index in 0..header.record_count {
+        let length = usize::try_from(read_int(&mut records)?).map_err(|_| LENGTH_MISMATCH)?;
+        bytes_left = bytes_left
             .checked_sub(length)
             .ok_or(BatchError::TooLarge { limit })?;
+
         let buffered = records
             .fill_buf()
             .map_err(|_| BatchError::Records(CORRUPT))?;
-        let is_whole = if let Some(mut record) = buffered.get(..length) {
-            summary.add(header, number, &mut record)?;
-            let is_whole = record.is_empty();
+        let is_consumed = if let Some(mut record) = buffered.get(..length) {
+            summary.add(header, index, &mut record)?;
+            let is_consumed = record.is_empty();
             records.consume(length);
-            is_whole
+            is_consumed
         } else {
             let mut record = records.by_ref().take(length as u64);
-            summary.add(header, number, &mut record)?;
+            summary.add(header, index, &mut record)?;
             record.limit() == 0
         };
-        if !is_whole {
-            return Err(LENGTH);
+        if !is_consumed {
+            return Err(LENGTH_MISMATCH);
         }
     }
+
     match records.fill_buf() {
         Ok([]) => Ok(summary),
         Ok(_) => Err(BatchError::Records("bytes follow the last record")),
@@ -155,10 +163,10 @@ impl RecordSummary {
     fn add(
         &mut self,
         header: &BatchHeader,
-        number: u32,
+        index: u32,
         record: &mut impl BufRead,
     ) -> Result<(), BatchError> {
-        // The attributes have no meaning yet.
+        // Kafka defines no record attributes yet.
         skip(record, 1)?;
         let base = header.base_timestamp.millis();
         let time = Timestamp::from_millis(base.wrapping_add(read_long(record)?));
@@ -166,17 +174,19 @@ impl RecordSummary {
         if time.millis() != -1 && self.min_timestamp.is_none_or(|lowest| time < lowest) {
             self.min_timestamp = Some(time);
         }
-        if i64::from(read_int(record)?) != i64::from(number) {
+
+        if i64::from(read_int(record)?) != i64::from(index) {
             return Err(BatchError::Records(
                 "the record offsets are not consecutive from 0",
             ));
         }
-        let key = read_int(record)?;
-        self.has_all_keys &= key >= 0;
-        skip(record, key)?;
-        let value = read_int(record)?;
-        skip(record, value)?;
-        let headers = read_header_count(record)?;
-        skip_headers(record, headers)
+
+        let key_length = read_int(record)?;
+        self.has_all_keys &= key_length >= 0;
+        skip(record, key_length)?;
+        let value_length = read_int(record)?;
+        skip(record, value_length)?;
+        let header_count = read_header_count(record)?;
+        skip_headers(record, header_count)
     }
 }

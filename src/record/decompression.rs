@@ -1,5 +1,6 @@
-//! Decompresses records block by block into one reused buffer, so that a small batch cannot cost much memory. Takes what
-//! Kafka's brokers take: the same framings, and the same bytes after the end.
+//! Decompresses records block by block into one reused buffer, so that a small batch cannot consume much memory.
+//!
+//! This module accepts the same input as Kafka's brokers: the same framings, and the same trailing bytes.
 
 use std::io::{self, BufRead, BufReader, Read};
 
@@ -7,20 +8,21 @@ use flate2::bufread::GzDecoder;
 use quorate_types::Compression;
 use xxhash_rust::xxh32::xxh32;
 
-/// Bytes to decompress at a time where the format has no blocks of its own.
-const BUFFER: usize = 16 << 10;
+/// The number of bytes to decompress at a time if the format has no blocks of its own.
+const BUFFER_SIZE: usize = 16 << 10;
 
-/// Snappy data of Kafka's Java client (xerial) begins with this, two versions of 4 bytes each, and blocks with their lengths.
+/// The start of the snappy framing that Kafka's Java client uses (xerial). It is followed by two 4-byte versions and
+/// then by length-prefixed blocks.
 pub(crate) const XERIAL_MAGIC: [u8; 8] = [0x82, b'S', b'N', b'A', b'P', b'P', b'Y', 0];
 const XERIAL_HEAD: usize = 16;
-/// No element of 3 bytes stands for more than 64, so no block grows by more than this factor.
-const SNAPPY_RATIO: usize = 22;
+/// The maximum expansion of a snappy block: a 3-byte element decompresses to at most 64 bytes.
+const MAX_SNAPPY_RATIO: usize = 22;
 
 const LZ4_MAGIC: [u8; 4] = [0x04, 0x22, 0x4d, 0x18];
-/// The bit of a block's size that marks the block as not compressed.
-const LZ4_PLAIN: u32 = 1 << 31;
+/// The bit in a block's size field that marks the block as uncompressed.
+const LZ4_UNCOMPRESSED: u32 = 1 << 31;
 
-/// The most memory that a produced batch may need for its zstd window, in bytes. Levels up to 20 stay within it.
+/// The maximum zstd window size of a produced batch, in bytes. Levels up to 20 stay within it.
 pub(crate) const MAX_ZSTD_WINDOW: usize = 32 << 20;
 
 fn corrupt() -> io::Error {
@@ -31,7 +33,10 @@ fn corrupt() -> io::Error {
 pub(crate) fn reader(codec: Compression, body: &[u8]) -> io::Result<Box<dyn BufRead + '_>> {
     Ok(match codec {
         Compression::None => Box::new(body),
-        Compression::Gzip => Box::new(BufReader::with_capacity(BUFFER, GzipMembers::new(body))),
+        Compression::Gzip => Box::new(BufReader::with_capacity(
+            BUFFER_SIZE,
+            GzipMembers::new(body),
+        )),
         Compression::Snappy => Box::new(BlockReader::new(SnappyBlocks::new(body)?)),
         Compression::Lz4 if has_linked_blocks(body) => {
             Box::new(lz4_flex::frame::FrameDecoder::new(body))
@@ -39,7 +44,7 @@ pub(crate) fn reader(codec: Compression, body: &[u8]) -> io::Result<Box<dyn BufR
         Compression::Lz4 => Box::new(BlockReader::new(Lz4Blocks::new(body)?)),
         Compression::Zstd => {
             let decoder = zstd::Decoder::with_buffer(body)?;
-            Box::new(BufReader::with_capacity(BUFFER, decoder))
+            Box::new(BufReader::with_capacity(BUFFER_SIZE, decoder))
         }
     })
 }
@@ -48,7 +53,7 @@ pub(crate) fn reader(codec: Compression, body: &[u8]) -> io::Result<Box<dyn BufR
 pub(crate) fn small_window_reader(body: &[u8]) -> io::Result<impl BufRead> {
     let mut decoder = zstd::Decoder::with_buffer(body)?;
     decoder.window_log_max(MAX_ZSTD_WINDOW.ilog2())?;
-    Ok(BufReader::with_capacity(BUFFER, decoder))
+    Ok(BufReader::with_capacity(BUFFER_SIZE, decoder))
 }
 
 /// Whether the blocks of an LZ4 frame refer to earlier ones. Kafka cannot read them, but logs may have some: earlier
@@ -57,7 +62,7 @@ pub(crate) fn has_linked_blocks(frame: &[u8]) -> bool {
     frame.get(4).is_some_and(|flags| flags & 0x20 == 0)
 }
 
-/// Gzip members, one after the other.
+/// Reads concatenated gzip members.
 struct GzipMembers<'a>(GzDecoder<&'a [u8]>);
 
 impl<'a> GzipMembers<'a> {
@@ -69,11 +74,11 @@ impl<'a> GzipMembers<'a> {
 impl Read for GzipMembers<'_> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         loop {
-            let read = self.0.read(out)?;
+            let count = self.0.read(out)?;
             let rest = *self.0.get_ref();
             // Java ignores what follows the last member.
-            if read > 0 || !rest.starts_with(&[0x1f, 0x8b, 8]) {
-                return Ok(read);
+            if count > 0 || !rest.starts_with(&[0x1f, 0x8b, 8]) {
+                return Ok(count);
             }
             *self = Self::new(rest);
         }
@@ -82,15 +87,15 @@ impl Read for GzipMembers<'_> {
 
 /// A format with blocks that are decompressed as a whole.
 trait Blocks {
-    /// Writes the next block to the begin of `out`, which grows if it is too small. Returns the block's size; `None` at
-    /// the end.
+    /// Decompresses the next block to the start of `out`, growing it if necessary. Returns the block's size, or `None`
+    /// after the last block.
     fn next_block(&mut self, out: &mut Vec<u8>) -> io::Result<Option<usize>>;
 }
 
 struct BlockReader<B> {
     blocks: B,
     buffer: Vec<u8>,
-    /// The part of the buffer that was not read yet.
+    /// The part of the buffer that has not been read yet.
     unread: std::ops::Range<usize>,
 }
 
@@ -122,9 +127,9 @@ impl<B: Blocks> BufRead for BlockReader<B> {
 
 impl<B: Blocks> Read for BlockReader<B> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        let read = self.fill_buf()?.read(out)?;
-        self.consume(read);
-        Ok(read)
+        let count = self.fill_buf()?.read(out)?;
+        self.consume(count);
+        Ok(count)
     }
 }
 
@@ -132,7 +137,7 @@ fn take<'a>(rest: &mut &'a [u8], count: usize) -> io::Result<&'a [u8]> {
     rest.split_off(..count).ok_or_else(corrupt)
 }
 
-/// Blocks of Kafka's Java client, or one block without any framing.
+/// Snappy data in the xerial framing of Kafka's Java client, or a single block without framing.
 struct SnappyBlocks<'a> {
     rest: &'a [u8],
     is_framed: bool,
@@ -155,7 +160,7 @@ impl Blocks for SnappyBlocks<'_> {
             false if self.rest.is_empty() => return Ok(None),
             false => std::mem::take(&mut self.rest),
             true => {
-                // Streams may follow each other. Java checks the version of the later ones.
+                // Streams may be concatenated. Java checks the version of every stream after the first.
                 while self.rest.starts_with(&XERIAL_MAGIC[..4]) {
                     let head = take(&mut self.rest, XERIAL_HEAD)?;
                     let version = i32::from_be_bytes([head[8], head[9], head[10], head[11]]);
@@ -163,6 +168,7 @@ impl Blocks for SnappyBlocks<'_> {
                         return Err(corrupt());
                     }
                 }
+
                 // Java ignores up to 3 bytes at the end.
                 let Some(head) = self.rest.split_off(..4) else {
                     return Ok(None);
@@ -171,10 +177,12 @@ impl Blocks for SnappyBlocks<'_> {
                 take(&mut self.rest, size as usize)?
             }
         };
+
         let size = snap::raw::decompress_len(block)?;
-        if size > block.len() * SNAPPY_RATIO {
+        if size > block.len() * MAX_SNAPPY_RATIO {
             return Err(corrupt());
         }
+
         if out.len() < size {
             out.resize(size, 0);
         }
@@ -200,12 +208,15 @@ impl<'a> Lz4Blocks<'a> {
         if take(&mut rest, 4)? != LZ4_MAGIC {
             return Err(corrupt());
         }
+
         let head = rest;
-        let (flags, sizes) = (take(&mut rest, 1)?[0], take(&mut rest, 1)?[0]);
-        // Version 1 without a dictionary, and blocks of 64 KiB to 4 MiB.
+        let flags = take(&mut rest, 1)?[0];
+        let sizes = take(&mut rest, 1)?[0];
+        // Accept only version 1 without a dictionary, and maximum block sizes from 64 KiB to 4 MiB.
         if flags & 0xc3 != 0x40 || sizes & 0x8f != 0 || sizes >> 4 < 4 {
             return Err(corrupt());
         }
+
         if flags & LZ4_CONTENT_SIZE != 0 {
             take(&mut rest, 8)?;
         }
@@ -213,6 +224,7 @@ impl<'a> Lz4Blocks<'a> {
         if take(&mut rest, 1)?[0] != checksum {
             return Err(corrupt());
         }
+
         Ok(Self {
             rest,
             flags,
@@ -221,7 +233,7 @@ impl<'a> Lz4Blocks<'a> {
         })
     }
 
-    fn number(&mut self) -> io::Result<u32> {
+    fn read_u32(&mut self) -> io::Result<u32> {
         let bytes = take(&mut self.rest, 4)?;
         Ok(u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]))
     }
@@ -232,31 +244,35 @@ impl Blocks for Lz4Blocks<'_> {
         if self.is_finished {
             return Ok(None);
         }
-        let number = self.number()?;
-        let size = (number & !LZ4_PLAIN) as usize;
+
+        let size_field = self.read_u32()?;
+        let size = (size_field & !LZ4_UNCOMPRESSED) as usize;
         if size == 0 {
             if self.flags & LZ4_CONTENT_CHECKSUM != 0 {
-                self.number()?;
+                self.read_u32()?;
             }
             self.is_finished = true;
             return Ok(None);
         }
+
         if size > self.max_size {
             return Err(corrupt());
         }
         let block = take(&mut self.rest, size)?;
-        if self.flags & LZ4_BLOCK_CHECKSUMS != 0 && self.number()? != xxh32(block, 0) {
+        if self.flags & LZ4_BLOCK_CHECKSUMS != 0 && self.read_u32()? != xxh32(block, 0) {
             return Err(corrupt());
         }
+
         if out.is_empty() {
             // Unlike `resize`, this does not touch the memory.
             *out = vec![0; self.max_size];
         }
-        if number & LZ4_PLAIN != 0 {
+        if size_field & LZ4_UNCOMPRESSED != 0 {
             out[..size].copy_from_slice(block);
             return Ok(Some(size));
         }
-        let written = lz4_flex::block::decompress_into(block, out);
-        written.map(Some).map_err(|_| corrupt())
+        lz4_flex::block::decompress_into(block, out)
+            .map(Some)
+            .map_err(|_| corrupt())
     }
 }

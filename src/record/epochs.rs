@@ -9,13 +9,13 @@ pub struct LeaderEpochCache {
 }
 
 impl LeaderEpochCache {
-    /// Notes that `epoch` begins at `first`. Ignores an epoch that is not newer than the last one.
-    /// If the last epoch began at the same offset, it has no records, and the new epoch replaces
-    /// it.
+    /// Records that `epoch` begins at `first`. Ignores an epoch that is not newer than the last one. If the last epoch
+    /// began at the same offset, it has no records, and the new epoch replaces it.
     pub fn assign(&mut self, epoch: LeaderEpoch, first: Offset) {
         if self.last().is_some_and(|last| epoch <= last) {
             return;
         }
+
         while self
             .entries
             .last()
@@ -26,20 +26,22 @@ impl LeaderEpochCache {
         self.entries.push((epoch, first));
     }
 
-    /// Notes that the records from `base` to `end` have `epoch`. Removes entries that contradict
-    /// them: this replica may have begun a newer epoch there as leader, and then received older
-    /// records from another leader instead of writing its own.
+    /// Records that the offsets from `base` to `end` have `epoch`, and removes entries that contradict this. Such
+    /// entries exist if this replica began a newer epoch there as the leader, wrote nothing, and then received records
+    /// of an older epoch from another leader.
     pub fn note_records(&mut self, epoch: LeaderEpoch, base: Offset, end: Offset) {
         let last = self.entries.last();
         if last.is_some_and(|(newest, start)| *newest == epoch && *start <= base) {
             return;
         }
+
         self.entries.retain(|(other, start)| {
             let newer = *start <= base && *other > epoch;
             let within = *start > base && *start < end;
             let older = *start >= end && *other <= epoch;
             !(newer || within || older)
         });
+
         let next = self.entries.partition_point(|(_, start)| *start <= base);
         match self.entries[..next].last().copied() {
             Some((last, _)) if last == epoch => {}
@@ -74,8 +76,9 @@ impl LeaderEpochCache {
         Some((*epoch, end))
     }
 
-    /// Like [`Self::end_offset_for`], for a client that compares its records with the log (KIP-320). If every known
-    /// epoch is newer, `requested` ends where the first of them begins. Clients would take `None` for a truncated log.
+    /// Like [`Self::end_offset_for`], for a client that checks whether the log was truncated (KIP-320). If every known
+    /// epoch is newer, `requested` is reported to end where the first known epoch begins, because clients would
+    /// interpret `None` as a truncation.
     pub fn end_offset_for_client(
         &self,
         requested: LeaderEpoch,
@@ -85,7 +88,7 @@ impl LeaderEpochCache {
         self.end_offset_for(requested, log_end).or_else(first_known)
     }
 
-    /// Where the records of this epoch or later ones begin; `None` if there are none.
+    /// The first offset of this epoch or, if it is unknown, of the next later one. `None` if there is neither.
     pub fn start_of(&self, epoch: LeaderEpoch) -> Option<Offset> {
         let first = self.entries.partition_point(|(other, _)| *other < epoch);
         self.entries.get(first).map(|(_, start)| *start)
@@ -97,14 +100,14 @@ impl LeaderEpochCache {
         self.entries[..next].last().map(|(epoch, _)| *epoch)
     }
 
-    /// The epochs of the records from `from` to `to`, with their first offsets there.
+    /// The epochs of the records in `from..to`, each with its first offset within that range.
     pub fn between(&self, from: Offset, to: Offset) -> Vec<(LeaderEpoch, Offset)> {
-        let ends_after = |number: usize| {
-            let next = self.entries.get(number + 1);
+        let ends_after = |index: usize| {
+            let next = self.entries.get(index + 1);
             next.is_none_or(|(_, start)| *start > from)
         };
         let numbered = self.entries.iter().enumerate();
-        let epochs = numbered.filter(|(number, (_, start))| *start < to && ends_after(*number));
+        let epochs = numbered.filter(|(index, (_, start))| *start < to && ends_after(*index));
         epochs
             .map(|(_, (epoch, start))| (*epoch, (*start).max(from)))
             .collect()

@@ -1,4 +1,4 @@
-//! Encodes and decodes the parts of a record: zigzag varints and fields with a length before them.
+//! Encodes and decodes the parts of a record: zigzag varints and length-prefixed fields.
 
 use std::io::BufRead;
 
@@ -24,10 +24,10 @@ pub(crate) fn varint_len(value: i64) -> usize {
 
 const CUT_OFF: BatchError = BatchError::Records("a number or a field is cut off");
 
-/// Reads a variable-length number of at most `max` bytes, without its sign.
+/// Reads a varint of at most `max_len` bytes, without zigzag decoding.
 #[inline(always)]
-fn read_raw(source: &mut (impl BufRead + ?Sized), max: u32) -> Result<u64, BatchError> {
-    // Most have one or two.
+fn read_raw(source: &mut (impl BufRead + ?Sized), max_len: u32) -> Result<u64, BatchError> {
+    // Fast path: most varints have one or two bytes.
     match source.fill_buf() {
         Ok([low @ ..0x80, ..]) => {
             let value = u64::from(*low);
@@ -39,37 +39,40 @@ fn read_raw(source: &mut (impl BufRead + ?Sized), max: u32) -> Result<u64, Batch
             source.consume(2);
             Ok(value)
         }
-        Ok(_) => read_long_raw(source, max),
+        Ok(_) => read_raw_slow(source, max_len),
         // A retry could continue past the corrupt data.
         Err(_) => Err(BatchError::Records(CORRUPT)),
     }
 }
 
 #[inline(never)]
-fn read_long_raw(source: &mut (impl BufRead + ?Sized), max: u32) -> Result<u64, BatchError> {
-    let (mut value, mut shift) = (0, 0);
+fn read_raw_slow(source: &mut (impl BufRead + ?Sized), max_len: u32) -> Result<u64, BatchError> {
+    let mut value = 0;
+    let mut shift = 0;
     loop {
-        let next = source
+        let buffered = source
             .fill_buf()
             .map_err(|_| BatchError::Records(CORRUPT))?;
-        let mut read = 0;
-        for byte in next {
+
+        let mut count = 0;
+        for byte in buffered {
             value |= u64::from(byte & 0x7f) << shift;
-            read += 1;
+            count += 1;
             if *byte < 0x80 {
-                source.consume(read);
+                source.consume(count);
                 return Ok(value);
             }
             shift += 7;
-            if shift == 7 * max {
+            if shift == 7 * max_len {
                 return Err(BatchError::Records("a number is too long"));
             }
         }
-        if read == 0 {
+
+        if count == 0 {
             return Err(CUT_OFF);
         }
         // The number continues in the next block.
-        source.consume(read);
+        source.consume(count);
     }
 }
 
@@ -87,25 +90,25 @@ pub(crate) fn read_int(source: &mut (impl BufRead + ?Sized)) -> Result<i32, Batc
     Ok((value >> 1) as i32 ^ -((value & 1) as i32))
 }
 
-/// Skips a field of this length. Null fields have a negative one.
+/// Skips a field of `length` bytes. A null field has a negative length and no bytes.
 #[inline]
 pub(crate) fn skip(source: &mut (impl BufRead + ?Sized), length: i32) -> Result<(), BatchError> {
-    let mut left = usize::try_from(length).unwrap_or(0);
-    while left > 0 {
-        let next = source
+    let mut remaining = usize::try_from(length).unwrap_or(0);
+    while remaining > 0 {
+        let buffered = source
             .fill_buf()
             .map_err(|_| BatchError::Records(CORRUPT))?;
-        let skipped = next.len().min(left);
-        if skipped == 0 {
+        let count = buffered.len().min(remaining);
+        if count == 0 {
             return Err(CUT_OFF);
         }
-        source.consume(skipped);
-        left -= skipped;
+        source.consume(count);
+        remaining -= count;
     }
     Ok(())
 }
 
-/// Takes a field from the begin of a record. The lengths are those of [`skip`].
+/// Takes a length-prefixed field from the start of `record`. A negative length means null.
 pub(crate) fn take_field(record: &mut Bytes) -> Result<Option<Bytes>, BatchError> {
     match usize::try_from(read_int(&mut record.reader())?) {
         Err(_negative) => Ok(None),
@@ -118,13 +121,13 @@ pub(crate) fn take_field(record: &mut Bytes) -> Result<Option<Bytes>, BatchError
 #[inline]
 pub(crate) fn skip_headers(source: &mut impl BufRead, count: usize) -> Result<(), BatchError> {
     for _ in 0..count {
-        let name = read_int(source)?;
-        if name < 0 {
+        let name_length = read_int(source)?;
+        if name_length < 0 {
             return Err(BatchError::Records("a header has no name"));
         }
-        skip(source, name)?;
-        let value = read_int(source)?;
-        skip(source, value)?;
+        skip(source, name_length)?;
+        let value_length = read_int(source)?;
+        skip(source, value_length)?;
     }
     Ok(())
 }

@@ -1,12 +1,14 @@
-//! Filters of records: `status = paid and total > 400` (console M1). The console and `quorate consume --where` have the
-//! same ones.
+//! Record filters, such as `status = paid and total > 400` (console M1). The console and `quorate consume --where`
+//! share this language.
 //!
-//! A bare word is a path in the JSON value, as in `lines[0].sku`. `key`, `value`, `header.NAME`, `partition`, `offset`
-//! and `time` are those of the record. `= != < > <= >=` compare, `~` matches a regular expression, `and`, `or`, `not`
-//! and brackets combine. Any other text is searched for in key, value and headers.
+//! A field is a path into the JSON value, such as `lines[0].sku`, or one of the record's own properties: `key`,
+//! `value`, `header.NAME`, `partition`, `offset` and `time`. The operators `= != < > <= >=` compare a field with a
+//! literal, and `~` matches it against a regular expression. `and`, `or`, `not` and parentheses combine conditions. Any
+//! other text is searched for in the key, the value and the headers.
 //!
-//! Bounds: [`MAX_LENGTH`] bytes, [`MAX_DEPTH`] brackets, and [`MAX_PATTERNS`] regular expressions of [`MAX_PATTERN_BYTES`]
-//! together. A filter takes time in proportion to the record. A value with more than [`MAX_JSON_ITEMS`] items has no paths.
+//! A filter is limited to [`MAX_LENGTH`] bytes, [`MAX_DEPTH`] levels of nesting, and [`MAX_PATTERNS`] regular
+//! expressions with [`MAX_PATTERN_BYTES`] in total. Evaluation takes time proportional to the size of the record. A
+//! value with more than [`MAX_JSON_ITEMS`] items is not parsed as JSON, so no path exists in it.
 
 use std::cmp::Ordering;
 
@@ -18,29 +20,31 @@ use serde_json::Value;
 
 use crate::Record;
 
-/// The longest filter in bytes.
+/// The maximum length of a filter in bytes.
 const MAX_LENGTH: usize = 4_096;
-/// The most brackets and `not` around a comparison.
+/// The maximum nesting depth of parentheses and `not`.
 const MAX_DEPTH: usize = 50;
-/// Memory that a regular expression may take.
-const MAX_REGEX: usize = 1 << 20;
-/// The most regular expressions in a filter.
+/// The maximum size of one compiled regular expression in bytes.
+const MAX_REGEX_SIZE: usize = 1 << 20;
+/// The maximum number of regular expressions in a filter.
 const MAX_PATTERNS: usize = 16;
-/// Their total length in bytes. Parsing a class such as `\W` takes kilobytes, which [`MAX_REGEX`] does not count.
+/// The maximum total length of a filter's regular expressions in bytes. Parsing a class such as `\W` takes kilobytes of
+/// memory, which [`MAX_REGEX_SIZE`] does not count.
 const MAX_PATTERN_BYTES: usize = 1_024;
-/// The most commas and opening brackets in a value that is parsed as JSON. Each may take hundreds of bytes.
+/// The maximum number of commas and opening brackets in a value that is parsed as JSON. Each item may take hundreds of
+/// bytes of memory.
 const MAX_JSON_ITEMS: usize = 100_000;
 
-/// A filter that cannot be understood.
+/// The reason why a filter cannot be parsed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct FilterError(String);
 
-fn fail<T>(why: impl Into<String>) -> Result<T, FilterError> {
-    Err(FilterError(why.into()))
+fn fail<T>(message: impl Into<String>) -> Result<T, FilterError> {
+    Err(FilterError(message.into()))
 }
 
-/// A part of a path: the name of a field, or a place in a list.
+/// One step of a JSON path: a field name or an array index.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Step {
     Name(String),
@@ -60,10 +64,10 @@ enum Field {
 
 #[derive(Debug, Clone)]
 enum Test {
-    /// The ordering of field and literal must be one of `accepted`.
+    /// Passes if comparing the field with the literal gives one of the `accepted` orderings.
     Compare {
         accepted: &'static [Ordering],
-        /// The test is `=` or `!=`.
+        /// Whether the operator is `=` or `!=`.
         is_equality: bool,
         /// Whether a record without the field passes.
         if_missing: bool,
@@ -82,11 +86,11 @@ enum Condition {
     Or(Box<Condition>, Box<Condition>),
 }
 
-/// A filter of records. The default one lets every record pass.
+/// A parsed record filter. The default filter matches every record.
 #[derive(Debug, Clone)]
 pub struct Filter {
     condition: Condition,
-    /// The paths that it names, as they were written.
+    /// The JSON paths in the filter, as the user wrote them.
     paths: Vec<String>,
 }
 
@@ -101,9 +105,10 @@ enum Token {
 
 const OPERATORS: [&str; 7] = ["!=", "<=", ">=", "=", "<", ">", "~"];
 
-fn tokens(text: &str) -> Result<Vec<Token>, FilterError> {
+fn tokenize(text: &str) -> Result<Vec<Token>, FilterError> {
     let mut tokens = Vec::new();
     let mut rest = text.trim_start();
+
     while let Some(first) = rest.chars().next() {
         if let Some(operator) = OPERATORS
             .into_iter()
@@ -125,17 +130,21 @@ fn tokens(text: &str) -> Result<Vec<Token>, FilterError> {
             tokens.push(Token::Quoted(rest[1..=end].to_owned()));
             rest = &rest[end + 2..];
         } else {
-            let ends = |char: char| char.is_whitespace() || "=!<>~()\"'".contains(char);
-            let end = rest.find(ends).unwrap_or(rest.len()).max(first.len_utf8());
+            let is_delimiter = |char: char| char.is_whitespace() || "=!<>~()\"'".contains(char);
+            let end = rest
+                .find(is_delimiter)
+                .unwrap_or(rest.len())
+                .max(first.len_utf8());
             tokens.push(Token::Word(rest[..end].to_owned()));
             rest = &rest[end..];
         }
         rest = rest.trim_start();
     }
+
     Ok(tokens)
 }
 
-/// Refuses regular expressions that are too expensive to compile (SEC-34).
+/// Rejects regular expressions that are too expensive to compile (SEC-34).
 fn check_patterns(tokens: &[Token]) -> Result<(), FilterError> {
     let lengths: Vec<usize> = tokens
         .windows(2)
@@ -147,6 +156,7 @@ fn check_patterns(tokens: &[Token]) -> Result<(), FilterError> {
             _ => None,
         })
         .collect();
+
     if lengths.len() > MAX_PATTERNS || lengths.iter().sum::<usize>() > MAX_PATTERN_BYTES {
         return fail(format!(
             "a filter can have at most {MAX_PATTERNS} regular expressions, with {MAX_PATTERN_BYTES} bytes in total"
@@ -155,17 +165,18 @@ fn check_patterns(tokens: &[Token]) -> Result<(), FilterError> {
     Ok(())
 }
 
-fn path(text: &str) -> Result<Vec<Step>, FilterError> {
+fn parse_path(text: &str) -> Result<Vec<Step>, FilterError> {
     let mut steps = Vec::new();
     for part in text.split('.') {
         let (name, mut indexes) = part.split_at(part.find('[').unwrap_or(part.len()));
         if !name.is_empty() {
             steps.push(Step::Name(name.to_owned()));
         }
+
         while let Some(rest) = indexes.strip_prefix('[') {
             let (index, more) = rest.split_once(']').unwrap_or((rest, "?"));
             match index.parse() {
-                Ok(place) => steps.push(Step::Index(place)),
+                Ok(index) => steps.push(Step::Index(index)),
                 Err(_) => {
                     return fail(format!(
                         "{text} has an invalid array index; use the form lines[0]"
@@ -174,6 +185,7 @@ fn path(text: &str) -> Result<Vec<Step>, FilterError> {
             }
             indexes = more;
         }
+
         if !indexes.is_empty() {
             return fail(format!(
                 "{text} is not a path; use a path such as lines[0].sku"
@@ -193,14 +205,14 @@ impl Field {
             "time" => Self::Time,
             _ => match name.strip_prefix("header.") {
                 Some(header) => Self::Header(header.to_owned()),
-                None => Self::Json(path(name)?),
+                None => Self::Json(parse_path(name)?),
             },
         })
     }
 }
 
-/// A time in ms since 1970: `2026-12-21`, `2026-12-21T14:00:00Z`, or the number itself.
-fn time(text: &str) -> Option<i64> {
+/// Parses `2026-12-21`, `2026-12-21T14:00:00Z` or a plain number into milliseconds since 1970.
+fn parse_time(text: &str) -> Option<i64> {
     let midnight = || {
         NaiveDate::parse_from_str(text, "%Y-%m-%d")
             .ok()?
@@ -213,9 +225,10 @@ fn time(text: &str) -> Option<i64> {
     text.parse().ok().or(exact).or_else(day)
 }
 
-fn test(field: &Field, operator: &str, literal: &str) -> Result<Test, FilterError> {
+fn parse_test(field: &Field, operator: &str, literal: &str) -> Result<Test, FilterError> {
     use Ordering::{Equal, Greater, Less};
-    let (orderings, missing): (&[Ordering], bool) = match operator {
+
+    let (accepted, if_missing): (&[Ordering], bool) = match operator {
         "=" => (&[Equal], false),
         "!=" => (&[Less, Greater], true),
         "<" => (&[Less], false),
@@ -223,14 +236,17 @@ fn test(field: &Field, operator: &str, literal: &str) -> Result<Test, FilterErro
         "<=" => (&[Less, Equal], false),
         ">=" => (&[Greater, Equal], false),
         _ => {
-            let built = RegexBuilder::new(literal).size_limit(MAX_REGEX).build();
-            let regex = built.map_err(|error| {
+            let regex = RegexBuilder::new(literal)
+                .size_limit(MAX_REGEX_SIZE)
+                .build();
+            let regex = regex.map_err(|error| {
                 FilterError(format!("{literal} is not a regular expression: {error}"))
             })?;
             return Ok(Test::Matches(regex));
         }
     };
-    let value = match (field, time(literal)) {
+
+    let literal = match (field, parse_time(literal)) {
         (Field::Time, Some(time)) => time.to_string(),
         (Field::Time, None) => {
             return fail(format!(
@@ -239,14 +255,16 @@ fn test(field: &Field, operator: &str, literal: &str) -> Result<Test, FilterErro
         }
         _ => literal.to_owned(),
     };
+
     Ok(Test::Compare {
-        accepted: orderings,
+        accepted,
         is_equality: matches!(operator, "=" | "!="),
-        if_missing: missing,
-        literal: value,
+        if_missing,
+        literal,
     })
 }
 
+/// A recursive descent parser. `or` has the lowest precedence, followed by `and` and `not`.
 struct Parser {
     tokens: std::iter::Peekable<std::vec::IntoIter<Token>>,
     depth: usize,
@@ -257,43 +275,45 @@ impl Parser {
     /// Takes the next token if it is this word.
     fn take_word(&mut self, word: &str) -> bool {
         let is_word =
-            |token: &Token| matches!(token, Token::Word(found) if found.eq_ignore_ascii_case(word));
+            |token: &Token| matches!(token, Token::Word(text) if text.eq_ignore_ascii_case(word));
         self.tokens.next_if(is_word).is_some()
     }
 
-    fn any(&mut self) -> Result<Condition, FilterError> {
-        let mut condition = self.all()?;
+    fn parse_or(&mut self) -> Result<Condition, FilterError> {
+        let mut condition = self.parse_and()?;
         while self.take_word("or") {
-            condition = Condition::Or(condition.into(), self.all()?.into());
+            condition = Condition::Or(condition.into(), self.parse_and()?.into());
         }
         Ok(condition)
     }
 
-    fn all(&mut self) -> Result<Condition, FilterError> {
-        let mut condition = self.one()?;
+    fn parse_and(&mut self) -> Result<Condition, FilterError> {
+        let mut condition = self.parse_term()?;
         while self.take_word("and") {
-            condition = Condition::And(condition.into(), self.one()?.into());
+            condition = Condition::And(condition.into(), self.parse_term()?.into());
         }
         Ok(condition)
     }
 
-    fn one(&mut self) -> Result<Condition, FilterError> {
+    /// Parses a negation, a condition in parentheses, a comparison or a search text, and limits the recursion.
+    fn parse_term(&mut self) -> Result<Condition, FilterError> {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
             return fail("parentheses are nested too deeply");
         }
-        let condition = self.single();
+        let condition = self.parse_term_inner();
         self.depth -= 1;
         condition
     }
 
-    fn single(&mut self) -> Result<Condition, FilterError> {
+    fn parse_term_inner(&mut self) -> Result<Condition, FilterError> {
         if self.take_word("not") {
-            return Ok(Condition::Not(self.one()?.into()));
+            return Ok(Condition::Not(self.parse_term()?.into()));
         }
+
         let (text, is_quoted) = match self.tokens.next() {
             Some(Token::Open) => {
-                let inner = self.any()?;
+                let inner = self.parse_or()?;
                 return match self.tokens.next() {
                     Some(Token::Close) => Ok(inner),
                     _ => fail("a closing ) is missing"),
@@ -307,21 +327,24 @@ impl Parser {
             Some(Token::Close) => return fail("there is nothing before )"),
             None => return fail("the filter is incomplete"),
         };
+
         let next = self
             .tokens
             .next_if(|token| matches!(token, Token::Operator(_)));
-        let Some(Token::Operator(operator)) = next.filter(|_| !is_quoted) else {
-            return Ok(Condition::Text(text));
+        let operator = match next {
+            Some(Token::Operator(operator)) if !is_quoted => operator,
+            _ => return Ok(Condition::Text(text)),
         };
         let literal = match self.tokens.next() {
             Some(Token::Word(literal) | Token::Quoted(literal)) => literal,
             _ => return fail(format!("there is nothing after {text} {operator}")),
         };
+
         let field = Field::parse(&text)?;
         if matches!(field, Field::Json(_)) && !self.paths.contains(&text) {
             self.paths.push(text);
         }
-        let test = test(&field, operator, &literal)?;
+        let test = parse_test(&field, operator, &literal)?;
         Ok(Condition::Field(field, test))
     }
 }
@@ -335,34 +358,34 @@ impl Default for Filter {
     }
 }
 
-/// A record with its parsed value, which most filters need several times.
+/// A record that is being matched. Its value is parsed as JSON at most once, and only if a condition needs it.
 struct Candidate<'a> {
     partition: PartitionId,
     record: &'a Record,
     json: std::cell::OnceCell<Option<Value>>,
 }
 
-fn text(bytes: Option<&[u8]>) -> Option<String> {
+fn lossy_text(bytes: Option<&[u8]>) -> Option<String> {
     Some(String::from_utf8_lossy(bytes?).into_owned())
 }
 
 /// The part of a JSON value at a path.
-fn at<'a>(value: &'a Value, steps: &[Step]) -> Option<&'a Value> {
+fn value_at<'a>(value: &'a Value, steps: &[Step]) -> Option<&'a Value> {
     steps.iter().try_fold(value, |part, step| match step {
         Step::Name(name) => part.get(name),
         Step::Index(index) => part.get(index),
     })
 }
 
-/// A JSON value as it is compared and shown: texts without quotes.
-fn shown(value: &Value) -> String {
+/// Formats a JSON value for comparison and display. Strings have no quotes.
+fn display_value(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
         other => other.to_string(),
     }
 }
 
-fn json(record: &Record) -> Option<Value> {
+fn parse_json(record: &Record) -> Option<Value> {
     let value = record.value.as_deref()?;
     let mut items = memchr::memchr3_iter(b',', b'[', b'{', value);
     if value.len() > MAX_JSON_ITEMS && items.nth(MAX_JSON_ITEMS).is_some() {
@@ -375,24 +398,24 @@ impl Candidate<'_> {
     fn field(&self, field: &Field) -> Option<String> {
         let record = self.record;
         match field {
-            Field::Key => text(record.key.as_deref()),
-            Field::Value => text(record.value.as_deref()),
+            Field::Key => lossy_text(record.key.as_deref()),
+            Field::Value => lossy_text(record.value.as_deref()),
             Field::Header(name) => {
                 let header = record.headers.iter().find(|header| header.key == *name)?;
-                text(header.value.as_deref())
+                lossy_text(header.value.as_deref())
             }
             Field::Partition => Some(self.partition.to_string()),
             Field::Offset => Some(record.offset.to_string()),
             Field::Time => Some(record.timestamp.millis().to_string()),
             Field::Json(path) => {
-                let value = self.json.get_or_init(|| json(record)).as_ref()?;
-                at(value, path).map(shown)
+                let value = self.json.get_or_init(|| parse_json(record)).as_ref()?;
+                value_at(value, path).map(display_value)
             }
         }
     }
 
-    fn contains(&self, wanted: &str) -> bool {
-        let finder = memchr::memmem::Finder::new(wanted);
+    fn contains(&self, needle: &str) -> bool {
+        let finder = memchr::memmem::Finder::new(needle);
         let has_text = |field: &Option<Bytes>| {
             field
                 .as_ref()
@@ -408,13 +431,13 @@ impl Candidate<'_> {
     fn satisfies(&self, condition: &Condition) -> bool {
         match condition {
             Condition::All => true,
-            Condition::Text(wanted) => self.contains(wanted),
+            Condition::Text(needle) => self.contains(needle),
             Condition::Not(inner) => !self.satisfies(inner),
             Condition::And(a, b) => self.satisfies(a) && self.satisfies(b),
             Condition::Or(a, b) => self.satisfies(a) || self.satisfies(b),
             Condition::Field(field, Test::Matches(regex)) => self
                 .field(field)
-                .is_some_and(|found| regex.is_match(&found)),
+                .is_some_and(|value| regex.is_match(&value)),
             Condition::Field(
                 field,
                 Test::Compare {
@@ -424,38 +447,39 @@ impl Candidate<'_> {
                     literal,
                 },
             ) => {
-                let Some(found) = self.field(field) else {
+                let Some(value) = self.field(field) else {
                     return *if_missing;
                 };
-                // These are texts: 007 is not 7.
+
+                // Keys, values and headers are tested for equality as text, so that 007 does not equal 7.
                 let is_text = matches!(field, Field::Key | Field::Value | Field::Header(_));
                 let ordering = if is_text && *is_equality {
-                    Some(found.as_str().cmp(literal))
+                    Some(value.as_str().cmp(literal))
                 } else {
-                    compare(&found, literal)
+                    compare(&value, literal)
                 };
-                ordering.is_some_and(|known| accepted.contains(&known))
+                ordering.is_some_and(|ordering| accepted.contains(&ordering))
             }
         }
     }
 }
 
-/// Compares numbers as numbers, whole ones exactly, and everything else as text.
-fn compare(found: &str, literal: &str) -> Option<Ordering> {
-    if let (Ok(number), Ok(limit)) = (found.parse::<i128>(), literal.parse::<i128>()) {
+/// Compares two numbers numerically, and anything else as text. Integers are compared without rounding.
+fn compare(value: &str, literal: &str) -> Option<Ordering> {
+    if let (Ok(number), Ok(limit)) = (value.parse::<i128>(), literal.parse::<i128>()) {
         return Some(number.cmp(&limit));
     }
-    match (found.parse::<f64>(), literal.parse::<f64>()) {
+    match (value.parse::<f64>(), literal.parse::<f64>()) {
         (Ok(number), Ok(limit)) => number.partial_cmp(&limit),
-        _ => Some(found.cmp(literal)),
+        _ => Some(value.cmp(literal)),
     }
 }
 
 impl Filter {
-    /// Reads a filter. An empty text lets every record pass.
+    /// Parses a filter. An empty string matches every record.
     ///
     /// # Errors
-    /// Says what is wrong.
+    /// [`FilterError`] with a message for the user.
     pub fn parse(text: &str) -> Result<Self, FilterError> {
         if text.len() > MAX_LENGTH {
             return fail(format!("a filter can have at most {MAX_LENGTH} bytes"));
@@ -463,8 +487,10 @@ impl Filter {
         if text.trim().is_empty() {
             return Ok(Self::default());
         }
-        let tokens = tokens(text)?;
+
+        let tokens = tokenize(text)?;
         check_patterns(&tokens)?;
+
         let is_plain = |token: &Token| match token {
             Token::Word(word) => !["and", "or", "not"].contains(&word.to_lowercase().as_str()),
             _ => false,
@@ -475,12 +501,14 @@ impl Filter {
                 paths: Vec::new(),
             });
         }
+
         let mut parser = Parser {
             tokens: tokens.into_iter().peekable(),
             depth: 0,
             paths: Vec::new(),
         };
-        let condition = parser.any()?;
+        let condition = parser.parse_or()?;
+
         match parser.tokens.next() {
             None => Ok(Self {
                 condition,
@@ -492,7 +520,7 @@ impl Filter {
         }
     }
 
-    /// Whether a record passes.
+    /// Whether the record matches the filter.
     pub fn matches(&self, partition: PartitionId, record: &Record) -> bool {
         let candidate = Candidate {
             partition,
@@ -502,19 +530,23 @@ impl Filter {
         candidate.satisfies(&self.condition)
     }
 
-    /// The paths in the JSON value that the filter names.
+    /// The JSON paths that appear in the filter.
     pub fn paths(&self) -> &[String] {
         &self.paths
     }
 
-    /// What a record has at these paths. Empty where it has nothing.
+    /// The record's values at these JSON paths. A path that does not exist yields an empty string.
     pub fn values_at(paths: &[String], record: &Record) -> Vec<String> {
-        let value = if paths.is_empty() { None } else { json(record) };
-        let found = paths.iter().map(|name| {
-            let steps = path(name).ok()?;
-            at(value.as_ref()?, &steps).map(shown)
+        let value = if paths.is_empty() {
+            None
+        } else {
+            parse_json(record)
+        };
+        let values = paths.iter().map(|name| {
+            let steps = parse_path(name).ok()?;
+            value_at(value.as_ref()?, &steps).map(display_value)
         });
-        found.map(Option::unwrap_or_default).collect()
+        values.map(Option::unwrap_or_default).collect()
     }
 }
 
@@ -553,8 +585,8 @@ mod tests {
             value: Some(format!("[{}]", vec!["0"; items].join(",")).into()),
             ..record()
         };
-        assert!(json(&list(MAX_JSON_ITEMS)).is_some());
-        assert!(json(&list(MAX_JSON_ITEMS + 1)).is_none());
+        assert!(parse_json(&list(MAX_JSON_ITEMS)).is_some());
+        assert!(parse_json(&list(MAX_JSON_ITEMS + 1)).is_none());
     }
 
     fn matches(filter: &str) -> bool {

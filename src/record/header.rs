@@ -11,10 +11,10 @@ pub const HEADER_LEN: usize = 61;
 /// The size of a marker in bytes. [`BatchHeader::read`] needs all of them to find [`BatchHeader::marker`].
 pub const MARKER_LEN: usize = 100;
 
-/// The low byte of the type in the record's key: 0 aborts, 1 commits.
+/// The position of the low byte of the marker type in the record's key: 0 means abort, and 1 means commit.
 const TYPE_AT: usize = HEADER_LEN + 8;
 
-/// What a transaction marker says.
+/// The content of a transaction marker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Marker {
     /// Whether the transaction was committed. Otherwise it was aborted.
@@ -60,7 +60,7 @@ pub enum BatchError {
     /// The batch is incomplete.
     #[error("batch is cut off: {have} bytes of {need}")]
     Truncated {
-        /// The number of bytes given.
+        /// The number of bytes that are available.
         have: usize,
         /// The size of the batch, or of its header if that is incomplete.
         need: usize,
@@ -68,7 +68,7 @@ pub enum BatchError {
     /// More bytes follow the batch.
     #[error("{extra} bytes follow the batch")]
     TrailingBytes {
-        /// The number of these bytes.
+        /// The number of extra bytes.
         extra: usize,
     },
     /// The length field has a value that no batch can have.
@@ -77,7 +77,7 @@ pub enum BatchError {
     /// The magic byte is not 2: this is another message format.
     #[error("batch format (magic) is {0}, but only 2 is supported")]
     Magic(i8),
-    /// The CRC is wrong: the batch was damaged.
+    /// The CRC does not match, so the batch is corrupt.
     #[error("CRC-32C is {computed:08x}, but the batch header has {stored:08x}")]
     Crc {
         /// The CRC in the header.
@@ -98,14 +98,14 @@ pub enum BatchError {
         /// The last offset delta in the header.
         last_delta: i32,
     },
-    /// This field of the header must not be negative.
+    /// The named header field is negative.
     #[error("batch field {0} is negative: it must be 0 or more")]
     Negative(&'static str),
     /// The records cannot be decoded.
     #[error("records are malformed: {0}")]
     Records(&'static str),
-    /// The batch does not continue the one before it. The base offset is outside the CRC, so the
-    /// batch may be damaged.
+    /// The batch does not start where the previous one ends. The CRC does not cover the base offset, so that field may
+    /// be corrupt.
     #[error("batch starts at offset {got} instead of {expected}")]
     OutOfPlace {
         /// The end offset of the batch before it.
@@ -113,9 +113,10 @@ pub enum BatchError {
         /// The batch's base offset.
         got: Offset,
     },
-    /// The heads of a segment's batches have another checksum than in its index, although every batch is valid.
+    /// Every batch of a segment is valid, but the checksum of their heads differs from the one in the index
+    /// ([`BatchHeader::extend_head_checksum`]).
     #[error("an offset or an epoch differs from the index")]
-    OtherHeads,
+    HeadChecksum,
     /// The records are too large when decompressed.
     #[error("records are more than {limit} bytes when decompressed")]
     TooLarge {
@@ -125,10 +126,10 @@ pub enum BatchError {
 }
 
 impl BatchError {
-    /// What Kafka tells a producer whose batch has this error.
+    /// The error code that Kafka returns to a producer for such a batch.
     pub fn code(&self) -> ErrorCode {
         match self {
-            // Clients send a corrupt batch again.
+            // Clients retry after this error.
             Self::Crc { .. } => ErrorCode::CorruptMessage,
             Self::Compression(_) => ErrorCode::UnsupportedCompressionType,
             _ => ErrorCode::InvalidRecord,
@@ -136,10 +137,10 @@ impl BatchError {
     }
 }
 
-/// The idempotent producer of a batch, and the batch's place in its sequence (KIP-98).
+/// The idempotent producer of a batch, and the batch's sequence number (KIP-98).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProducerTag {
-    /// The producer's id.
+    /// The producer ID.
     pub id: ProducerId,
     /// The producer's epoch: a newer instance of the same producer has a higher one.
     pub epoch: ProducerEpoch,
@@ -148,7 +149,7 @@ pub struct ProducerTag {
 }
 
 impl ProducerTag {
-    /// The tag of a batch of this transaction.
+    /// Creates the tag for a batch of the transaction `key`.
     pub fn of(key: TransactionKey, base_sequence: Sequence) -> Self {
         Self {
             id: key.id,
@@ -157,7 +158,7 @@ impl ProducerTag {
         }
     }
 
-    /// The id and the epoch.
+    /// The producer ID and epoch.
     pub fn key(&self) -> TransactionKey {
         TransactionKey::new(self.id, self.epoch)
     }
@@ -170,7 +171,7 @@ pub struct BatchHeader {
     pub base_offset: Offset,
     /// The size of the batch in bytes, including the header.
     pub size: usize,
-    /// The epoch of the leader that appended the batch; 0 before that.
+    /// The epoch of the leader that appended the batch, or 0 if it has not been appended yet.
     pub leader_epoch: LeaderEpoch,
     /// The CRC-32C of everything from the attributes on.
     pub crc: u32,
@@ -192,7 +193,7 @@ pub struct BatchHeader {
     pub producer: Option<ProducerTag>,
     /// The number of records, at most [`Self::offset_count`]. A batch of a compacted log may have none.
     pub record_count: u32,
-    /// What the batch says, if it is a transaction marker and was read with all its [`MARKER_LEN`] bytes.
+    /// The marker's content, if this is a transaction marker and all its [`MARKER_LEN`] bytes were available.
     pub marker: Option<Marker>,
 }
 
@@ -203,7 +204,7 @@ fn array<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
 }
 
 impl BatchHeader {
-    /// The size in bytes of the batch that begins here. Reads only its first 12 bytes.
+    /// Returns the size in bytes of the batch at the start of `bytes`. Reads only the first 12 bytes.
     ///
     /// # Errors
     /// [`BatchError::Truncated`] if there are fewer, [`BatchError::Length`] if no batch can have
@@ -215,6 +216,7 @@ impl BatchHeader {
                 need: HEADER_LEN,
             });
         }
+
         let length = i32::from_be_bytes(array(bytes, LENGTH_AT));
         match usize::try_from(length) {
             Ok(rest) if rest >= HEADER_LEN - LENGTH_END => Ok(rest + LENGTH_END),
@@ -238,11 +240,13 @@ impl BatchHeader {
         if magic != 2 {
             return Err(BatchError::Magic(magic));
         }
+
         let attributes = i16::from_be_bytes(array(bytes, ATTRIBUTES_AT));
         let compression = Compression::from_id(attributes & 0x7)
             .ok_or(BatchError::Compression(attributes & 0x7))?;
         let base_offset = Offset::from_signed(i64::from_be_bytes(array(bytes, BASE_OFFSET_AT)))
             .map_err(|_| BatchError::Negative("base offset"))?;
+
         let last_delta = i32::from_be_bytes(array(bytes, LAST_OFFSET_DELTA_AT));
         let count = i32::from_be_bytes(array(bytes, RECORD_COUNT_AT));
         let mismatch = BatchError::RecordCount { count, last_delta };
@@ -254,6 +258,7 @@ impl BatchHeader {
         {
             return Err(mismatch);
         }
+
         let is_control = attributes & CONTROL_BIT != 0;
         let is_marker = is_control && size == MARKER_LEN;
         let millis = |at| Timestamp::from_millis(i64::from_be_bytes(array(bytes, at)));
@@ -304,20 +309,22 @@ impl BatchHeader {
         }
     }
 
-    /// The transaction that the batch belongs to, or ends.
+    /// The transaction that the batch belongs to or, for a marker, ends.
     pub fn transaction(&self) -> Option<TransactionKey> {
-        self.producer
-            .filter(|_| self.is_transactional)
-            .map(|tag| tag.key())
+        if self.is_transactional {
+            self.producer.map(|tag| tag.key())
+        } else {
+            None
+        }
     }
 
-    /// The number of offsets that the batch covers. An idempotent producer's sequence advances by as many. The batch
-    /// has fewer records if some were removed.
+    /// The number of offsets that the batch covers, which is also how far it advances its producer's sequence. The
+    /// record count is lower if compaction has removed records.
     pub fn offset_count(&self) -> u32 {
         self.last_offset_delta + 1
     }
 
-    /// The end of the range that the batch covers. Its last offsets may have no records.
+    /// The exclusive end of the range that the batch covers. Its last offsets may have no records.
     pub fn end_offset(&self) -> Offset {
         self.base_offset.plus(u64::from(self.offset_count()))
     }
@@ -327,17 +334,17 @@ impl BatchHeader {
         self.record_count == self.offset_count()
     }
 
-    /// Whether the batch continues a log that ends at `end`. Offsets between them were removed, which is possible only
-    /// in a log that `has_gaps` (S34).
+    /// Whether the batch can be the next one in a log that ends at `end`. It may start above `end` only if the log
+    /// `has_gaps` (S34).
     pub fn follows(&self, end: Offset, has_gaps: bool) -> bool {
         self.base_offset == end || has_gaps && self.base_offset > end
     }
 
-    /// Extends a checksum over the heads of the batches before this one. A head is what a batch's own CRC does not
-    /// cover, with that CRC.
-    pub fn extend_head_checksum(&self, before: u32) -> u32 {
+    /// Adds this batch's head to `previous`, the running checksum of the preceding batches. The *head* consists of the
+    /// batch's CRC and the fields that the CRC does not cover: the base offset, the size and the leader epoch.
+    pub fn extend_head_checksum(&self, previous: u32) -> u32 {
         let mut bytes = [0; 24];
-        bytes[..4].copy_from_slice(&before.to_be_bytes());
+        bytes[..4].copy_from_slice(&previous.to_be_bytes());
         bytes[4..12].copy_from_slice(&self.base_offset.get().to_be_bytes());
         bytes[12..16].copy_from_slice(&(self.size as u32).to_be_bytes());
         bytes[16..20].copy_from_slice(&self.leader_epoch.get().to_be_bytes());
@@ -357,6 +364,7 @@ impl BatchHeader {
         if self.is_transactional {
             attributes |= TRANSACTIONAL_BIT;
         }
+
         let (id, epoch, sequence) = match self.producer {
             Some(tag) if self.is_control => (tag.id.to_signed(), tag.epoch.to_signed(), -1),
             Some(tag) => (
@@ -366,6 +374,7 @@ impl BatchHeader {
             ),
             None => (-1, -1, -1),
         };
+
         out.extend_from_slice(&self.base_offset.to_signed().to_be_bytes());
         out.extend_from_slice(&0_i32.to_be_bytes());
         out.extend_from_slice(&self.leader_epoch.to_signed().to_be_bytes());
@@ -382,15 +391,19 @@ impl BatchHeader {
     }
 }
 
-/// A control batch has no sequence, and gets 0.
+/// Reads the producer fields of a header. A control batch has no sequence number, so it is given 0.
 fn read_producer(bytes: &[u8], is_control: bool) -> Result<Option<ProducerTag>, BatchError> {
     let id = i64::from_be_bytes(array(bytes, PRODUCER_ID_AT));
     if id < 0 {
         return Ok(None);
     }
     let epoch = i16::from_be_bytes(array(bytes, PRODUCER_EPOCH_AT));
-    let stored = i32::from_be_bytes(array(bytes, BASE_SEQUENCE_AT));
-    let sequence = if is_control { 0 } else { stored };
+    let sequence = if is_control {
+        0
+    } else {
+        i32::from_be_bytes(array(bytes, BASE_SEQUENCE_AT))
+    };
+
     Ok(Some(ProducerTag {
         id: ProducerId::new(id as u64),
         epoch: ProducerEpoch::from_signed(epoch)

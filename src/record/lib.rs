@@ -1,8 +1,8 @@
 //! Kafka's record batches (message format v2), and the state that every replica derives from them:
 //! leader epochs and idempotent producers. Nothing here does I/O.
 //!
-//! Invariant: the length, magic byte, CRC and record count of a [`Batch`] are valid. A batch never
-//! changes. Methods such as [`Batch::stamped`] return a new one.
+//! A [`Batch`] always has a valid length, magic byte, CRC and record count, and it is immutable. Methods such as
+//! [`Batch::stamped`] return a new batch.
 
 mod batch;
 mod builder;

@@ -1,7 +1,8 @@
 //! Transaction markers: control batches that end a transaction in one partition (KIP-98, TX-5).
 //!
-//! A marker is Kafka's, with one record header more: the first offset of its transaction. So the aborted transactions of a
-//! segment follow from its markers alone, whichever way the segment was written.
+//! A marker has Kafka's format plus one record header, which holds the first offset of its transaction. The aborted
+//! transactions of a segment can therefore be derived from its markers alone, regardless of how the segment was
+//! written.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +14,7 @@ use crate::header::{BatchHeader, Marker, ProducerTag};
 use crate::record::RecordHeader;
 
 impl Marker {
-    /// The control batch that ends a transaction.
+    /// Builds the control batch that ends a transaction.
     pub fn to_batch(self, transaction: TransactionKey, time: Timestamp) -> Batch {
         let tag = ProducerTag::of(transaction, Sequence::ZERO);
         let mut builder = BatchBuilder::new(Compression::None).producer(tag);
@@ -22,11 +23,14 @@ impl Marker {
             key: "first-offset".into(),
             value: Some(first.to_vec().into()),
         };
+
         // The key has a version and the type. The value has a version and a coordinator epoch.
         let key = [0, 0, 0, u8::from(self.commits)];
         builder.push(time, Some(&key), Some(&[0; 6]), &[header]);
-        builder.build().with_header(|changed| {
-            (changed.is_control, changed.is_transactional) = (true, true);
+
+        builder.build().with_header(|header| {
+            header.is_control = true;
+            header.is_transactional = true;
         })
     }
 }
@@ -34,7 +38,7 @@ impl Marker {
 /// A transaction that was aborted, in one partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AbortedTransaction {
-    /// The producer id in its batches.
+    /// The producer ID in its batches.
     pub producer: ProducerId,
     /// The offset of its first record.
     pub first_offset: Offset,
@@ -43,9 +47,9 @@ pub struct AbortedTransaction {
 }
 
 impl AbortedTransaction {
-    /// The transaction that this batch aborts, if it is such a marker.
-    pub fn of_marker(header: &BatchHeader) -> Option<Self> {
-        let marker = header.marker.filter(|found| !found.commits)?;
+    /// The transaction that this batch aborts, or `None` if the batch is not an abort marker.
+    pub fn from_marker(header: &BatchHeader) -> Option<Self> {
+        let marker = header.marker.filter(|marker| !marker.commits)?;
         Some(Self {
             producer: header.producer?.id,
             first_offset: marker.first_offset.min(header.base_offset),
@@ -54,23 +58,32 @@ impl AbortedTransaction {
     }
 }
 
-/// Tells the batches of some aborted transactions from all others.
+/// Identifies the batches of a set of aborted transactions. Maps each producer and marker offset to the first offset of
+/// that transaction.
 #[derive(Debug, Default)]
 pub struct AbortedBatches(BTreeMap<(ProducerId, Offset), Offset>);
 
 impl AbortedBatches {
-    /// For the batches of these transactions.
+    /// Creates the lookup for these transactions.
     pub fn new(aborted: &[AbortedTransaction]) -> Self {
-        let by_marker =
-            |it: &AbortedTransaction| ((it.producer, it.marker_offset), it.first_offset);
+        let by_marker = |transaction: &AbortedTransaction| {
+            (
+                (transaction.producer, transaction.marker_offset),
+                transaction.first_offset,
+            )
+        };
         Self(aborted.iter().map(by_marker).collect())
     }
 
-    /// Whether the batch has records of one of the transactions.
+    /// Whether the batch has records of one of the aborted transactions.
     pub fn contains(&self, header: &BatchHeader) -> bool {
-        let Some(key) = header.transaction().filter(|_| !header.is_control) else {
+        if header.is_control {
+            return false;
+        }
+        let Some(key) = header.transaction() else {
             return false;
         };
+
         let next = self.0.range((key.id, header.base_offset)..).next();
         next.is_some_and(|((id, _), first)| *id == key.id && *first <= header.base_offset)
     }
@@ -127,12 +140,12 @@ mod tests {
     #[test]
     fn only_batches_between_the_first_offset_and_the_marker_are_aborted() {
         assert_eq!(
-            AbortedTransaction::of_marker(marker(true, 17, 20).header()),
+            AbortedTransaction::from_marker(marker(true, 17, 20).header()),
             None
         );
         let ending = marker(false, 17, 20);
         let aborted =
-            AbortedBatches::new(AbortedTransaction::of_marker(ending.header()).as_slice());
+            AbortedBatches::new(AbortedTransaction::from_marker(ending.header()).as_slice());
         let is_aborted = |id, at| {
             let tag = ProducerTag::of(TransactionKey { id, ..KEY }, Sequence::ZERO);
             let mut builder = BatchBuilder::new(Compression::None);

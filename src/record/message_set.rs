@@ -1,5 +1,7 @@
-//! Kafka's message formats 0 and 1, which old clients still use: message sets with one CRC for each message. They
-//! become batches when such a client writes, and batches become message sets when one reads.
+//! Converts between record batches and *message sets*, Kafka's legacy formats 0 and 1, which have one CRC per message.
+//!
+//! Old clients still use these formats. Their message sets are converted to batches when they produce, and batches are
+//! converted to message sets when they fetch.
 
 use bytes::Bytes;
 use quorate_types::{Compression, Offset, Timestamp, TimestampType};
@@ -10,9 +12,9 @@ use crate::builder::BatchBuilder;
 use crate::compression::decompress;
 use crate::header::BatchError;
 
-/// A message's offset and size come before its CRC.
+/// The size of the offset and size fields that precede a message's CRC.
 const MESSAGE_HEAD: usize = 12;
-/// A batch may be this many times as large as the message set that it is made of, plus [`GROWTH_BYTES`].
+/// A batch may be this many times as large as the message set that it was converted from, plus [`GROWTH_BYTES`].
 const MAX_GROWTH: usize = 8;
 const GROWTH_BYTES: usize = 1 << 10;
 const CORRUPT: BatchError = BatchError::Records("a message is cut off or has an impossible length");
@@ -20,7 +22,7 @@ const CORRUPT: BatchError = BatchError::Records("a message is cut off or has an 
 /// The fields of one message.
 struct Message<'a> {
     attributes: u8,
-    /// Format 0 has none.
+    /// `None` in format 0, and if the producer set no timestamp.
     timestamp: Option<Timestamp>,
     key: Option<&'a [u8]>,
     value: Option<&'a [u8]>,
@@ -32,20 +34,20 @@ fn crc32(bytes: &[u8]) -> u32 {
 }
 
 fn take<'a>(bytes: &mut &'a [u8], count: usize) -> Result<&'a [u8], BatchError> {
-    let (taken, rest) = bytes.split_at_checked(count).ok_or(CORRUPT)?;
+    let (head, rest) = bytes.split_at_checked(count).ok_or(CORRUPT)?;
     *bytes = rest;
-    Ok(taken)
+    Ok(head)
 }
 
-fn number<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], BatchError> {
-    let mut number = [0; N];
-    number.copy_from_slice(take(bytes, N)?);
-    Ok(number)
+fn take_array<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], BatchError> {
+    let mut array = [0; N];
+    array.copy_from_slice(take(bytes, N)?);
+    Ok(array)
 }
 
-/// A key or value; `None` for null.
-fn field<'a>(bytes: &mut &'a [u8]) -> Result<Option<&'a [u8]>, BatchError> {
-    let length = i32::from_be_bytes(number(bytes)?);
+/// Reads a key or value. Returns `None` for null.
+fn take_field<'a>(bytes: &mut &'a [u8]) -> Result<Option<&'a [u8]>, BatchError> {
+    let length = i32::from_be_bytes(take_array(bytes)?);
     match usize::try_from(length) {
         Ok(size) => take(bytes, size).map(Some),
         Err(_) if length == -1 => Ok(None),
@@ -53,81 +55,90 @@ fn field<'a>(bytes: &mut &'a [u8]) -> Result<Option<&'a [u8]>, BatchError> {
     }
 }
 
-fn next<'a>(set: &mut &'a [u8]) -> Result<Message<'a>, BatchError> {
-    let _offset = number::<8>(set)?;
-    let size = usize::try_from(i32::from_be_bytes(number(set)?)).map_err(|_| CORRUPT)?;
+fn take_message<'a>(set: &mut &'a [u8]) -> Result<Message<'a>, BatchError> {
+    let _offset = take_array::<8>(set)?;
+    let size = usize::try_from(i32::from_be_bytes(take_array(set)?)).map_err(|_| CORRUPT)?;
     let mut message = take(set, size)?;
-    let stored = u32::from_be_bytes(number(&mut message)?);
+
+    let crc = u32::from_be_bytes(take_array(&mut message)?);
     let computed = crc32(message);
-    if stored != computed {
-        return Err(BatchError::Crc { stored, computed });
+    if crc != computed {
+        return Err(BatchError::Crc {
+            stored: crc,
+            computed,
+        });
     }
-    let [magic, attributes] = number(&mut message)?;
+
+    let [magic, attributes] = take_array(&mut message)?;
     let timestamp = match magic {
         0 => None,
-        1 => Some(i64::from_be_bytes(number(&mut message)?)),
+        1 => Some(i64::from_be_bytes(take_array(&mut message)?)),
         _ => return Err(BatchError::Magic(magic as i8)),
     };
     Ok(Message {
         attributes,
-        // −1 stands for none.
+        // −1 means that there is no timestamp.
         timestamp: timestamp
             .filter(|millis| *millis >= 0)
             .map(Timestamp::from_millis),
-        key: field(&mut message)?,
-        value: field(&mut message)?,
+        key: take_field(&mut message)?,
+        value: take_field(&mut message)?,
         magic,
     })
 }
 
 impl Batch {
-    /// Makes one batch of a message set, with the codec of its first message. Messages without a timestamp get
-    /// `now`.
+    /// Converts a message set to a single batch, which uses the codec of the first message. Messages without a
+    /// timestamp get `now`.
     ///
     /// # Errors
     /// [`BatchError`] if a message is malformed, if there is none, if they are larger than `limit` bytes when
     /// decompressed, or if the batch is more than eight times as large as the set.
     pub fn from_message_set(set: &[u8], now: Timestamp, limit: usize) -> Result<Self, BatchError> {
         let mut rest = set;
-        let mut begun = None;
-        let mut left = limit;
+        let mut builder = None;
+        let mut bytes_left = limit;
         while !rest.is_empty() {
-            let message = next(&mut rest)?;
+            let message = take_message(&mut rest)?;
             let codec = Compression::from_id(i16::from(message.attributes & 7))
                 .ok_or(BatchError::Compression(i16::from(message.attributes & 7)))?;
-            let builder = begun.get_or_insert_with(|| BatchBuilder::new(codec));
+            let builder = builder.get_or_insert_with(|| BatchBuilder::new(codec));
+
             if codec == Compression::None {
-                let at = message.timestamp.unwrap_or(now);
-                builder.push(at, message.key, message.value, &[]);
+                let timestamp = message.timestamp.unwrap_or(now);
+                builder.push(timestamp, message.key, message.value, &[]);
                 continue;
             }
+
             // The value of a compressed message is a message set.
             let value = Bytes::copy_from_slice(message.value.unwrap_or_default());
-            let packed = match (codec, message.magic) {
+            let compressed = match (codec, message.magic) {
                 (Compression::Lz4, 0) => with_lz4_checksum(value),
                 _ => value,
             };
-            let unpacked = decompress(codec, packed, left)?;
-            left -= unpacked.len();
-            let mut messages = &unpacked[..];
+            let decompressed = decompress(codec, compressed, bytes_left)?;
+            bytes_left -= decompressed.len();
+
+            let mut messages = &decompressed[..];
             while !messages.is_empty() {
-                let inner = next(&mut messages)?;
+                let inner = take_message(&mut messages)?;
                 if inner.attributes & 7 != 0 {
                     return Err(BatchError::Records(
                         "a compressed message contains another compressed message",
                     ));
                 }
-                let at = inner.timestamp.or(message.timestamp).unwrap_or(now);
-                builder.push(at, inner.key, inner.value, &[]);
+                let timestamp = inner.timestamp.or(message.timestamp).unwrap_or(now);
+                builder.push(timestamp, inner.key, inner.value, &[]);
             }
         }
-        let batch = match begun {
+
+        let batch = match builder {
             Some(builder) if !builder.is_empty() => builder.build(),
             _ => return Err(BatchError::Records("there is no message")),
         };
 
-        // A request holds the batches of all its partitions at once. They grow this much if an uncompressed message comes
-        // before compressed ones, which no client sends.
+        // A request keeps the batches of all its partitions in memory at once, so their growth must be limited. A batch
+        // only grows this much if an uncompressed message precedes compressed ones, which no real client sends.
         let max_size = MAX_GROWTH * set.len() + GROWTH_BYTES;
         if batch.size() > max_size {
             return Err(BatchError::TooLarge { limit: max_size });
@@ -136,27 +147,30 @@ impl Batch {
     }
 }
 
-/// Clients that write format 0 compute the checksum of the LZ4 frame's header wrongly, over its magic number, too.
+/// Recomputes the header checksum of an LZ4 frame. Clients that write format 0 wrongly include the magic number in it.
 fn with_lz4_checksum(frame: Bytes) -> Bytes {
-    // The magic number, two bytes of flags, and perhaps the content's size and a dictionary's id.
+    // The header has the magic number, two bytes of flags, and optionally the content size and a dictionary ID.
     let flags = frame.get(4).copied().unwrap_or(0);
     let length = 6 + if flags & 8 != 0 { 8 } else { 0 } + if flags & 1 != 0 { 4 } else { 0 };
     let Some(checksum) = frame.get(4..length).map(|head| (xxh32(head, 0) >> 8) as u8) else {
         return frame;
     };
+
     let mut fixed = frame.to_vec();
-    if let Some(stored) = fixed.get_mut(length) {
-        *stored = checksum;
+    if let Some(byte) = fixed.get_mut(length) {
+        *byte = checksum;
     }
     fixed.into()
 }
 
-/// Makes an uncompressed message set in format 0 or 1 of consecutive batches, from offset `from` on. Headers and control
-/// records are left out.
+/// Converts consecutive batches to an uncompressed message set in format 0 or 1, starting at offset `from`. Record
+/// headers and control records are omitted.
+///
+/// The set ends before the message or batch that would exceed `limit` bytes, but its first message is always included.
 ///
 /// # Errors
-/// [`BatchError`] if records cannot be decoded. [`BatchError::TooLarge`] if the first batch has more than `limit` bytes when
-/// decompressed. Otherwise the set ends before the message or the batch that would exceed them, but has at least one message.
+/// [`BatchError::TooLarge`] if the first batch is larger than `limit` bytes when decompressed, or another
+/// [`BatchError`] if records cannot be decoded.
 pub fn to_message_set(
     batches: Bytes,
     from: Offset,
@@ -164,7 +178,7 @@ pub fn to_message_set(
     limit: usize,
 ) -> Result<Bytes, BatchError> {
     let mut set = Vec::new();
-    // Headers are left out, so the size of the set does not bound the work.
+    // Record headers are omitted, so the size of the set does not bound the work. Count the decompressed bytes, too.
     let mut decompressed = 0;
     for batch in Batch::split(batches)? {
         if set.is_empty() {
@@ -178,15 +192,15 @@ pub fn to_message_set(
         decompressed += records.bytes_left();
 
         let header = batch.header();
-        let by_leader = header.timestamp_type == TimestampType::LogAppendTime;
-        for decoded in records {
-            let record = decoded?;
+        let is_log_append_time = header.timestamp_type == TimestampType::LogAppendTime;
+        for record in records {
+            let record = record?;
             if record.offset < from || header.is_control {
                 continue;
             }
 
             let end = set.len();
-            write_message(&mut set, format, by_leader, &record);
+            write_message(&mut set, format, is_log_append_time, &record);
             // An empty message is five times as large as an empty record.
             if set.len() > limit && end > 0 {
                 set.truncate(end);
@@ -197,13 +211,18 @@ pub fn to_message_set(
     Ok(set.into())
 }
 
-fn write_message(set: &mut Vec<u8>, format: u8, by_leader: bool, record: &crate::Record) {
+fn write_message(set: &mut Vec<u8>, format: u8, is_log_append_time: bool, record: &crate::Record) {
     let start = set.len();
     set.extend_from_slice(&record.offset.to_signed().to_be_bytes());
-    // The size and the CRC follow below.
+    // Placeholders for the size and the CRC, which are filled in below.
     set.extend_from_slice(&[0; 8]);
+
     set.push(format);
-    set.push(if by_leader && format == 1 { 8 } else { 0 });
+    set.push(if is_log_append_time && format == 1 {
+        8
+    } else {
+        0
+    });
     if format == 1 {
         set.extend_from_slice(&record.timestamp.millis().to_be_bytes());
     }
@@ -212,6 +231,7 @@ fn write_message(set: &mut Vec<u8>, format: u8, by_leader: bool, record: &crate:
         set.extend_from_slice(&length.to_be_bytes());
         set.extend_from_slice(field.as_deref().unwrap_or_default());
     }
+
     let body = start + MESSAGE_HEAD;
     let size = (set.len() - body) as u32;
     let crc = crc32(&set[body + 4..]);
@@ -307,7 +327,7 @@ mod tests {
         let batch = builder.build();
         let both = [&batch.bytes()[..], batch.bytes()].concat();
         let one = to_message_set(both.clone().into(), Offset::new(1), 1, 40).unwrap();
-        let message = next(&mut &one[..]).unwrap();
+        let message = take_message(&mut &one[..]).unwrap();
         assert_eq!(
             (message.value, message.timestamp),
             (Some(&b"b"[..]), Some(NOW))

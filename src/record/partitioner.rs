@@ -14,6 +14,7 @@ pub fn murmur2(data: &[u8]) -> i32 {
         k ^= k >> 24;
         hash = hash.wrapping_mul(M) ^ k.wrapping_mul(M);
     }
+
     let rest = chunks.remainder();
     if !rest.is_empty() {
         for (index, byte) in rest.iter().enumerate() {
@@ -21,6 +22,7 @@ pub fn murmur2(data: &[u8]) -> i32 {
         }
         hash = hash.wrapping_mul(M);
     }
+
     hash ^= hash >> 13;
     hash = hash.wrapping_mul(M);
     (hash ^ (hash >> 15)) as i32
@@ -40,8 +42,9 @@ pub struct StickyPartitioner {
 }
 
 impl StickyPartitioner {
-    /// Producers with successive numbers start at different partitions: in turn in the first and in the second half.
-    /// The members of a group mostly have neighbouring partitions, so few producers already give work to all.
+    /// Creates a partitioner for the producer with this number. Producers with successive numbers start at different
+    /// partitions, alternating between the first and the second half. The members of a consumer group usually own
+    /// adjacent partitions, so this lets even a few producers keep all members busy.
     pub fn new(producer: u64, partitions: u32) -> Self {
         let count = partitions.max(1);
         let number = (producer % u64::from(count)) as u32;

@@ -1,6 +1,8 @@
-//! The last batches of each idempotent producer in a partition. With them the leader recognizes
-//! duplicates and refuses gaps (R11, KIP-98, KIP-360). A producer that has appended nothing for a
-//! long time is forgotten (KIP-854), unless it has an open transaction (TX-8).
+//! Tracks the most recent batches of each idempotent producer in a partition, so that the leader can detect duplicates
+//! and reject sequence gaps (R11, KIP-98, KIP-360).
+//!
+//! A producer that has appended nothing for a long time is forgotten (KIP-854), unless it has an open transaction
+//! (TX-8).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -16,7 +18,7 @@ const WINDOW: usize = 5;
 /// oldest is forgotten.
 const PRODUCERS_MAX: usize = 100_000;
 
-/// A producer is forgotten after this many whole rounds without a batch ([`ProducerStates::age`]).
+/// A producer is forgotten after this many complete expiration rounds without a batch ([`ProducerStates::age`]).
 pub const SILENT_ROUNDS: u8 = 24;
 
 /// Whether `sequence` comes after `other`. Sequences wrap after 2³¹−1, so the 2³⁰−1 numbers that follow `other` count as
@@ -37,13 +39,13 @@ struct BatchMetadata {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct ProducerEntry {
-    /// The id and the epoch of the last batch.
+    /// The producer ID and epoch of the last batch.
     key: TransactionKey,
     /// The first offset of the open transaction.
     open_from: Option<Offset>,
     /// The last batches, at most [`WINDOW`], oldest first.
     batches: VecDeque<BatchMetadata>,
-    /// The number of rounds that have ended since the last batch, including the one in which it was
+    /// The number of expiration rounds that have ended since the last batch, including the round in which it was
     /// appended.
     silent_rounds: u8,
 }
@@ -71,10 +73,10 @@ impl ProducerEntry {
     }
 }
 
-/// A transaction with records in a log, but without a marker.
+/// A transaction that has records in a log, but no marker yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OpenTransaction {
-    /// Its producer id and epoch.
+    /// Its producer ID and epoch.
     pub key: TransactionKey,
     /// The offset of its first record.
     pub first_offset: Offset,
@@ -96,7 +98,7 @@ pub enum SequenceCheck {
     },
 }
 
-/// Why a producer's batch is refused.
+/// Why a producer's batch is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SequenceError {
     /// An earlier batch is missing, or the batch has both old and new sequences.
@@ -107,7 +109,7 @@ pub enum SequenceError {
         /// The batch's sequence.
         got: Sequence,
     },
-    /// All its sequences are old, but it is not one of the last five batches.
+    /// The batch has only sequences that were already appended, but it is not one of the last five batches.
     #[error("sequence {got} is older than the last {WINDOW} batches")]
     Duplicate {
         /// The batch's sequence.
@@ -134,7 +136,7 @@ pub enum SequenceError {
 /// The state of one producer, for display.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProducerState {
-    /// The producer's id.
+    /// The producer ID.
     pub id: ProducerId,
     /// The epoch of its newest instance.
     pub epoch: ProducerEpoch,
@@ -147,45 +149,48 @@ pub struct ProducerState {
 
 /// The idempotent producers of one partition.
 ///
-/// Replicas with equal logs have equal states, with one exception: each replica forgets silent
-/// producers on its own, and may be later than the others. It starts counting again when the log is
-/// opened, and does not count while the process is paused.
+/// Replicas with equal logs have equal states, with one exception: each replica expires idle producers independently,
+/// so one may do so later than the others. A replica restarts its count when the log is opened, and does not count
+/// while the process is paused.
 ///
 /// A leader that has forgotten a producer may append a batch that does not continue the producer's
 /// sequence. The other replicas then drop the producer's earlier batches, so that all agree again.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ProducerStates {
-    /// By [`ProducerId::first`].
+    /// All producers, keyed by [`ProducerId::first`].
     producers: BTreeMap<ProducerId, ProducerEntry>,
-    /// Those without an open transaction, ordered by the end offset of their last batch.
+    /// The producers without an open transaction, ordered by the end offset of their last batch.
     by_end: BTreeSet<(Offset, ProducerId)>,
-    /// The others, ordered by the first offset of the transaction.
+    /// The producers with an open transaction, ordered by its first offset.
     open: BTreeSet<(Offset, ProducerId)>,
     markers_end: Offset,
     records_end: Offset,
 }
 
 impl ProducerStates {
-    /// Checks a batch of `offset_count` offsets before it is appended. Changes nothing. The producer began its sequence at
-    /// the id and epoch `since`. These are the batch's own, except for a client that keeps its epoch (TX-12).
+    /// Checks the sequence of a batch of `offset_count` offsets before it is appended.
+    ///
+    /// `since` is the ID and epoch under which the producer began its current sequence. These are the batch's own,
+    /// except for a client that keeps its epoch across transactions (TX-12).
     ///
     /// # Errors
-    /// [`SequenceError`] if the batch must be refused.
+    /// [`SequenceError`] if the batch must be rejected.
     pub fn check(
         &self,
         tag: &ProducerTag,
         offset_count: u32,
         since: TransactionKey,
     ) -> Result<SequenceCheck, SequenceError> {
-        let got = tag.base_sequence;
+        let sequence = tag.base_sequence;
         let Some(producer) = self.producers.get(&tag.id.first()) else {
             // The producer is new, or was forgotten, or its batches were deleted.
-            return if got == Sequence::ZERO {
+            return if sequence == Sequence::ZERO {
                 Ok(SequenceCheck::Append)
             } else {
-                Err(SequenceError::UnknownProducer { got })
+                Err(SequenceError::UnknownProducer { got: sequence })
             };
         };
+
         if tag.key() < producer.key {
             return Err(SequenceError::StaleEpoch {
                 current: producer.key.epoch,
@@ -193,41 +198,47 @@ impl ProducerStates {
             });
         }
         if since > producer.key {
-            return if got == Sequence::ZERO {
+            return if sequence == Sequence::ZERO {
                 Ok(SequenceCheck::Append)
             } else {
                 Err(SequenceError::OutOfOrder {
                     expected: Sequence::ZERO,
-                    got,
+                    got: sequence,
                 })
             };
         }
-        let same = |batch: &&BatchMetadata| {
-            batch.base_sequence == got && batch.offset_count == offset_count
+
+        let is_same_batch = |batch: &&BatchMetadata| {
+            batch.base_sequence == sequence && batch.offset_count == offset_count
         };
-        if let Some(batch) = producer.batches.iter().find(same) {
+        if let Some(batch) = producer.batches.iter().find(is_same_batch) {
             let base = batch.base_offset;
             return Ok(SequenceCheck::Duplicate {
                 base,
                 end: base.plus(u64::from(batch.offset_count)),
             });
         }
+
         let expected = producer.next_sequence();
-        if got == expected {
+        if sequence == expected {
             return Ok(SequenceCheck::Append);
         }
-        if is_ahead(expected, got) && !is_ahead(got.plus(offset_count), expected) {
-            Err(SequenceError::Duplicate { got })
+        if is_ahead(expected, sequence) && !is_ahead(sequence.plus(offset_count), expected) {
+            Err(SequenceError::Duplicate { got: sequence })
         } else {
-            Err(SequenceError::OutOfOrder { expected, got })
+            Err(SequenceError::OutOfOrder {
+                expected,
+                got: sequence,
+            })
         }
     }
 
-    /// Notes a batch that was appended. `header` has its final offset.
+    /// Updates the state for a batch that was appended. `header` must have its final offset.
     pub fn update(&mut self, header: &BatchHeader) {
         if !header.is_transactional && !header.is_control && header.record_count > 0 {
             self.records_end = header.end_offset();
         }
+
         let Some(tag) = header.producer else { return };
         let id = tag.id.first();
         if header.is_control {
@@ -235,19 +246,22 @@ impl ProducerStates {
             let is_aborted = header.marker.is_some_and(|marker| !marker.commits);
             return self.close(id, is_aborted);
         }
+
         let mut producer = self
             .remove(id)
             .unwrap_or_else(|| ProducerEntry::new(tag.key()));
-        // The sequence starts over under a new epoch, or anywhere if the leader had forgotten the producer. The earlier
-        // batches would then make the next ones look like duplicates. Only the sequence of a transactional client may
-        // continue under a new epoch (TX-12).
-        let is_same = producer.key == tag.key();
+        // The sequence starts over under a new epoch, or at any number if the leader had forgotten the producer. The
+        // earlier batches must then be dropped, or they would make the next ones look like duplicates. Only the
+        // sequence of a transactional client may continue under a new epoch (TX-12).
+        let is_same_epoch = producer.key == tag.key();
         let spans_epochs =
             tag.id.transactional_number().is_some() && tag.base_sequence != Sequence::ZERO;
-        let continues = tag.base_sequence == producer.next_sequence() && (is_same || spans_epochs);
+        let continues =
+            tag.base_sequence == producer.next_sequence() && (is_same_epoch || spans_epochs);
         if !continues {
             producer.batches.clear();
         }
+
         if producer.batches.len() == WINDOW {
             producer.batches.pop_front();
         }
@@ -256,10 +270,15 @@ impl ProducerStates {
             offset_count: header.offset_count(),
             base_offset: header.base_offset,
         });
-        // Only its marker ends a transaction. A follower may get its later batches from a leader that has compacted them.
-        let begun = producer.open_from.filter(|_| is_same);
-        producer.open_from = begun.or(header.is_transactional.then_some(header.base_offset));
-        (producer.key, producer.silent_rounds) = (tag.key(), 0);
+
+        // Only a marker ends a transaction. A non-transactional batch does not, because a follower may receive the later
+        // batches of a transaction from a leader whose compaction has already turned them into ordinary ones.
+        if !is_same_epoch || producer.open_from.is_none() {
+            producer.open_from = header.is_transactional.then_some(header.base_offset);
+        }
+        producer.key = tag.key();
+        producer.silent_rounds = 0;
+
         self.insert(producer);
         if self.producers.len() > PRODUCERS_MAX
             && let Some((_, oldest)) = self.by_end.pop_first()
@@ -298,14 +317,14 @@ impl ProducerStates {
         }
     }
 
-    /// Takes all open transactions for ended, because compaction has made ordinary batches of theirs (TX-10).
+    /// Closes all open transactions, because compaction has turned their batches into ordinary ones (TX-10).
     pub fn close_all(&mut self) {
         for (_, id) in self.open.clone() {
             self.close(id, false);
         }
     }
 
-    /// The open transaction of the producer with this id.
+    /// The open transaction of the producer with this ID.
     pub fn open_transaction(&self, id: ProducerId) -> Option<OpenTransaction> {
         let producer = self.producers.get(&id.first())?;
         Some(OpenTransaction {
@@ -338,21 +357,21 @@ impl ProducerStates {
         self.records_end
     }
 
-    /// Ends a round. Forgets the producers that have appended nothing for [`SILENT_ROUNDS`] whole
-    /// rounds and have no open transaction, and returns their number.
+    /// Ends an expiration round. Forgets the producers that have appended nothing for [`SILENT_ROUNDS`] complete rounds
+    /// and have no open transaction, and returns their number.
     pub fn age(&mut self) -> usize {
-        let before = self.producers.len();
+        let previous_len = self.producers.len();
         let by_end = &mut self.by_end;
         self.producers.retain(|id, producer| {
             producer.silent_rounds += u8::from(producer.open_from.is_none());
-            // The round of the last batch is not a whole round of silence.
-            let stays = producer.silent_rounds <= SILENT_ROUNDS;
-            if !stays {
+            // The round in which the last batch was appended does not count as a complete round.
+            let keep = producer.silent_rounds <= SILENT_ROUNDS;
+            if !keep {
                 by_end.remove(&(producer.last_end(), *id));
             }
-            stays
+            keep
         });
-        before - self.producers.len()
+        previous_len - self.producers.len()
     }
 
     /// The number of known producers.
@@ -365,7 +384,7 @@ impl ProducerStates {
         self.producers.is_empty()
     }
 
-    /// All producers, ordered by their ids.
+    /// All producers, ordered by ID.
     pub fn iter(&self) -> impl Iterator<Item = ProducerState> + '_ {
         self.producers.values().map(|producer| ProducerState {
             id: producer.key.id,
@@ -379,8 +398,8 @@ impl ProducerStates {
         })
     }
 
-    /// Encodes the state for a snapshot. The file adds a version and a checksum. The rounds of
-    /// silence are not included: a state that is read starts counting again.
+    /// Encodes the state for a snapshot. The snapshot file adds a version and a checksum. The expiration rounds are not
+    /// included, so a decoded state starts counting from zero.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         out.extend_from_slice(&(self.producers.len() as u32).to_be_bytes());
@@ -394,6 +413,7 @@ impl ProducerStates {
                 out.extend_from_slice(&batch.base_offset.get().to_be_bytes());
             }
         }
+
         out.extend_from_slice(&self.records_end.get().to_be_bytes());
         if self.markers_end > Offset::ZERO || !self.open.is_empty() {
             let open = self
@@ -411,6 +431,7 @@ impl ProducerStates {
         let mut rest = bytes;
         let count = u32::from_be_bytes(take(&mut rest)?);
         let mut states = Self::default();
+
         for _ in 0..count {
             let id = ProducerId::new(u64::from_be_bytes(take(&mut rest)?));
             let epoch = ProducerEpoch::new(u16::from_be_bytes(take(&mut rest)?));
@@ -418,6 +439,7 @@ impl ProducerStates {
             if usize::from(batches) > WINDOW {
                 return None;
             }
+
             let mut producer = ProducerEntry::new(TransactionKey::new(id, epoch));
             for _ in 0..batches {
                 let sequence = u32::from_be_bytes(take(&mut rest)?);
@@ -434,9 +456,11 @@ impl ProducerStates {
                     base_offset: Offset::new(base),
                 });
             }
+
             states.remove(id.first());
             states.insert(producer);
         }
+
         let offset = |bytes: [u8; 8]| Offset::from_signed(i64::from_be_bytes(bytes)).ok();
         states.records_end = offset(take(&mut rest)?)?;
         if !rest.is_empty() {

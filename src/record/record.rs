@@ -22,19 +22,20 @@ pub struct Record {
     pub headers: Headers,
 }
 
-/// A header of a record. A record may have several with the same key.
+/// A record header. A record may have several headers with the same key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecordHeader {
     /// The header's name.
     pub key: String,
-    /// Any bytes.
+    /// The header's value, which may be any bytes.
     pub value: Option<Bytes>,
 }
 
 /// The headers of a record.
 ///
-/// They stay encoded until they are iterated over. An empty header has 2 bytes in a batch and 56 as a [`RecordHeader`], and
-/// a record can have millions of them. So a node must check [`Self::len`] before it collects them (SEC-35).
+/// The headers stay encoded until they are iterated over. An empty header takes 2 bytes in a batch but 56 as a
+/// [`RecordHeader`], and a record can have millions of them. Server code must therefore check [`Self::len`] before it
+/// collects them (SEC-35).
 #[derive(Clone, Default)]
 pub struct Headers {
     /// Well-formed names and values, without their count.
@@ -70,7 +71,7 @@ impl Headers {
             let mut field = || take_field(&mut rest).expect("the headers are well formed");
             let name = field().unwrap_or_default();
             RecordHeader {
-                // Kafka takes any bytes, and its clients replace what is not UTF-8.
+                // Kafka's brokers accept any bytes as a name, and its clients replace invalid UTF-8.
                 key: String::from_utf8_lossy(&name).into_owned(),
                 value: field(),
             }

@@ -13,8 +13,8 @@ use crate::record::{Headers, Record};
 pub struct Records<'a> {
     header: &'a BatchHeader,
     body: Bytes,
-    /// The number of records to decode.
-    left: u32,
+    /// The number of records that remain to be decoded.
+    records_left: u32,
     /// The lowest offset delta that the next record can have.
     next_delta: i64,
 }
@@ -24,7 +24,7 @@ impl<'a> Records<'a> {
         Self {
             header,
             body,
-            left: header.record_count,
+            records_left: header.record_count,
             next_delta: 0,
         }
     }
@@ -35,7 +35,7 @@ impl<'a> Records<'a> {
         (self.header.record_count as usize).min(self.body.len() / 7 + 1)
     }
 
-    /// The size of the records that were not decoded yet.
+    /// The size in bytes of the records that have not been decoded yet.
     pub(crate) fn bytes_left(&self) -> usize {
         self.body.len()
     }
@@ -47,9 +47,10 @@ impl<'a> Records<'a> {
             .ok_or(BatchError::Records("a record is longer than its batch"))?;
         let bytes = self.body.split_to(length);
         let (delta, record) = read_record(self.header, bytes, self.next_delta)?;
+
         self.next_delta = delta + 1;
-        self.left -= 1;
-        if self.left == 0 && !self.body.is_empty() {
+        self.records_left -= 1;
+        if self.records_left == 0 && !self.body.is_empty() {
             return Err(BatchError::Records("bytes follow the last record"));
         }
         Ok(record)
@@ -60,26 +61,27 @@ impl Iterator for Records<'_> {
     type Item = Result<Record, BatchError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.left == 0 {
+        if self.records_left == 0 {
             return None;
         }
+
         let record = self.read();
         if record.is_err() {
-            self.left = 0;
+            self.records_left = 0;
         }
         Some(record)
     }
 }
 
-/// Reads the fields before a record's key. Returns its offset delta and its timestamp. The delta must be at least
-/// `lowest_delta`, because offsets rise.
+/// Reads the fields before a record's key, and returns its offset delta and its timestamp. The delta must be at least
+/// `lowest_delta`, because the offsets in a batch are strictly ascending.
 #[inline]
 pub(crate) fn read_position(
     header: &BatchHeader,
     record: &mut impl BufRead,
     lowest_delta: i64,
 ) -> Result<(i64, Timestamp), BatchError> {
-    // The attributes have no meaning yet.
+    // Kafka defines no record attributes yet.
     skip(record, 1)?;
     let timestamp_delta = read_long(record)?;
     let offset_delta = i64::from(read_int(record)?);
@@ -107,6 +109,7 @@ fn read_record(
     if record.is_empty() {
         return Err(BatchError::Records("a record is empty"));
     }
+
     let (offset_delta, timestamp) =
         read_position(header, &mut (&mut record).reader(), lowest_delta)?;
     let key = take_field(&mut record)?;

@@ -1,5 +1,5 @@
-//! A record as a JSON object. Keys and values are strings if they are UTF-8. Others are in base64, in `key_base64` and
-//! `value_base64`.
+//! Converts a record to a JSON object. A key or value that is valid UTF-8 becomes a string. Any other is encoded in
+//! base64 and stored as `key_base64` or `value_base64`.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 
 use crate::Record;
 
-/// Adds a field with bytes.
+/// Adds the field `name`, or `<name>_base64` if the bytes are not valid UTF-8.
 fn put_bytes(object: &mut Map<String, Value>, name: &str, bytes: Option<&[u8]>) {
     match bytes.map(std::str::from_utf8) {
         None => object.insert(name.to_owned(), Value::Null),
@@ -34,6 +34,7 @@ pub fn put_record(object: &mut Map<String, Value>, record: &Record) {
     object.insert("timestamp_ms".to_owned(), record.timestamp.millis().into());
     put_bytes(object, "key", record.key.as_deref());
     put_bytes(object, "value", record.value.as_deref());
+
     let headers = record.headers.iter().map(|header| {
         let mut entry = Map::new();
         entry.insert("key".to_owned(), json!(header.key));

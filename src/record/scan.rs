@@ -1,7 +1,7 @@
 //! Reads the offsets, timestamps and keys of a stored batch, and removes records from it, for compaction and lookups by time.
 //!
-//! Every replica does this without any request, so the memory must not depend on what the batch decompresses to (SEC-35).
-//! Records are decompressed block by block, and their values and headers are skipped.
+//! Every replica does this in the background, so its memory use must not depend on the decompressed size of the batch
+//! (SEC-35). Records are decompressed block by block, and their values and headers are skipped.
 
 use std::io::{self, BufRead, BufWriter, Read, Write};
 
@@ -15,9 +15,9 @@ use crate::fields::{read_int, skip, write_varint};
 use crate::header::{BatchError, BatchHeader, HEADER_LEN, seal};
 use crate::record_codec::read_position;
 
-/// Bytes of a key that are copied. The rest is hashed.
+/// The number of bytes at the start of a key that are copied. The rest of the key is hashed.
 const KEY_PREFIX: usize = 64 << 10;
-/// Bytes that are passed to the compressor at a time.
+/// The number of bytes that are passed to the compressor at a time.
 const WRITE_BUFFER: usize = 32 << 10;
 
 /// A record without its value and headers.
@@ -93,7 +93,7 @@ impl Scan<'_> {
         }))
     }
 
-    /// Begins the next record. Its length is not negative.
+    /// Starts the next record by reading its length, which is never negative.
     fn read_length(&mut self) -> Result<i32, BatchError> {
         let length = read_int(&mut self.body)?;
         let size = usize::try_from(length)
@@ -107,13 +107,13 @@ impl Scan<'_> {
         Ok(length)
     }
 
-    /// Writes the records that are in `kept` as they are.
-    fn copy_to(mut self, out: &mut dyn Write, kept: &RecordSet) -> io::Result<()> {
+    /// Copies the records that are in `retained` to `out`, unchanged.
+    fn copy_to(mut self, out: &mut dyn Write, retained: &RecordSet) -> io::Result<()> {
         let mut out = BufWriter::with_capacity(WRITE_BUFFER, out);
         let mut prefix = Vec::new();
         for index in 0..self.header.record_count as usize {
             let length = self.read_length().map_err(io::Error::other)?;
-            if !kept.contains(index) {
+            if !retained.contains(index) {
                 skip(&mut self.body, length).map_err(io::Error::other)?;
                 continue;
             }
@@ -192,7 +192,7 @@ fn read_key(record: &mut impl BufRead, length: usize, key: &mut Vec<u8>) -> io::
     Ok(())
 }
 
-/// Records of a batch by their index, with one bit for each.
+/// A bit set of record indexes within a batch.
 #[derive(Default)]
 struct RecordSet(Vec<u64>);
 
@@ -211,8 +211,8 @@ impl RecordSet {
 }
 
 impl Batch {
-    /// Reads the offsets, timestamps and keys of the records, up to `limit` decompressed bytes. It takes no more memory than
-    /// the codec's window.
+    /// Reads the offsets, timestamps and keys of the records, up to `limit` decompressed bytes. Needs no more memory
+    /// than the codec's window.
     ///
     /// # Errors
     /// [`BatchError::Records`] if the records cannot be decompressed.
@@ -241,8 +241,10 @@ impl Batch {
         Ok(())
     }
 
-    /// Removes the records that `keep` refuses; `None` if it keeps all. What is left covers the same offsets and the same
-    /// sequences of its producer, even if it has no records. `keep` is called once for each record.
+    /// Removes the records for which `keep` returns false, or returns `None` if it keeps all of them. `keep` is called
+    /// once for each record.
+    ///
+    /// The new batch covers the same offsets and producer sequences as the old one, even if it has no records.
     ///
     /// # Errors
     /// [`BatchError`] if the records cannot be decoded.
@@ -252,14 +254,14 @@ impl Batch {
     ) -> Result<Option<Self>, BatchError> {
         let mut header = self.header().clone();
         header.record_count = 0;
-        // Kafka's number for no timestamp.
+        // Kafka uses −1 for "no timestamp".
         header.max_timestamp = Timestamp::from_millis(-1);
 
-        let mut kept = RecordSet::default();
+        let mut retained = RecordSet::default();
         let mut index = 0;
         self.scan_all(|record| {
             if keep(record) {
-                kept.insert(index);
+                retained.insert(index);
                 header.record_count += 1;
                 header.max_timestamp = header.max_timestamp.max(record.timestamp);
             }
@@ -274,7 +276,7 @@ impl Batch {
             Vec::new()
         } else {
             let scan = self.scan(Self::MAX_DECOMPRESSED)?;
-            compress_with(header.compression, None, |out| scan.copy_to(out, &kept))
+            compress_with(header.compression, None, |out| scan.copy_to(out, &retained))
                 .map_err(corrupt)?
         };
 
