@@ -131,7 +131,7 @@ fn appending_batches_together_equals_appending_them_one_by_one() {
     assert!(matches!(refused, Err(LogError::NotAtEnd { .. })));
     let older = [batch(end, 3, 1, 8), batch(end + 1, 2, 1, 8)];
     let refused = many.append_all(&older, now);
-    assert!(matches!(refused, Err(LogError::EpochFell { .. })));
+    assert!(matches!(refused, Err(LogError::EpochDecreased { .. })));
     assert_eq!(files(&many_root), files(&one_root));
     assert_eq!(many.log_end().get(), end);
 }
@@ -144,7 +144,7 @@ fn a_batch_that_does_not_continue_the_log_changes_nothing() {
     let gap = log.append(&batch(3, 5, 1, 1), Timestamp::default());
     assert!(matches!(gap, Err(LogError::NotAtEnd { .. })));
     let old = log.append(&batch(2, 4, 1, 1), Timestamp::default());
-    assert!(matches!(old, Err(LogError::EpochFell { .. })));
+    assert!(matches!(old, Err(LogError::EpochDecreased { .. })));
     assert_eq!(read_all(&log).len(), 1);
 }
 
@@ -160,7 +160,7 @@ fn an_epoch_without_records_does_not_block_older_epochs() {
     assert_eq!(log.epochs().epoch_at(Offset::new(1)), second);
     assert!(matches!(
         log.append(&batch(2, 1, 1, 2), Timestamp::from_millis(0)),
-        Err(LogError::EpochFell { .. })
+        Err(LogError::EpochDecreased { .. })
     ));
     flush(&mut log);
     drop(log);

@@ -1,8 +1,8 @@
-//! Small files that a restart relies on, each with a format version and a CRC.
+//! The formats of the small files that recovery relies on. Each has a format version and a CRC.
 //!
-//! `checkpoint` is a sequence of records, appended as the log advances. The last intact record
-//! counts. So a checkpoint needs no sync of its own: the next flush covers it. The other files are
-//! replaced as a whole.
+//! The `checkpoint` file is a sequence of records, which are appended as the log advances, and the last intact record
+//! is the valid one. A checkpoint therefore needs no sync of its own, because the next flush covers it. All other files
+//! are replaced as a whole.
 
 use quorate_types::Offset;
 
@@ -32,19 +32,20 @@ impl Positions {
     }
 
     pub(crate) fn decode(record: &[u8]) -> Option<Self> {
-        let (body, stored) = record.split_at_checked(28)?;
-        if stored != crc(body).to_be_bytes() || body[0] != VERSION {
+        let (body, checksum) = record.split_at_checked(28)?;
+        if checksum != crc(body).to_be_bytes() || body[0] != VERSION {
             return None;
         }
-        let number = |at: usize| {
+
+        let read_u64 = |at: usize| {
             body[at..at + 8]
                 .iter()
                 .fold(0_u64, |sum, byte| sum << 8 | u64::from(*byte))
         };
         Some(Self {
-            high_watermark: Offset::new(number(4)),
-            recovery_point: Offset::new(number(12)),
-            log_start: Offset::new(number(20)),
+            high_watermark: Offset::new(read_u64(4)),
+            recovery_point: Offset::new(read_u64(12)),
+            log_start: Offset::new(read_u64(20)),
         })
     }
 
@@ -72,30 +73,35 @@ pub(crate) fn frame(body: &[u8]) -> Vec<u8> {
 
 /// The body of a framed file; `None` if the file is torn, corrupt or has another version.
 pub(crate) fn unframe(file: &[u8]) -> Option<&[u8]> {
-    let (framed, stored) = file.split_last_chunk::<4>()?;
+    let (framed, checksum) = file.split_last_chunk::<4>()?;
     let (head, body) = framed.split_first_chunk::<4>()?;
-    (u32::from_be_bytes(*stored) == crc(framed) && head[0] == VERSION).then_some(body)
+    (u32::from_be_bytes(*checksum) == crc(framed) && head[0] == VERSION).then_some(body)
 }
 
-/// The position and description of the fault in a framed file; `None` if it is intact. A wrong
-/// checksum is reported at position 0, because any byte may have changed.
-pub(crate) fn frame_fault(file: &[u8]) -> Option<(u64, String)> {
+/// The position and description of the defect in a framed file, or `None` if it is intact. A wrong checksum is reported
+/// at position 0, because any byte may have changed.
+pub(crate) fn frame_defect(file: &[u8]) -> Option<(u64, String)> {
     if unframe(file).is_some() {
         return None;
     }
-    let Some((framed, checksum)) = file.split_last_chunk::<4>().filter(|(f, _)| f.len() >= 4)
+
+    let Some((framed, checksum)) = file
+        .split_last_chunk::<4>()
+        .filter(|(framed, _)| framed.len() >= 4)
     else {
-        let what = format!(
+        let message = format!(
             "{} bytes, but at least 8 are expected: the file was truncated",
             file.len()
         );
-        return Some((file.len() as u64, what));
+        return Some((file.len() as u64, message));
     };
-    let (stored, computed) = (u32::from_be_bytes(*checksum), crc(framed));
-    Some(if stored == computed {
+
+    let stored_crc = u32::from_be_bytes(*checksum);
+    let computed = crc(framed);
+    Some(if stored_crc == computed {
         (0, format!("unknown format version {}", framed[0]))
     } else {
-        let what = format!("the CRC-32C is {computed:08x}, but the file has {stored:08x}");
-        (0, what)
+        let message = format!("the CRC-32C is {computed:08x}, but the file has {stored_crc:08x}");
+        (0, message)
     })
 }

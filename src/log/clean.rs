@@ -1,4 +1,4 @@
-//! How far the last pass of compaction has come, and the file that says so.
+//! The compaction state of a log, and the file that stores it.
 
 use quorate_types::{LeaderEpoch, Offset};
 
@@ -6,33 +6,34 @@ use crate::checkpoint::{frame, unframe};
 use crate::dir::{Dir, read_file};
 use crate::error::{LogError, at};
 
-/// It is synced before a pass removes the first record.
+/// The file with the compaction state. It is synced before a pass removes its first record.
 pub(crate) const CLEAN_FILE: &str = "clean";
 
-/// What a pass has done.
+/// How far a log has been compacted, and which records may be missing as a result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Compacted {
     /// Below this offset, no key has two records.
     pub clean_end: Offset,
-    /// Records below this offset may have taken the place of older ones with the same key, here or in the log that this one
-    /// was copied from. If this log ends below it, it may lack both.
+    /// Records below this offset may have superseded older ones with the same key, in this log or in the one that it
+    /// was copied from. If this log ends below this offset, it may lack both the old and the new record of a key.
     pub compared_end: Offset,
-    /// Bytes that the log has lost.
+    /// The number of bytes that the pass removed.
     pub removed_bytes: u64,
-    /// Tombstones that are left below the clean end.
+    /// The number of tombstones that remain below the clean end.
     pub tombstones: u64,
     /// Tombstones below this offset were removed.
     pub horizon: Offset,
-    /// No tombstone is missing from this offset on. A pass may not have removed all below it yet.
+    /// No tombstone is missing from this offset on. Some tombstones below it may not have been removed yet.
     pub tombstones_complete_from: Offset,
-    /// The leader epoch at which this log last began without records, if there had been an unclean election before. 0 if not.
+    /// The leader epoch in which this log last started out empty after an unclean election, or 0 if it never did.
     pub copied_at: LeaderEpoch,
-    /// This log began without records, and every log that it has copied from was clean up to here. It may end below (OPS-10).
+    /// If this log started out empty, the offset up to which every log that it has copied from was clean. This log may
+    /// not have reached that offset yet (OPS-10).
     pub source_clean_end: Offset,
 }
 
 impl Compacted {
-    /// Whether `other` names more missing records than this note.
+    /// Whether `other` accounts for more missing records than this state does.
     pub fn knows_less_than(&self, other: &Self) -> bool {
         self.compared_end < other.compared_end
             || self.tombstones_complete_from < other.tombstones_complete_from
@@ -51,7 +52,7 @@ impl Compacted {
         frame(&numbers.map(u64::to_be_bytes).concat())
     }
 
-    /// What the last pass has noted.
+    /// Reads the stored state. A missing or corrupt file yields the default.
     pub(crate) fn read<D: Dir>(dir: &D, folder: &str) -> Result<Self, LogError> {
         let path = format!("{folder}/{CLEAN_FILE}");
         let file = read_file(dir, &path).map_err(at(&path))?;

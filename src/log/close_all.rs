@@ -1,4 +1,4 @@
-//! Closes all logs of a node when it stops.
+//! Closes all logs of a node at shutdown.
 
 use std::io;
 use std::sync::Arc;
@@ -6,31 +6,32 @@ use std::sync::Arc;
 use crate::dir::Dir;
 use crate::error::{LogError, at};
 use crate::flush::SYNC_ALL_ABOVE;
-use crate::parallel::for_all;
+use crate::parallel::parallel_map;
 use crate::partition_log::PartitionLog;
 
-/// Threads that close logs.
+/// The number of threads that close logs.
 const THREADS: usize = 8;
 
 type Closing<D> = Result<PartitionLog<D>, LogError>;
 
-/// Syncs logs, many of them together.
+/// Syncs the logs. If many need a sync, syncs the whole file system instead.
 fn sync_all<D: Dir>(dir: &Arc<D>, logs: Vec<Closing<D>>) -> Vec<Closing<D>> {
     let unsynced = logs.iter().flatten().filter(|log| log.must_sync());
-    let together = if unsynced.count() > SYNC_ALL_ABOVE {
+    let sync_all_result = if unsynced.count() > SYNC_ALL_ABOVE {
         dir.sync_all()
     } else {
         Ok(false)
     };
-    for_all(logs, THREADS, |closing| {
-        let mut log = closing?;
-        match &together {
+
+    parallel_map(logs, THREADS, |log| {
+        let mut log = log?;
+        match &sync_all_result {
             Ok(true) => log.on_synced(),
             Ok(false) => log.sync_now()?,
             // Any of the logs may have lost data (R13).
             Err(error) => {
-                let same = io::Error::new(error.kind(), error.to_string());
-                return Err(at(&log.path)(same));
+                let error = io::Error::new(error.kind(), error.to_string());
+                return Err(at(&log.path)(error));
             }
         }
         Ok(log)
@@ -38,25 +39,32 @@ fn sync_all<D: Dir>(dir: &Arc<D>, logs: Vec<Closing<D>>) -> Vec<Closing<D>> {
 }
 
 impl<D: Dir> PartitionLog<D> {
-    /// Flushes the logs and writes everything that speeds up the next opening. Calls `progressed` from time to time.
-    /// The results are in the order of the logs.
+    /// Flushes the logs, and saves everything that speeds up the next recovery. Calls `on_progress` periodically. The
+    /// results are in the order of the logs.
     pub fn close_all(
         dir: &Arc<D>,
         logs: Vec<Self>,
-        progressed: impl Fn() + Sync,
+        on_progress: impl Fn() + Sync,
     ) -> Vec<Result<(), LogError>> {
-        let saved = for_all(logs, THREADS, |mut log| {
-            progressed();
+        let logs = parallel_map(logs, THREADS, |mut log| {
+            on_progress();
             log.save_before_close()?;
             Ok(log)
         });
-        let noted = for_all(sync_all(dir, saved), THREADS, |closing| {
-            progressed();
-            let mut log = closing?;
+
+        let logs = parallel_map(sync_all(dir, logs), THREADS, |log| {
+            on_progress();
+            let mut log = log?;
+            assert_eq!(
+                log.flushed_end, log.log_end,
+                "{}: a log is closed with unflushed records",
+                log.path
+            );
             log.checkpoint()?;
             Ok(log)
         });
-        let closed = sync_all(dir, noted).into_iter();
-        closed.map(|log| log.map(drop)).collect()
+
+        let logs = sync_all(dir, logs).into_iter();
+        logs.map(|log| log.map(drop)).collect()
     }
 }

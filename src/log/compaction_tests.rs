@@ -12,7 +12,7 @@ use quorate_types::{LeaderEpoch, Offset, ProducerEpoch, ProducerId, Sequence, Ti
 use tempfile::TempDir;
 
 use crate::merge::{MERGED_FILE, Merge};
-use crate::partition_log::POSITIONS_FILE;
+use crate::partition_log::CHECKPOINT_FILE;
 use crate::test_log::{
     AFTER_KILL, AFTER_POWER_LOSS, PATH, delete_before, flush, open, read_all, save, segment,
     segment_bases, snapshots,
@@ -257,7 +257,7 @@ fn small_segments_become_one_even_if_the_process_ends_meanwhile() {
     }
     assert!(merged_too.count() > 3);
     let dir = OsDir::new(root.path());
-    merge.note(&dir, PATH).unwrap();
+    merge.write(&dir, PATH).unwrap();
     assert_eq!(segments(&dir, PATH).unwrap().len(), bases.len());
     let (log, report) = open(&root, AFTER_POWER_LOSS);
     assert_eq!((report.damaged, records(&log)), (None, after));
@@ -269,7 +269,7 @@ fn small_segments_become_one_even_if_the_process_ends_meanwhile() {
         fs::write(path, bytes).unwrap();
     }
     let _none = fs::remove_file(merged.with_extension("index"));
-    merge.note(&dir, PATH).unwrap();
+    merge.write(&dir, PATH).unwrap();
     let (log, report) = open(&root, AFTER_POWER_LOSS);
     assert_eq!((report.damaged, records(&log)), (None, before));
     assert!(!folder.join(MERGED_FILE).exists());
@@ -368,7 +368,9 @@ fn a_shorter_pass_after_an_unfinished_one_keeps_the_producers() {
         };
         compact(30);
         // As if the process had been killed before it noted that the pass was done.
-        log.rewriter().note(|_| Compacted::default()).unwrap();
+        log.rewriter()
+            .update_compacted(|_| Compacted::default())
+            .unwrap();
         compact(up_to);
         drop(log);
         for path in snapshots(&root) {
@@ -430,7 +432,7 @@ fn a_pass_ignores_a_log_start_that_is_not_on_disk() {
     log.checkpoint().unwrap();
     flush(&mut log);
     let ticket = log.compaction_ticket(log.log_end(), Offset::ZERO, false);
-    let positions = root.path().join(PATH).join(POSITIONS_FILE);
+    let positions = root.path().join(PATH).join(CHECKPOINT_FILE);
     let on_disk = fs::read(&positions).unwrap();
     let (offset, batch) = (Offset::new(3), Offset::new(3));
     log.delete_before(LogStart { offset, batch }).unwrap();

@@ -1,11 +1,12 @@
-//! The mark of a damaged replica (R9): a file in the partition's directory. It is written before
-//! anything is cut because of the damage, and removed when the cluster knows about it. Without the
-//! mark, a process that ends in between would leave a log that looks intact but is shorter.
+//! The file that marks a replica as damaged (R9).
+//!
+//! It is written before the log is truncated because of the damage, and removed once the cluster knows about it.
+//! Without the mark, a crash in between would leave a log that looks intact but has lost records.
 
 use quorate_types::Offset;
 
 use crate::checkpoint::{frame, unframe};
-use crate::dir::{Dir, read_file, remove_if_there, replace_file};
+use crate::dir::{Dir, read_file, remove_if_exists, replace_file};
 use crate::error::{LogError, at};
 use crate::partition_log::PartitionLog;
 
@@ -30,8 +31,8 @@ pub(crate) fn mark_damaged<D: Dir>(
     replace_file(dir, folder, DAMAGED_FILE, &frame(body.as_bytes())).map_err(at(folder))
 }
 
-/// The damage mark of a replica whose damage the cluster may not know about yet. Only the existence
-/// of the file matters, even if its content is unreadable.
+/// Reads the damage mark, which exists if the cluster may not know about the replica's damage yet. The file counts as a
+/// mark even if its content is unreadable.
 pub(crate) fn damage_mark<D: Dir>(dir: &D, folder: &str) -> Result<Option<DamageMark>, LogError> {
     let path = format!("{folder}/{DAMAGED_FILE}");
     let file = read_file(dir, &path).map_err(at(&path))?;
@@ -46,19 +47,19 @@ pub(crate) fn damage_mark<D: Dir>(dir: &D, folder: &str) -> Result<Option<Damage
     }))
 }
 
-/// Removes the damage mark of the log in `folder`, because the cluster knows about the damage: the replica has left
-/// the ISR, so the cluster no longer counts on records that this log has lost.
+/// Removes the damage mark of the log in `folder`. Call it once the replica has left the ISR, so that the cluster no
+/// longer relies on the records that this log has lost.
 ///
 /// # Errors
 /// A disk error; the next start then reports the damage again.
 pub fn clear_damage_mark<D: Dir>(dir: &D, folder: &str) -> Result<(), LogError> {
-    remove_if_there(dir, &format!("{folder}/{DAMAGED_FILE}"))?;
+    remove_if_exists(dir, &format!("{folder}/{DAMAGED_FILE}"))?;
     dir.sync_dir(folder).map_err(at(folder))
 }
 
 impl<D: Dir> PartitionLog<D> {
-    /// Durably marks the replica as damaged. The next start checks every batch, truncates the log
-    /// where it is damaged, and reports it.
+    /// Durably marks the replica as damaged. The next recovery then checks every batch, truncates the log at the first
+    /// invalid one, and reports the damage.
     ///
     /// # Errors
     /// A disk error.

@@ -40,28 +40,34 @@ pub struct DataDirectory {
 }
 
 impl DataDirectory {
-    /// Opens or creates the directory, locks it and counts this start. `sync_delay` slows down
-    /// every sync, for tests.
+    /// Opens or creates the directory, locks it, and increments its start count. `sync_delay` slows down every sync,
+    /// for tests.
     ///
     /// # Errors
     /// [`LogError::Directory`] if another process uses the directory, if it belongs to another
     /// node, or if it cannot be written.
     pub fn open(root: &Path, node: NodeId, sync_delay: Duration) -> Result<Self, LogError> {
-        let shown = root.display().to_string();
-        let refused = |reason: String| LogError::Directory {
-            path: shown.clone(),
+        let display_path = root.display().to_string();
+        let directory_error = |reason: String| LogError::Directory {
+            path: display_path.clone(),
             reason,
         };
-        fs::create_dir_all(root).map_err(|error| refused(format!("cannot be created: {error}")))?;
-        let lock = lock(root).map_err(refused)?;
+
+        fs::create_dir_all(root)
+            .map_err(|error| directory_error(format!("cannot be created: {error}")))?;
+        let lock = lock(root).map_err(directory_error)?;
+
         let files = OsDir::new(root);
         let space = Arc::clone(files.space());
         let dir = Arc::new(SlowDir::new(files, sync_delay));
+
         let meta = match fs::read_to_string(root.join(META)) {
-            Ok(text) => Meta::from_text(&text).map_err(|why| refused(format!("{META}: {why}")))?,
+            Ok(text) => {
+                Meta::from_text(&text).map_err(|why| directory_error(format!("{META}: {why}")))?
+            }
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
                 DirectoryState::begin(&*dir)
-                    .map_err(|error| refused(format!("cannot be written: {error}")))?;
+                    .map_err(|error| directory_error(format!("cannot be written: {error}")))?;
                 let directory = DirectoryId::from(Uuid::new_v4());
                 let meta = Meta {
                     node,
@@ -69,23 +75,26 @@ impl DataDirectory {
                     cluster: None,
                 };
                 replace_file(&*dir, ".", META, meta.to_text().as_bytes())
-                    .map_err(|error| refused(format!("cannot be written: {error}")))?;
+                    .map_err(|error| directory_error(format!("cannot be written: {error}")))?;
                 meta
             }
-            Err(error) => return Err(refused(format!("{META}: {error}"))),
+            Err(error) => return Err(directory_error(format!("{META}: {error}"))),
         };
+
         if meta.node != node {
-            return Err(refused(format!(
+            return Err(directory_error(format!(
                 "belongs to node {}, but this is node {node}; give each node its own directory",
                 meta.node
             )));
         }
+
         let directory_state =
             DirectoryState::open(Arc::clone(&dir), boot_id()).map_err(|error| match error {
                 // The source already says what is wrong and what to do.
-                LogError::Io { source, .. } => refused(source.to_string()),
+                LogError::Io { source, .. } => directory_error(source.to_string()),
                 error => error,
             })?;
+
         let random = Uuid::new_v4().as_u64_pair().0;
         Ok(Self {
             dir,
@@ -117,7 +126,7 @@ impl DataDirectory {
         &self.space
     }
 
-    /// The directory's random id.
+    /// The directory's random ID.
     pub fn directory_id(&self) -> DirectoryId {
         self.meta.lock().directory
     }
@@ -137,19 +146,19 @@ impl DataDirectory {
         self.directory_state.clean_epoch()
     }
 
-    /// How far the directory had seen the metadata log when it was opened. `None` if the directory
-    /// must be accepted as the newest copy of itself (R9).
+    /// The last metadata log position that the directory had seen when it was opened. `None` if the directory must be
+    /// accepted without checking whether it is an outdated copy (R9).
     pub fn seen(&self) -> Option<RaftIndex> {
         self.directory_state.seen()
     }
 
-    /// Whether the logs were written under another directory id, because this was an older copy
-    /// (R9).
+    /// Whether the logs were written under a different directory ID, because this directory turned out to be an
+    /// outdated copy (R9).
     pub fn was_older_copy(&self) -> bool {
         self.directory_state.was_older_copy()
     }
 
-    /// Durably notes that the directory has seen the metadata log up to `index` (R9).
+    /// Durably records that the directory has seen the metadata log up to `index` (R9).
     ///
     /// # Errors
     /// A disk error.
@@ -157,26 +166,26 @@ impl DataDirectory {
         self.directory_state.note_seen(index)
     }
 
-    /// Durably gives the directory a new id, because it has lost something that was promised under
-    /// the old one. Under the new id it has seen nothing of the metadata log.
+    /// Durably assigns a new ID to the directory, because it has lost data that it acknowledged under the old one. Its
+    /// seen index is reset to zero.
     ///
     /// # Errors
     /// A disk error.
     pub fn change_id(&self, directory: DirectoryId) -> Result<(), LogError> {
         self.note_seen(RaftIndex::ZERO)?;
         let mut meta = self.meta.lock();
-        let new = Meta { directory, ..*meta };
-        replace_file(&*self.dir, ".", META, new.to_text().as_bytes()).map_err(at(META))?;
-        *meta = new;
+        let new_meta = Meta { directory, ..*meta };
+        replace_file(&*self.dir, ".", META, new_meta.to_text().as_bytes()).map_err(at(META))?;
+        *meta = new_meta;
         Ok(())
     }
 
-    /// How far the checks of the logs are.
+    /// The progress of the background check of closed segments.
     pub fn scrub_progress(&self) -> ScrubProgress {
         ScrubProgress::read(&*self.dir)
     }
 
-    /// Notes how far they are, for the next start.
+    /// Saves the progress of that check, so that it resumes after a restart.
     ///
     /// # Errors
     /// A disk error.
@@ -184,8 +193,8 @@ impl DataDirectory {
         progress.write(&*self.dir)
     }
 
-    /// Releases the lock, so that another process can open the directory. Nothing may be written
-    /// through this value afterwards.
+    /// Releases the lock, so that another process can open the directory. Nothing may be written through this value
+    /// afterward.
     pub fn release(&self) {
         self.lock.lock().take();
     }
@@ -195,14 +204,14 @@ impl DataDirectory {
         self.meta.lock().cluster
     }
 
-    /// What a log needs to know when it is opened.
+    /// The information about the previous run that recovery needs.
     pub fn recovery_context(&self) -> RecoveryContext {
         self.directory_state.recovery_context()
     }
 
-    /// Durably notes that all logs were opened in this boot and are synced, and removes the
-    /// clean-shutdown mark (R9). Must be called before the first append. If a start ends earlier,
-    /// the next one finds the same state.
+    /// Durably records that all logs have been recovered and synced during this boot, and removes the clean-shutdown
+    /// mark (R9). Must be called before the first append. If the process dies before this call, the next one finds the
+    /// same state.
     ///
     /// # Errors
     /// A disk error.
@@ -210,25 +219,26 @@ impl DataDirectory {
         self.directory_state.mark_logs_opened()
     }
 
-    /// Durably notes which cluster the directory belongs to.
+    /// Durably records which cluster the directory belongs to.
     ///
     /// # Errors
     /// [`LogError::Directory`] if it belongs to another cluster.
     pub fn set_cluster_id(&self, cluster: ClusterId) -> Result<(), LogError> {
         let mut meta = self.meta.lock();
         match meta.cluster {
-            Some(known) if known == cluster => Ok(()),
-            Some(known) => Err(LogError::Directory {
+            Some(current) if current == cluster => Ok(()),
+            Some(current) => Err(LogError::Directory {
                 path: self.root.display().to_string(),
-                reason: format!("belongs to cluster {known}, not to {cluster}"),
+                reason: format!("belongs to cluster {current}, not to {cluster}"),
             }),
             None => {
-                let new = Meta {
+                let new_meta = Meta {
                     cluster: Some(cluster),
                     ..*meta
                 };
-                replace_file(&*self.dir, ".", META, new.to_text().as_bytes()).map_err(at(META))?;
-                *meta = new;
+                replace_file(&*self.dir, ".", META, new_meta.to_text().as_bytes())
+                    .map_err(at(META))?;
+                *meta = new_meta;
                 Ok(())
             }
         }
@@ -254,7 +264,7 @@ impl DataDirectory {
     /// deletion.
     pub fn remove_deleted_after(&self, grace: Duration) {
         match RemovalThread::start(self.dir(), grace) {
-            // If a thread already runs, it stays, and this one ends.
+            // If a thread is already running, it is kept, and the new one exits.
             Ok(removal) => drop(self.removal.set(removal)),
             Err(error) => {
                 warn!(%error, "cannot start a thread to remove deleted partitions, so they remain on disk");
@@ -267,11 +277,11 @@ impl DataDirectory {
         self.directory_state.hosted()
     }
 
-    /// Durably notes that these partitions have a log here. From now on a missing log counts as
-    /// damage (R9). Must be called before any of them takes a role.
+    /// Durably records that these partitions have a log here. From now on, a missing log counts as damage (R9). Must be
+    /// called before any of them becomes a leader or follower.
     ///
     /// # Errors
-    /// A disk error; then none of them is noted.
+    /// A disk error, in which case none of them is recorded.
     pub fn note_hosted(
         &self,
         ids: impl IntoIterator<Item = TopicPartition>,
@@ -284,17 +294,17 @@ impl DataDirectory {
         self.directory_state.partition_path(topic, id)
     }
 
-    /// Durably renames the partitions' directories, so that no later start opens them. They are
-    /// removed later (see [`Self::remove_deleted_after`], R14).
+    /// Durably renames the partitions' directories, so that they are never opened again. They are removed later (see
+    /// [`Self::remove_deleted_after`], R14).
     ///
     /// # Errors
     /// A disk error. If one directory cannot be renamed, the others still are.
     pub fn mark_deleted(&self, ids: &BTreeSet<TopicPartition>) -> Result<(), LogError> {
-        let renamed = self.directory_state.mark_deleted(ids);
+        let result = self.directory_state.mark_deleted(ids);
         if let Some(removal) = self.removal.get() {
             removal.wake();
         }
-        renamed
+        result
     }
 }
 
@@ -315,7 +325,7 @@ fn lock(root: &Path) -> Result<Flock<File>, String> {
 
 fn boot_id() -> BootId {
     let text = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-    // Without a boot id, every start counts as a new boot, which is the safe assumption.
+    // Without a boot ID, every start counts as a new boot, which is the safe assumption.
     text.trim()
         .parse()
         .unwrap_or_else(|_| BootId::from(Uuid::new_v4()))

@@ -99,7 +99,7 @@ fn an_unfinished_start_leaves_the_state_unchanged() {
     drop(log);
     // The machine has rebooted since, and the unsynced data came back as zeros.
     let other = BootId::from_bytes([1; 16]);
-    crate::identity::note_boot(&OsDir::new(root.path()), other).unwrap();
+    crate::identity::write_boot(&OsDir::new(root.path()), other).unwrap();
     let mut bytes = fs::read(segment(&root, 0)).unwrap();
     let whole = bytes.len() - torn;
     bytes[whole..].fill(0);

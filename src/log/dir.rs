@@ -1,5 +1,5 @@
-//! The only access to files: a small trait, so that the simulator runs the production log on a
-//! simulated disk. Paths are relative to the root of the tree and use `/`.
+//! The file system abstraction. All file access goes through the [`Dir`] trait, so that the simulator can run the
+//! production log on a simulated disk. Paths are relative to the root of the tree and use `/`.
 
 use std::io;
 use std::ops::Range;
@@ -32,9 +32,8 @@ pub struct Entry {
 
 /// A directory tree on some disk.
 ///
-/// Written data reaches the disk only with [`DirFile::sync_data`]. Created, renamed and removed
-/// names reach it only with [`Dir::sync_dir`] of their directory. A power loss may undo everything
-/// else.
+/// Written data is durable only after [`DirFile::sync_data`]. Creations, renames and removals are durable only after
+/// [`Dir::sync_dir`] of their directory. A power loss may undo everything else.
 pub trait Dir: Send + Sync + 'static {
     /// An open file of this tree.
     type File: DirFile;
@@ -51,7 +50,7 @@ pub trait Dir: Send + Sync + 'static {
     /// An I/O error.
     fn create_dir(&self, path: &str) -> io::Result<()>;
 
-    /// Makes the names in a directory durable.
+    /// Makes the entries of a directory durable.
     ///
     /// # Errors
     /// An I/O error.
@@ -81,8 +80,8 @@ pub trait Dir: Send + Sync + 'static {
     /// An I/O error.
     fn list(&self, path: &str) -> io::Result<Vec<Entry>>;
 
-    /// Syncs the whole tree at once. Returns `false` if that is not supported, or after an error: the system reports
-    /// each error only once, and the next call could succeed although files have lost data.
+    /// Syncs the whole tree at once. Returns `false` if that is not supported, or if an earlier call failed: the kernel
+    /// reports each error only once, so the next call could succeed although files have lost data.
     ///
     /// # Errors
     /// An I/O error. It counts as a failed sync of every file (R13).
@@ -90,8 +89,8 @@ pub trait Dir: Send + Sync + 'static {
         Ok(false)
     }
 
-    /// Claims disk space for records before they are written. Other files need no claim: the disk's
-    /// reserve is for them.
+    /// Claims disk space for records before they are written. Other files need no claim, because they may use the
+    /// disk's reserve.
     ///
     /// # Errors
     /// [`DiskFull`] if the records would use up the reserve.
@@ -134,16 +133,17 @@ pub trait DirFile: Send + Sync + 'static {
         Ok(self.len()? == 0)
     }
 
-    /// Makes the file's content durable, but not its name.
+    /// Makes the file's content durable, but not its directory entry.
     ///
     /// # Errors
     /// An I/O error. All content since the last successful sync then counts as lost (R13).
     fn sync_data(&self) -> io::Result<()>;
 
-    /// [`Dir::sync_all`] has succeeded. The file need not stay open if it was not written since that began.
+    /// Tells the file that [`Dir::sync_all`] has succeeded. It may now be closed, unless it was written after that sync
+    /// began.
     fn on_all_synced(&self) {}
 
-    /// Drops the first `bytes` from the system's page cache, as far as they are on disk. The next reads come from there.
+    /// Evicts the first `bytes` from the page cache, except for unsynced pages. Later reads of them go to the disk.
     fn forget_cached(&self, _bytes: u64) {}
 
     /// Truncates the file. Later appends continue there.
@@ -153,7 +153,7 @@ pub trait DirFile: Send + Sync + 'static {
     fn truncate(&self, len: u64) -> io::Result<()>;
 }
 
-pub(crate) fn remove_if_there<D: Dir>(dir: &D, path: &str) -> Result<(), LogError> {
+pub(crate) fn remove_if_exists<D: Dir>(dir: &D, path: &str) -> Result<(), LogError> {
     match dir.remove_file(path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(at(path)(error)),
         _ => Ok(()),
@@ -167,9 +167,10 @@ pub(crate) fn read_file<D: Dir>(dir: &D, path: &str) -> io::Result<Option<Vec<u8
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
     };
+
     let mut bytes = vec![0; file.len()? as usize];
-    let read = file.read_at(&mut bytes, 0)?;
-    bytes.truncate(read);
+    let count = file.read_at(&mut bytes, 0)?;
+    bytes.truncate(count);
     Ok(Some(bytes))
 }
 
@@ -192,33 +193,36 @@ pub(crate) fn read_blocks<F: DirFile>(
     Ok(())
 }
 
-/// Writes the new content of a file beside it. Returns the new file and its path.
-pub(crate) fn write_new<D: Dir>(
+/// Writes the new content of a file to `<name>.tmp`. Returns the temporary file and its path.
+pub(crate) fn write_temp_file<D: Dir>(
     dir: &D,
     folder: &str,
     name: &str,
     bytes: &[u8],
 ) -> io::Result<(D::File, String)> {
-    let beside = format!("{folder}/{name}.tmp");
-    // A killed process may have left the file. A power loss could bring back its old content, under the new name.
-    match dir.remove_file(&beside) {
+    let temp_path = format!("{folder}/{name}.tmp");
+    // Do not reuse a file that a crashed process left behind. A power loss could bring back its old content under the
+    // new name.
+    match dir.remove_file(&temp_path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    let file = dir.open(&beside, OpenMode::Append)?;
+
+    let file = dir.open(&temp_path, OpenMode::Append)?;
     file.append(&[bytes])?;
-    Ok((file, beside))
+    Ok((file, temp_path))
 }
 
-/// Replaces a file as a whole without a sync. After a power loss it may be torn; after a kill it is old or new.
-pub(crate) fn write_beside<D: Dir>(
+/// Replaces a file without syncing it. After a process crash it has the old or the new content, but a power loss may
+/// tear it.
+pub(crate) fn replace_file_unsynced<D: Dir>(
     dir: &D,
     folder: &str,
     name: &str,
     bytes: &[u8],
 ) -> io::Result<()> {
-    let (_, beside) = write_new(dir, folder, name, bytes)?;
-    dir.rename(&beside, &format!("{folder}/{name}"))
+    let (_, temp_path) = write_temp_file(dir, folder, name, bytes)?;
+    dir.rename(&temp_path, &format!("{folder}/{name}"))
 }
 
 /// Atomically replaces a file: a crash leaves either the old content or the new. The new content is
@@ -229,10 +233,10 @@ pub(crate) fn replace_file<D: Dir>(
     name: &str,
     bytes: &[u8],
 ) -> io::Result<()> {
-    let (file, beside) = write_new(dir, folder, name, bytes)?;
+    let (file, temp_path) = write_temp_file(dir, folder, name, bytes)?;
     file.sync_data()?;
     drop(file);
-    dir.rename(&beside, &format!("{folder}/{name}"))?;
+    dir.rename(&temp_path, &format!("{folder}/{name}"))?;
     dir.sync_dir(folder)
 }
 
@@ -248,7 +252,7 @@ mod tests {
         let dir = OsDir::new(root.path());
         let left = dir.open("a.tmp", OpenMode::Append).unwrap();
         left.append(&[b"old"]).unwrap();
-        write_beside(&dir, ".", "a", b"new").unwrap();
+        replace_file_unsynced(&dir, ".", "a", b"new").unwrap();
         let mut content = [0; 3];
         left.read_at(&mut content, 0).unwrap();
         assert_eq!(&content, b"old");

@@ -1,7 +1,8 @@
-//! The state of a data directory, stored in small files on any [`Dir`]: how often it was started,
-//! in which boot, whether the last shutdown was clean, and which partitions have a log in it (R9,
-//! R14). The simulator runs this very code. The lock and the identity exist only in real
-//! directories and are in [`crate::DataDirectory`].
+//! The state of a data directory, which is stored in small files: its start count, the boot ID, whether the last
+//! shutdown was clean, and which partitions have a log in it (R9, R14).
+//!
+//! This works on any [`Dir`], so the simulator runs the same code. The lock and the identity exist only in real
+//! directories, and are handled by [`crate::DataDirectory`].
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -20,18 +21,17 @@ use uuid::Uuid;
 use crate::dir::Dir;
 use crate::error::{LogError, at};
 use crate::identity::{
-    BOOT, CLEAN, HOSTED, SEEN, STARTS, begin_directory, count_start, note_boot, read_boot,
-    read_clean_mark, read_hosted, read_seen, remove_clean_mark, write_clean_mark, write_hosted,
+    BOOT, CLEAN, HOSTED, SEEN, STARTS, begin_directory, count_start, read_boot, read_clean_mark,
+    read_hosted, read_seen, remove_clean_mark, write_boot, write_clean_mark, write_hosted,
     write_seen,
 };
 use crate::open::RecoveryContext;
 
 pub(crate) const LOGS: &str = "logs";
 const DELETED: &str = ".deleted-";
-/// Added to the start count when the `seen-index` file is missing: more than any directory is
-/// started in its lifetime. The operator is then using an older copy of a lost directory. Nobody
-/// knows how often the newer one was started, and the quorum refuses proposals of a start that is
-/// not the latest.
+/// The increment of the start count when the `seen-index` file is missing, which means that the operator is using an
+/// older copy of a lost directory. The start count of the lost directory is unknown, and the quorum accepts proposals
+/// only from the latest start, so this must exceed the number of starts in any directory's lifetime.
 const UNKNOWN_STARTS: u64 = 1_000_000;
 
 /// A partition that has a directory here.
@@ -39,7 +39,7 @@ const UNKNOWN_STARTS: u64 = 1_000_000;
 pub struct FoundPartition {
     /// The topic's name as written in the directory name ([`topic_in_path`]).
     pub topic: String,
-    /// The partition's id.
+    /// The partition's ID.
     pub id: TopicPartition,
     /// The path of its directory.
     pub path: String,
@@ -54,7 +54,8 @@ pub struct DirectoryState<D: Dir> {
     clean_epoch: Option<BrokerEpoch>,
     /// See [`Self::mark_logs_opened`].
     logs_opened: AtomicBool,
-    /// A deletion has failed. If its partition returns, this process opens a log that it has written and not synced.
+    /// Whether a deletion has failed. If that partition is assigned here again, this process reopens a log that it has
+    /// written to but not synced.
     has_leftovers: AtomicBool,
     seen: Option<RaftIndex>,
     hosted: Mutex<BTreeSet<TopicPartition>>,
@@ -69,43 +70,46 @@ impl<D: Dir> DirectoryState<D> {
         begin_directory(dir)
     }
 
-    /// Reads the state and counts this start. `boot` is the current boot of the machine.
+    /// Reads the state and increments the start count. `boot` is the machine's current boot ID.
     ///
     /// # Errors
     /// A disk error, or a required file that is missing or damaged.
     pub fn open(dir: Arc<D>, boot: BootId) -> Result<Self, LogError> {
         dir.create_dir(LOGS).map_err(at(LOGS))?;
         dir.sync_dir(".").map_err(at("."))?;
-        // The last process may have made logs that took no role yet.
+        // The previous process may have created log directories without syncing their parent.
         dir.sync_dir(LOGS).map_err(at(LOGS))?;
-        let seen = read_seen(&*dir).map_err(at(SEEN))?;
-        let counted = if seen.is_some() {
+
+        let seen_index = read_seen(&*dir).map_err(at(SEEN))?;
+        let increment = if seen_index.is_some() {
             1
         } else {
             warn!("{SEEN} is missing: assuming that this is the newest copy of the directory");
             UNKNOWN_STARTS
         };
-        let start = count_start(&*dir, counted).map_err(at(STARTS))?;
+        let start = count_start(&*dir, increment).map_err(at(STARTS))?;
+
         let hosted = read_hosted(&*dir).map_err(at(HOSTED))?;
         if hosted.is_none() {
             warn!("{HOSTED} is missing: assuming that no partition was lost");
         }
-        let before = read_boot(&*dir).map_err(at(BOOT))?;
+        let previous_boot = read_boot(&*dir).map_err(at(BOOT))?;
         let clean_epoch = read_clean_mark(&*dir).map_err(at(CLEAN))?;
+
         Ok(Self {
             dir,
             start,
             boot,
-            same_boot: before == Some(boot),
+            same_boot: previous_boot == Some(boot),
             clean_epoch,
             logs_opened: AtomicBool::new(false),
             has_leftovers: AtomicBool::new(false),
-            seen,
+            seen: seen_index,
             hosted: Mutex::new(hosted.unwrap_or_default()),
         })
     }
 
-    /// How often the directory was started, including this start.
+    /// The number of times that the directory has been opened, including this time.
     pub fn start(&self) -> u64 {
         self.start
     }
@@ -120,21 +124,21 @@ impl<D: Dir> DirectoryState<D> {
         self.clean_epoch
     }
 
-    /// How far the directory had seen the metadata log when it was opened. `None` if the directory
-    /// must be accepted as the newest copy of itself, whatever the other nodes know (R9).
+    /// The last metadata log position that the directory had seen when it was opened. `None` if the directory must be
+    /// accepted as current, regardless of what the other nodes know about it (R9).
     pub fn seen(&self) -> Option<RaftIndex> {
         self.seen
     }
 
-    /// Whether the directory was an older copy of another one: it has logs, but has seen nothing
-    /// under its current id (R9).
+    /// Whether the directory turned out to be an outdated copy: it has logs, but has seen no metadata under its current
+    /// ID (R9).
     pub fn was_older_copy(&self) -> bool {
         self.seen == Some(RaftIndex::ZERO) && !self.hosted.lock().is_empty()
     }
 
-    /// Durably notes that the directory has seen the metadata log up to `index`. An older copy of
-    /// the directory has a lower index and is recognized by it (R9). Must be called with the broker
-    /// epoch before the broker takes a role.
+    /// Durably records that the directory has seen the metadata log up to `index`. An outdated copy of the directory
+    /// can then be recognized by its lower index (R9). Must be called with the broker epoch before the broker becomes a
+    /// leader or follower.
     ///
     /// # Errors
     /// A disk error.
@@ -142,7 +146,7 @@ impl<D: Dir> DirectoryState<D> {
         write_seen(&*self.dir, index).map_err(at(SEEN))
     }
 
-    /// What a log needs to know when it is opened.
+    /// The information about the previous run that recovery needs.
     pub fn recovery_context(&self) -> RecoveryContext {
         RecoveryContext {
             same_boot: self.same_boot || self.has_leftovers.load(Ordering::Acquire),
@@ -150,16 +154,16 @@ impl<D: Dir> DirectoryState<D> {
         }
     }
 
-    /// Durably notes that all logs were opened in this boot and are synced, and removes the
-    /// clean-shutdown mark (R9). Must be called before the first append. If a start ends earlier,
-    /// the next one finds the same state.
+    /// Durably records that all logs have been recovered and synced during this boot, and removes the clean-shutdown
+    /// mark (R9). Must be called before the first append. If the process dies before this call, the next one finds the
+    /// same state.
     ///
     /// # Errors
     /// A disk error.
     pub fn mark_logs_opened(&self) -> Result<(), LogError> {
         self.logs_opened.store(true, Ordering::Release);
         if !self.same_boot {
-            note_boot(&*self.dir, self.boot).map_err(at(BOOT))?;
+            write_boot(&*self.dir, self.boot).map_err(at(BOOT))?;
         }
         remove_clean_mark(&*self.dir).map_err(at(CLEAN))
     }
@@ -177,16 +181,16 @@ impl<D: Dir> DirectoryState<D> {
     /// # Errors
     /// A disk error.
     pub fn partitions(&self) -> Result<Vec<FoundPartition>, LogError> {
-        let mut found = Vec::new();
+        let mut partitions = Vec::new();
         for entry in self.dir.list(LOGS).map_err(at(LOGS))? {
             let path = format!("{LOGS}/{}", entry.name);
             if let Some((topic, id)) = parse_name(&entry.name) {
-                found.push(FoundPartition { topic, id, path });
+                partitions.push(FoundPartition { topic, id, path });
             } else if deleted_at(&entry.name).is_none() {
                 warn!(path, "ignoring an entry that is not a partition directory");
             }
         }
-        Ok(found)
+        Ok(partitions)
     }
 
     /// The partitions that have, or had, a log here.
@@ -194,23 +198,23 @@ impl<D: Dir> DirectoryState<D> {
         self.hosted.lock().clone()
     }
 
-    /// Durably notes that these partitions have a log here. From now on a missing log counts as
-    /// damage (R9). Must be called before any of them takes a role.
+    /// Durably records that these partitions have a log here. From now on, a missing log counts as damage (R9). Must be
+    /// called before any of them becomes a leader or follower.
     ///
     /// # Errors
-    /// A disk error; then none of them is noted.
+    /// A disk error, in which case none of them is recorded.
     pub fn note_hosted(
         &self,
         ids: impl IntoIterator<Item = TopicPartition>,
     ) -> Result<(), LogError> {
         let mut hosted = self.hosted.lock();
-        let mut with = hosted.clone();
-        with.extend(ids);
-        if with != *hosted {
-            // First the names of the logs' directories.
+        let mut new_hosted = hosted.clone();
+        new_hosted.extend(ids);
+        if new_hosted != *hosted {
+            // Make the logs' directories durable before the list that mentions them.
             self.dir.sync_dir(LOGS).map_err(at(LOGS))?;
-            write_hosted(&*self.dir, &with).map_err(at(HOSTED))?;
-            *hosted = with;
+            write_hosted(&*self.dir, &new_hosted).map_err(at(HOSTED))?;
+            *hosted = new_hosted;
         }
         Ok(())
     }
@@ -221,46 +225,48 @@ impl<D: Dir> DirectoryState<D> {
         format!("{LOGS}/{name}-{}.{}", id.partition, id.topic_id)
     }
 
-    /// Durably renames the partitions' directories, so that no later start opens them (R14).
-    /// The list is written once and the names are synced once, for any number of partitions.
+    /// Durably renames the partitions' directories, so that they are never opened again (R14). This takes one write of
+    /// the list and one directory sync, for any number of partitions.
     ///
     /// # Errors
     /// A disk error. If one directory cannot be renamed, the others still are.
     pub fn mark_deleted(&self, ids: &BTreeSet<TopicPartition>) -> Result<(), LogError> {
-        let renamed = self.rename_deleted(ids);
+        let result = self.rename_deleted(ids);
         self.has_leftovers
-            .fetch_or(renamed.is_err(), Ordering::AcqRel);
-        renamed
+            .fetch_or(result.is_err(), Ordering::AcqRel);
+        result
     }
 
     fn rename_deleted(&self, ids: &BTreeSet<TopicPartition>) -> Result<(), LogError> {
         let mut hosted = self.hosted.lock();
-        let without: BTreeSet<_> = hosted.difference(ids).copied().collect();
-        if without != *hosted {
-            write_hosted(&*self.dir, &without).map_err(at(HOSTED))?;
-            *hosted = without;
+        let new_hosted: BTreeSet<_> = hosted.difference(ids).copied().collect();
+        if new_hosted != *hosted {
+            write_hosted(&*self.dir, &new_hosted).map_err(at(HOSTED))?;
+            *hosted = new_hosted;
         }
-        let mut renamed = Ok(());
-        let mut any = false;
+
+        let mut result = Ok(());
+        let mut has_renamed = false;
         for entry in self.dir.list(LOGS).map_err(at(LOGS))? {
             let Some((_, id)) = parse_name(&entry.name).filter(|(_, id)| ids.contains(id)) else {
                 continue;
             };
             let path = format!("{LOGS}/{}", entry.name);
-            let aside = format!("{LOGS}/{}", deleted_name(&id));
-            match self.dir.rename(&path, &aside).map_err(at(&path)) {
-                Ok(()) => any = true,
-                Err(error) => renamed = renamed.and(Err(error)),
+            let new_path = format!("{LOGS}/{}", deleted_name(&id));
+            match self.dir.rename(&path, &new_path).map_err(at(&path)) {
+                Ok(()) => has_renamed = true,
+                Err(error) => result = result.and(Err(error)),
             }
         }
-        if any {
+
+        if has_renamed {
             self.dir.sync_dir(LOGS).map_err(at(LOGS))?;
         }
-        renamed
+        result
     }
 }
 
-/// `<partition>.<topic id>.deleted-<ms since 1970>-<random>`
+/// The directory name for a deleted partition: `<partition>.<topic id>.deleted-<ms since 1970>-<random>`.
 fn deleted_name(id: &TopicPartition) -> String {
     let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH);
     let now = since_1970.unwrap_or_default().as_millis();
@@ -268,40 +274,39 @@ fn deleted_name(id: &TopicPartition) -> String {
     format!("{}.{}{DELETED}{now}-{random}", id.partition, id.topic_id)
 }
 
-/// When a partition was deleted, in ms since 1970, according to its directory's name; `None` for
-/// any other name. A topic's name may contain the same text, but its directory's name ends
-/// differently.
+/// The deletion time in the name of a deleted partition's directory, in ms since 1970, or `None` for any other name. A
+/// topic's name may contain the same text, but the name of its directory ends differently.
 pub(crate) fn deleted_at(name: &str) -> Option<u64> {
-    let (place, deleted) = name.split_once(DELETED)?;
-    let (partition, topic_id) = place.split_once('.')?;
-    let (at, random) = deleted.split_once('-')?;
+    let (id, suffix) = name.split_once(DELETED)?;
+    let (partition, topic_id) = id.split_once('.')?;
+    let (millis, random) = suffix.split_once('-')?;
     partition.parse::<u32>().ok()?;
     topic_id.parse::<TopicId>().ok()?;
     random.parse::<Uuid>().ok()?;
-    at.parse().ok()
+    millis.parse().ok()
 }
 
-/// Characters of a directory's name that are left for the topic's name. File systems allow 255. The
-/// longest partition number, the topic id and the separators need the rest.
+/// The maximum length of a topic's name within a directory name. File systems allow 255 characters, and the longest
+/// partition number, the topic ID and the separators need the rest.
 const TOPIC_MAX: usize = 255 - "-4294967295.".len() - 32;
-/// Ends a topic's name that was shortened. No topic name contains it.
-const CUT: char = '~';
+/// The character that marks a shortened topic name. No valid topic name contains it.
+const TRUNCATION_MARK: char = '~';
 
-/// A topic's name as written in the names of its partitions' directories, shortened if it is too
-/// long. The topic id in the directory name keeps topics apart.
+/// A topic's name as it appears in the names of its partitions' directories, shortened if it is too long. The topic ID
+/// keeps the directory names unique.
 pub fn topic_in_path(topic: &str) -> Cow<'_, str> {
     match topic.get(..TOPIC_MAX - 1) {
-        Some(start) if topic.len() > TOPIC_MAX => format!("{start}{CUT}").into(),
+        Some(start) if topic.len() > TOPIC_MAX => format!("{start}{TRUNCATION_MARK}").into(),
         _ => topic.into(),
     }
 }
 
-/// `<topic>-<partition>.<topic id>`
+/// Parses the name of a partition's directory: `<topic>-<partition>.<topic id>`.
 pub(crate) fn parse_name(name: &str) -> Option<(String, TopicPartition)> {
-    let (place, topic_id) = name.rsplit_once('.')?;
-    let (topic, number) = place.rsplit_once('-')?;
+    let (prefix, topic_id) = name.rsplit_once('.')?;
+    let (topic, number) = prefix.rsplit_once('-')?;
     let partition = PartitionId::new(number.parse().ok()?);
-    TopicName::new(topic.strip_suffix(CUT).unwrap_or(topic)).ok()?;
+    TopicName::new(topic.strip_suffix(TRUNCATION_MARK).unwrap_or(topic)).ok()?;
     let id = TopicPartition::new(topic_id.parse().ok()?, partition);
     Some((topic.to_owned(), id))
 }

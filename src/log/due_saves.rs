@@ -1,4 +1,5 @@
-//! When a log saves what an opening needs, and what that is (S21).
+//! Decides when a log saves its index and producer state (S21) and removes deleted segments, and creates the tickets
+//! for this work.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,20 +14,21 @@ use crate::save::{FileWork, RemovalTicket, SaveTicket};
 use crate::segment::Segment;
 use crate::settled_end::SettledEnd;
 
-/// An active segment with new records is saved this often, or after [`LogOptions::save_bytes`](crate::LogOptions).
+/// An active segment with new records is saved at this interval, or after
+/// [`LogOptions::save_bytes`](crate::LogOptions).
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A start reads fewer bytes than these in less time than it takes to save them every 10 s.
+/// Below this many unsaved bytes, it is cheaper to read them during recovery than to save every 10 s.
 const FEW_BYTES: u64 = 8 << 10;
 
-/// An active segment with few new records is saved this often.
+/// The save interval for an active segment with fewer than [`FEW_BYTES`] unsaved bytes.
 const SAVE_INTERVAL_FEW: Duration = Duration::from_secs(600);
 
-/// How long to wait before another try to remove deleted segments while earlier work is not done.
+/// The interval at which the removal of deleted segments is retried while earlier work is still running.
 const REMOVAL_RETRY: Duration = Duration::from_secs(1);
 
 impl<D: Dir> PartitionLog<D> {
-    /// What has to be saved of the active segment now.
+    /// Creates a ticket that saves the index of the active segment and the producer state as they are now.
     pub(crate) fn save_ticket(&mut self) -> SaveTicket<D> {
         self.unsaved_bytes = 0;
         let mut ticket = self.index_ticket(&self.active, self.log_end);
@@ -34,53 +36,63 @@ impl<D: Dir> PartitionLog<D> {
         ticket
     }
 
-    /// Saves the index of a segment that ends at `end`.
+    /// Creates a ticket that saves the index of a segment that ends at `end`.
     pub(crate) fn index_ticket(&self, segment: &Arc<Segment<D>>, end: Offset) -> SaveTicket<D> {
-        let mut stored = StoredIndex::empty(segment.base);
-        stored.index.copy_totals(&segment.index.read());
-        stored.size = segment.size();
-        stored.end = end;
-        stored.epochs = self.epochs.between(segment.base, end);
+        let mut stored_index = StoredIndex::empty(segment.base);
+        stored_index.index.copy_totals(&segment.index.read());
+        stored_index.size = segment.size();
+        stored_index.end = end;
+        stored_index.epochs = self.epochs.between(segment.base, end);
+
         SaveTicket {
             dir: Arc::clone(&self.dir),
             folder: self.path.clone(),
             segment: Arc::clone(segment),
-            stored,
+            stored: stored_index,
             producers: None,
             gate: Arc::clone(&self.save_gate),
             generation: self.generation,
         }
     }
 
-    /// Work on files that is due: saves of segments that were closed, and of the active one after some time or many
-    /// bytes, and the removal of deleted segments. None while earlier work is not done: a slow disk does not let it pile
-    /// up. `now` is any monotonic time.
+    /// Takes the file work that is due: saves of closed segments, a save of the active segment after enough time or
+    /// bytes, and the removal of deleted segments. `now` is any monotonic time.
+    ///
+    /// Returns nothing while earlier work is unfinished, so that work cannot pile up on a slow disk.
     pub fn take_file_work(&mut self, now: Duration) -> Vec<FileWork<D>> {
-        // Every ticket has a reference to the gate.
+        // Every ticket holds a reference to the gate, so the count shows whether any is still outstanding.
         if Arc::strong_count(&self.save_gate) > 1 + self.closed_saves.len() {
             self.saved_at = now;
             return Vec::new();
         }
+
         let mut saves = std::mem::take(&mut self.closed_saves);
         let is_due = self.next_file_work().is_some_and(|at| at <= now)
             || self.unsaved_bytes >= self.options.save_bytes;
         if is_due && self.failed.is_none() {
             saves.push(self.save_ticket());
         }
+
         let removal = self.removal_ticket().map(FileWork::Remove);
-        let due: Vec<_> = saves
+        let work: Vec<_> = saves
             .into_iter()
             .map(FileWork::Save)
             .chain(removal)
             .collect();
-        if !due.is_empty() {
+        if !work.is_empty() {
             self.saved_at = now;
         }
-        due
+        work
     }
 
-    /// The removal of deleted segments, if there are any. Their saves must run before it.
+    /// Creates a ticket that removes the deleted segments, if there are any. Their pending saves must run before it.
     pub(crate) fn removal_ticket(&mut self) -> Option<RemovalTicket<D>> {
+        assert!(
+            self.flushed_start() <= self.start.offset,
+            "{}: a removal would include segments that were not deleted",
+            self.path
+        );
+
         let has_deleted = std::mem::take(&mut self.has_deleted);
         has_deleted.then(|| RemovalTicket {
             dir: Arc::clone(&self.dir),
@@ -91,28 +103,29 @@ impl<D: Dir> PartitionLog<D> {
         })
     }
 
-    /// When [`Self::take_file_work`] has something to return; `None` if there is no work.
+    /// The time at which [`Self::take_file_work`] will have work, or `None` if there is none.
     pub fn next_file_work(&self) -> Option<Duration> {
         if self.has_deleted {
             return Some(self.saved_at + REMOVAL_RETRY);
         }
-        let has_news = self.unsaved_bytes > 0 && self.failed.is_none();
+
+        let has_unsaved = self.unsaved_bytes > 0 && self.failed.is_none();
         let interval = if self.unsaved_bytes < FEW_BYTES {
             SAVE_INTERVAL_FEW
         } else {
             SAVE_INTERVAL
         };
-        has_news.then(|| self.saved_at + interval)
+        has_unsaved.then(|| self.saved_at + interval)
     }
 
-    /// Returns a function that makes all tickets of this log do nothing, and waits for the one that runs. Call it before the
-    /// directory is deleted: a later log of this partition gets the same path.
+    /// Returns a function that cancels all tickets of this log and waits for the one that is running. Call it before
+    /// the directory is deleted, because a later log of the same partition gets the same path.
     pub fn ticket_canceller(&self) -> impl FnOnce() + Send + use<D> {
         let gate = Arc::clone(&self.save_gate);
         move || *gate.lock() = u64::MAX
     }
 
-    /// Raises the generation, so that saves and flushes that were begun before no longer count.
+    /// Starts a new generation, which invalidates the saves and flushes that began earlier.
     pub(crate) fn next_generation(&mut self) {
         self.generation += 1;
         self.settled = SettledEnd::default();

@@ -29,7 +29,7 @@ pub enum LogError {
     },
     /// The batch has an older leader epoch than the last one (I6).
     #[error("the batch has leader epoch {got}, but the log has reached {last}")]
-    EpochFell {
+    EpochDecreased {
         /// The log's last epoch.
         last: LeaderEpoch,
         /// The batch's epoch.
@@ -41,7 +41,7 @@ pub enum LogError {
     /// An earlier write or sync failed. The log accepts nothing until it is truncated (R13).
     #[error("the log has failed: {0}")]
     Failed(String),
-    /// A file contains data that the log cannot have written.
+    /// A file contains data that the log could not have written.
     #[error("{path}, position {position}: {reason}")]
     Corrupt {
         path: String,

@@ -1,4 +1,4 @@
-//! Drops a follower's older records from the page cache (S71).
+//! Evicts a follower's older records from the page cache (S71).
 
 use std::sync::Arc;
 
@@ -6,26 +6,35 @@ use crate::dir::Dir;
 use crate::partition_log::PartitionLog;
 use crate::save::{EvictionMark, EvictionTicket, FileWork};
 
-/// This many of the newest bytes always stay in the page cache. An append to a page that was dropped would wait for the disk (S1).
+/// This many of the newest bytes always stay in the page cache. An append to an evicted page would wait for the disk
+/// (S1).
 const KEPT_BYTES: u64 = 4 << 20;
 
 impl<D: Dir> PartitionLog<D> {
-    /// Work that drops those records of the active segment from the page cache which a start would not read (S71). Call it
+    /// Takes the work that evicts those records of the active segment which recovery would not read (S71). Call it
     /// right after [`Self::take_file_work`]. It returns work at most once for each save.
     pub fn take_eviction(&mut self) -> Option<FileWork<D>> {
-        let (segment, size) = ((self.generation, self.active.base), self.active.size());
-        let end = self.log_end;
-        let saved =
-            (self.unsaved_bytes == 0 && size > 0).then_some(EvictionMark { segment, size, end });
+        let segment = (self.generation, self.active.base);
+        let size = self.active.size();
+        let is_saved = self.unsaved_bytes == 0 && size > 0;
+        let new_mark = is_saved.then_some(EvictionMark {
+            segment,
+            size,
+            end: self.log_end,
+        });
+
+        // A mark from before a roll or a truncation no longer describes the active segment.
         self.eviction = self
             .eviction
             .filter(|mark| mark.segment == segment)
-            .or(saved);
+            .or(new_mark);
+
         let recovery_point = self.checkpointed.recovery_point;
         let is_due =
             |mark: &mut EvictionMark| size >= mark.size + KEPT_BYTES && recovery_point >= mark.end;
         let bytes = self.eviction.take_if(is_due)?.size;
-        self.eviction = saved;
+        self.eviction = new_mark;
+
         Some(FileWork::Evict(EvictionTicket {
             file: Arc::clone(&self.active.file),
             bytes,
@@ -54,7 +63,8 @@ mod tests {
 
     /// Appends one record of a little more than [`KEPT_BYTES`]. Returns the size of the active segment.
     fn append_large(log: &mut PartitionLog<OsDir>) -> u64 {
-        let (mut builder, time) = (BatchBuilder::new(Compression::None), Timestamp::default());
+        let mut builder = BatchBuilder::new(Compression::None);
+        let time = Timestamp::default();
         builder.push(time, None, Some(&vec![0; KEPT_BYTES as usize]), &[]);
         let batch = builder.build().stamped(log.log_end(), LeaderEpoch::new(1));
         log.append(&batch, time).unwrap();

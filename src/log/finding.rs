@@ -16,8 +16,7 @@ const TOTAL: usize = 10_000;
 pub enum Severity {
     /// Data that had reached the disk has changed.
     Corruption,
-    /// The end of a file is incomplete, and is not known to have reached the disk. A crash leaves
-    /// this.
+    /// The end of a file is incomplete, and is not known to have reached the disk. This is normal after a crash.
     TornTail,
     /// Worth knowing, but nothing is wrong.
     Note,
@@ -53,9 +52,10 @@ pub struct Finding {
 #[derive(Debug)]
 pub struct Findings {
     root: PathBuf,
-    kept: Vec<Finding>,
+    findings: Vec<Finding>,
+    /// For each file: the number of findings that were kept, the number that were only counted, and the worst severity of those.
     per_file: BTreeMap<String, (usize, u64, Severity)>,
-    clean: bool,
+    is_clean: bool,
 }
 
 impl Findings {
@@ -63,9 +63,9 @@ impl Findings {
     pub fn new(root: &Path) -> Self {
         Self {
             root: root.to_owned(),
-            kept: Vec::new(),
+            findings: Vec::new(),
             per_file: BTreeMap::new(),
-            clean: true,
+            is_clean: true,
         }
     }
 
@@ -80,22 +80,24 @@ impl Findings {
         what: impl Into<String>,
     ) {
         if severity != Severity::Note {
-            self.clean = false;
+            self.is_clean = false;
         }
         if !self.per_file.contains_key(file) && self.per_file.len() >= TOTAL {
             return;
         }
-        let (count, more, worst) =
+
+        let (count, surplus, worst) =
             self.per_file
                 .entry(file.to_owned())
                 .or_insert((0, 0, Severity::Note));
-        if *count >= PER_FILE || self.kept.len() >= TOTAL {
-            *more += 1;
+        if *count >= PER_FILE || self.findings.len() >= TOTAL {
+            *surplus += 1;
             *worst = (*worst).min(severity);
             return;
         }
+
         *count += 1;
-        self.kept.push(Finding {
+        self.findings.push(Finding {
             file: self.root.join(file),
             position: position.into(),
             offset: offset.into(),
@@ -106,24 +108,24 @@ impl Findings {
 
     /// Whether there are no findings except notes.
     pub fn is_clean(&self) -> bool {
-        self.clean
+        self.is_clean
     }
 
     /// All kept findings in the order they were added, plus one entry for each file with surplus
     /// findings.
     pub fn into_list(mut self) -> Vec<Finding> {
-        for (file, (_, more, worst)) in &self.per_file {
-            if *more > 0 {
-                self.kept.push(Finding {
+        for (file, (_, surplus, worst)) in &self.per_file {
+            if *surplus > 0 {
+                self.findings.push(Finding {
                     file: self.root.join(file),
                     position: None,
                     offset: None,
                     severity: *worst,
-                    what: format!("and {more} more in this file"),
+                    what: format!("and {surplus} more in this file"),
                 });
             }
         }
-        self.kept
+        self.findings
     }
 }
 

@@ -1,7 +1,8 @@
-//! Group commit. Each log hands over its unsynced files as a ticket. One thread syncs the tickets
-//! of all partitions in a directory together and reports the results. If the disk is slow, more
-//! threads help: a disk can run several syncs at once, and no log should wait for the ones before
-//! it.
+//! Group commit. Each log hands over its unsynced files as a ticket. One thread syncs the tickets of all partitions
+//! together and reports the results.
+//!
+//! If the disk is slow, additional threads help, because a disk can run several syncs at once and a log should not have
+//! to wait for the ones before it.
 
 use std::io;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use tracing::error;
 
 use crate::dir::{Dir, DirFile};
 use crate::metrics::FlushMetrics;
-use crate::parallel::for_all;
+use crate::parallel::parallel_map;
 
 /// Above this number of dirty files, one sync of the whole file system is cheaper than one per
 /// file: a thousand `fdatasync` calls took 51 ms, one `syncfs` took 5 ms.
@@ -30,7 +31,7 @@ const PARALLEL_SYNCS: usize = 8;
 pub struct FlushTicket<D: Dir> {
     pub(crate) dir: Arc<D>,
     pub(crate) files: Vec<Arc<D::File>>,
-    /// The directory, if names in it have changed.
+    /// The partition's directory, if its entries have changed.
     pub(crate) folder: Option<String>,
     pub(crate) end: Offset,
     pub(crate) generation: u64,
@@ -42,8 +43,7 @@ pub struct FlushTicket<D: Dir> {
 pub struct FlushDone {
     /// Every record below this offset is on disk, unless there was an error.
     pub end: Offset,
-    /// How often the log had been truncated when the flush began. The log ignores the result of an
-    /// older generation.
+    /// The log's generation when the flush began. The log ignores `end` if it has been truncated since.
     pub generation: u64,
     /// See [`PartitionLog::instance`](crate::PartitionLog::instance).
     pub log: u64,
@@ -77,7 +77,7 @@ impl<D: Dir> FlushTicket<D> {
     }
 }
 
-/// The thread that syncs all logs of a directory. When dropped, it first completes all flushes.
+/// The thread that syncs all logs of a data directory. Dropping it waits for all submitted flushes.
 pub struct Flusher<D: Dir> {
     next: Group<D>,
     // Each log has at most one ticket in flight, so the number of logs bounds the channel.
@@ -92,7 +92,7 @@ impl<D: Dir> Flusher<D> {
     /// Starts the thread. It calls `completed` with the results of each group.
     ///
     /// # Errors
-    /// An error of the system if it cannot start a thread.
+    /// An I/O error if the thread cannot be started.
     pub fn start(
         dir: Arc<D>,
         completed: impl Fn(Vec<(TopicPartition, FlushDone)>) + Send + 'static,
@@ -102,14 +102,15 @@ impl<D: Dir> Flusher<D> {
             .name("quorate-flush".to_owned())
             .spawn(move || {
                 let flushes = FlushMetrics::new();
-                let mut slow = false;
+                let mut is_slow = false;
                 while let Ok(mut group) = queue.recv() {
                     group.extend(queue.try_iter().flatten());
-                    let begun = Instant::now();
-                    let done = sync_group(&*dir, group, &mut slow);
-                    let errors = done.iter().filter(|(_, flush)| flush.error.is_some());
-                    flushes.record(done.len(), errors.count(), begun.elapsed());
-                    completed(done);
+
+                    let start_time = Instant::now();
+                    let results = sync_group(&*dir, group, &mut is_slow);
+                    let errors = results.iter().filter(|(_, flush)| flush.error.is_some());
+                    flushes.record(results.len(), errors.count(), start_time.elapsed());
+                    completed(results);
                 }
             })?;
         Ok(Self {
@@ -134,7 +135,7 @@ impl<D: Dir> Flusher<D> {
         }
     }
 
-    /// Completes all flushes, then stops the thread. Later ones are ignored.
+    /// Completes all flushes, then stops the thread. Flushes that are submitted later are ignored.
     pub fn finish(&mut self) {
         self.submit();
         self.groups = None;
@@ -152,50 +153,49 @@ impl<D: Dir> Drop for Flusher<D> {
     }
 }
 
-/// Syncs a group of logs. `slow` is whether the last group was slow.
+/// Syncs a group of logs. `is_slow` says whether the previous group was slow, and is updated for the next one.
 fn sync_group<D: Dir>(
     dir: &D,
     group: Group<D>,
-    slow: &mut bool,
+    is_slow: &mut bool,
 ) -> Vec<(TopicPartition, FlushDone)> {
-    let syncs = |(_, ticket): &(_, FlushTicket<D>)| {
-        ticket.files.len() + usize::from(ticket.folder.is_some())
-    };
-    let files: usize = group.iter().map(syncs).sum();
-    if files > SYNC_ALL_ABOVE {
-        match dir.sync_all() {
-            Ok(true) => {
-                let synced = |(id, ticket): (_, FlushTicket<D>)| {
-                    ticket.files.iter().for_each(|file| file.on_all_synced());
-                    (id, ticket.done(None))
-                };
-                return group.into_iter().map(synced).collect();
-            }
-            Ok(false) => {}
-            Err(error) => {
-                let same = |ticket: &FlushTicket<D>| {
-                    ticket.done(Some(io::Error::new(error.kind(), error.to_string())))
-                };
-                return group
-                    .iter()
-                    .map(|(id, ticket)| (*id, same(ticket)))
-                    .collect();
-            }
-        }
+    let sync_count: usize = group
+        .iter()
+        .map(|(_, ticket)| ticket.files.len() + usize::from(ticket.folder.is_some()))
+        .sum();
+    if sync_count <= SYNC_ALL_ABOVE {
+        return sync_each(group, is_slow);
     }
-    sync_each(group, slow)
+
+    match dir.sync_all() {
+        Ok(true) => group
+            .into_iter()
+            .map(|(id, ticket)| {
+                ticket.files.iter().for_each(|file| file.on_all_synced());
+                (id, ticket.done(None))
+            })
+            .collect(),
+        Ok(false) => sync_each(group, is_slow),
+        // Any of the logs may have lost data, so all of them get the error (R13).
+        Err(error) => group
+            .iter()
+            .map(|(id, ticket)| {
+                let error = io::Error::new(error.kind(), error.to_string());
+                (*id, ticket.done(Some(error)))
+            })
+            .collect(),
+    }
 }
 
-/// Syncs the logs one after the other, or several at once if the disk was `slow` the last time.
-/// Updates `slow`.
-fn sync_each<D: Dir>(group: Group<D>, slow: &mut bool) -> Vec<(TopicPartition, FlushDone)> {
-    let threads = if *slow { PARALLEL_SYNCS } else { 1 };
-    let done = for_all(group, threads, |(id, ticket)| {
-        let begun = Instant::now();
-        ((id, ticket.run()), begun.elapsed())
+/// Syncs the logs one after the other, or several at once if the previous group was slow. Updates `is_slow`.
+fn sync_each<D: Dir>(group: Group<D>, is_slow: &mut bool) -> Vec<(TopicPartition, FlushDone)> {
+    let threads = if *is_slow { PARALLEL_SYNCS } else { 1 };
+    let results = parallel_map(group, threads, |(id, ticket)| {
+        let start_time = Instant::now();
+        ((id, ticket.run()), start_time.elapsed())
     });
-    *slow = done.iter().any(|(_, took)| *took >= SLOW_SYNC);
-    done.into_iter().map(|(flush, _)| flush).collect()
+    *is_slow = results.iter().any(|(_, duration)| *duration >= SLOW_SYNC);
+    results.into_iter().map(|(flush, _)| flush).collect()
 }
 
 #[cfg(test)]

@@ -188,7 +188,7 @@ fn a_checkpoint_is_due_after_many_bytes() {
     let root = TempDir::new().unwrap();
     let mut log = with_default_options(&root);
     let mut bytes = 0;
-    while !log.has_much_to_check() {
+    while !log.is_checkpoint_urgent() {
         let batch = batch(log.log_end().get(), 1, 100_000, 0);
         bytes += batch.size();
         log.append(&batch, Timestamp::from_millis(0)).unwrap();
@@ -196,5 +196,5 @@ fn a_checkpoint_is_due_after_many_bytes() {
     assert!((16 << 20..20 << 20).contains(&bytes), "{bytes}");
     flush(&mut log);
     log.checkpoint().unwrap();
-    assert!(!log.has_much_to_check());
+    assert!(!log.is_checkpoint_urgent());
 }

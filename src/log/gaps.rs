@@ -1,11 +1,12 @@
-//! Logs in which offsets are missing, because their records were removed (S34).
+//! Support for logs with gaps: offsets that no batch covers, because their records were removed (S34).
 //!
-//! Base offsets are outside the CRCs of the batches. In a log without gaps, every reader notices a changed one, because
-//! the next batch does not follow. So gaps are legal only in a log with the file [`GAPS_FILE`], which is created before
-//! the first gap. There, a changed offset that still rises shows only against the checksums in the indexes.
+//! A batch's CRC does not cover its base offset. In a log without gaps, every reader still detects a corrupt base
+//! offset, because the batches are no longer contiguous. Gaps are therefore legal only in a log that has the file
+//! [`GAPS_FILE`], which is created before the first gap. In such a log, only the checksums in the indexes reveal a
+//! corrupt offset that is still in ascending order.
 //!
-//! A log never ends with a gap in its last segment: the next segment begins at the log end, so the end survives a
-//! restart.
+//! The last segment never ends with a gap. A new segment is started at the log end instead, so that the end offset
+//! survives a restart.
 
 use std::ops::Range;
 
@@ -17,7 +18,7 @@ use crate::error::{LogError, at};
 use crate::partition_log::PartitionLog;
 use crate::segment_file::remove_derived;
 
-/// An empty file in the partition's directory. It stays as long as the partition.
+/// An empty file in the partition's directory. It is never removed.
 pub(crate) const GAPS_FILE: &str = "gaps";
 
 pub(crate) fn create_gaps_file<D: Dir>(dir: &D, folder: &str) -> Result<(), LogError> {
@@ -28,8 +29,8 @@ pub(crate) fn create_gaps_file<D: Dir>(dir: &D, folder: &str) -> Result<(), LogE
 }
 
 impl<D: Dir> PartitionLog<D> {
-    /// Appends a range of another replica's log. The log then ends where the range does, also if there are no records
-    /// at its end.
+    /// Appends a range of another replica's log. The log then ends where the range ends, even if its last offsets have
+    /// no records.
     ///
     /// # Errors
     /// As for [`Self::append_all`]. The range must begin at the log end.
@@ -40,17 +41,20 @@ impl<D: Dir> PartitionLog<D> {
         now: Timestamp,
     ) -> Result<(), LogError> {
         self.check_usable()?;
-        let (expected, got) = (self.log_end, range.start);
-        if got != expected {
-            return Err(LogError::NotAtEnd { expected, got });
+        if range.start != self.log_end {
+            return Err(LogError::NotAtEnd {
+                expected: self.log_end,
+                got: range.start,
+            });
         }
+
         if self.check_batches(batches, true)? {
             self.allow_gaps().map_err(|error| self.fail(error))?;
         }
         self.write_batches(batches, now)?;
+
         if range.end > self.log_end {
-            let skipped = self.skip_to(range.end);
-            skipped.map_err(|error| self.fail(error))?;
+            self.skip_to(range.end).map_err(|error| self.fail(error))?;
         }
         Ok(())
     }
@@ -64,10 +68,10 @@ impl<D: Dir> PartitionLog<D> {
         Ok(())
     }
 
-    /// Raises the log end to `end`, over offsets without records.
+    /// Advances the log end to `end`, skipping offsets that have no records.
     pub(crate) fn skip_to(&mut self, end: Offset) -> Result<(), LogError> {
         self.allow_gaps()?;
-        // The stored index may say that the segment ends at its last batch. Then the next one would not follow.
+        // The stored index may say that the segment ends at its last batch, which would contradict the next segment.
         remove_derived(&*self.dir, &self.path, self.active.base)?;
         self.log_end = end;
         self.roll()

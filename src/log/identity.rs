@@ -41,19 +41,23 @@ impl Meta {
         text
     }
 
-    /// Parses the file; the error names the wrong line. The last line is the CRC-32C of the lines
-    /// before it. Without it, an id with one changed digit would be accepted, and the node would
-    /// run under a wrong identity.
+    /// Parses the file. The error names the invalid line.
+    ///
+    /// The last line is the CRC-32C of the lines before it. Without it, an ID with one changed digit would be accepted,
+    /// and the node would run under the wrong identity.
     pub(crate) fn from_text(text: &str) -> Result<Self, String> {
         let value = |key: &str| {
             text.lines()
                 .filter_map(|line| line.split_once('='))
-                .find(|(found, _)| found.trim() == key)
+                .find(|(name, _)| name.trim() == key)
                 .map(|(_, value)| value.trim())
         };
-        let needed = |key: &str| value(key).ok_or_else(|| format!("{key} is missing"));
-        let wrong = |key: &str| format!("{key} cannot be read");
-        let version: u32 = needed("version")?.parse().map_err(|_| wrong("version"))?;
+        let required = |key: &str| value(key).ok_or_else(|| format!("{key} is missing"));
+        let parse_error = |key: &str| format!("{key} cannot be read");
+
+        let version: u32 = required("version")?
+            .parse()
+            .map_err(|_| parse_error("version"))?;
         if version < FORMAT {
             return Err(format!(
                 "format version {version} was written by an older build of Quorate and cannot be upgraded; run that \
@@ -65,29 +69,33 @@ impl Meta {
                 "this version of Quorate does not support format version {version}; upgrade it"
             ));
         }
-        let changed = || {
+
+        let crc_error = || {
             "the crc in the last line is wrong, so the file was edited or damaged; restore it, or empty the \
              whole data directory so that the node joins as a new member"
                 .to_owned()
         };
         let body = text.find(CRC_KEY).map_or(text, |at| &text[..at]);
         if text[body.len()..] != format!("{CRC_KEY}{:08x}\n", crc(body.as_bytes())) {
-            return Err(changed());
+            return Err(crc_error());
         }
+
         Ok(Self {
-            node: needed("node.id")?.parse().map_err(|_| wrong("node.id"))?,
-            directory: needed("directory.id")?
+            node: required("node.id")?
                 .parse()
-                .map_err(|_| wrong("directory.id"))?,
+                .map_err(|_| parse_error("node.id"))?,
+            directory: required("directory.id")?
+                .parse()
+                .map_err(|_| parse_error("directory.id"))?,
             cluster: match value("cluster.id") {
-                Some(text) => Some(text.parse().map_err(|_| wrong("cluster.id"))?),
+                Some(text) => Some(text.parse().map_err(|_| parse_error("cluster.id"))?),
                 None => None,
             },
         })
     }
 }
 
-/// The error for an unreadable state file, with the way out.
+/// The error for an unusable state file, with advice for the operator.
 fn unusable(name: &str, why: &str) -> io::Error {
     io::Error::new(
         io::ErrorKind::InvalidData,
@@ -106,23 +114,24 @@ pub(crate) fn begin_directory<D: Dir>(dir: &D) -> io::Result<()> {
     write_hosted(dir, &BTreeSet::new())
 }
 
-/// Durably adds `starts` to the start count and returns the new count. The count must never go
-/// back: the quorum refuses every proposal of a start that is not the latest.
+/// Durably adds `starts` to the start count, and returns the new count. The count must never decrease, because the
+/// quorum rejects every proposal that does not come from the latest start.
 pub(crate) fn count_start<D: Dir>(dir: &D, starts: u64) -> io::Result<u64> {
     let file = read_file(dir, STARTS)?.ok_or_else(|| unusable(STARTS, "is missing"))?;
-    let before = unframe(&file)
+    let previous = unframe(&file)
         .and_then(|body| body.try_into().ok())
         .map(u64::from_be_bytes)
         .ok_or_else(|| unusable(STARTS, "is damaged: its checksum or its length is wrong"))?;
-    let now = before.saturating_add(starts);
-    replace_file(dir, ".", STARTS, &frame(&now.to_be_bytes()))?;
-    Ok(now)
+
+    let count = previous.saturating_add(starts);
+    replace_file(dir, ".", STARTS, &frame(&count.to_be_bytes()))?;
+    Ok(count)
 }
 
 pub(crate) const SEEN: &str = "seen-index";
 
-/// How far this directory has seen the metadata log. `None` if the file is missing: an operator
-/// removes it to use an older copy after the newer directory is lost.
+/// The last metadata log position that this directory has seen. `None` if the file is missing, which is how an operator
+/// allows an older copy to be used after the newer directory is lost.
 pub(crate) fn read_seen<D: Dir>(dir: &D) -> io::Result<Option<RaftIndex>> {
     let Some(file) = read_file(dir, SEEN)? else {
         return Ok(None);
@@ -141,28 +150,28 @@ pub(crate) fn write_seen<D: Dir>(dir: &D, index: RaftIndex) -> io::Result<()> {
 pub(crate) const HOSTED: &str = "hosted";
 const HOSTED_LEN: usize = 20;
 
-/// The partitions whose logs were created here. A listed partition without a directory is lost.
-/// `None` if there is no list.
+/// The partitions whose logs were created here, or `None` if there is no list. A listed partition without a directory
+/// has been lost.
 pub(crate) fn read_hosted<D: Dir>(dir: &D) -> io::Result<Option<BTreeSet<TopicPartition>>> {
     let Some(file) = read_file(dir, HOSTED)? else {
         return Ok(None);
     };
     let ids = unframe(&file)
-        .and_then(hosted_of)
+        .and_then(decode_hosted)
         .ok_or_else(|| unusable(HOSTED, "is damaged: its checksum or its length is wrong"))?;
     Ok(Some(ids))
 }
 
 /// Parses the list of partitions; `None` if it is malformed.
-pub(crate) fn hosted_of(body: &[u8]) -> Option<BTreeSet<TopicPartition>> {
+pub(crate) fn decode_hosted(body: &[u8]) -> Option<BTreeSet<TopicPartition>> {
     let (ids, []) = body.as_chunks::<HOSTED_LEN>() else {
         return None;
     };
-    Some(ids.iter().filter_map(|id| partition_of(id)).collect())
+    Some(ids.iter().filter_map(|id| decode_partition(id)).collect())
 }
 
 /// Parses what [`encode_partition`] has written.
-pub(crate) fn partition_of(id: &[u8]) -> Option<TopicPartition> {
+pub(crate) fn decode_partition(id: &[u8]) -> Option<TopicPartition> {
     let (topic, partition) = id.split_first_chunk::<16>()?;
     let number = u32::from_be_bytes(partition.try_into().ok()?);
     let topic_id = TopicId::from_bytes(*topic);
@@ -207,7 +216,7 @@ pub(crate) fn write_clean_mark<D: Dir>(dir: &D, epoch: BrokerEpoch) -> io::Resul
 
 pub(crate) const BOOT: &str = "boot-id";
 
-/// The last noted boot of the machine.
+/// The boot ID that was last recorded.
 pub(crate) fn read_boot<D: Dir>(dir: &D) -> io::Result<Option<BootId>> {
     let file = read_file(dir, BOOT)?;
     Ok(file
@@ -216,8 +225,8 @@ pub(crate) fn read_boot<D: Dir>(dir: &D) -> io::Result<Option<BootId>> {
         .and_then(BootId::from_slice))
 }
 
-/// Durably notes the current boot of the machine.
-pub(crate) fn note_boot<D: Dir>(dir: &D, boot: BootId) -> io::Result<()> {
+/// Durably records the current boot ID.
+pub(crate) fn write_boot<D: Dir>(dir: &D, boot: BootId) -> io::Result<()> {
     replace_file(dir, ".", BOOT, &frame(boot.as_bytes()))
 }
 

@@ -19,7 +19,7 @@ pub(crate) struct IndexEntry {
     pub(crate) offset: Offset,
     /// The highest timestamp of all records before this batch.
     pub(crate) max_timestamp_before: Timestamp,
-    /// 32 bits save memory: there are millions of entries.
+    /// Stored in 32 bits to save memory, because a node may have millions of entries.
     position: u32,
     /// The checksum of the heads of all batches before this one.
     pub(crate) heads_before: u32,
@@ -37,18 +37,19 @@ pub(crate) struct Index {
     entries: Vec<IndexEntry>,
     bytes_since: u64,
     max_timestamp: Option<Timestamp>,
-    /// The checksum of the heads of all batches ([`BatchHeader::extend_head_checksum`]). It notices a changed offset,
-    /// which the batch's own CRC does not cover (S34).
+    /// The checksum of the heads of all batches ([`BatchHeader::extend_head_checksum`]). It detects a corrupt base
+    /// offset, which the batch's own CRC does not cover (S34).
     heads: u32,
     /// The transactions that the segment's markers abort, in the order of the markers (TX-6).
     aborted: Vec<AbortedTransaction>,
-    /// No such marker is further from its transaction's first offset.
+    /// An upper bound on the distance between an abort marker and the first offset of its transaction.
     longest_aborted: u64,
 }
 
 impl Index {
-    /// Adds a batch at `position`. It gets an index entry if the last one is `interval` bytes away.
-    pub(crate) fn note(&mut self, header: &BatchHeader, position: u64, interval: u32) {
+    /// Adds a batch at `position`. It gets an index entry if at least `interval` bytes have been added since the last
+    /// entry.
+    pub(crate) fn add_batch(&mut self, header: &BatchHeader, position: u64, interval: u32) {
         let lowest = Timestamp::from_millis(i64::MIN);
         if self.entries.is_empty() || self.bytes_since >= u64::from(interval) {
             self.entries.push(IndexEntry {
@@ -60,6 +61,7 @@ impl Index {
             });
             self.bytes_since = 0;
         }
+
         self.bytes_since += header.size as u64;
         self.max_timestamp = self.max_timestamp.max(Some(header.newest()));
         self.heads = header.extend_head_checksum(self.heads);
@@ -81,27 +83,33 @@ impl Index {
     ) -> impl Iterator<Item = &AbortedTransaction> {
         let first = self
             .aborted
-            .partition_point(|it| it.marker_offset < range.start);
-        let is_near = move |it: &&AbortedTransaction| {
-            it.marker_offset.since(range.end) <= self.longest_aborted
+            .partition_point(|transaction| transaction.marker_offset < range.start);
+        let is_near = move |transaction: &&AbortedTransaction| {
+            transaction.marker_offset.since(range.end) <= self.longest_aborted
         };
-        let near = self.aborted[first..].iter().take_while(is_near);
-        near.filter(move |it| it.first_offset < range.end)
+        let candidates = self.aborted[first..].iter().take_while(is_near);
+        candidates.filter(move |transaction| transaction.first_offset < range.end)
     }
 
-    /// Takes over from another index of the segment what it says of the first `size` bytes, which end at `end`.
+    /// Copies from another index of the same segment the entries for its first `size` bytes, which end at offset `end`.
     pub(crate) fn copy_entries(&mut self, other: &Self, size: u64, end: Offset) {
-        let aborted = other.aborted.iter().take_while(|it| it.marker_offset < end);
-        (self.aborted, self.longest_aborted) = (aborted.copied().collect(), other.longest_aborted);
+        let aborted = other
+            .aborted
+            .iter()
+            .take_while(|transaction| transaction.marker_offset < end);
+        self.aborted = aborted.copied().collect();
+        self.longest_aborted = other.longest_aborted;
+
         let count = other
             .entries
             .partition_point(|entry| entry.position() < size);
         self.entries = other.entries[..count].to_vec();
     }
 
-    /// Takes over what another index says of all batches together.
+    /// Copies the values that summarize all batches from another index.
     pub(crate) fn copy_totals(&mut self, other: &Self) {
-        (self.max_timestamp, self.heads) = (other.max_timestamp, other.heads);
+        self.max_timestamp = other.max_timestamp;
+        self.heads = other.heads;
     }
 
     pub(crate) fn heads(&self) -> u32 {
@@ -116,7 +124,7 @@ impl Index {
     pub(crate) fn position_of(&self, offset: Offset) -> u64 {
         let next = self.entries.partition_point(|entry| entry.offset <= offset);
         next.checked_sub(1)
-            .map_or(0, |at| self.entries[at].position())
+            .map_or(0, |index| self.entries[index].position())
     }
 
     /// The highest timestamp of all batches.
@@ -143,39 +151,41 @@ impl Index {
         Some(entry.map_or(0, IndexEntry::position))
     }
 
-    /// Goes back to the last indexed batch that starts at or below `position`. Returns its offset and position; `None`
-    /// if there is no such batch.
+    /// Removes the last indexed batch that starts at or below `position`, and everything after it. Returns the offset
+    /// and position of that batch, or `None` if there is no such batch.
     pub(crate) fn truncate_to(&mut self, position: u64) -> Option<(Offset, u64)> {
         let next = self
             .entries
             .partition_point(|entry| entry.position() <= position);
         let last = *self.entries.get(next.checked_sub(1)?)?;
         self.entries.truncate(next - 1);
-        self.aborted.retain(|it| it.marker_offset < last.offset);
+        self.aborted
+            .retain(|transaction| transaction.marker_offset < last.offset);
+
         let lowest = Timestamp::from_millis(i64::MIN);
         self.max_timestamp = Some(last.max_timestamp_before).filter(|time| *time > lowest);
         self.heads = last.heads_before;
-        // The next batch gets an entry, as this one had.
+        // Force an entry for the next batch, which takes the place of an indexed one.
         self.bytes_since = u64::MAX;
         Some((last.offset, last.position()))
     }
 
-    /// Replaces everything from the indexed batch at `position` on by these batches.
+    /// Replaces everything from the indexed batch at `position` on with these batches.
     pub(crate) fn replace_from(&mut self, position: u64, batches: &[BatchHeader], interval: u32) {
         self.truncate_to(position);
         let mut next = position;
         for header in batches {
-            self.note(header, next, interval);
+            self.add_batch(header, next, interval);
             next += header.size as u64;
         }
     }
 }
 
-/// What an index file says about a segment: where its first `size` bytes end, and what they hold.
+/// The content of an index file, which describes the first `size` bytes of a segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct StoredIndex {
     pub(crate) index: Index,
-    /// In bytes.
+    /// The number of bytes that the index covers.
     pub(crate) size: u64,
     /// The offset after the last record of these bytes.
     pub(crate) end: Offset,
@@ -198,6 +208,7 @@ impl StoredIndex {
         let lowest = Timestamp::from_millis(i64::MIN);
         let max = self.index.max_timestamp.unwrap_or(lowest).millis();
         let heads = u64::from(self.index.heads);
+
         let totals = [MAGIC, self.size, self.end.get(), max as u64, heads];
         let head = totals.into_iter().chain([self.epochs.len() as u64]);
         let starts = self.epochs.iter();
@@ -207,19 +218,22 @@ impl StoredIndex {
             let position = entry.position() << 32 | u64::from(entry.heads_before);
             [entry.offset.get(), position, before]
         });
+
         let aborted = &self.index.aborted;
-        let each = aborted.iter().flat_map(|it| {
+        let aborted_numbers = aborted.iter().flat_map(|transaction| {
             [
-                it.producer.get(),
-                it.first_offset.get(),
-                it.marker_offset.get(),
+                transaction.producer.get(),
+                transaction.first_offset.get(),
+                transaction.marker_offset.get(),
             ]
         });
-        let before = [MAGIC_ABORTED, aborted.len() as u64]
-            .into_iter()
-            .chain(each)
-            .filter(|_| !aborted.is_empty());
-        let numbers = before.chain(head).chain(epochs).chain(entries);
+        let mut numbers = Vec::new();
+        if !aborted.is_empty() {
+            numbers.extend([MAGIC_ABORTED, aborted.len() as u64]);
+            numbers.extend(aborted_numbers);
+        }
+
+        let numbers = numbers.into_iter().chain(head).chain(epochs).chain(entries);
         frame(&numbers.flat_map(u64::to_be_bytes).collect::<Vec<u8>>())
     }
 
@@ -232,10 +246,10 @@ impl StoredIndex {
             .map(|bytes| u64::from_be_bytes(*bytes))
             .peekable();
         let offset = |number: u64| Offset::from_signed(number as i64).ok();
-        let mut of_markers = Index::default();
+        let mut aborted_index = Index::default();
         if numbers.next_if_eq(&MAGIC_ABORTED).is_some() {
             for _ in 0..numbers.next()? {
-                of_markers.add_aborted(AbortedTransaction {
+                aborted_index.add_aborted(AbortedTransaction {
                     producer: ProducerId::new(numbers.next()?),
                     first_offset: offset(numbers.next()?)?,
                     marker_offset: offset(numbers.next()?)?,
@@ -245,14 +259,19 @@ impl StoredIndex {
         if numbers.next()? != MAGIC || !rest.is_empty() {
             return None;
         }
-        let (size, end, max) = (numbers.next()?, offset(numbers.next()?)?, numbers.next()?);
+
+        let size = numbers.next()?;
+        let end = offset(numbers.next()?)?;
+        let max = numbers.next()?;
         let heads = u32::try_from(numbers.next()?).ok()?;
+
         let mut epochs = Vec::new();
         for _ in 0..numbers.next()? {
             let signed = i32::try_from(numbers.next()?).ok()?;
             let epoch = LeaderEpoch::from_signed(signed).ok()?;
             epochs.push((epoch, offset(numbers.next()?)?));
         }
+
         let mut entries = Vec::with_capacity(numbers.len() / 3);
         while let Some(number) = numbers.next() {
             let position = numbers.next()?;
@@ -263,13 +282,14 @@ impl StoredIndex {
                 max_timestamp_before: Timestamp::from_millis(numbers.next()? as i64),
             });
         }
+
         let max_timestamp = Some(max as i64).filter(|millis| *millis != i64::MIN);
         let index = Index {
             entries,
             bytes_since: 0,
             max_timestamp: max_timestamp.map(Timestamp::from_millis),
             heads,
-            ..of_markers
+            ..aborted_index
         };
         Some(Self {
             index,
@@ -279,24 +299,28 @@ impl StoredIndex {
         })
     }
 
-    /// The checksum of the heads up to each indexed batch and up to the end, with these positions.
+    /// Pairs of a position and the checksum of the heads before it, for each indexed batch and for the end.
     pub(crate) fn checksums(&self) -> Vec<(u64, u32)> {
         let indexed = self.index.entries.iter();
         let checksums = indexed.map(|entry| (entry.position(), entry.heads_before));
         checksums.chain([(self.size, self.index.heads)]).collect()
     }
 
-    /// The part up to the last indexed batch that starts at or below `offset`; all of it if it ends there.
+    /// Shortens the index so that it ends at or below `offset`, at the start of an indexed batch. It is unchanged if it
+    /// already ends there.
     pub(crate) fn up_to(mut self, offset: Offset, base: Offset) -> Self {
         if self.end <= offset {
             return self;
         }
+
         let position = self.index.position_of(offset);
         let last = self.index.truncate_to(position);
         let Some((end, size)) = last.filter(|(_, position)| *position > 0) else {
             return Self::empty(base);
         };
-        (self.end, self.size) = (end, size);
+
+        self.end = end;
+        self.size = size;
         self.epochs.retain(|(_, first)| *first < end);
         self
     }

@@ -1,7 +1,8 @@
-//! The log of one node: a data directory with its partitions, segments and indexes, recovery,
-//! checkpoints, and the flusher thread with its group commit. This crate is blocking and uses no
-//! async runtime. All files go through [`Dir`], so the simulator runs this very code on a simulated
-//! disk. README.md beside this file shows the files on disk and the rules for them.
+//! The storage layer of a node: its data directory, and a log for each partition, with segments, indexes, checkpoints,
+//! recovery, compaction and group commit.
+//!
+//! This crate is blocking and uses no async runtime. All file access goes through [`Dir`], so the simulator runs the
+//! same code on a simulated disk. The crate's README describes the files and the rules for handling them.
 //!
 //! Invariant (R13): every record below [`PartitionLog::flushed_end`] is on disk, with all earlier
 //! segments and directory entries.

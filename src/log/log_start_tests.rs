@@ -7,7 +7,7 @@ use quorate_types::{LeaderEpoch, Offset, Timestamp};
 use tempfile::TempDir;
 
 use crate::checkpoint::POSITIONS_LEN;
-use crate::partition_log::POSITIONS_FILE;
+use crate::partition_log::CHECKPOINT_FILE;
 use crate::test_log::{
     AFTER_KILL, AFTER_POWER_LOSS, PATH, append, delete_before, filled, flush, open, read_all, save,
     segment, segment_bases, snapshots,
@@ -73,7 +73,7 @@ fn a_start_whose_sync_may_have_failed_is_written_anew() {
     let start = LogStart::at_batch(Offset::new(bases[4]));
     log.delete_before(start).unwrap();
     drop(log);
-    let positions = root.path().join(PATH).join(POSITIONS_FILE);
+    let positions = root.path().join(PATH).join(CHECKPOINT_FILE);
     let size = || fs::metadata(&positions).unwrap().len();
     let before = size();
     let (log, report) = open(&root, AFTER_KILL);

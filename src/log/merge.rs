@@ -1,19 +1,19 @@
-//! Small neighbouring segments become one when a pass of compaction writes them anew (S39).
+//! Makes it crash-safe for compaction to merge small adjacent segments into one (S39).
 //!
-//! The new segment takes the place of the first old one with a rename, and the other old ones are removed after that. If the
-//! process ends in between, the next opening removes them: the file [`MERGED_FILE`] names them.
+//! The new segment replaces the first old one with a rename, and the other old ones are removed afterward. If the
+//! process dies in between, recovery removes them, because the file [`MERGED_FILE`] records the merge.
 
 use quorate_types::Offset;
 
 use crate::checkpoint::{frame, unframe};
-use crate::dir::{Dir, DirFile, Entry, OpenMode, read_file, remove_if_there, replace_file};
+use crate::dir::{Dir, DirFile, Entry, OpenMode, read_file, remove_if_exists, replace_file};
 use crate::error::{LogError, at};
 use crate::segment_file::{NEW, SegmentFile, remove_segments};
 
-/// It is there only while the segments are replaced.
+/// The file that records a merge. It exists only while the segments are being replaced.
 pub(crate) const MERGED_FILE: &str = "merged";
 
-/// A new segment that takes the place of several.
+/// A new segment that replaces several old ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Merge {
     pub(crate) first: Offset,
@@ -23,49 +23,50 @@ pub(crate) struct Merge {
 }
 
 impl Merge {
-    /// Notes it durably, before the rename.
-    pub(crate) fn note<D: Dir>(self, dir: &D, folder: &str) -> Result<(), LogError> {
+    /// Durably records the merge. Call it before the rename.
+    pub(crate) fn write<D: Dir>(self, dir: &D, folder: &str) -> Result<(), LogError> {
         let numbers = [self.first.get(), self.end.get(), self.size];
         let body = numbers.map(u64::to_be_bytes).concat();
         replace_file(dir, folder, MERGED_FILE, &frame(&body)).map_err(at(folder))
     }
 
-    /// Removes the segments whose place the new one has taken.
+    /// Removes the segments that the new one has replaced, and then the record of the merge.
     pub(crate) fn complete<D: Dir>(self, dir: &D, folder: &str) -> Result<(), LogError> {
         remove_segments(dir, folder, |base| self.replaces(base))?;
         dir.sync_dir(folder).map_err(at(folder))?;
         Self::forget(dir, folder)
     }
 
-    /// Removes the note. On return, no power loss brings it back.
+    /// Durably removes the record of the merge.
     pub(crate) fn forget<D: Dir>(dir: &D, folder: &str) -> Result<(), LogError> {
-        remove_if_there(dir, &format!("{folder}/{MERGED_FILE}"))?;
+        remove_if_exists(dir, &format!("{folder}/{MERGED_FILE}"))?;
         dir.sync_dir(folder).map_err(at(folder))
     }
 
-    /// Whether the segment that begins at `base` is one of those that go.
+    /// Whether the merge removes the segment that begins at `base`.
     pub(crate) fn replaces(self, base: Offset) -> bool {
         self.first < base && base < self.end
     }
 
-    /// Completes a merge that an error or the end of the process has interrupted, if there is one.
+    /// Completes a merge that an error or a crash interrupted, if there is one.
     pub(crate) fn finish<D: Dir>(dir: &D, folder: &str) -> Result<(), LogError> {
         let path = format!("{folder}/{MERGED_FILE}");
         if read_file(dir, &path).map_err(at(&path))?.is_none() {
             return Ok(());
         }
-        let names = dir.list(folder).map_err(at(folder))?;
-        match Self::find(dir, folder, &names)? {
+
+        let entries = dir.list(folder).map_err(at(folder))?;
+        match Self::find(dir, folder, &entries)? {
             Some(merge) => merge.complete(dir, folder),
             None => Self::forget(dir, folder),
         }
     }
 
-    /// The merge that a process has left after its rename. `names` are the files of the folder.
+    /// Finds a merge that was interrupted after its rename. `entries` is the listing of the directory.
     pub(crate) fn find<D: Dir>(
         dir: &D,
         folder: &str,
-        names: &[Entry],
+        entries: &[Entry],
     ) -> Result<Option<Self>, LogError> {
         let path = format!("{folder}/{MERGED_FILE}");
         let file = read_file(dir, &path).map_err(at(&path))?;
@@ -75,13 +76,15 @@ impl Merge {
         };
         let [first, end] = [from, to].map(|offset| Offset::new(u64::from_be_bytes(*offset)));
         let size = u64::from_be_bytes(*length);
-        let log = SegmentFile::Log.name(first);
-        let is_there = |name: &str| names.iter().any(|entry| entry.name == name);
-        if is_there(&format!("{log}{NEW}")) || !is_there(&log) {
+
+        let segment_name = SegmentFile::Log.name(first);
+        let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
+        if exists(&format!("{segment_name}{NEW}")) || !exists(&segment_name) {
             return Ok(None);
         }
-        // Another size: the log was truncated since.
-        let path = format!("{folder}/{log}");
+
+        // If the size differs, the log has been truncated since the merge.
+        let path = format!("{folder}/{segment_name}");
         let file = dir.open(&path, OpenMode::Read).map_err(at(&path))?;
         let is_new = file.len().map_err(at(&path))? == size;
         Ok(is_new.then_some(Self { first, end, size }))

@@ -42,10 +42,10 @@ impl FlushMetrics {
         }
     }
 
-    pub(crate) fn record(&self, partitions: usize, errors: usize, took: Duration) {
+    pub(crate) fn record(&self, partitions: usize, errors: usize, duration: Duration) {
         self.flushes.increment(1);
         self.partitions.increment(partitions as u64);
         self.errors.increment(errors as u64);
-        self.duration.record(took.as_secs_f64());
+        self.duration.record(duration.as_secs_f64());
     }
 }

@@ -1,6 +1,5 @@
-//! Opens a data directory, a partition's directory or a segment for inspection, without writing
-//! anything. It takes the node's lock as a shared lock, so that no node runs on the data meanwhile.
-//! It creates no file, not even the lock file.
+//! Opens a data directory, a partition's directory or a segment for inspection, without writing anything, not even the
+//! lock file. It takes the node's lock in shared mode, so that no node can start on the data in the meantime.
 
 use std::fs::{self, File};
 use std::io;
@@ -47,7 +46,7 @@ pub struct Offline {
     _lock: Option<Flock<File>>,
 }
 
-fn refused(path: &Path, reason: impl Into<String>) -> LogError {
+fn directory_error(path: &Path, reason: impl Into<String>) -> LogError {
     LogError::Directory {
         path: path.display().to_string(),
         reason: reason.into(),
@@ -65,8 +64,8 @@ impl Offline {
     /// [`LogError::Directory`] if the path does not exist or cannot be read, if a node is running
     /// on it, or if it is not a data directory, a partition's directory or a segment.
     pub fn open(path: &Path) -> Result<Self, LogError> {
-        let whole = fs::canonicalize(path).map_err(|error| {
-            refused(
+        let canonical = fs::canonicalize(path).map_err(|error| {
+            directory_error(
                 path,
                 match error.kind() {
                     io::ErrorKind::NotFound => "does not exist".to_owned(),
@@ -74,15 +73,17 @@ impl Offline {
                 },
             )
         })?;
-        let unreadable = |error: io::Error| refused(path, format!("cannot be read: {error}"));
-        let (folder, segment) = if whole.is_dir() {
-            fs::read_dir(&whole).map_err(unreadable)?;
+
+        let unreadable =
+            |error: io::Error| directory_error(path, format!("cannot be read: {error}"));
+        let (folder, segment) = if canonical.is_dir() {
+            fs::read_dir(&canonical).map_err(unreadable)?;
             (path.to_owned(), None)
         } else {
-            File::open(&whole).map_err(unreadable)?;
-            let name = whole.file_name().unwrap_or_default().to_string_lossy();
+            File::open(&canonical).map_err(unreadable)?;
+            let name = canonical.file_name().unwrap_or_default().to_string_lossy();
             let Some(base) = SegmentFile::Log.offset_in(&name) else {
-                return Err(refused(
+                return Err(directory_error(
                     path,
                     "is not a segment (20 digits and .log); specify a data directory, a partition directory or \
                      a segment",
@@ -91,24 +92,27 @@ impl Offline {
             let folder = path.parent().filter(|folder| *folder != Path::new(""));
             (folder.unwrap_or(Path::new(".")).to_owned(), Some(base))
         };
-        if segment.is_none() && is_data_directory(&whole) {
+
+        if segment.is_none() && is_data_directory(&canonical) {
             let lock = lock(path)?;
             return Ok(Self::new(folder, OfflineTarget::DataDirectory, lock));
         }
-        if segment.is_none() && !is_partition(&whole).map_err(unreadable)? {
-            return Err(refused(
+        if segment.is_none() && !is_partition(&canonical).map_err(unreadable)? {
+            return Err(directory_error(
                 path,
                 "is neither a data directory (there is no meta.properties) nor a partition's \
                  directory (there is no segment): check the path",
             ));
         }
-        // The data directory above, unless the partition was copied out of it.
-        let inner = fs::canonicalize(&folder).map_err(unreadable)?;
-        let above = inner.parent().filter(|logs| logs.ends_with(LOGS));
-        let data = above
+
+        // Lock the enclosing data directory, unless the partition was copied out of it.
+        let canonical = fs::canonicalize(&folder).map_err(unreadable)?;
+        let logs_dir = canonical.parent().filter(|logs| logs.ends_with(LOGS));
+        let data_dir = logs_dir
             .and_then(Path::parent)
-            .filter(|data| is_data_directory(data));
-        let lock = data.map(lock).transpose()?.flatten();
+            .filter(|data_dir| is_data_directory(data_dir));
+        let lock = data_dir.map(lock).transpose()?.flatten();
+
         let target = match segment {
             Some(base) => OfflineTarget::Segment(".".to_owned(), base),
             None => OfflineTarget::Partition(".".to_owned()),
@@ -147,22 +151,23 @@ impl Offline {
     pub fn partitions(&self) -> Result<Vec<OfflinePartition>, LogError> {
         let (OfflineTarget::Partition(path) | OfflineTarget::Segment(path, _)) = &self.target
         else {
-            let names = match self.dir.list(LOGS) {
+            let entries = match self.dir.list(LOGS) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-                listed => listed.map_err(at(LOGS))?,
+                result => result.map_err(at(LOGS))?,
             };
-            let found = names
+            let partition_dirs = entries
                 .iter()
                 .filter(|entry| entry.is_dir && parse_name(&entry.name).is_some());
-            return Ok(found
+            return Ok(partition_dirs
                 .map(|entry| OfflinePartition {
                     path: format!("{LOGS}/{}", entry.name),
                     id: parse_name(&entry.name),
                 })
                 .collect());
         };
-        let inner = fs::canonicalize(self.root.join(path)).map_err(at(path))?;
-        let name = inner.file_name().unwrap_or_default().to_string_lossy();
+
+        let canonical = fs::canonicalize(self.root.join(path)).map_err(at(path))?;
+        let name = canonical.file_name().unwrap_or_default().to_string_lossy();
         Ok(vec![OfflinePartition {
             path: path.clone(),
             id: parse_name(&name),
@@ -172,12 +177,13 @@ impl Offline {
 
 /// Whether the directory contains a segment or has a partition's name.
 fn is_partition(path: &Path) -> io::Result<bool> {
-    let named = path
+    let has_partition_name = path
         .file_name()
         .is_some_and(|name| parse_name(&name.to_string_lossy()).is_some());
-    if named {
+    if has_partition_name {
         return Ok(true);
     }
+
     for entry in fs::read_dir(path)? {
         let name = entry?.file_name();
         let base = SegmentFile::Log.offset_in(&name.to_string_lossy());
@@ -189,18 +195,26 @@ fn is_partition(path: &Path) -> io::Result<bool> {
 }
 
 /// Takes a shared lock on the node's lock file; `None` if there is no lock file.
-fn lock(data: &Path) -> Result<Option<Flock<File>>, LogError> {
-    let file = match File::open(data.join(LOCK)) {
+fn lock(data_dir: &Path) -> Result<Option<Flock<File>>, LogError> {
+    let file = match File::open(data_dir.join(LOCK)) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(refused(data, format!("{LOCK} cannot be read: {error}"))),
+        Err(error) => {
+            return Err(directory_error(
+                data_dir,
+                format!("{LOCK} cannot be read: {error}"),
+            ));
+        }
     };
     match Flock::lock(file, FlockArg::LockSharedNonblock) {
         Ok(lock) => Ok(Some(lock)),
-        Err((_, nix::errno::Errno::EWOULDBLOCK)) => Err(refused(
-            data,
+        Err((_, nix::errno::Errno::EWOULDBLOCK)) => Err(directory_error(
+            data_dir,
             "is in use by a running node: stop the node, or inspect a copy",
         )),
-        Err((_, error)) => Err(refused(data, format!("{LOCK} cannot be locked: {error}"))),
+        Err((_, error)) => Err(directory_error(
+            data_dir,
+            format!("{LOCK} cannot be locked: {error}"),
+        )),
     }
 }

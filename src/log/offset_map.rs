@@ -5,7 +5,8 @@ use std::hash::{BuildHasher, BuildHasherDefault, Hash, Hasher, RandomState};
 
 use quorate_types::Offset;
 
-/// A keyed hash of 96 bits, so that nobody can make two keys collide. Not as larger numbers, which would have to be aligned.
+/// A 96-bit keyed hash, so that a producer cannot construct colliding keys. It consists of `u32`s to avoid alignment
+/// padding.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct KeyHash([u32; 3]);
 
@@ -15,7 +16,7 @@ impl Hash for KeyHash {
     }
 }
 
-/// Takes a hash for its own hash.
+/// A hasher that passes through a value that is already a hash.
 #[derive(Default)]
 struct Identity(u64);
 
@@ -33,35 +34,39 @@ impl Hasher for Identity {
     }
 }
 
-/// A map for more records than this takes all its memory at once. As long as that is more than 32 MiB, the C library gives
-/// it back to the system. It keeps smaller blocks, and a map that grows would leave it with many.
-const SMALL: usize = 50_000;
+/// A map for more records than this allocates its full capacity at once. The C library returns blocks of more than 32
+/// MiB to the system but keeps smaller ones, so a map that grew step by step would leave much memory behind.
+const PREALLOCATE_ABOVE: usize = 50_000;
 
-/// The last offset of each key, in about 20 bytes a key.
+/// The last offset of each key, in about 20 bytes per key.
 pub struct OffsetMap {
-    /// Offsets from `first` on.
+    /// The offsets, relative to `first`.
     offsets: HashMap<KeyHash, u32, BuildHasherDefault<Identity>>,
     first: Offset,
     hashers: [RandomState; 2],
-    /// The most keys.
-    most: usize,
+    /// The maximum number of keys.
+    max_keys: usize,
 }
 
 impl OffsetMap {
-    /// A map for at most this many keys, or those of one batch.
-    pub fn new(most: usize) -> Self {
+    /// Creates a map for at most `max_keys` keys. It always accepts the keys of one batch, even if there are more.
+    pub fn new(max_keys: usize) -> Self {
         Self {
             offsets: HashMap::default(),
             first: Offset::ZERO,
             hashers: [RandomState::new(), RandomState::new()],
-            most,
+            max_keys,
         }
     }
 
-    /// Makes room for the keys of this many records.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.offsets.is_empty()
+    }
+
+    /// Reserves memory for the keys of this many records.
     pub(crate) fn reserve(&mut self, records: u64) {
-        if records > SMALL as u64 {
-            self.offsets.reserve(self.most);
+        if records > PREALLOCATE_ABOVE as u64 {
+            self.offsets.reserve(self.max_keys);
         }
     }
 
@@ -71,19 +76,20 @@ impl OffsetMap {
         KeyHash([(first >> 32) as u32, first as u32, second as u32])
     }
 
-    /// The number that is kept of an offset. `None` if it is too far from the first one.
+    /// The offset relative to the first one, or `None` if that does not fit into 32 bits.
     fn distance(&self, offset: Offset) -> Option<u32> {
         u32::try_from(offset.get().checked_sub(self.first.get())?).ok()
     }
 
-    /// Whether there is room for this many other keys, with offsets below `end`. An empty map takes any number, so that each
-    /// pass gets on.
+    /// Whether there is room for this many additional keys, with offsets below `end`. An empty map accepts any number,
+    /// so that every pass makes progress.
     pub(crate) fn has_room(&self, keys: usize, end: Offset) -> bool {
-        let has_room = || self.offsets.len() + keys <= self.most && self.distance(end).is_some();
+        let has_room =
+            || self.offsets.len() + keys <= self.max_keys && self.distance(end).is_some();
         self.offsets.is_empty() || has_room()
     }
 
-    /// Notes a later offset of a key. It must be one that there is room for.
+    /// Records a later offset for a key. The caller must have checked [`Self::has_room`].
     pub(crate) fn insert(&mut self, key: &[u8], offset: Offset) {
         if self.offsets.is_empty() {
             self.first = offset;

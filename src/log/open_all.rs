@@ -1,4 +1,4 @@
-//! Opens all logs of a node at its start.
+//! Opens all logs of a node at startup.
 
 use std::sync::Arc;
 
@@ -7,15 +7,15 @@ use crate::error::{LogError, at};
 use crate::flush::SYNC_ALL_ABOVE;
 use crate::open::{RecoveryContext, RecoveryReport};
 use crate::options::LogOptions;
-use crate::parallel::for_all;
+use crate::parallel::parallel_map;
 use crate::partition_log::PartitionLog;
 
-/// Threads that open logs.
+/// The number of threads that open logs.
 const THREADS: usize = 8;
 
 impl<D: Dir> PartitionLog<D> {
-    /// Opens the logs in these directories on several threads, and syncs many of them together. Calls `opened` after
-    /// each. The results are in the order of the paths, see [`Self::open`].
+    /// Opens the logs in these directories on several threads, like [`Self::open`]. If many need a sync, they are
+    /// synced together. Calls `on_opened` after each log. The results are in the order of the paths.
     ///
     /// # Errors
     /// A failed sync of the whole disk.
@@ -25,17 +25,19 @@ impl<D: Dir> PartitionLog<D> {
         paths: Vec<String>,
         options: LogOptions,
         cx: RecoveryContext,
-        opened: impl Fn() + Sync,
+        on_opened: impl Fn() + Sync,
     ) -> Result<Vec<Result<(Self, RecoveryReport), LogError>>, LogError> {
-        let logs = for_all(paths, THREADS, |path| {
+        let logs = parallel_map(paths, THREADS, |path| {
             let log = Self::recover(Arc::clone(dir), &path, options, cx);
-            opened();
+            on_opened();
             log
         });
+
         let unsynced = logs.iter().flatten().filter(|(log, _)| log.must_sync());
         let is_synced = unsynced.count() > SYNC_ALL_ABOVE && dir.sync_all().map_err(at("."))?;
-        Ok(for_all(logs, THREADS, |recovered| {
-            let (mut log, report) = recovered?;
+
+        Ok(parallel_map(logs, THREADS, |result| {
+            let (mut log, report) = result?;
             log.sync_recovered(is_synced)?;
             Ok((log, report))
         }))

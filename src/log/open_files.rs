@@ -1,7 +1,8 @@
-//! The open files of a directory tree. A node may have more segments than the process may have open files. So a
-//! file that has not been used for a while is closed, and opened again when it is needed.
+//! A cache of open file descriptors. A node may have more segments than the process may have open files, so a file that
+//! has not been used recently is closed, and reopened when it is needed.
 //!
-//! A file with unsynced content stays open: the kernel could forget a failed write after the last close (R13).
+//! A file with unsynced content always stays open, because the kernel could forget a failed write after the last close
+//! (R13).
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -17,52 +18,52 @@ use quick_cache::sync::Cache;
 
 use crate::dir::OpenMode;
 
-/// The share of the process's limit that logs may use, in percent. The rest is for connections.
-const SHARE: u64 = 80;
+/// The percentage of the process's open-file limit that logs may use. The rest is for connections.
+const LIMIT_PERCENT: u64 = 80;
 
-/// The files that are open without unsynced content, and the syncs of the whole tree.
+/// The open files without unsynced content, and the state of the syncs of the whole tree.
 pub(crate) struct OpenFiles {
     unused: Cache<u64, Arc<File>>,
     next_id: AtomicU64,
-    /// The number of the last sync that has begun.
-    begun: AtomicU64,
+    /// The number of the most recently started sync.
+    last_sync: AtomicU64,
     /// The number of the last sync of the whole tree that has succeeded.
     all_synced: AtomicU64,
-    /// A sync of the whole tree has failed.
+    /// Whether a sync of the whole tree has failed.
     has_failed: AtomicBool,
 }
 
 impl OpenFiles {
-    pub(crate) fn new(most: usize) -> Self {
+    pub(crate) fn new(capacity: usize) -> Self {
         Self {
-            unused: Cache::new(most),
+            unused: Cache::new(capacity),
             next_id: AtomicU64::new(0),
-            begun: AtomicU64::new(0),
+            last_sync: AtomicU64::new(0),
             all_synced: AtomicU64::new(0),
             has_failed: AtomicBool::new(false),
         }
     }
 
-    /// As many as the process's limit allows now.
+    /// Creates a cache that is as large as the process's current limit allows.
     pub(crate) fn within_limit() -> Self {
         let limit = getrlimit(Resource::RLIMIT_NOFILE).map_or(1_024, |(soft, _)| soft);
-        Self::new(usize::try_from(limit / 100 * SHARE).unwrap_or(usize::MAX))
+        Self::new(usize::try_from(limit / 100 * LIMIT_PERCENT).unwrap_or(usize::MAX))
     }
 
-    /// Opens a file. If connections have used up the process's limit, the files that can be closed make room.
+    /// Opens a file. If the process has run out of file descriptors, closes all cached files and tries again.
     fn open(&self, path: &Path, mode: OpenMode, creates: bool) -> io::Result<File> {
         match open(path, mode, creates) {
             Err(error) if is_out_of_files(&error) => {
                 self.unused.clear();
                 open(path, mode, creates)
             }
-            opened => opened,
+            result => result,
         }
     }
 
-    /// Numbers a sync that begins now. It covers every write that has ended.
+    /// Assigns a number to a sync that starts now. That sync covers every write that has already finished.
     pub(crate) fn begin_sync(&self) -> u64 {
-        self.begun.fetch_add(1, Ordering::AcqRel) + 1
+        self.last_sync.fetch_add(1, Ordering::AcqRel) + 1
     }
 
     pub(crate) fn has_failed(&self) -> bool {
@@ -81,16 +82,16 @@ impl OpenFiles {
 /// A file with unsynced content.
 struct Unsynced {
     file: Arc<File>,
-    /// The last sync that had begun when the last write ended; `None` during a write.
+    /// The number of the last sync that had started when the last write finished, or `None` during a write.
     written_after: Option<u64>,
 }
 
-/// A file that is open while it is used, or has unsynced content.
+/// A file that is reopened on demand. It stays open while it is in use or has unsynced content.
 pub(crate) struct ReopenedFile {
     id: u64,
     path: PathBuf,
     mode: OpenMode,
-    /// Device and inode. Another file may have taken the name.
+    /// The device and inode, to detect that another file has replaced this one.
     identity: (u64, u64),
     files: Arc<OpenFiles>,
     unsynced: Mutex<Option<Unsynced>>,
@@ -129,6 +130,7 @@ impl ReopenedFile {
         let id = files.next_id.fetch_add(1, Ordering::Relaxed);
         let identity = identity(&file)?;
         files.unused.insert(id, Arc::new(file));
+
         Ok(Self {
             id,
             path,
@@ -144,11 +146,12 @@ impl ReopenedFile {
         if let Some(unsynced) = &*self.unsynced.lock() {
             return Ok(Arc::clone(&unsynced.file));
         }
+
         self.files.unused.get_or_insert_with(&self.id, || {
             let file = self.files.open(&self.path, self.mode, false)?;
             if identity(&file)? != self.identity {
-                let why = format!("{}: another file has taken its place", self.path.display());
-                return Err(io::Error::new(io::ErrorKind::NotFound, why));
+                let message = format!("{}: another file has taken its place", self.path.display());
+                return Err(io::Error::new(io::ErrorKind::NotFound, message));
             }
             Ok(Arc::new(file))
         })
@@ -161,11 +164,12 @@ impl ReopenedFile {
             file: Arc::clone(&file),
             written_after: None,
         });
-        let written = write(&file);
+
+        let result = write(&file);
         if let Some(unsynced) = &mut *self.unsynced.lock() {
-            unsynced.written_after = Some(self.files.begun.load(Ordering::Acquire));
+            unsynced.written_after = Some(self.files.last_sync.load(Ordering::Acquire));
         }
-        written
+        result
     }
 
     pub(crate) fn sync(&self) -> io::Result<()> {
@@ -179,7 +183,7 @@ impl ReopenedFile {
         Ok(())
     }
 
-    /// The whole tree was synced after the last write, or this does nothing.
+    /// Allows the file to be closed if the whole tree was synced after its last write.
     pub(crate) fn on_all_synced(&self) {
         self.on_synced(self.files.all_synced.load(Ordering::Acquire));
     }

@@ -1,4 +1,4 @@
-//! When a log closes segments, and how much it keeps in memory.
+//! The settings that control when a log rolls its segments, and how much it keeps in memory.
 
 /// Settings of a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -9,9 +9,10 @@ pub struct LogOptions {
     pub segment_ms: u64,
     /// The maximum age of a segment in milliseconds once it has [`Self::EARLY_BYTES`].
     pub early_ms: u64,
-    /// Bytes between two entries of the sparse index, which takes 24 bytes of memory an entry.
+    /// The number of bytes between two entries of the sparse index. Each entry takes 24 bytes of memory.
     pub index_interval_bytes: u32,
-    /// A start after a kill reads at most about this many bytes of records that were on disk (S21).
+    /// The index and producer state are saved after this many bytes. This roughly bounds how much flushed data recovery
+    /// reads after a crash (S21).
     pub save_bytes: u64,
     /// How many bytes of the newest batches to keep in memory for readers, as far as
     /// [`TailBudget`](crate::TailBudget) allows.
@@ -19,8 +20,8 @@ pub struct LogOptions {
 }
 
 impl LogOptions {
-    /// Retention deletes only closed segments, so those of a topic that keeps little are closed early. With fewer bytes than
-    /// this, a segment is not worth it.
+    /// The minimum size at which a segment is rolled early. Retention deletes only closed segments, so a topic with a
+    /// short retention rolls early, but that is not worthwhile for smaller segments.
     pub const EARLY_BYTES: u64 = 1 << 20;
 }
 

@@ -1,4 +1,4 @@
-//! Directories of the operating system, and a variant with slow syncs for tests.
+//! The [`Dir`] implementation for real file systems, and a wrapper that slows down syncs for tests.
 
 use std::fmt;
 use std::fs::{self, File};
@@ -18,8 +18,8 @@ use crate::space::{DiskFull, DiskSpace};
 #[derive(Clone)]
 pub struct OsDir {
     root: PathBuf,
-    /// The root, kept open for `syncfs`. The kernel reports a failed write once to each file that
-    /// was open at the time. A file opened later may never hear of it.
+    /// The root, kept open for `syncfs`. The kernel reports a failed write once to each file that was open at the time,
+    /// so a file that is opened later may never see the error.
     root_file: Option<Arc<File>>,
     space: Arc<DiskSpace>,
     files: Arc<OpenFiles>,
@@ -69,21 +69,21 @@ impl Dir for OsDir {
     type File = OsFile;
 
     fn open(&self, path: &str, mode: OpenMode) -> io::Result<OsFile> {
-        let full = self.path(path);
-        let file = ReopenedFile::open(&self.files, full.clone(), mode);
-        file.map(OsFile).map_err(with_path(&full))
+        let full_path = self.path(path);
+        let file = ReopenedFile::open(&self.files, full_path.clone(), mode);
+        file.map(OsFile).map_err(with_path(&full_path))
     }
 
     fn create_dir(&self, path: &str) -> io::Result<()> {
-        let full = self.path(path);
-        fs::create_dir_all(&full).map_err(with_path(&full))
+        let full_path = self.path(path);
+        fs::create_dir_all(&full_path).map_err(with_path(&full_path))
     }
 
     fn sync_dir(&self, path: &str) -> io::Result<()> {
-        let full = self.path(path);
-        File::open(&full)
+        let full_path = self.path(path);
+        File::open(&full_path)
             .and_then(|dir| dir.sync_all())
-            .map_err(with_path(&full))
+            .map_err(with_path(&full_path))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -92,19 +92,19 @@ impl Dir for OsDir {
     }
 
     fn remove_file(&self, path: &str) -> io::Result<()> {
-        let full = self.path(path);
-        fs::remove_file(&full).map_err(with_path(&full))
+        let full_path = self.path(path);
+        fs::remove_file(&full_path).map_err(with_path(&full_path))
     }
 
     fn remove_dir_all(&self, path: &str) -> io::Result<()> {
-        let full = self.path(path);
-        fs::remove_dir_all(&full).map_err(with_path(&full))
+        let full_path = self.path(path);
+        fs::remove_dir_all(&full_path).map_err(with_path(&full_path))
     }
 
     fn list(&self, path: &str) -> io::Result<Vec<Entry>> {
-        let full = self.path(path);
+        let full_path = self.path(path);
         let mut entries = Vec::new();
-        for result in fs::read_dir(&full).map_err(with_path(&full))? {
+        for result in fs::read_dir(&full_path).map_err(with_path(&full_path))? {
             let entry = result?;
             let name = entry.file_name().to_string_lossy().into_owned();
             entries.push(Entry {
@@ -112,6 +112,7 @@ impl Dir for OsDir {
                 is_dir: entry.file_type()?.is_dir(),
             });
         }
+
         entries.sort();
         Ok(entries)
     }
@@ -124,6 +125,7 @@ impl Dir for OsDir {
         if self.files.has_failed() {
             return Ok(false);
         }
+
         let sync = self.files.begin_sync();
         nix::unistd::syncfs(root).inspect_err(|_| self.files.on_failure())?;
         self.files.on_all_synced(sync);
@@ -142,12 +144,13 @@ fn write_all(mut file: &File, parts: &[&[u8]]) -> io::Result<()> {
     if let [part] = parts {
         return file.write_all(part);
     }
+
     let mut slices: Vec<IoSlice<'_>> = parts.iter().map(|part| IoSlice::new(part)).collect();
     let mut rest = &mut slices[..];
     while !rest.is_empty() {
         match file.write_vectored(rest) {
             Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-            Ok(written) => IoSlice::advance_slices(&mut rest, written),
+            Ok(count) => IoSlice::advance_slices(&mut rest, count),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }
@@ -166,16 +169,16 @@ impl DirFile for OsFile {
 
     fn read_at(&self, buf: &mut [u8], at: u64) -> io::Result<usize> {
         let file = self.0.get()?;
-        let mut read = 0;
-        while read < buf.len() {
-            match file.read_at(&mut buf[read..], at + read as u64) {
+        let mut total = 0;
+        while total < buf.len() {
+            match file.read_at(&mut buf[total..], at + total as u64) {
                 Ok(0) => break,
-                Ok(more) => read += more,
+                Ok(count) => total += count,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
         }
-        Ok(read)
+        Ok(total)
     }
 
     fn len(&self) -> io::Result<u64> {
@@ -191,10 +194,10 @@ impl DirFile for OsFile {
     }
 
     fn forget_cached(&self, bytes: u64) {
-        // To the system, a length of 0 means the whole file.
+        // For `posix_fadvise`, a length of 0 means the whole file.
         if let (Ok(file), Ok(length @ 1..)) = (self.0.get(), bytes.try_into()) {
-            // Only a hint: the system may keep the pages.
-            let _kept = posix_fadvise(&*file, 0, length, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
+            // This is only a hint, so errors do not matter.
+            let _result = posix_fadvise(&*file, 0, length, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
         }
     }
 

@@ -1,4 +1,6 @@
-//! The log of one partition, from its only writer's point of view.
+//! The log of one partition, as its single writer uses it: appends, flushes and checkpoints.
+//!
+//! Other modules add truncation, deletion, compaction and repair. Other threads read through a [`LogReader`].
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -7,7 +9,7 @@ use quorate_record::{Batch, LeaderEpochCache, ProducerStates};
 use quorate_types::{Bug, LeaderEpoch, Offset, Timestamp, is_injected};
 
 use crate::checkpoint::Positions;
-use crate::dir::{Dir, DirFile, OpenMode, replace_file, write_new};
+use crate::dir::{Dir, DirFile, OpenMode, replace_file, write_temp_file};
 use crate::error::{LogError, at};
 use crate::flush::{FlushDone, FlushTicket};
 use crate::options::LogOptions;
@@ -18,23 +20,25 @@ use crate::settled_end::SettledEnd;
 use crate::space::DiskFull;
 use crate::tail::TailBudget;
 
-pub(crate) const POSITIONS_FILE: &str = "checkpoint";
+pub(crate) const CHECKPOINT_FILE: &str = "checkpoint";
 
-/// The positions file is rewritten when it exceeds this size, in bytes.
-const POSITIONS_MAX: u64 = 64 << 10;
+/// The checkpoint file is rewritten when it exceeds this size, in bytes.
+const MAX_CHECKPOINT_FILE_BYTES: u64 = 64 << 10;
 
-/// After a kill, a start checks the records above the last checkpoint. So a checkpoint is due after this many bytes.
+/// A checkpoint becomes urgent after this many appended bytes, because recovery must check all records above the last
+/// one.
 const CHECKPOINT_BYTES: u64 = 16 << 20;
 
-/// A flush in flight. Only its result shows whether the data reached the disk: the kernel reports
-/// an error once, so a second sync of the same file could succeed after the first one failed (R13).
+/// A flush that has started but not completed. Only its result shows whether the data reached the disk: the kernel
+/// reports an error only once, so a second sync of the same file could succeed after the first one failed (R13).
 pub(crate) struct FlushInFlight<D: Dir> {
     files: Vec<Arc<D::File>>,
+    /// Whether the flush also syncs the partition's directory.
     folder: bool,
-    /// The log itself has synced the records below this offset meanwhile. They count when the flush
-    /// succeeds.
+    /// The log has synced the records below this offset itself while the flush was running. They count as flushed only
+    /// when the flush succeeds.
     synced: Offset,
-    /// The log start that it makes durable.
+    /// The log start offset that this flush makes durable.
     pub(crate) start: Offset,
 }
 
@@ -44,13 +48,13 @@ pub struct PartitionLog<D: Dir> {
     pub(crate) path: String,
     pub(crate) options: LogOptions,
     pub(crate) shared: Arc<LogShared<D>>,
-    /// The segment that receives appends; the last of the shared ones.
+    /// The segment that receives appends. It is the last one in the shared list.
     pub(crate) active: Arc<Segment<D>>,
-    /// When the first batch was appended after the log was opened or the last segment closed. The
-    /// active segment's age counts from here.
+    /// The time from which the active segment's age is counted: the first append since the log was opened or last
+    /// rolled.
     pub(crate) active_since: Option<Timestamp>,
     pub(crate) start: LogStart,
-    /// Segments below the start have left the log, and their files are to be removed.
+    /// Whether segments below the log start have been dropped from the log, but their files still have to be removed.
     pub(crate) has_deleted: bool,
     pub(crate) log_end: Offset,
     pub(crate) flushed_end: Offset,
@@ -58,35 +62,35 @@ pub struct PartitionLog<D: Dir> {
     pub(crate) epochs: LeaderEpochCache,
     pub(crate) producers: ProducerStates,
     pub(crate) settled: SettledEnd,
-    /// How often the log was truncated or restarted at another offset since it was opened.
+    /// The number of times that the log has been truncated or restarted at another offset since it was opened.
     pub(crate) generation: u64,
     pub(crate) instance: u64,
     /// Files with unsynced content.
     pub(crate) dirty: Vec<Arc<D::File>>,
-    /// Whether the directory has unsynced names.
+    /// Whether the partition's directory has unsynced entries.
     pub(crate) dirty_folder: bool,
     pub(crate) in_flight: Option<FlushInFlight<D>>,
-    /// The error after which the log accepts nothing (R13).
+    /// The error that failed the log. A failed log accepts no writes (R13).
     pub(crate) failed: Option<String>,
-    /// The files are in an inconsistent state, and only opening the log again repairs them.
+    /// Whether the files are in an inconsistent state that only reopening the log can repair.
     pub(crate) needs_reopen: bool,
-    /// The positions file, while it has to be synced: a node with 10,000 partitions cannot keep two files of each
-    /// open.
+    /// The checkpoint file. It stays open only while it has to be synced, because a node with 10,000 partitions cannot
+    /// keep two files open for each.
     pub(crate) positions: Weak<D::File>,
-    /// The last positions written to it.
+    /// The positions that were last written to the checkpoint file.
     pub(crate) checkpointed: Positions,
-    /// A new positions file with these positions. It takes the place of the old one when a flush has synced it.
+    /// A new checkpoint file, and the positions in it. It replaces the old file once a flush has synced it.
     pub(crate) next_positions: Option<(Arc<D::File>, Positions)>,
-    /// Recovery cut data from the damaged log and kept it.
+    /// Whether data that was truncated from the log has been kept in `*.set-aside` files.
     pub(crate) has_set_aside: bool,
     pub(crate) save_gate: SaveGate,
-    /// Closed segments that are not saved yet.
+    /// The saves of closed segments that have not been handed out yet.
     pub(crate) closed_saves: Vec<SaveTicket<D>>,
     pub(crate) saved_at: Duration,
     /// Bytes of the active segment that the last save does not cover.
     pub(crate) unsaved_bytes: u64,
     /// Bytes appended since the last checkpoint.
-    pub(crate) unchecked_bytes: u64,
+    pub(crate) bytes_since_checkpoint: u64,
     pub(crate) appended_bytes: u64,
     pub(crate) eviction: Option<EvictionMark>,
 }
@@ -97,13 +101,12 @@ impl<D: Dir> PartitionLog<D> {
         self.start.offset
     }
 
-    /// Where the log begins, with the batch there.
+    /// The log start offset, together with the base offset of the batch that contains it.
     pub fn start(&self) -> LogStart {
         self.start
     }
 
-    /// The partition's name for people, such as `orders-3`: the name of its directory without the
-    /// topic id.
+    /// The partition's display name, such as `orders-3`. This is the name of its directory without the topic ID.
     pub fn name(&self) -> &str {
         let folder = self.path.rsplit('/').next().unwrap_or(&self.path);
         folder.rsplit_once('.').map_or(folder, |(name, _)| name)
@@ -124,7 +127,7 @@ impl<D: Dir> PartitionLog<D> {
         self.flushed_end
     }
 
-    /// The high watermark; right after opening, the checkpointed one.
+    /// The high watermark. Right after the log is opened, it is the value from the checkpoint.
     pub fn high_watermark(&self) -> Offset {
         self.high_watermark
     }
@@ -155,10 +158,11 @@ impl<D: Dir> PartitionLog<D> {
         &self.producers
     }
 
-    /// Ends a round of counting the producers' silence (see [`ProducerStates::age`]). Returns how
-    /// many producers were forgotten. Opening or truncating the log rebuilds the state. Producers
-    /// that the log or a snapshot still mentions are then known again, and their silence counts
-    /// from that moment.
+    /// Ends a round of producer expiration (see [`ProducerStates::age`]), and returns how many producers were
+    /// forgotten.
+    ///
+    /// Opening or truncating the log rebuilds the producer state. Producers that still appear in the log or in a
+    /// snapshot are then known again, and their idle time is counted from that moment.
     pub fn age_producers(&mut self) -> usize {
         if is_injected(Bug::EvictOpenProducer) {
             self.producers.close_all();
@@ -166,7 +170,7 @@ impl<D: Dir> PartitionLog<D> {
         self.producers.age()
     }
 
-    /// How often the log was truncated or restarted at another offset since it was opened.
+    /// The number of times that the log has been truncated or restarted at another offset since it was opened.
     pub fn generation(&self) -> u64 {
         self.generation
     }
@@ -176,7 +180,7 @@ impl<D: Dir> PartitionLog<D> {
         self.appended_bytes
     }
 
-    /// A number that no other log of this process has, not even an earlier one in the same directory.
+    /// Identifies this log within the process. Even an earlier log in the same directory has a different number.
     pub fn instance(&self) -> u64 {
         self.instance
     }
@@ -191,7 +195,7 @@ impl<D: Dir> PartitionLog<D> {
         self.options = options;
     }
 
-    /// Whether the log accepts records. It does not after a failed write or sync, until it is truncated (R13).
+    /// Whether the log accepts records. After a failed write or sync, it accepts none until it is truncated (R13).
     pub fn is_usable(&self) -> bool {
         self.failed.is_none()
     }
@@ -203,16 +207,48 @@ impl<D: Dir> PartitionLog<D> {
         }
     }
 
+    /// Marks the log as failed, and passes the error on.
     pub(crate) fn fail(&mut self, error: LogError) -> LogError {
         self.failed = Some(error.to_string());
         error
     }
 
-    /// Appends a batch, which already has its offset and epoch, to the page cache. `now` decides
-    /// whether the segment is old enough to be closed.
+    /// Asserts the order of the log's positions. Call it after every successful append, flush and truncation. It need not
+    /// hold while the log is failed.
+    pub(crate) fn assert_positions_ordered(&self) {
+        // This bug breaks the order on purpose, and the simulator's own checks must be the ones to find it.
+        if is_injected(Bug::StaleFlush) {
+            return;
+        }
+
+        assert!(
+            self.flushed_end <= self.log_end,
+            "{}: the flushed end is above the log end",
+            self.path
+        );
+        assert!(
+            self.checkpointed.recovery_point <= self.flushed_end,
+            "{}: the recovery point is above the flushed end",
+            self.path
+        );
+        // The high watermark is never set below the log start, which inconsistent files can place above the log end.
+        assert!(
+            self.high_watermark <= self.log_end.max(self.start.offset),
+            "{}: the high watermark is above the log end",
+            self.path
+        );
+        assert!(
+            self.flushed_start() <= self.start.offset,
+            "{}: the durable log start is above the log start",
+            self.path
+        );
+    }
+
+    /// Appends a batch to the page cache. The batch must already have its offset and leader epoch. `now` is used to
+    /// roll the segment by age.
     ///
     /// # Errors
-    /// [`LogError::NotAtEnd`], [`LogError::EpochFell`] and [`LogError::DiskFull`] change nothing.
+    /// [`LogError::NotAtEnd`], [`LogError::EpochDecreased`] and [`LogError::DiskFull`] change nothing.
     /// After a disk error the log accepts nothing until it is truncated (R13).
     pub fn append(&mut self, batch: &Batch, now: Timestamp) -> Result<(), LogError> {
         self.append_all(std::slice::from_ref(batch), now)
@@ -221,7 +257,7 @@ impl<D: Dir> PartitionLog<D> {
     /// Appends several batches. Those that share a segment need only one write.
     ///
     /// # Errors
-    /// [`LogError::NotAtEnd`], [`LogError::EpochFell`] and [`LogError::DiskFull`] change nothing,
+    /// [`LogError::NotAtEnd`], [`LogError::EpochDecreased`] and [`LogError::DiskFull`] change nothing,
     /// whichever batch causes them. After a disk error the log accepts nothing until it is
     /// truncated (R13).
     pub fn append_all(&mut self, batches: &[Batch], now: Timestamp) -> Result<(), LogError> {
@@ -230,31 +266,42 @@ impl<D: Dir> PartitionLog<D> {
         self.write_batches(batches, now)
     }
 
-    /// Checks that the batches continue the log. Returns whether offsets are missing before, between or
-    /// in them.
+    /// Checks that the batches continue the log. Returns whether any offsets before, between or inside them have no
+    /// records.
     pub(crate) fn check_batches(
         &self,
         batches: &[Batch],
         has_gaps: bool,
     ) -> Result<bool, LogError> {
-        let (mut end, mut last) = (self.log_end, self.last_record_epoch());
+        let mut end = self.log_end;
+        let mut last_epoch = self.last_record_epoch();
         let mut leaves_gaps = false;
+
         for batch in batches {
-            let (expected, got) = (end, batch.base_offset());
-            if !batch.header().follows(expected, has_gaps) {
-                return Err(LogError::NotAtEnd { expected, got });
+            let header = batch.header();
+            if !header.follows(end, has_gaps) {
+                return Err(LogError::NotAtEnd {
+                    expected: end,
+                    got: header.base_offset,
+                });
             }
-            leaves_gaps |= got > expected || !batch.header().is_dense();
-            let got = batch.leader_epoch();
-            if let Some(higher) = last.filter(|epoch| got < *epoch) {
-                return Err(LogError::EpochFell { last: higher, got });
+            if let Some(last) = last_epoch
+                && header.leader_epoch < last
+            {
+                return Err(LogError::EpochDecreased {
+                    last,
+                    got: header.leader_epoch,
+                });
             }
-            (end, last) = (batch.end_offset(), Some(got));
+
+            leaves_gaps |= header.base_offset > end || !header.is_dense();
+            end = header.end_offset();
+            last_epoch = Some(header.leader_epoch);
         }
         Ok(leaves_gaps)
     }
 
-    /// Writes batches that were checked.
+    /// Claims disk space for batches that passed [`Self::check_batches`], and writes them.
     pub(crate) fn write_batches(
         &mut self,
         batches: &[Batch],
@@ -264,7 +311,7 @@ impl<D: Dir> PartitionLog<D> {
         self.write_claimed(batches, now)
     }
 
-    /// The same without a look at the free space.
+    /// Like [`Self::write_batches`], but does not check the free disk space.
     pub(crate) fn write_claimed(
         &mut self,
         batches: &[Batch],
@@ -275,11 +322,14 @@ impl<D: Dir> PartitionLog<D> {
             if self.must_roll(first, now) {
                 self.roll().map_err(|error| self.fail(error))?;
             }
+
             let fitting = self.count_fitting(rest);
             let (run, later) = rest.split_at(fitting);
             self.write_run(run, now)?;
             rest = later;
         }
+
+        self.assert_positions_ordered();
         Ok(())
     }
 
@@ -301,34 +351,46 @@ impl<D: Dir> PartitionLog<D> {
         batches.iter().take_while(fits).count().max(1)
     }
 
+    /// Writes consecutive batches to the active segment, and updates the state that is derived from them.
     fn write_run(&mut self, run: &[Batch], now: Timestamp) -> Result<(), LogError> {
         let segment = Arc::clone(&self.active);
-        let written = match run {
-            [one] => segment.file.append(&[one.bytes()]),
+        let result = match run {
+            [batch] => segment.file.append(&[batch.bytes()]),
             many => {
                 let parts: Vec<&[u8]> = many.iter().map(|batch| &batch.bytes()[..]).collect();
                 segment.file.append(&parts)
             }
         };
-        if let Err(error) = written {
+        if let Err(error) = result {
             return Err(self.fail(at(&segment.path)(error)));
         }
+
         self.active_since.get_or_insert(now);
         let interval = self.options.index_interval_bytes;
         let mut position = segment.size();
         let mut index = segment.index.write();
         for batch in run {
-            index.note(batch.header(), position, interval);
+            index.add_batch(batch.header(), position, interval);
             position += batch.size() as u64;
-            let (epoch, base) = (batch.leader_epoch(), batch.base_offset());
-            self.epochs.note_records(epoch, base, batch.end_offset());
+            assert!(
+                batch.base_offset() >= self.log_end,
+                "{}: an appended batch overlaps the log",
+                self.path
+            );
+            self.epochs.note_records(
+                batch.leader_epoch(),
+                batch.base_offset(),
+                batch.end_offset(),
+            );
             self.producers.update(batch.header());
             self.log_end = batch.end_offset();
         }
         drop(index);
-        self.unsaved_bytes += position - segment.size();
-        self.unchecked_bytes += position - segment.size();
-        self.appended_bytes += position - segment.size();
+
+        let run_bytes = position - segment.size();
+        self.unsaved_bytes += run_bytes;
+        self.bytes_since_checkpoint += run_bytes;
+        self.appended_bytes += run_bytes;
         segment.set_size(position);
         self.shared.cache_tail(run);
         self.mark_dirty(&segment.file);
@@ -340,11 +402,13 @@ impl<D: Dir> PartitionLog<D> {
         if size == 0 {
             return false;
         }
+
         let options = &self.options;
         let max_age = match size {
             LogOptions::EARLY_BYTES.. => options.segment_ms.min(options.early_ms),
             _ => options.segment_ms,
         };
+
         let age = self
             .active_since
             .map_or(0, |since| now.millis() - since.millis());
@@ -358,10 +422,11 @@ impl<D: Dir> PartitionLog<D> {
         }
     }
 
-    /// Closes the active segment and starts the next. The next flush syncs both, and the name of the new one.
+    /// Closes the active segment and starts a new one. The next flush syncs both, and the new one's directory entry.
     pub(crate) fn roll(&mut self) -> Result<(), LogError> {
-        let closed = self.save_ticket();
-        self.closed_saves.push(closed);
+        let save = self.save_ticket();
+        self.closed_saves.push(save);
+
         let segment = Arc::new(Segment::open(&*self.dir, &self.path, self.log_end)?);
         self.shared.segments.write().push(Arc::clone(&segment));
         self.active = segment;
@@ -377,6 +442,7 @@ impl<D: Dir> PartitionLog<D> {
         for file in in_flight.chain(&self.dirty) {
             file.sync_data().map_err(at(&self.path))?;
         }
+
         if self.dirty_folder || self.in_flight.as_ref().is_some_and(|flight| flight.folder) {
             self.dir.sync_dir(&self.path).map_err(at(&self.path))?;
         }
@@ -384,12 +450,13 @@ impl<D: Dir> PartitionLog<D> {
         Ok(())
     }
 
-    /// Everything that was written is on disk.
+    /// Updates the state after everything that was written has been synced.
     pub(crate) fn on_synced(&mut self) {
         self.dirty.drain(..).for_each(|file| file.on_all_synced());
         self.dirty_folder = false;
-        // The next checkpoint begins another one.
+        // Abandon the pending checkpoint file. The next checkpoint starts another one.
         self.next_positions = None;
+
         match &mut self.in_flight {
             Some(flight) => {
                 flight.synced = self.log_end;
@@ -402,17 +469,17 @@ impl<D: Dir> PartitionLog<D> {
         }
     }
 
-    /// Begins a leader epoch at the log end. A restart knows only epochs that have records (R4).
+    /// Begins a leader epoch at the log end. After a restart, only the epochs that have records are known (R4).
     ///
     /// # Errors
-    /// [`LogError::Failed`] if the log accepts nothing.
+    /// [`LogError::Failed`] if the log has failed.
     pub fn begin_epoch(&mut self, epoch: LeaderEpoch) -> Result<(), LogError> {
         self.check_usable()?;
         self.epochs.assign(epoch, self.log_end);
         Ok(())
     }
 
-    /// Syncs all records. If a flush is in flight, they count when it succeeds.
+    /// Syncs all records. If a flush is in flight, they count as flushed only when it succeeds.
     ///
     /// # Errors
     /// A disk error; the log then accepts nothing more.
@@ -424,10 +491,11 @@ impl<D: Dir> PartitionLog<D> {
     /// Starts a flush. Returns `None` if nothing is dirty, if a flush is in flight, or if the log
     /// has failed.
     pub fn start_flush(&mut self) -> Option<FlushTicket<D>> {
-        let clean = self.dirty.is_empty() && !self.dirty_folder;
-        if clean || self.in_flight.is_some() || self.failed.is_some() {
+        let is_clean = self.dirty.is_empty() && !self.dirty_folder;
+        if is_clean || self.in_flight.is_some() || self.failed.is_some() {
             return None;
         }
+
         let files = std::mem::take(&mut self.dirty);
         let folder = std::mem::take(&mut self.dirty_folder);
         self.in_flight = Some(FlushInFlight {
@@ -436,6 +504,7 @@ impl<D: Dir> PartitionLog<D> {
             synced: Offset::ZERO,
             start: self.checkpointed.log_start,
         });
+
         Some(FlushTicket {
             dir: Arc::clone(&self.dir),
             files,
@@ -446,36 +515,45 @@ impl<D: Dir> PartitionLog<D> {
         })
     }
 
-    /// Handles the result of a flush. If the log was truncated after the flush began, the flushed
-    /// end does not count (R13).
+    /// Applies the result of a flush. If the log was truncated after the flush began, the offset that the flush reached
+    /// is ignored (R13).
     ///
     /// # Errors
     /// The flush failed. The log accepts nothing until it is truncated.
-    pub fn complete_flush(&mut self, done: FlushDone) -> Result<(), LogError> {
+    pub fn complete_flush(&mut self, flush: FlushDone) -> Result<(), LogError> {
         let in_flight = self.in_flight.take();
-        let synced = in_flight.as_ref().map(|flight| flight.synced);
-        if let Some(error) = done.error {
+        let synced_end = in_flight
+            .as_ref()
+            .map_or(Offset::ZERO, |flight| flight.synced);
+        if let Some(error) = flush.error {
             return Err(self.fail(at(&self.path)(error)));
         }
+
         if self.failed.is_some() {
-            // Another sync of the same files has failed meanwhile. The kernel did not report that
-            // error to this one.
+            // Another sync of the same files has failed in the meantime, and the kernel did not report that error to
+            // this one.
             return Ok(());
         }
-        let end = synced.unwrap_or_default();
-        self.flushed_end = self.flushed_end.max(end);
-        if done.generation == self.generation || is_injected(Bug::StaleFlush) {
-            self.flushed_end = self.flushed_end.max(done.end);
+
+        self.flushed_end = self.flushed_end.max(synced_end);
+        if flush.generation == self.generation || is_injected(Bug::StaleFlush) {
+            self.flushed_end = self.flushed_end.max(flush.end);
         }
         if let Some(flight) = &in_flight {
             self.on_start_flushed(flight.start);
         }
+
+        // At shutdown, the caller may pass the result for an earlier log of the same partition.
+        if flush.log == self.instance {
+            self.assert_positions_ordered();
+        }
+
         let files = in_flight.map_or_else(Vec::new, |flight| flight.files);
         self.take_next_positions(&files)
             .map_err(|error| self.fail(error))
     }
 
-    /// Sets the high watermark, limited to the log. The next checkpoint writes it to disk.
+    /// Sets the high watermark, clamped to the range of the log. The next checkpoint writes it to disk.
     pub fn set_high_watermark(&mut self, high_watermark: Offset) {
         self.high_watermark = high_watermark.min(self.log_end).max(self.start.offset);
     }
@@ -490,8 +568,8 @@ impl<D: Dir> PartitionLog<D> {
         if !self.must_checkpoint() {
             return Ok(());
         }
-        let written = self.write_positions(self.durable_positions());
-        written.map_err(|error| self.fail(error))
+        self.write_positions(self.durable_positions())
+            .map_err(|error| self.fail(error))
     }
 
     /// Whether the positions have changed since the last checkpoint.
@@ -499,70 +577,79 @@ impl<D: Dir> PartitionLog<D> {
         self.durable_positions() != self.checkpointed
     }
 
-    /// Whether a start after a kill would have to check many bytes, since none was checkpointed for so long.
-    pub fn has_much_to_check(&self) -> bool {
-        self.unchecked_bytes >= CHECKPOINT_BYTES
+    /// Whether so much has been appended since the last checkpoint that recovery after a crash would be slow.
+    pub fn is_checkpoint_urgent(&self) -> bool {
+        self.bytes_since_checkpoint >= CHECKPOINT_BYTES
     }
 
     pub(crate) fn durable_positions(&self) -> Positions {
         Positions {
-            // A power loss may take records above the flushed end. That must not count as damage
-            // (R9, R10).
+            // A power loss may lose records above the flushed end. Recovery must not mistake that for damage (R9, R10).
             high_watermark: self.high_watermark.min(self.flushed_end),
             recovery_point: self.flushed_end,
             log_start: self.start.offset,
         }
     }
 
-    pub(crate) fn write_positions(&mut self, now: Positions) -> Result<(), LogError> {
-        let positions = match self.positions.upgrade() {
-            Some(open) => open,
-            None => open_positions(&*self.dir, &self.path)?,
+    /// Appends the positions to the checkpoint file, without a sync. Starts a new file if the current one is too large.
+    pub(crate) fn write_positions(&mut self, positions: Positions) -> Result<(), LogError> {
+        let file = match self.positions.upgrade() {
+            Some(file) => file,
+            None => open_checkpoint_file(&*self.dir, &self.path)?,
         };
-        self.positions = Arc::downgrade(&positions);
-        let size = positions.len().map_err(at(&self.path))?;
-        positions.append(&[&now.encode()]).map_err(at(&self.path))?;
-        self.mark_dirty(&positions);
-        self.checkpointed = now;
-        self.unchecked_bytes = 0;
-        if size > POSITIONS_MAX && self.next_positions.is_none() {
-            let written = write_new(&*self.dir, &self.path, POSITIONS_FILE, &now.encode());
-            let next = Arc::new(written.map_err(at(&self.path))?.0);
-            self.mark_dirty(&next);
-            self.next_positions = Some((next, now));
+        self.positions = Arc::downgrade(&file);
+
+        let size = file.len().map_err(at(&self.path))?;
+        file.append(&[&positions.encode()])
+            .map_err(at(&self.path))?;
+        self.mark_dirty(&file);
+        self.checkpointed = positions;
+        self.bytes_since_checkpoint = 0;
+
+        if size > MAX_CHECKPOINT_FILE_BYTES && self.next_positions.is_none() {
+            let (next_file, _) =
+                write_temp_file(&*self.dir, &self.path, CHECKPOINT_FILE, &positions.encode())
+                    .map_err(at(&self.path))?;
+            let next_file = Arc::new(next_file);
+            self.mark_dirty(&next_file);
+            self.next_positions = Some((next_file, positions));
         }
+
         Ok(())
     }
 
-    /// Renames the new positions file if the flush of these files has synced it.
+    /// Renames the new checkpoint file into place if it is among the `flushed` files.
     fn take_next_positions(&mut self, flushed: &[Arc<D::File>]) -> Result<(), LogError> {
         let next = self
             .next_positions
             .take_if(|(next, _)| flushed.iter().any(|file| Arc::ptr_eq(file, next)));
         if let Some((_, positions)) = next {
-            let path = format!("{}/{POSITIONS_FILE}", self.path);
-            let renamed = self.dir.rename(&format!("{path}.tmp"), &path);
-            renamed.map_err(at(&path))?;
+            let path = format!("{}/{CHECKPOINT_FILE}", self.path);
+            self.dir
+                .rename(&format!("{path}.tmp"), &path)
+                .map_err(at(&path))?;
+
             self.dirty_folder = true;
             self.positions = Weak::new();
-            // Later positions were written to the old file.
+            // Any later positions were written to the old file, so they have to be written again.
             self.checkpointed = positions;
         }
         Ok(())
     }
 
-    pub(crate) fn replace_positions(&mut self, now: Positions) -> Result<(), LogError> {
-        replace_file(&*self.dir, &self.path, POSITIONS_FILE, &now.encode())
+    /// Replaces the checkpoint file with one that contains only these positions. Durable on return.
+    pub(crate) fn replace_positions(&mut self, positions: Positions) -> Result<(), LogError> {
+        replace_file(&*self.dir, &self.path, CHECKPOINT_FILE, &positions.encode())
             .map_err(at(&self.path))?;
         self.positions = Weak::new();
         self.next_positions = None;
         Ok(())
     }
 
-    /// Flushes the log and writes everything that speeds up the next opening.
+    /// Flushes the log, and saves everything that speeds up the next recovery.
     ///
     /// # Errors
-    /// A disk error, or [`LogError::Failed`] while a flush is in flight: it may have met an error
+    /// A disk error, or [`LogError::Failed`] if a flush is in flight, because that flush may have received an error
     /// that no later sync would report (R13).
     pub fn close(self) -> Result<(), LogError> {
         let dir = Arc::clone(&self.dir);
@@ -572,16 +659,18 @@ impl<D: Dir> PartitionLog<D> {
     pub(crate) fn save_before_close(&mut self) -> Result<(), LogError> {
         self.check_usable()?;
         if self.in_flight.is_some() {
-            let why = "a flush is still in flight, and its outcome is unknown";
-            return Err(LogError::Failed(why.to_owned()));
+            let reason = "a flush is still in flight, and its outcome is unknown";
+            return Err(LogError::Failed(reason.to_owned()));
         }
-        for closed in std::mem::take(&mut self.closed_saves) {
-            closed.run()?;
+
+        for save in std::mem::take(&mut self.closed_saves) {
+            save.run()?;
         }
         if let Some(removal) = self.removal_ticket() {
             removal.run()?;
         }
-        // A pass of compaction that has not ended yet changes nothing from now on.
+
+        // Prevent a compaction pass that is still running from changing any more files.
         self.next_generation();
         if self.unsaved_bytes > 0 {
             self.save_ticket().run()?;
@@ -590,8 +679,11 @@ impl<D: Dir> PartitionLog<D> {
     }
 }
 
-pub(crate) fn open_positions<D: Dir>(dir: &D, folder: &str) -> Result<Arc<D::File>, LogError> {
-    let path = format!("{folder}/{POSITIONS_FILE}");
+pub(crate) fn open_checkpoint_file<D: Dir>(
+    dir: &D,
+    folder: &str,
+) -> Result<Arc<D::File>, LogError> {
+    let path = format!("{folder}/{CHECKPOINT_FILE}");
     let file = dir.open(&path, OpenMode::Append).map_err(at(&path))?;
     Ok(Arc::new(file))
 }

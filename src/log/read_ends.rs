@@ -1,59 +1,59 @@
-//! Where the last reads of a segment have ended. Whoever reads on finds the next batch there: the index is sparse, and
-//! knows only a batch before it.
+//! Remembers where recent reads of a segment ended, so that a sequential reader finds its next batch directly. The
+//! sparse index would only give the position of an earlier batch.
 
 use std::collections::VecDeque;
 
 use parking_lot::Mutex;
 use quorate_types::Offset;
 
-/// How many ends to keep: one for each consumer that reads the segment from disk.
-const MOST: usize = 64;
+/// The maximum number of ends to remember. Each consumer that reads the segment from disk needs one.
+const MAX_ENDS: usize = 64;
 
 #[derive(Default)]
 struct Ends {
-    /// How often the segment was truncated.
+    /// The number of times that the segment has been truncated.
     truncations: u64,
-    /// Offsets with the positions of the batches that follow, the oldest first.
-    known: VecDeque<(Offset, u64)>,
+    /// The end offset of each read and the position of the next batch, oldest first.
+    positions: VecDeque<(Offset, u64)>,
 }
 
 /// The ends of the last reads of a segment.
 #[derive(Default)]
 pub(crate) struct ReadEnds(Mutex<Ends>);
 
-/// A read that has begun. Its end counts only if the segment is not truncated before.
-pub(crate) struct ReadBegun {
+/// A read in progress. Its end is remembered only if the segment is not truncated in the meantime.
+pub(crate) struct ReadStart {
     truncations: u64,
-    /// Where the batch with the first wanted offset begins, if an earlier read ended there.
+    /// The position of the batch with the requested offset, if an earlier read ended there.
     pub(crate) position: Option<u64>,
 }
 
 impl ReadEnds {
-    /// Call it before asking for the segment's size.
-    pub(crate) fn begin(&self, from: Offset) -> ReadBegun {
+    /// Starts a read at `from`. Call it before reading the segment's size.
+    pub(crate) fn begin(&self, from: Offset) -> ReadStart {
         let mut ends = self.0.lock();
-        let place = ends.known.iter().position(|(end, _)| *end == from);
-        let known = place.and_then(|at| ends.known.remove(at));
-        ReadBegun {
+        let index = ends.positions.iter().position(|(end, _)| *end == from);
+        let entry = index.and_then(|index| ends.positions.remove(index));
+        ReadStart {
             truncations: ends.truncations,
-            position: known.map(|(_, position)| position),
+            position: entry.map(|(_, position)| position),
         }
     }
 
-    pub(crate) fn end(&self, begun: &ReadBegun, to: Offset, position: u64) {
+    pub(crate) fn end(&self, read_start: &ReadStart, to: Offset, position: u64) {
         let mut ends = self.0.lock();
-        if ends.truncations == begun.truncations {
-            if ends.known.len() == MOST {
-                ends.known.pop_front();
+        if ends.truncations == read_start.truncations {
+            if ends.positions.len() == MAX_ENDS {
+                ends.positions.pop_front();
             }
-            ends.known.push_back((to, position));
+            ends.positions.push_back((to, position));
         }
     }
 
-    /// The segment is shorter now.
+    /// Forgets all ends, because the segment was truncated.
     pub(crate) fn on_truncated(&self) {
         let mut ends = self.0.lock();
         ends.truncations += 1;
-        ends.known.clear();
+        ends.positions.clear();
     }
 }

@@ -20,25 +20,25 @@ const DECOMPRESSED_MAX: usize = 64 << 20;
 /// Bytes to read at a time while searching for a batch.
 const SCAN_BLOCK: usize = 64 << 10;
 
-/// What the writer shares with the readers.
+/// The state that the writer shares with the readers.
 pub(crate) struct LogShared<D: Dir> {
     pub(crate) segments: RwLock<Vec<Arc<Segment<D>>>>,
     tail: Mutex<Tail>,
     log_start: AtomicU64,
     /// The base offset of the first batch, which may be below the log start.
     first_batch: AtomicU64,
-    /// The log start on disk.
+    /// The durable log start offset.
     flushed_start: AtomicU64,
-    /// What the last pass of compaction has done.
+    /// The log's compaction state.
     compacted: Mutex<Compacted>,
     has_gaps: AtomicBool,
     /// Held while segments are rewritten: by one repair, or by one pass of compaction.
     pub(crate) rewriting: Mutex<()>,
-    /// A repair waits for the end of a pass of compaction, which then ends early.
+    /// Whether a repair is waiting for `rewriting`. A compaction pass then stops early.
     pub(crate) repair_waits: AtomicBool,
-    /// How often segments were replaced or deleted.
+    /// The number of times that segments have been replaced or deleted.
     pub(crate) rewrites: AtomicU64,
-    /// How often compaction was canceled. A pass ends early when this number changes.
+    /// The number of times that compaction has been canceled. A pass stops early when this number changes.
     pub(crate) cancellations: AtomicU64,
 }
 
@@ -106,8 +106,8 @@ impl<D: Dir> LogShared<D> {
         self.flushed_start.store(start.get(), Ordering::Release);
     }
 
-    /// The base offset of the first batch. `None` while the log start is not on disk: a power loss would bring back what was
-    /// deleted.
+    /// The base offset of the first batch. `None` while the log start is not durable, because a power loss could bring
+    /// back deleted records.
     pub(crate) fn durable_first_batch(&self) -> Option<Offset> {
         let first = self.first_batch();
         (self.flushed_start() >= self.log_start()).then_some(first)
@@ -148,7 +148,7 @@ impl<D: Dir> LogReader<D> {
         self.shared.truncate_tail(Offset::ZERO);
 
         let mut segments = self.shared.segments.write();
-        // Their lists of aborted transactions go with them (TX-6).
+        // Their lists of aborted transactions are dropped with them (TX-6).
         self.shared.rewrites.fetch_add(1, Ordering::AcqRel);
         segments.clear();
     }
@@ -159,20 +159,20 @@ impl<D: Dir> LogReader<D> {
         segments.iter().map(|segment| segment.size()).sum()
     }
 
-    /// What the last pass of compaction has done, here or in the logs that this one was copied from.
+    /// The log's compaction state. The clean end includes that of the logs that this one was copied from.
     pub fn compacted(&self) -> Compacted {
         let mut compacted = self.shared.compacted();
         compacted.clean_end = compacted.clean_end.max(compacted.source_clean_end);
         compacted
     }
 
-    /// The segments from the oldest to the active one, at a wall-clock time.
+    /// Summaries of the segments, from the oldest to the active one. `now` is the wall-clock time.
     pub fn segments(&self, now: Timestamp) -> Vec<SegmentSummary> {
         let segments = self.shared.segments.read();
         let last = segments.len().saturating_sub(1);
         let numbered = segments.iter().enumerate();
         numbered
-            .map(|(at, segment)| segment.summary(now, at < last))
+            .map(|(index, segment)| segment.summary(now, index < last))
             .collect()
     }
 
@@ -204,17 +204,18 @@ impl<D: Dir> LogReader<D> {
         let segments = self.shared.segments.read();
         let next = segments.partition_point(|segment| segment.base <= offset);
         match next.checked_sub(1) {
-            Some(at) if offset >= self.shared.first_batch() => Ok(Arc::clone(&segments[at])),
+            Some(index) if offset >= self.shared.first_batch() => Ok(Arc::clone(&segments[index])),
             _ => Err(ReadError::NotInLog(offset)),
         }
     }
 
-    /// Where the next segment begins, if there is one. `None` if this one was removed or replaced.
+    /// The base offset of the next segment, or `Some(None)` if this is the last one. `None` if this segment was removed
+    /// or replaced.
     fn next_base(&self, segment: &Arc<Segment<D>>) -> Option<Option<Offset>> {
         let segments = self.shared.segments.read();
         let next = segments.partition_point(|other| other.base <= segment.base);
-        let this = segments.get(next.checked_sub(1)?)?;
-        Arc::ptr_eq(this, segment).then(|| segments.get(next).map(|following| following.base))
+        let current = segments.get(next.checked_sub(1)?)?;
+        Arc::ptr_eq(current, segment).then(|| segments.get(next).map(|following| following.base))
     }
 
     fn read_disk(
@@ -226,8 +227,8 @@ impl<D: Dir> LogReader<D> {
         let mut to = from;
         while to < up_to {
             let segment = self.segment_of(to)?;
-            let read = self.read_segment(&segment, to, up_to, max_bytes);
-            let failure = match read {
+            let result = self.read_segment(&segment, to, up_to, max_bytes);
+            let failure = match result {
                 Ok(Some(slice)) => {
                     return Ok(LogSlice {
                         from: slice.from.min(from),
@@ -237,13 +238,16 @@ impl<D: Dir> LogReader<D> {
                 Ok(None) => None,
                 Err(error) => Some(error),
             };
-            // Ask only now: if the log was truncated during the read, there is no next segment.
+
+            // Look up the next segment only after the read, because a concurrent truncation may have removed it. If
+            // this segment was replaced or removed, retry.
             let Some(following) = self.next_base(&segment) else {
                 continue;
             };
             if let Some(error) = failure {
                 return Err(error);
             }
+
             let Some(next) = following else {
                 break;
             };
@@ -260,6 +264,7 @@ impl<D: Dir> LogReader<D> {
             }
             to = next.min(up_to);
         }
+
         let bytes = Bytes::new();
         Ok(LogSlice { from, to, bytes })
     }
@@ -272,10 +277,11 @@ impl<D: Dir> LogReader<D> {
         up_to: Offset,
         max_bytes: usize,
     ) -> Result<Option<LogSlice>, ReadError> {
-        let begun = segment.read_ends.begin(from);
+        let read_start = segment.read_ends.begin(from);
         let size = segment.size();
-        let indexed = || segment.index.read().position_of(from);
-        let start = begun.position.unwrap_or_else(indexed);
+        let position_from_index = || segment.index.read().position_of(from);
+        let start = read_start.position.unwrap_or_else(position_from_index);
+
         let has_gaps = self.shared.has_gaps();
         let first = find_batch(segment, start, size, has_gaps, |header| {
             header.end_offset() > from
@@ -283,12 +289,13 @@ impl<D: Dir> LogReader<D> {
         let Some((position, header)) = first else {
             return Ok(None);
         };
-        let want = header.size.max(max_bytes).min((size - position) as usize);
-        let mut bytes = Bytes::from(read_block(segment, position, want)?);
+
+        let read_len = header.size.max(max_bytes).min((size - position) as usize);
+        let mut bytes = Bytes::from(read_block(segment, position, read_len)?);
         let mut end = 0;
         let mut rest = bytes.clone();
         let mut to = from;
-        // The data above `up_to` may be truncated and rewritten at this moment, so do not check it.
+        // Data above `up_to` may be in the middle of being truncated and rewritten, so do not check it.
         while rest.len() >= HEADER_LEN && to < up_to {
             let corrupt = |source| ReadError::Corrupt {
                 path: segment.path.clone(),
@@ -301,8 +308,9 @@ impl<D: Dir> LogReader<D> {
                 break;
             }
             let header = BatchHeader::read(&rest).map_err(corrupt)?;
-            // The first batch may begin below `from`. A base offset that changed on disk would
-            // mislead the reader.
+
+            // The first batch may begin below `from`. Every other one must follow its predecessor, because a corrupt
+            // base offset would mislead the reader.
             let is_first = end == 0 && header.base_offset <= from;
             if !is_first && !header.follows(to, has_gaps) {
                 return Err(corrupt(BatchError::OutOfPlace {
@@ -310,20 +318,25 @@ impl<D: Dir> LogReader<D> {
                     got: header.base_offset,
                 }));
             }
+
             if header.end_offset() > up_to {
                 if header.base_offset < up_to {
-                    // Damage may have moved its end.
+                    // Check the CRC, because corruption may have changed the batch's end offset.
                     Batch::parse(rest.split_to(size)).map_err(corrupt)?;
                 }
                 to = to.max(header.base_offset.min(up_to));
                 break;
             }
+
             Batch::parse(rest.split_to(size)).map_err(corrupt)?;
             to = header.end_offset();
             end += size;
         }
-        segment.read_ends.end(&begun, to, position + end as u64);
-        if end < want / 2 {
+
+        segment
+            .read_ends
+            .end(&read_start, to, position + end as u64);
+        if end < read_len / 2 {
             // Copy the batches, so that they do not keep the larger buffer alive.
             bytes = Bytes::copy_from_slice(&bytes[..end]);
         }
@@ -345,14 +358,14 @@ impl<D: Dir> LogReader<D> {
     }
 
     /// Whether none of these segments was removed or replaced.
-    pub(crate) fn has_all(&self, known: &[Arc<Segment<D>>]) -> bool {
+    pub(crate) fn has_all(&self, snapshot: &[Arc<Segment<D>>]) -> bool {
         let segments = self.shared.segments.read();
-        let is_there =
+        let is_present =
             |segment: &Arc<Segment<D>>| segments.iter().any(|other| Arc::ptr_eq(segment, other));
-        known.iter().all(is_there)
+        snapshot.iter().all(is_present)
     }
 
-    /// Searches the segments, and again if it fails because some were removed or replaced during the search.
+    /// Runs `search` on the segments, and retries if it fails because some were removed or replaced in the meantime.
     fn search<T>(
         &self,
         search: impl Fn(&[Arc<Segment<D>>]) -> Result<T, ReadError>,
@@ -364,65 +377,69 @@ impl<D: Dir> LogReader<D> {
                 return Err(ReadError::NotInLog(self.shared.log_start()));
             }
 
-            let found = search(&segments);
-            if found.is_ok() || self.has_all(&segments) {
-                return found;
+            let result = search(&segments);
+            if result.is_ok() || self.has_all(&segments) {
+                return result;
             }
         }
     }
 
-    /// The first record below `up_to` with a timestamp of at least `at`, and its timestamp.
+    /// The offset and timestamp of the first record below `up_to` whose timestamp is at least `timestamp`.
     ///
     /// # Errors
     /// [`ReadError`] with the file and the position.
     pub fn offset_for_timestamp(
         &self,
-        at: Timestamp,
+        timestamp: Timestamp,
         up_to: Offset,
     ) -> Result<Option<(Offset, Timestamp)>, ReadError> {
         self.search(|segments| {
             for segment in segments {
-                let found = self.first_in_segment(segment, at)?;
-                if found.is_some() {
-                    return Ok(found.filter(|(offset, _)| *offset < up_to));
+                if let Some((offset, timestamp)) = self.first_in_segment(segment, timestamp)? {
+                    return Ok((offset < up_to).then_some((offset, timestamp)));
                 }
             }
             Ok(None)
         })
     }
 
-    /// The first record of a segment with a timestamp of at least `at`, and its timestamp.
+    /// The offset and timestamp of the first record in a segment whose timestamp is at least `timestamp`.
     fn first_in_segment(
         &self,
         segment: &Segment<D>,
-        at: Timestamp,
+        timestamp: Timestamp,
     ) -> Result<Option<(Offset, Timestamp)>, ReadError> {
-        let Some(mut position) = segment.index.read().position_of_time(at) else {
+        let Some(mut position) = segment.index.read().position_of_time(timestamp) else {
             return Ok(None);
         };
-        let (size, has_gaps) = (segment.size(), self.shared.has_gaps());
-        while let Some((found, header)) = find_batch(segment, position, size, has_gaps, |header| {
-            header.newest() >= at
-        })? {
-            let bytes = Bytes::from(read_block(segment, found, header.size)?);
+
+        let size = segment.size();
+        let has_gaps = self.shared.has_gaps();
+        while let Some((batch_position, header)) =
+            find_batch(segment, position, size, has_gaps, |header| {
+                header.newest() >= timestamp
+            })?
+        {
+            let bytes = Bytes::from(read_block(segment, batch_position, header.size)?);
             let batch = Batch::parse(bytes).map_err(|source| ReadError::Corrupt {
                 path: segment.path.clone(),
-                position: found,
+                position: batch_position,
                 offset: header.base_offset,
                 source,
             })?;
-            let found_at = first_since(&batch, at, self.shared.log_start());
-            if found_at.is_some() {
-                return Ok(found_at);
+
+            let record = first_since(&batch, timestamp, self.shared.log_start());
+            if record.is_some() {
+                return Ok(record);
             }
-            position = found + header.size as u64;
+            position = batch_position + header.size as u64;
         }
         Ok(None)
     }
 }
 
 impl<D: Dir> LogReader<D> {
-    /// The first record below `up_to` with the highest timestamp, and this timestamp.
+    /// The offset and timestamp of the first record below `up_to` that has the highest timestamp.
     ///
     /// # Errors
     /// [`ReadError`] with the file and the position.
@@ -430,17 +447,18 @@ impl<D: Dir> LogReader<D> {
         &self,
         up_to: Offset,
     ) -> Result<Option<(Offset, Timestamp)>, ReadError> {
-        let highest = self.search(|segments| {
-            let mut highest = None;
-            for (number, segment) in segments.iter().enumerate() {
-                let next = segments.get(number + 1);
-                if next.is_some_and(|following| following.base <= up_to) {
-                    highest = highest.max(segment.index.read().max_timestamp());
+        let max_timestamp = self.search(|segments| {
+            let mut max_timestamp = None;
+            for (index, segment) in segments.iter().enumerate() {
+                let next = segments.get(index + 1);
+                if next.is_some_and(|next| next.base <= up_to) {
+                    max_timestamp = max_timestamp.max(segment.index.read().max_timestamp());
                     continue;
                 }
+
                 let last = segment.index.read().last_before(up_to).copied();
                 let Some(entry) = last else { break };
-                highest = highest.max(Some(entry.max_timestamp_before));
+                max_timestamp = max_timestamp.max(Some(entry.max_timestamp_before));
                 // The index is sparse: look at the batches after its last entry, too.
                 find_batch(
                     segment,
@@ -450,29 +468,36 @@ impl<D: Dir> LogReader<D> {
                     |header| {
                         let is_below = header.end_offset() <= up_to;
                         if is_below {
-                            highest = highest.max(Some(header.newest()));
+                            max_timestamp = max_timestamp.max(Some(header.newest()));
                         }
                         !is_below
                     },
                 )?;
                 break;
             }
-            Ok(highest)
+            Ok(max_timestamp)
         })?;
-        match highest {
+
+        match max_timestamp {
             Some(timestamp) => self.offset_for_timestamp(timestamp, up_to),
             None => Ok(None),
         }
     }
 }
 
-/// The first record from `log_start` on with a timestamp of at least `at`. A producer may have written a batch that
-/// cannot be decoded. Its first offset then stands for the records, so that the lookup still works
-/// for everyone else.
-fn first_since(batch: &Batch, at: Timestamp, log_start: Offset) -> Option<(Offset, Timestamp)> {
+/// The first record from `log_start` on whose timestamp is at least `timestamp`.
+///
+/// A producer may have written a batch that cannot be decoded. Its first offset is then returned, so that one bad batch
+/// does not break lookups by time.
+fn first_since(
+    batch: &Batch,
+    timestamp: Timestamp,
+    log_start: Offset,
+) -> Option<(Offset, Timestamp)> {
     if batch.end_offset() <= log_start {
         return None;
     }
+
     let first = batch.base_offset().max(log_start);
     let undecodable = Some((first, batch.header().newest()));
     let Ok(mut scan) = batch.scan(DECOMPRESSED_MAX) else {
@@ -480,7 +505,7 @@ fn first_since(batch: &Batch, at: Timestamp, log_start: Offset) -> Option<(Offse
     };
     loop {
         match scan.next_record() {
-            Ok(Some(record)) if record.timestamp >= at && record.offset >= log_start => {
+            Ok(Some(record)) if record.timestamp >= timestamp && record.offset >= log_start => {
                 return Some((record.offset, record.timestamp));
             }
             Ok(Some(_)) => {}
@@ -496,14 +521,14 @@ fn read_block<D: Dir>(
     len: usize,
 ) -> Result<Vec<u8>, ReadError> {
     let mut block = vec![0; len];
-    let read = segment
+    let count = segment
         .file
         .read_at(&mut block, position)
         .map_err(|source| ReadError::Io {
             path: segment.path.clone(),
             source,
         })?;
-    block.truncate(read);
+    block.truncate(count);
     Ok(block)
 }
 
@@ -513,21 +538,24 @@ pub(crate) fn base_of_batch_at<D: Dir>(
     offset: Offset,
     has_gaps: bool,
 ) -> Result<Offset, ReadError> {
-    let above = segments.partition_point(|segment| segment.base <= offset);
-    let holder = above.checked_sub(1).and_then(|at| segments.get(at));
-    let Some(segment) = holder.filter(|segment| segment.base < offset) else {
-        return Ok(offset);
+    let next_index = segments.partition_point(|segment| segment.base <= offset);
+    let segment = match segments[..next_index].last() {
+        Some(segment) if segment.base < offset => segment,
+        _ => return Ok(offset),
     };
+
     let from = segment.index.read().position_of(offset);
-    let found = find_batch(segment, from, segment.size(), has_gaps, |header| {
+    let batch = find_batch(segment, from, segment.size(), has_gaps, |header| {
         header.end_offset() > offset
     })?;
-    Ok(found.map_or(offset, |(_, header)| header.base_offset.min(offset)))
+    Ok(batch.map_or(offset, |(_, header)| header.base_offset.min(offset)))
 }
 
-/// The first batch from `position` on whose header `matches`. Reads only headers. A batch
-/// that claims to extend beyond `size`, where a batch must end, is corrupt: the search would miss
-/// everything after it. So is one with fewer records than offsets, unless the log `has_gaps`.
+/// Finds the first batch from `position` on whose header `matches`, reading only headers. `size` must be a batch
+/// boundary.
+///
+/// A batch that claims to extend beyond `size` is reported as corrupt, because the search would miss everything after
+/// it. So is a batch with fewer records than offsets, unless the log `has_gaps`.
 pub(crate) fn find_batch<D: Dir>(
     segment: &Segment<D>,
     mut position: u64,
@@ -536,26 +564,28 @@ pub(crate) fn find_batch<D: Dir>(
     mut matches: impl FnMut(&BatchHeader) -> bool,
 ) -> Result<Option<(u64, BatchHeader)>, ReadError> {
     let mut block = Vec::new();
-    let mut block_at = position;
+    let mut block_position = position;
     let mut last_size = 0;
     while position < size {
-        let in_block = (position - block_at) as usize;
+        let in_block = (position - block_position) as usize;
         if block.len() < in_block + MARKER_LEN.min((size - position) as usize) {
-            block_at = position;
-            let want = if last_size > SCAN_BLOCK {
+            block_position = position;
+            let read_len = if last_size > SCAN_BLOCK {
                 MARKER_LEN
             } else {
                 SCAN_BLOCK
             };
-            block = read_block(segment, position, want.min((size - position) as usize))?;
+            block = read_block(segment, position, read_len.min((size - position) as usize))?;
         }
-        let bytes = &block[(position - block_at) as usize..];
+
+        let bytes = &block[(position - block_position) as usize..];
         let header = BatchHeader::read(bytes).map_err(|source| ReadError::Corrupt {
             path: segment.path.clone(),
             position,
             offset: segment.base,
             source,
         })?;
+
         let have = size - position;
         if header.size as u64 > have {
             return Err(ReadError::Corrupt {
@@ -579,6 +609,7 @@ pub(crate) fn find_batch<D: Dir>(
                 },
             });
         }
+
         if matches(&header) {
             return Ok(Some((position, header)));
         }

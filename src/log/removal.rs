@@ -1,5 +1,5 @@
-//! Removes the directories of deleted partitions after a grace period. This needs a thread of its
-//! own, because removing a large log takes long.
+//! Removes the directories of deleted partitions after a grace period. This runs on its own thread, because removing a
+//! large log is slow.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -37,7 +37,8 @@ impl RemovalThread {
                     if wakeup == Err(mpsc::RecvTimeoutError::Disconnected) {
                         return;
                     }
-                    // One pass finds everything deleted until now.
+
+                    // One pass handles all deletions so far, so discard the other wakeups.
                     wakeup_receiver.try_iter().for_each(drop);
                 }
             })?;
@@ -46,8 +47,8 @@ impl RemovalThread {
 
     /// Wakes the thread after partitions were deleted.
     pub(crate) fn wake(&self) {
-        // The thread ends only if it panics. Then the next start removes the directories.
-        let _ended = self.wakeups.send(());
+        // The thread only exits early if it panics. The directories are then removed after the next restart.
+        let _result = self.wakeups.send(());
     }
 }
 
@@ -66,27 +67,35 @@ impl RemovalSchedule {
                 return Some(Instant::now() + RETRY);
             }
         };
+
         let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH);
-        let (wall, now) = (since_1970.unwrap_or_default(), Instant::now());
-        let mut due = BTreeMap::new();
+        let wall_time = since_1970.unwrap_or_default();
+        let now = Instant::now();
+
+        let mut deadlines = BTreeMap::new();
         for name in entries.into_iter().map(|entry| entry.name) {
-            let Some(deleted) = deleted_at(&name) else {
+            let Some(deleted_millis) = deleted_at(&name) else {
                 continue;
             };
-            let age = wall.saturating_sub(Duration::from_millis(deleted));
-            let known = self.0.get(&name).copied();
-            let at = known.unwrap_or_else(|| now + grace.saturating_sub(age));
-            due.insert(name, at);
+            let age = wall_time.saturating_sub(Duration::from_millis(deleted_millis));
+            let deadline = self.0.get(&name).copied();
+            let deadline = deadline.unwrap_or_else(|| now + grace.saturating_sub(age));
+            deadlines.insert(name, deadline);
         }
-        for (name, at) in due.iter_mut().filter(|(_, at)| **at <= now) {
+
+        for (name, deadline) in deadlines
+            .iter_mut()
+            .filter(|(_, deadline)| **deadline <= now)
+        {
             let path = format!("{LOGS}/{name}");
             if let Err(error) = dir.remove_dir_all(&path) {
                 warn!(path, %error, "cannot remove a deleted partition; retrying later");
-                *at = now + RETRY;
+                *deadline = now + RETRY;
             }
         }
-        due.retain(|_, at| *at > now);
-        self.0 = due;
+
+        deadlines.retain(|_, deadline| *deadline > now);
+        self.0 = deadlines;
         self.0.values().min().copied()
     }
 }

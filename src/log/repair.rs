@@ -1,4 +1,4 @@
-//! Repairs a damaged segment while the log goes on: what cannot be read is copied from another replica (R13).
+//! Repairs a corrupt segment while the log stays in use, by copying its unreadable batches from another replica (R13).
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::segment_file::SegmentFile;
 use crate::slice::LogSlice;
 use crate::walk::{SegmentPart, SegmentWalk};
 
-/// Damage that a read has met.
+/// Damage that a read has encountered.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Damage {
     /// The first offset of the damaged segment; `None` if that is unknown.
@@ -49,7 +49,7 @@ impl ReadError {
 }
 
 impl LogError {
-    /// The damage, if a segment cannot be read or contains data that the log cannot have written.
+    /// The damage, if a segment cannot be read or is corrupt.
     pub fn damage(&self) -> Option<Damage> {
         match self {
             Self::Io { path, .. } | Self::Corrupt { path, .. } => {
@@ -60,7 +60,7 @@ impl LogError {
     }
 }
 
-/// Batches of another replica's log.
+/// Batches that were read from another replica's log.
 #[derive(Debug, Clone)]
 pub struct Copied {
     /// The batches.
@@ -69,24 +69,24 @@ pub struct Copied {
     pub compacted: Compacted,
 }
 
-/// What a repair has done.
+/// The result of a repair.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Repaired {
     /// The segment's file.
     pub path: String,
     /// The ranges of offsets that were copied. Empty if the damage was already gone.
     pub copied: Vec<Range<Offset>>,
-    /// The disk was too full for the new segment. The repair may work later.
+    /// Whether the disk was too full for the new segment. The repair may succeed later.
     pub lacks_space: bool,
 }
 
 /// Whether a segment can be repaired.
 pub enum Repair<D: Dir> {
-    /// Now.
+    /// The segment can be repaired now.
     Ready(RepairTicket<D>),
     /// Some of its records are not committed or not on disk yet.
     Later,
-    /// The log no longer has it.
+    /// The segment is no longer part of the log.
     Gone,
 }
 
@@ -110,25 +110,29 @@ impl<D: Dir> PartitionLog<D> {
         if self.active.base == base {
             self.close_segment()?;
         }
+
         let segments = self.shared.segments.read().clone();
-        let place = segments.iter().position(|segment| segment.base == base);
-        let found =
-            place.and_then(|at| Some((Arc::clone(&segments[at]), segments.get(at + 1)?.base)));
-        let Some((segment, end)) = found.filter(|(_, end)| *end > self.start.batch) else {
+        let Some([segment, next]) = segments.windows(2).find(|pair| pair[0].base == base) else {
             return Ok(Repair::Gone);
         };
-        // In a log with gaps, an opening knows the end of a segment only below the recovery point.
-        let on_disk = if self.shared.has_gaps() {
+        let end = next.base;
+        if end <= self.start.batch {
+            return Ok(Repair::Gone);
+        }
+
+        // In a log with gaps, recovery can determine the end of a segment only below the recovery point.
+        let durable_end = if self.shared.has_gaps() {
             self.checkpointed.recovery_point
         } else {
             self.flushed_end
         };
-        if end > self.high_watermark.min(on_disk) {
+        if end > self.high_watermark.min(durable_end) {
             return Ok(Repair::Later);
         }
+
         Ok(Repair::Ready(RepairTicket {
             rewriter: self.rewriter(),
-            segment,
+            segment: Arc::clone(segment),
             end,
             log_end: self.log_end,
             clean_end: self.clean_end().max(self.compacted().source_clean_end),
@@ -137,11 +141,11 @@ impl<D: Dir> PartitionLog<D> {
     }
 }
 
-/// A segment of which some batches were copied.
-struct Mended<'a, D: Dir> {
+/// The replacement for a corrupt segment, while it is being built from intact and copied batches.
+struct PatchedSegment<'a, D: Dir> {
     new: NewSegment<'a, D>,
     copied: Vec<Range<Offset>>,
-    /// Offsets are missing in what was copied.
+    /// Whether offsets are missing in the copied ranges.
     has_gaps: bool,
     /// The highest offset below which the other replica has compared keys.
     compared_end: Offset,
@@ -150,35 +154,38 @@ struct Mended<'a, D: Dir> {
 }
 
 impl<D: Dir> RepairTicket<D> {
-    /// Writes the segment anew. `copy` reads batches of a range from another in-sync replica, at least one.
+    /// Rewrites the segment. `copy` must read at least one batch of the given range from another in-sync replica.
     ///
     /// # Errors
-    /// What has failed, as text. The log stays as it is.
+    /// A description of the failure. The log is unchanged.
     pub fn run(
         self,
         mut copy: impl FnMut(Range<Offset>) -> Result<Copied, String>,
     ) -> Result<Repaired, String> {
         let shared = &self.rewriter.shared;
         shared.repair_waits.store(true, Ordering::Release);
-        let _alone = shared.rewriting.lock();
+        let _rewrite_guard = shared.rewriting.lock();
         shared.repair_waits.store(false, Ordering::Release);
+
         if !LogReader::new(Arc::clone(shared)).has_all(std::slice::from_ref(&self.segment)) {
-            // Compaction has read and replaced it, or it was deleted.
+            // Compaction has already read and replaced the segment, or it was deleted.
             return Ok(self.repaired(Vec::new()));
         }
-        let done = self.repair(&mut copy);
-        if done.is_err() {
-            let discarded = self.rewriter.discard_all();
-            discarded.map_err(|error| error.to_string())?;
+
+        let result = self.repair(&mut copy);
+        if result.is_err() {
+            self.rewriter
+                .discard_all()
+                .map_err(|error| error.to_string())?;
         }
-        match done {
-            // Records were deleted that it was to copy.
+        match result {
+            // The records that were to be copied have been deleted or truncated.
             Err(_) if self.rewriter.is_outdated() => Ok(self.repaired(Vec::new())),
             Err(_) if self.rewriter.dir.claim_space(BLOCK as u64).is_err() => Ok(Repaired {
                 lacks_space: true,
                 ..self.repaired(Vec::new())
             }),
-            done => done,
+            result => result,
         }
     }
 
@@ -195,53 +202,62 @@ impl<D: Dir> RepairTicket<D> {
         &self,
         copy: &mut impl FnMut(Range<Offset>) -> Result<Copied, String>,
     ) -> Result<Repaired, String> {
-        let text = |error: LogError| error.to_string();
+        let to_message = |error: LogError| error.to_string();
         let shared = &self.rewriter.shared;
-        // With gaps, a batch with a changed offset can look right.
+
+        // In a log with gaps, a batch with a corrupt offset can look valid, so the whole segment must be copied.
         let merged = if shared.has_gaps() {
             None
         } else {
             self.merge(copy)?
         };
-        let mut mended = match merged {
-            Some(mended) => mended,
+        let mut patched = match merged {
+            Some(patched) => patched,
             None => {
-                let mut mended = self.begin().map_err(text)?;
+                let mut patched = self.begin().map_err(to_message)?;
                 let first = self.segment.base.max(self.rewriter.first_batch);
-                mended.has_gaps = first > self.segment.base;
-                self.copy_range(&mut mended, first..self.end, copy)?;
-                mended
+                patched.has_gaps = first > self.segment.base;
+                self.copy_range(&mut patched, first..self.end, copy)?;
+                patched
             }
         };
-        if mended.copied.is_empty() {
-            self.rewriter.discard(mended.new).map_err(text)?;
+
+        if patched.copied.is_empty() {
+            self.rewriter.discard(patched.new).map_err(to_message)?;
             return Ok(self.repaired(Vec::new()));
         }
-        mended.new.flush().map_err(text)?;
-        let copied = |before| Compacted {
-            compared_end: mended.compared_end,
-            tombstones_complete_from: mended.horizon,
-            ..before
+        patched.new.flush().map_err(to_message)?;
+
+        let with_source_state = |previous| Compacted {
+            compared_end: patched.compared_end,
+            tombstones_complete_from: patched.horizon,
+            ..previous
         };
-        let before = shared.compacted();
-        if before.knows_less_than(&copied(before)) && !self.rewriter.note(copied).map_err(text)? {
+        let previous = shared.compacted();
+        if previous.knows_less_than(&with_source_state(previous))
+            && !self
+                .rewriter
+                .update_compacted(with_source_state)
+                .map_err(to_message)?
+        {
             return Ok(self.repaired(Vec::new()));
         }
-        let replaced = self.rewriter.replace(
+
+        let outcome = self.rewriter.replace(
             std::slice::from_ref(&self.segment),
-            mended.new,
-            mended.has_gaps,
+            patched.new,
+            patched.has_gaps,
         );
-        Ok(self.repaired(match replaced.map_err(text)? {
-            Replaced::Done => mended.copied,
+        Ok(self.repaired(match outcome.map_err(to_message)? {
+            Replaced::Done => patched.copied,
             Replaced::Deleted | Replaced::Changed => Vec::new(),
         }))
     }
 
-    fn begin(&self) -> Result<Mended<'_, D>, LogError> {
+    fn begin(&self) -> Result<PatchedSegment<'_, D>, LogError> {
         let mut new = self.rewriter.begin(&self.segment)?;
         new.stored.end = self.end;
-        Ok(Mended {
+        Ok(PatchedSegment {
             new,
             copied: Vec::new(),
             has_gaps: false,
@@ -250,17 +266,19 @@ impl<D: Dir> RepairTicket<D> {
         })
     }
 
-    /// Keeps the intact batches, and copies the others. `None` if that is not possible: a changed offset can look right, and
-    /// no replica has what was deleted.
+    /// Keeps the intact batches, and copies the others. Returns `None` if the whole segment has to be copied instead,
+    /// because a corrupt offset went unnoticed or because the damage affects deleted records, which no replica has.
     fn merge(
         &self,
         copy: &mut impl FnMut(Range<Offset>) -> Result<Copied, String>,
-    ) -> Result<Option<Mended<'_, D>>, String> {
-        let text = |error: LogError| error.to_string();
-        let (dir, folder) = (&*self.rewriter.dir, &self.rewriter.folder);
-        let mut mended = self.begin().map_err(text)?;
+    ) -> Result<Option<PatchedSegment<'_, D>>, String> {
+        let to_message = |error: LogError| error.to_string();
+        let dir = &*self.rewriter.dir;
+        let folder = &self.rewriter.folder;
+        let mut patched = self.begin().map_err(to_message)?;
         let mut next = self.segment.base;
-        let mut walk = SegmentWalk::open(dir, folder, self.segment.base).map_err(text)?;
+        let mut walk = SegmentWalk::open(dir, folder, self.segment.base).map_err(to_message)?;
+
         loop {
             let batch = match walk.next_part() {
                 Ok(Some(SegmentPart::Batch { batch, .. })) => batch,
@@ -271,82 +289,94 @@ impl<D: Dir> RepairTicket<D> {
                     break;
                 }
             };
-            let (base, end) = (batch.base_offset(), batch.end_offset());
-            // Offset and epoch are outside a batch's CRC.
+
+            let base = batch.base_offset();
+            let end = batch.end_offset();
+            // The CRC does not cover the offset and the epoch, so check them separately.
             let is_in_place = base >= next && end <= self.end && batch.header().is_dense();
             if !is_in_place || self.epochs.epoch_at(base) != Some(batch.leader_epoch()) {
                 continue;
             }
+
             if base > next
                 && (next < self.rewriter.first_batch
-                    || self.copy_range(&mut mended, next..base, copy).is_err())
+                    || self.copy_range(&mut patched, next..base, copy).is_err())
             {
                 return Ok(None);
             }
-            mended.new.add(&batch).map_err(text)?;
+            patched.new.add(&batch).map_err(to_message)?;
             next = end;
         }
+
         if next < self.end {
             if next < self.rewriter.first_batch {
                 return Ok(None);
             }
-            self.copy_range(&mut mended, next..self.end, copy)?;
+            self.copy_range(&mut patched, next..self.end, copy)?;
         }
-        if !mended.has_gaps && mended.new.stored.index.heads() != self.segment.index.read().heads()
+
+        if !patched.has_gaps
+            && patched.new.stored.index.heads() != self.segment.index.read().heads()
         {
             debug!(path = self.segment.path, "the whole segment is copied");
             return Ok(None);
         }
-        Ok(Some(mended))
+        Ok(Some(patched))
     }
 
     /// Copies the batches of a range from another replica.
     fn copy_range(
         &self,
-        mended: &mut Mended<'_, D>,
+        patched: &mut PatchedSegment<'_, D>,
         range: Range<Offset>,
         copy: &mut impl FnMut(Range<Offset>) -> Result<Copied, String>,
     ) -> Result<(), String> {
         let mut next = range.start;
         while next < range.end {
-            let before = next;
+            let previous_next = next;
             let Copied { slice, compacted } = copy(next..range.end)?;
             self.check_compaction(&range, compacted)?;
-            mended.compared_end = mended.compared_end.max(compacted.compared_end);
-            mended.horizon = mended.horizon.max(compacted.horizon);
+            patched.compared_end = patched.compared_end.max(compacted.compared_end);
+            patched.horizon = patched.horizon.max(compacted.horizon);
+
             let batches = Batch::split(slice.bytes).map_err(|error| error.to_string())?;
             for batch in batches {
-                let (base, end) = (batch.base_offset(), batch.end_offset());
-                let is_ours = self.epochs.epoch_at(base) == Some(batch.leader_epoch());
-                if base < next || end > range.end || !is_ours {
+                let base = batch.base_offset();
+                let end = batch.end_offset();
+                let has_expected_epoch = self.epochs.epoch_at(base) == Some(batch.leader_epoch());
+                if base < next || end > range.end || !has_expected_epoch {
                     return Err(format!(
                         "the other replica has a different batch at offset {next}"
                     ));
                 }
-                mended.has_gaps |= base > next || !batch.header().is_dense();
-                mended.new.add(&batch).map_err(|error| error.to_string())?;
+                patched.has_gaps |= base > next || !batch.header().is_dense();
+                patched.new.add(&batch).map_err(|error| error.to_string())?;
                 next = end;
             }
-            mended.has_gaps |= slice.to > next;
+
+            patched.has_gaps |= slice.to > next;
             next = next.max(slice.to.min(range.end));
-            if next == before {
+            if next == previous_next {
                 return Err(format!(
                     "the other replica has no records from offset {next} on"
                 ));
             }
         }
-        mended.copied.push(range);
+
+        patched.copied.push(range);
         Ok(())
     }
 
-    /// Whether records of a log that is compacted so far can stand among those of this one (R20).
+    /// Checks that records from a log with the compaction state `other` can safely be mixed with those of this log
+    /// (R20).
     fn check_compaction(&self, range: &Range<Offset>, other: Compacted) -> Result<(), String> {
         let own = self.rewriter.shared.compacted();
         let clean_end = self.clean_end.max(own.clean_end);
         let may_have_older = other.clean_end < clean_end && range.start < clean_end;
         let lacks_tombstones = clean_end < other.horizon;
-        // Each replica notes how far its leader had compared keys before an unclean election.
+        // Each replica records how far its leader had compared keys before an unclean election.
         let lacks_replacements = other.compared_end > self.log_end.max(own.compared_end);
+
         if may_have_older || lacks_tombstones || lacks_replacements {
             return Err("the other replica is not compacted as far as this one".to_owned());
         }

@@ -1,8 +1,10 @@
-//! Work on a log's files that a background thread does while the log goes on. It saves what the next opening needs to
-//! know about a segment, so that it does not read the segment: its index with the leader epochs, and the producers at its
-//! end (S21). It also removes deleted segments (R15), and drops records from the page cache (S71).
+//! File work that a background thread does while the log stays in use:
 //!
-//! The saved files are not synced. A power loss may tear one; its CRC shows that, and the opening reads the segment.
+//! - It saves a segment's index, leader epochs and producer state, so that recovery need not read the segment (S21).
+//! - It removes deleted segments (R15).
+//! - It evicts records from the page cache (S71).
+//!
+//! Saved files are not synced. If a power loss tears one, its CRC no longer matches, and recovery reads the segment.
 
 use std::io;
 use std::sync::Arc;
@@ -14,7 +16,7 @@ use parking_lot::Mutex;
 use quorate_types::Offset;
 use tracing::{error, warn};
 
-use crate::dir::{Dir, DirFile, OpenMode, remove_if_there, write_beside};
+use crate::dir::{Dir, DirFile, OpenMode, remove_if_exists, replace_file_unsynced};
 use crate::error::{LogError, at};
 use crate::index::StoredIndex;
 use crate::merge::Merge;
@@ -24,60 +26,64 @@ use crate::segment_file::{SegmentFile, remove_segments, write_derived};
 /// How many producer snapshots to keep besides the newest.
 const SNAPSHOTS_KEPT: usize = 1;
 
-/// How often a log was truncated. A save that is older than the last truncation does nothing. Whoever holds the lock
-/// decides what is in the log's small files.
+/// The log's current generation, behind the lock that serializes changes to its small files. A ticket holds the lock
+/// while it runs, and does nothing if it belongs to an older generation.
 pub(crate) type SaveGate = Arc<Mutex<u64>>;
 
-/// The state of a log to save.
+/// A snapshot of a log's state that is to be saved.
 pub struct SaveTicket<D: Dir> {
     pub(crate) dir: Arc<D>,
     pub(crate) folder: String,
     pub(crate) segment: Arc<Segment<D>>,
-    /// Without the entries of the index.
+    /// The index without its entries, which are copied from the segment when the ticket runs.
     pub(crate) stored: StoredIndex,
-    /// The state of the producers at the end; `None` if only the index is saved.
+    /// The encoded producer state at the end of the segment, or `None` if only the index is saved.
     pub(crate) producers: Option<Vec<u8>>,
     pub(crate) gate: SaveGate,
     pub(crate) generation: u64,
 }
 
 impl<D: Dir> SaveTicket<D> {
-    /// Writes the files. Does nothing if the log was truncated after this ticket was made.
+    /// Writes the files. Does nothing if the log was truncated after this ticket was created.
     ///
     /// # Errors
-    /// A disk error. The log does not need the files.
+    /// A disk error. The log works without these files.
     pub fn run(self) -> Result<(), LogError> {
-        let current = self.gate.lock();
-        if *current != self.generation {
+        let generation = self.gate.lock();
+        if *generation != self.generation {
             return Ok(());
         }
         self.write()
     }
 
     pub(crate) fn write(&self) -> Result<(), LogError> {
-        let (dir, folder, segment) = (&*self.dir, &self.folder, &self.segment);
-        let mut stored = self.stored.clone();
-        let index = &segment.index;
-        stored
+        let dir = &*self.dir;
+        let folder = &self.folder;
+        let segment = &self.segment;
+
+        let mut stored_index = self.stored.clone();
+        stored_index
             .index
-            .copy_entries(&index.read(), stored.size, stored.end);
+            .copy_entries(&segment.index.read(), stored_index.size, stored_index.end);
         if !segment.is_replaced.load(Ordering::Acquire) {
-            write_derived(dir, folder, segment.base, &stored)?;
+            write_derived(dir, folder, segment.base, &stored_index)?;
         }
+
         let Some(producers) = &self.producers else {
             return Ok(());
         };
-        let newest = SegmentFile::Snapshot.name(stored.end);
-        write_beside(dir, folder, &newest, producers).map_err(at(folder))?;
-        let names = dir.list(folder).map_err(at(folder))?;
-        let snapshots = || SegmentFile::Snapshot.offsets(&names);
-        let old = snapshots().count().saturating_sub(1 + SNAPSHOTS_KEPT);
-        let remove = |offset| remove_if_there(dir, &SegmentFile::Snapshot.path(folder, offset));
-        snapshots().take(old).try_for_each(remove)
+        let name = SegmentFile::Snapshot.name(stored_index.end);
+        replace_file_unsynced(dir, folder, &name, producers).map_err(at(folder))?;
+
+        let entries = dir.list(folder).map_err(at(folder))?;
+        let snapshots = || SegmentFile::Snapshot.offsets(&entries);
+        let excess_count = snapshots().count().saturating_sub(1 + SNAPSHOTS_KEPT);
+        let remove = |offset| remove_if_exists(dir, &SegmentFile::Snapshot.path(folder, offset));
+        snapshots().take(excess_count).try_for_each(remove)
     }
 }
 
-/// The removal of the segments entirely below a log start that is on disk.
+/// Removes the segments that are entirely below a durable log start.
 pub struct RemovalTicket<D: Dir> {
     pub(crate) dir: Arc<D>,
     pub(crate) folder: String,
@@ -87,42 +93,47 @@ pub struct RemovalTicket<D: Dir> {
 }
 
 impl<D: Dir> RemovalTicket<D> {
-    /// Removes the files. Does nothing if the log was truncated after this ticket was made: it may have begun anew at a
-    /// lower offset. What is left then goes with the next removal, or when the log is opened.
+    /// Removes the files. Does nothing if the log was truncated after this ticket was created, because it may have
+    /// started over at a lower offset. The files are then removed by the next removal, or when the log is opened.
     ///
     /// # Errors
     /// A disk error.
     pub fn run(self) -> Result<(), LogError> {
-        let current = self.gate.lock();
-        if *current != self.generation {
+        let generation = self.gate.lock();
+        if *generation != self.generation {
             return Ok(());
         }
-        let (dir, folder) = (&*self.dir, &self.folder);
+
+        let dir = &*self.dir;
+        let folder = &self.folder;
         Merge::finish(dir, folder)?;
-        let names = dir.list(folder).map_err(at(folder))?;
-        if let Some(newest) = SegmentFile::Snapshot.offsets(&names).next_back() {
-            // The producers could not be derived from the log any more.
+
+        let entries = dir.list(folder).map_err(at(folder))?;
+        if let Some(newest) = SegmentFile::Snapshot.offsets(&entries).next_back() {
+            // Sync the newest snapshot first. Once the segments are gone, the producer state cannot be rebuilt from
+            // them.
             let path = SegmentFile::Snapshot.path(folder, newest);
             let file = dir.open(&path, OpenMode::Read).map_err(at(&path))?;
             file.sync_data().map_err(at(&path))?;
             dir.sync_dir(folder).map_err(at(folder))?;
         }
-        let bases = SegmentFile::Log.offsets(&names);
-        let first = bases.filter(|base| *base <= self.start).max();
-        remove_segments(dir, folder, |base| Some(base) < first)
+
+        let bases = SegmentFile::Log.offsets(&entries);
+        let first_retained = bases.filter(|base| *base <= self.start).max();
+        remove_segments(dir, folder, |base| Some(base) < first_retained)
     }
 }
 
 /// Where the active segment ended when it was saved (S21). The next eviction ends there.
 #[derive(Clone, Copy)]
 pub(crate) struct EvictionMark {
-    /// The log's generation, and the base of the segment.
+    /// The log's generation, and the base offset of the segment.
     pub(crate) segment: (u64, Offset),
     pub(crate) size: u64,
     pub(crate) end: Offset,
 }
 
-/// Drops the beginning of a segment from the page cache.
+/// Evicts the beginning of a segment from the page cache.
 pub struct EvictionTicket<D: Dir> {
     pub(crate) file: Arc<D::File>,
     pub(crate) bytes: u64,
@@ -131,22 +142,22 @@ pub struct EvictionTicket<D: Dir> {
 }
 
 impl<D: Dir> EvictionTicket<D> {
-    /// Does nothing if the log was truncated after this ticket was made.
+    /// Does nothing if the log was truncated after this ticket was created.
     fn run(self) {
-        let current = self.gate.lock();
-        if *current == self.generation {
+        let generation = self.gate.lock();
+        if *generation == self.generation {
             self.file.forget_cached(self.bytes);
         }
     }
 }
 
-/// Work on the files of a log that nobody waits for.
+/// Background work on the files of a log. No request waits for it.
 pub enum FileWork<D: Dir> {
-    /// Save what the next opening needs.
+    /// Save the index and producer state for the next recovery.
     Save(SaveTicket<D>),
     /// Remove deleted segments.
     Remove(RemovalTicket<D>),
-    /// Drop records from the page cache (S71).
+    /// Evict records from the page cache (S71).
     Evict(EvictionTicket<D>),
 }
 
@@ -154,7 +165,7 @@ impl<D: Dir> FileWork<D> {
     /// Does the work.
     ///
     /// # Errors
-    /// A disk error. The log goes on without this work.
+    /// A disk error. The log continues to work.
     pub fn run(self) -> Result<(), LogError> {
         match self {
             Self::Save(ticket) => ticket.run(),
@@ -167,8 +178,8 @@ impl<D: Dir> FileWork<D> {
     }
 }
 
-/// The thread that works on the files of a directory's logs, in the order in which the work was submitted. When dropped,
-/// it first completes all of it.
+/// The thread that runs the [`FileWork`] of all logs, in the order of submission. Dropping it waits for all submitted
+/// work.
 pub struct Saver<D: Dir> {
     // A log hands out no work before its earlier work is done, so the number of segments bounds the channel.
     work: Option<Sender<FileWork<D>>>,
@@ -179,20 +190,20 @@ impl<D: Dir> Saver<D> {
     /// Starts the thread.
     ///
     /// # Errors
-    /// An error of the system if it cannot start a thread.
+    /// An I/O error if the thread cannot be started.
     pub fn start() -> io::Result<Self> {
         let (work, queue) = channel::<FileWork<D>>();
         let thread = thread::Builder::new()
             .name("quorate-save".to_owned())
             .spawn(move || {
                 for work in queue {
-                    let then = match &work {
+                    let message = match &work {
                         FileWork::Save(_) => "cannot save the index of a segment, so it will be rebuilt at the next start",
                         FileWork::Remove(_) => "cannot remove deleted segments; retrying with the next deletion or at the next start",
                         FileWork::Evict(_) => "cannot drop records from the page cache",
                     };
                     if let Err(error) = work.run() {
-                        warn!(%error, "{then}");
+                        warn!(%error, "{message}");
                     }
                 }
             })?;

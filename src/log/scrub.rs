@@ -1,4 +1,5 @@
-//! Checks segments that nobody reads, so that damage is found while other replicas can still repair it (R13).
+//! Checks closed segments in the background, so that corruption in data that is rarely read is found while other
+//! replicas can still repair it (R13).
 
 use std::sync::Arc;
 
@@ -8,7 +9,7 @@ use quorate_types::{Offset, PartitionId, Timestamp, TopicId, TopicPartition};
 use crate::checkpoint::{frame, unframe};
 use crate::dir::{Dir, DirFile, read_file, replace_file};
 use crate::error::{LogError, ReadError, at};
-use crate::identity::{encode_partition, partition_of};
+use crate::identity::{decode_partition, encode_partition};
 use crate::reader::LogReader;
 use crate::rewrite::BLOCK;
 use crate::segment::Segment;
@@ -18,24 +19,24 @@ pub(crate) const SCRUBBED: &str = "scrubbed";
 /// The size of the file's content: a time, the state of the round, and a partition.
 pub(crate) const SCRUBBED_LEN: usize = 8 + 1 + 20;
 
-/// States of a round.
+/// The states of a round, as they are stored in the file.
 const BEGUN: u8 = 0;
 const CHECKED: u8 = 1;
 const ENDED: u8 = 2;
 
-/// How far the checks of a node's logs are. A round checks each closed segment once.
+/// The progress of the background check of a node's logs. A round checks each closed segment once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ScrubProgress {
     /// When the round began, by the wall clock.
     pub began: Timestamp,
     /// The last partition that was checked; `None` at the beginning and at the end of a round.
     pub checked: Option<TopicPartition>,
-    /// Every partition was checked.
+    /// Whether every partition has been checked.
     pub has_ended: bool,
 }
 
 impl ScrubProgress {
-    /// Reads the progress. A missing or damaged file begins anew.
+    /// Reads the progress. If the file is missing or corrupt, a new round starts.
     pub(crate) fn read<D: Dir>(dir: &D) -> Self {
         let file = read_file(dir, SCRUBBED).ok().flatten();
         let body = file.as_deref().and_then(unframe);
@@ -50,7 +51,11 @@ impl ScrubProgress {
         let (state, partition) = rest.split_first()?;
         Some(Self {
             began: Timestamp::from_millis(i64::from_be_bytes(*began)),
-            checked: partition_of(partition).filter(|_| *state == CHECKED),
+            checked: if *state == CHECKED {
+                decode_partition(partition)
+            } else {
+                None
+            },
             has_ended: *state == ENDED,
         })
     }
@@ -69,16 +74,18 @@ impl ScrubProgress {
 }
 
 impl<D: Dir> LogReader<D> {
-    /// Reads the first closed segment that begins after `last`, and checks it against the CRCs of its batches and its index.
-    /// Returns where it begins; `None` if there is no such segment. `goes_on` is told how many bytes were read, and may
-    /// block, or end the check.
+    /// Checks the first closed segment that begins after `last` against the CRCs of its batches and against its index.
+    /// Returns its base offset, or `None` if there is no such segment.
+    ///
+    /// `should_continue` is called with the number of bytes after each read, and may block to throttle the check or return
+    /// `false` to stop it.
     ///
     /// # Errors
     /// [`ReadError`] with the file and the position.
     pub fn check_segment_after(
         &self,
         last: Option<Offset>,
-        mut goes_on: impl FnMut(usize) -> bool,
+        mut should_continue: impl FnMut(usize) -> bool,
     ) -> Result<Option<Offset>, ReadError> {
         let (segment, end) = {
             let segments = self.shared.segments.read();
@@ -89,16 +96,20 @@ impl<D: Dir> LogReader<D> {
             };
             (Arc::clone(segment), next.base)
         };
-        // What is in memory would hide what is on the disk.
+
+        // Evict the segment first, because the page cache would hide corruption on the disk.
         segment.file.forget_cached(segment.size());
-        // The check is slow, and would keep a deleted or replaced file open until its end.
+        // Stop if the segment is deleted or replaced. The check is slow, and would otherwise keep the file open.
         let is_in_log = || self.has_all(std::slice::from_ref(&segment));
-        let checked = self.check_segment(&segment, end, &mut |bytes| goes_on(bytes) && is_in_log());
+        let result = self.check_segment(&segment, end, &mut |bytes| {
+            should_continue(bytes) && is_in_log()
+        });
         segment.file.forget_cached(segment.size());
-        match checked {
-            // Its file was removed or replaced meanwhile.
+
+        match result {
+            // The file was removed or replaced in the meantime.
             Err(_) if !is_in_log() => Ok(Some(segment.base)),
-            checked => checked.map(|()| Some(segment.base)),
+            result => result.map(|()| Some(segment.base)),
         }
     }
 
@@ -106,21 +117,23 @@ impl<D: Dir> LogReader<D> {
         &self,
         segment: &Segment<D>,
         end: Offset,
-        goes_on: &mut impl FnMut(usize) -> bool,
+        should_continue: &mut impl FnMut(usize) -> bool,
     ) -> Result<(), ReadError> {
         let first = segment.base.max(self.shared.first_batch());
-        let (mut next, mut heads) = (first, 0);
+        let mut next = first;
+        let mut heads = 0;
         let corrupt = |position, offset, source| ReadError::Corrupt {
             path: segment.path.clone(),
             position,
             offset,
             source,
         };
+
         while next < end {
             let Some(slice) = self.read_segment(segment, next, end, BLOCK)? else {
                 break;
             };
-            if !goes_on(slice.bytes.len()) {
+            if !should_continue(slice.bytes.len()) {
                 return Ok(());
             }
             let batches = Batch::split(slice.bytes).map_err(|error| corrupt(0, next, error))?;
@@ -129,12 +142,15 @@ impl<D: Dir> LogReader<D> {
             }
             next = slice.to;
         }
+
         let is_short = next < end && !self.shared.has_gaps();
-        let is_other = first == segment.base && heads != segment.index.read().heads();
-        if is_short || is_other {
-            let (expected, got) = (end, next);
+        let has_wrong_checksum = first == segment.base && heads != segment.index.read().heads();
+        if is_short || has_wrong_checksum {
             let source = if is_short {
-                BatchError::OutOfPlace { expected, got }
+                BatchError::OutOfPlace {
+                    expected: end,
+                    got: next,
+                }
             } else {
                 BatchError::HeadChecksum
             };

@@ -17,13 +17,13 @@ use crate::segment_file::SegmentFile;
 pub struct LogStart {
     /// The first offset that clients can read (Kafka's log start offset).
     pub offset: Offset,
-    /// The base offset of the batch that contains it. Files begin with a whole batch, and so does the log of a
-    /// follower that begins anew (R15).
+    /// The base offset of the batch that contains `offset`. Files always begin with a whole batch, and so does the log
+    /// of a follower that starts over (R15).
     pub batch: Offset,
 }
 
 impl LogStart {
-    /// A log that begins with a whole batch.
+    /// The start of a log that begins with a whole batch.
     pub fn at_batch(base: Offset) -> Self {
         Self {
             offset: base,
@@ -40,21 +40,21 @@ pub(crate) struct Segment<D: Dir> {
     size: AtomicU64,
     pub(crate) index: RwLock<Index>,
     pub(crate) read_ends: ReadEnds,
-    /// Compaction has put another segment in its place.
+    /// Whether compaction or a repair has replaced this segment.
     pub(crate) is_replaced: AtomicBool,
-    /// When a closed segment whose highest timestamp says nothing was first asked for its newest record. A
-    /// truncation resets it, because the segment then gets newer records.
+    /// A substitute for the newest timestamp of a closed segment whose own timestamps are unusable: the time of the
+    /// first call to [`Self::summary`]. A truncation resets it, because the segment then receives newer records.
     pub(crate) seen_at: Mutex<Option<Timestamp>>,
 }
 
-/// A segment as retention sees it.
+/// The properties of a segment that retention needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SegmentSummary {
     /// Its first offset.
     pub base: Offset,
-    /// In bytes.
+    /// Its size in bytes.
     pub size: u64,
-    /// How old its newest record is; `None` if it has none, or nobody knows.
+    /// The time of its newest record. `None` if it has no records or the time is unknown.
     pub newest: Option<Timestamp>,
 }
 
@@ -75,17 +75,20 @@ impl<D: Dir> Segment<D> {
         })
     }
 
-    /// A timestamp in the future says nothing about the age of the records, and neither does a missing one (below 0). Then
-    /// a closed segment is as old as the time when it was first seen, and an active one has no age.
+    /// Summarizes the segment for retention.
+    ///
+    /// A timestamp that is missing (negative) or in the future does not show how old the records are. A closed segment
+    /// then uses the time at which this was first noticed. An active segment with a missing timestamp has no age.
     pub(crate) fn summary(&self, now: Timestamp, is_closed: bool) -> SegmentSummary {
-        let highest = self.index.read().max_timestamp();
-        let newest = highest.and_then(|time| {
-            let is_possible = time.millis() >= 0 && time <= now;
-            if is_closed && !is_possible {
+        let max_timestamp = self.index.read().max_timestamp();
+        let newest = max_timestamp.and_then(|time| {
+            let is_plausible = time.millis() >= 0 && time <= now;
+            if is_closed && !is_plausible {
                 return Some(*self.seen_at.lock().get_or_insert(now));
             }
             (time.millis() >= 0).then_some(time)
         });
+
         SegmentSummary {
             base: self.base,
             size: self.size(),

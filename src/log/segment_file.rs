@@ -1,12 +1,13 @@
-//! The files that are named after an offset: what there is for each segment, and what happens to it when segments change.
+//! The files that are named after an offset: segments, indexes and producer snapshots. Also the functions that write
+//! and remove them.
 
 use quorate_types::Offset;
 
-use crate::dir::{Dir, Entry, remove_if_there, write_beside};
+use crate::dir::{Dir, Entry, remove_if_exists, replace_file_unsynced};
 use crate::error::{LogError, at};
 use crate::index::StoredIndex;
 
-/// The ending of a segment's name while compaction writes it.
+/// The suffix of a segment's file name while compaction or a repair is writing it.
 pub(crate) const NEW: &str = ".new";
 
 /// A kind of file. To add one that is derived from each segment, list it in [`Self::DERIVED`] and write it in
@@ -18,22 +19,22 @@ pub(crate) enum SegmentFile {
     Log,
     /// The segment's sparse index, leader epochs and checksums (S21).
     Index,
-    /// The producers at this offset (R11). It stays when the segments below it go, because only it knows those producers
-    /// then. A truncation to a lower offset removes it.
+    /// The producer state at this offset (R11). It is kept when the segments below it are deleted, because it is then
+    /// the only record of their producers. A truncation to a lower offset removes it.
     Snapshot,
 }
 
 impl SegmentFile {
-    /// The files that a start can make again from the batches of their segment.
+    /// The files that recovery can rebuild from the batches of their segment.
     pub(crate) const DERIVED: [Self; 1] = [Self::Index];
 
     pub(crate) fn name(self, offset: Offset) -> String {
-        let ending = match self {
+        let extension = match self {
             Self::Log => "log",
             Self::Index => "index",
             Self::Snapshot => "snapshot",
         };
-        format!("{:020}.{ending}", offset.get())
+        format!("{:020}.{extension}", offset.get())
     }
 
     pub(crate) fn path(self, folder: &str, offset: Offset) -> String {
@@ -53,63 +54,65 @@ impl SegmentFile {
         (kind == self).then_some(offset)
     }
 
-    /// The offsets of all files of this kind in a folder, in ascending order.
-    pub(crate) fn offsets(self, names: &[Entry]) -> impl DoubleEndedIterator<Item = Offset> {
+    /// The offsets of all files of this kind in a directory listing, in ascending order.
+    pub(crate) fn offsets(self, entries: &[Entry]) -> impl DoubleEndedIterator<Item = Offset> {
         let offset = move |entry: &Entry| self.offset_in(&entry.name);
-        names.iter().filter_map(offset)
+        entries.iter().filter_map(offset)
     }
 }
 
-/// Writes what is derived from the segment at `base`, without a sync.
+/// Writes the derived files of the segment at `base`, without a sync.
 pub(crate) fn write_derived<D: Dir>(
     dir: &D,
     folder: &str,
     base: Offset,
-    stored: &StoredIndex,
+    stored_index: &StoredIndex,
 ) -> Result<(), LogError> {
     let index = SegmentFile::Index.name(base);
-    write_beside(dir, folder, &index, &stored.encode()).map_err(at(folder))
+    replace_file_unsynced(dir, folder, &index, &stored_index.encode()).map_err(at(folder))
 }
 
-/// Removes what is derived from the segment at `base`.
+/// Removes the derived files of the segment at `base`.
 pub(crate) fn remove_derived<D: Dir>(dir: &D, folder: &str, base: Offset) -> Result<(), LogError> {
     let mut derived = SegmentFile::DERIVED.into_iter();
-    derived.try_for_each(|file| remove_if_there(dir, &file.path(folder, base)))
+    derived.try_for_each(|file| remove_if_exists(dir, &file.path(folder, base)))
 }
 
-/// Removes the segment at `base`. What is derived from it goes first: it could later seem to belong to a new segment.
+/// Removes the segment at `base`. Its derived files are removed first, so that they cannot be mistaken for those of a
+/// later segment.
 pub(crate) fn remove_segment<D: Dir>(dir: &D, folder: &str, base: Offset) -> Result<(), LogError> {
     remove_derived(dir, folder, base)?;
     let path = SegmentFile::Log.path(folder, base);
     dir.remove_file(&path).map_err(at(&path))
 }
 
-/// Removes segments by their base offsets, and what is left of segments that are gone.
+/// Removes the segments whose base offsets match, including leftover derived files of segments that no longer exist.
 pub(crate) fn remove_segments<D: Dir>(
     dir: &D,
     folder: &str,
-    are_removed: impl Fn(Offset) -> bool,
+    should_remove: impl Fn(Offset) -> bool,
 ) -> Result<(), LogError> {
     for entry in dir.list(folder).map_err(at(folder))? {
         if let Some((kind, base)) = SegmentFile::parse(&entry.name)
             && kind != SegmentFile::Snapshot
-            && are_removed(base)
+            && should_remove(base)
         {
             remove_derived(dir, folder, base)?;
-            remove_if_there(dir, &kind.path(folder, base))?;
+            remove_if_exists(dir, &kind.path(folder, base))?;
         }
     }
     Ok(())
 }
 
-/// Removes snapshots by their offsets.
+/// Removes the snapshots whose offsets match.
 pub(crate) fn remove_snapshots<D: Dir>(
     dir: &D,
     folder: &str,
-    are_removed: impl Fn(Offset) -> bool,
+    should_remove: impl Fn(Offset) -> bool,
 ) -> Result<(), LogError> {
-    let names = dir.list(folder).map_err(at(folder))?;
-    let snapshots = SegmentFile::Snapshot.offsets(&names);
-    let mut removed = snapshots.filter(|offset| are_removed(*offset));
-    removed.try_for_each(|offset| remove_if_there(dir, &SegmentFile::Snapshot.path(folder, offset)))
+    let entries = dir.list(folder).map_err(at(folder))?;
+    let snapshots = SegmentFile::Snapshot.offsets(&entries);
+    let mut offsets = snapshots.filter(|offset| should_remove(*offset));
+    offsets
+        .try_for_each(|offset| remove_if_exists(dir, &SegmentFile::Snapshot.path(folder, offset)))
 }

@@ -1,10 +1,11 @@
-//! Data that recovery cuts from a log although it may have been acknowledged. It is kept in files
-//! beside the segments, for people to inspect: if no other replica has it, this is the only copy
-//! left. The files are deleted when the log has received the records again.
+//! Preserves data that is truncated from a log although it may have been acknowledged.
+//!
+//! If no other replica has the data, this is the only copy left, so it is kept next to the segments for an operator to
+//! inspect. The files are deleted once the log has received the records again.
 
 use tracing::warn;
 
-use crate::dir::{Dir, DirFile, OpenMode, read_blocks, remove_if_there};
+use crate::dir::{Dir, DirFile, OpenMode, read_blocks, remove_if_exists};
 use crate::error::{LogError, at};
 use crate::partition_log::PartitionLog;
 
@@ -14,7 +15,7 @@ pub(crate) const SET_ASIDE: &str = "set-aside";
 /// Keeps a whole segment that does not belong to the log, by renaming its file.
 pub(crate) fn rename_aside<D: Dir>(dir: &D, segment: &str) -> Result<(), LogError> {
     let aside = format!("{segment}.{SET_ASIDE}");
-    remove_if_there(dir, &aside)?;
+    remove_if_exists(dir, &aside)?;
     dir.rename(segment, &aside).map_err(at(segment))
 }
 
@@ -27,20 +28,21 @@ pub(crate) fn copy_aside<D: Dir>(
     to: u64,
 ) -> Result<(), LogError> {
     let aside = format!("{segment}.{SET_ASIDE}");
-    remove_if_there(dir, &aside)?;
+    remove_if_exists(dir, &aside)?;
+
     let source = dir.open(segment, OpenMode::Read).map_err(at(segment))?;
-    let kept = dir.open(&aside, OpenMode::Append).map_err(at(&aside))?;
+    let target = dir.open(&aside, OpenMode::Append).map_err(at(&aside))?;
     read_blocks(&source, segment, from..to, |block, _| {
         dir.claim_space(block.len() as u64)?;
-        kept.append(&[block]).map_err(at(&aside))
+        target.append(&[block]).map_err(at(&aside))
     })?;
-    kept.sync_data().map_err(at(&aside))
+    target.sync_data().map_err(at(&aside))
 }
 
 /// Logs a failure to keep the data that is cut off, for instance on a full disk. The log opens
 /// anyway.
-pub(crate) fn warn_if_not_kept(kept: Result<(), LogError>, segment: &str) {
-    if let Err(error) = kept {
+pub(crate) fn warn_if_not_kept(result: Result<(), LogError>, segment: &str) {
+    if let Err(error) = result {
         warn!(file = segment, %error, "cannot save a copy of the data that is truncated from the log");
     }
 }
@@ -52,19 +54,18 @@ impl<D: Dir> PartitionLog<D> {
         Ok(names.filter(|name| name.ends_with(SET_ASIDE)).collect())
     }
 
-    /// Whether recovery cut off and kept data that may have been acknowledged.
+    /// Whether the log has truncated data that may have been acknowledged, and set it aside.
     pub fn has_set_aside(&self) -> bool {
         self.has_set_aside
     }
 
-    /// Deletes the data that recovery cut off and kept. The log has received it again from another
-    /// replica.
+    /// Deletes the data that was set aside. Call it once the log has received the records again from another replica.
     ///
     /// # Errors
     /// A disk error.
     pub fn discard_set_aside(&mut self) -> Result<(), LogError> {
         for name in self.set_aside_files()? {
-            remove_if_there(&*self.dir, &format!("{}/{name}", self.path))?;
+            remove_if_exists(&*self.dir, &format!("{}/{name}", self.path))?;
         }
         self.has_set_aside = false;
         Ok(())

@@ -1,6 +1,7 @@
-//! The free space of the disk with a data directory. Records leave a reserve free, because the
-//! metadata log, checkpoints and deletions need space too. Without the reserve, a node with a full
-//! disk could never recover, because nothing could be deleted.
+//! Tracks the free space of the disk that holds a data directory.
+//!
+//! Records must leave a reserve free, because the metadata log, checkpoints and deletions need space too. Without the
+//! reserve, a node with a full disk could never recover, because nothing could be deleted.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -11,22 +12,23 @@ use parking_lot::Mutex;
 use quorate_types::ByteSize;
 use tracing::warn;
 
-/// How long a measurement is valid. Until then, the size of written records is subtracted from it.
-/// So only other writers can use up the reserve in that time.
-const FRESH: Duration = Duration::from_millis(100);
+/// How long a measurement is reused. During that time, the size of written records is subtracted from it, so only other
+/// writers can use up the reserve.
+const MEASUREMENT_TTL: Duration = Duration::from_millis(100);
 
-/// How long a full disk must have space before records are taken again; ten times as long if there is little.
-const SETTLES: Duration = Duration::from_secs(3);
+/// How long a full disk must have free space before records are accepted again. The delay is ten times as long if the
+/// free space is small.
+const RECOVERY_DELAY: Duration = Duration::from_secs(3);
 
 /// How often to log that the disk is still full.
 const WARN_EVERY: Duration = Duration::from_secs(60);
 
-/// The default reserve is this part of the disk, but between `RESERVE_MIN` and `RESERVE_MAX` bytes. What
-/// needs the reserve does not grow with the disk, and others may use the disk too.
+/// The default reserve is the disk's size divided by this number, clamped between `RESERVE_MIN` and `RESERVE_MAX`
+/// bytes. The metadata that needs the reserve does not grow with the disk, but other programs may use the disk too.
 const RESERVE_DIVISOR: u64 = 20;
 const RESERVE_MIN: u64 = 256 << 20;
 const RESERVE_MAX: u64 = 2 << 30;
-/// On a small disk, the default reserve is at most this part of it.
+/// On a small disk, the default reserve is at most the disk's size divided by this number.
 const RESERVE_MAX_DIVISOR: u64 = 4;
 
 /// The disk has no space for records: the free space is reserved.
@@ -56,12 +58,13 @@ pub struct Space {
 
 impl Space {
     fn claim(&mut self, bytes: u64) -> Result<(), DiskFull> {
-        let left = self
-            .free
-            .checked_sub(bytes)
-            .filter(|left| *left > self.reserve);
-        self.free = left.ok_or(self.full())?;
-        Ok(())
+        match self.free.checked_sub(bytes) {
+            Some(free) if free > self.reserve => {
+                self.free = free;
+                Ok(())
+            }
+            _ => Err(self.full()),
+        }
     }
 
     fn full(&self) -> DiskFull {
@@ -72,7 +75,7 @@ impl Space {
     }
 }
 
-/// How much space records have left.
+/// How much space is left for records, in addition to the reserve.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum SpaceState {
     /// At least as much as the reserve.
@@ -80,12 +83,13 @@ pub enum SpaceState {
     Enough,
     /// Less than the reserve.
     Low,
-    /// None. Records are taken again once 1.4 times the reserve has been free for 3 s, or more than the reserve for 30 s.
+    /// No space. Records are accepted again once 1.4 times the reserve has been free for 3 s, or more than the reserve
+    /// for 30 s.
     Full,
 }
 
 impl SpaceState {
-    /// The state after a measurement. `since` is when a full disk began to have space again.
+    /// The state after a measurement. `since` is the time at which a full disk first had free space again.
     fn next(self, space: Space, since: &mut Option<Instant>, now: Instant) -> Self {
         let is_free =
             |tenths: u128| u128::from(space.free) * 10 >= u128::from(space.reserve) * tenths;
@@ -93,11 +97,17 @@ impl SpaceState {
             *since = None;
             return Self::Full;
         }
-        let settles = if is_free(14) { SETTLES } else { SETTLES * 10 };
-        if self == Self::Full && now.duration_since(*since.get_or_insert(now)) < settles {
+
+        let delay = if is_free(14) {
+            RECOVERY_DELAY
+        } else {
+            RECOVERY_DELAY * 10
+        };
+        if self == Self::Full && now.duration_since(*since.get_or_insert(now)) < delay {
             return Self::Full;
         }
-        // A little more ends the state than begins it.
+
+        // Hysteresis: leaving `Low` takes slightly more free space than the threshold for entering it.
         if is_free(if self == Self::Enough { 20 } else { 22 }) {
             Self::Enough
         } else {
@@ -109,7 +119,7 @@ impl SpaceState {
 #[derive(Debug, Default)]
 struct State {
     space: SpaceState,
-    /// When a full disk began to have space again.
+    /// The time at which a full disk first had free space again.
     free_since: Option<Instant>,
     /// The configured reserve; `None` for the default, which depends on the disk's size.
     reserve: Option<u64>,
@@ -139,8 +149,8 @@ fn default_reserve(size: u64) -> u64 {
 }
 
 impl DiskSpace {
-    /// The space of the disk with this open directory, without a reserve. Without a directory,
-    /// nothing can be measured, and every claim succeeds.
+    /// Tracks the disk that holds the open directory `root`, initially without a reserve. If `root` is `None`, nothing
+    /// can be measured, and every claim succeeds.
     pub(crate) fn new(root: Option<Arc<File>>) -> Self {
         let space = Self {
             root,
@@ -172,7 +182,8 @@ impl DiskSpace {
         })
     }
 
-    /// Measures the disk, and tells how much space records have left. `None` if the file system does not report its size.
+    /// Measures the disk, and classifies the space that is left for records. `None` if the file system does not report
+    /// its size.
     pub fn check(&self) -> Option<(Space, SpaceState)> {
         let space = self.measure()?;
         let mut state = self.state.lock();
@@ -184,24 +195,27 @@ impl DiskSpace {
     /// # Errors
     /// [`DiskFull`] if the records would use up the reserve.
     pub(crate) fn claim(&self, bytes: u64) -> Result<(), DiskFull> {
-        let measured = self.state.lock().measured;
-        let fresh = measured.filter(|(at, _)| at.elapsed() < FRESH);
-        let Some((at, mut space)) = fresh.or_else(|| Some((Instant::now(), self.measure()?)))
+        let measurement = self.state.lock().measured;
+        let recent = measurement.filter(|(at, _)| at.elapsed() < MEASUREMENT_TTL);
+        let Some((at, mut space)) = recent.or_else(|| Some((Instant::now(), self.measure()?)))
         else {
             return Ok(());
         };
+
         let mut state = self.state.lock();
         let is_full = state.space == SpaceState::Full && state.update(space) == SpaceState::Full;
-        let claimed = if is_full {
+        let result = if is_full {
             Err(space.full())
         } else {
             space.claim(bytes)
         };
-        if claimed.is_err() && state.space != SpaceState::Full {
-            (state.space, state.free_since) = (SpaceState::Full, None);
+        if result.is_err() && state.space != SpaceState::Full {
+            state.space = SpaceState::Full;
+            state.free_since = None;
         }
         state.measured = Some((at, space));
-        if let Err(full) = &claimed
+
+        if let Err(full) = &result
             && state.warned.is_none_or(|at| at.elapsed() >= WARN_EVERY)
         {
             warn!(
@@ -209,7 +223,7 @@ impl DiskSpace {
             );
             state.warned = Some(Instant::now());
         }
-        claimed
+        result
     }
 }
 

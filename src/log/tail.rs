@@ -11,12 +11,13 @@ use quorate_types::Offset;
 
 use crate::slice::LogSlice;
 
-/// How many of the newest batches to check one by one before starting a binary search.
-const NEWEST: usize = 8;
+/// The number of newest batches that are searched linearly before falling back to a binary search.
+const LINEAR_SEARCH_LEN: usize = 8;
 
 /// The memory budget for the newest batches of all logs of a node. Each log gets an equal share.
-/// Logs that filled their share when there were fewer logs may hold too much. They give it up at
-/// their next append, and until then the other logs have less.
+///
+/// A log that filled its share when there were fewer logs may hold too much. It releases the excess at its next append,
+/// and until then the other logs get less.
 #[derive(Debug)]
 pub struct TailBudget {
     limit: usize,
@@ -50,7 +51,7 @@ impl TailBudget {
     }
 }
 
-/// The newest batches, up to the last one of the log.
+/// A cache of the newest batches of a log. Unless it is empty, it ends with the log's last batch.
 #[derive(Debug)]
 pub(crate) struct Tail {
     /// The base offset, end offset and bytes of each batch.
@@ -72,7 +73,7 @@ impl Tail {
         }
     }
 
-    /// Makes this tail count towards a shared budget.
+    /// Makes this tail count toward a shared budget.
     pub(crate) fn join_budget(&mut self, budget: Arc<TailBudget>) {
         self.leave_budget();
         budget.used.fetch_add(self.bytes, Ordering::Relaxed);
@@ -120,6 +121,13 @@ impl Tail {
     }
 
     pub(crate) fn push(&mut self, batch: &Batch) {
+        assert!(
+            self.batches
+                .back()
+                .is_none_or(|(_, end, _)| *end <= batch.base_offset()),
+            "the tail cache still holds truncated batches"
+        );
+
         self.count_added(batch.size());
         self.batches.push_back((
             batch.base_offset(),
@@ -141,7 +149,7 @@ impl Tail {
         }
     }
 
-    /// Drops the batches below `end`: compaction has removed records from them.
+    /// Drops the batches below `end`, because their segment has been rewritten.
     pub(crate) fn forget_before(&mut self, end: Offset) {
         while self.batches.front().is_some_and(|(_, to, _)| *to <= end) {
             if let Some((_, _, oldest)) = self.batches.pop_front() {
@@ -152,32 +160,34 @@ impl Tail {
 
     /// The index of the first batch that ends above `from`. Most readers want the newest batches.
     fn first_after(&self, from: Offset) -> usize {
-        let newest = self.batches.iter().rev().take(NEWEST);
-        let above = newest.take_while(|(_, end, _)| *end > from).count();
-        match above {
-            NEWEST => self.batches.partition_point(|(_, end, _)| *end <= from),
-            fewer => self.batches.len() - fewer,
+        let newest = self.batches.iter().rev().take(LINEAR_SEARCH_LEN);
+        let count = newest.take_while(|(_, end, _)| *end > from).count();
+        match count {
+            LINEAR_SEARCH_LEN => self.batches.partition_point(|(_, end, _)| *end <= from),
+            count => self.batches.len() - count,
         }
     }
 
-    /// Reads whole batches from the one that contains `from`; `None` if that one is no longer here, or if there is
-    /// none below `up_to`. See [`crate::LogReader::read`] for the limits.
+    /// Reads whole batches, starting with the one that contains `from`. Returns `None` if that batch is no longer
+    /// cached, or if there is none below `up_to`. See [`crate::LogReader::read`] for the limits.
     pub(crate) fn read(&self, from: Offset, up_to: Offset, max_bytes: usize) -> Option<LogSlice> {
         let (first, _, _) = self.batches.front()?;
         if from < *first {
             return None;
         }
+
         let start = self.first_after(from);
         let mut total = 0;
         let fitting = self.batches.range(start..).take_while(|(_, end, bytes)| {
-            let taken = *end <= up_to && (total == 0 || total + bytes.len() <= max_bytes);
+            let fits = *end <= up_to && (total == 0 || total + bytes.len() <= max_bytes);
             total += bytes.len();
-            taken
+            fits
         });
-        let chosen: Vec<_> = fitting.collect();
-        let ((base, ..), (_, to, _)) = (chosen.first()?, chosen.last()?);
-        let bytes = match chosen[..] {
-            [(_, _, one)] => one.clone(),
+        let batches: Vec<_> = fitting.collect();
+        let ((base, ..), (_, to, _)) = (batches.first()?, batches.last()?);
+
+        let bytes = match batches[..] {
+            [(_, _, bytes)] => bytes.clone(),
             ref many => {
                 let size = many.iter().map(|(_, _, bytes)| bytes.len()).sum();
                 let mut out = BytesMut::with_capacity(size);
@@ -186,6 +196,7 @@ impl Tail {
                 out.freeze()
             }
         };
+
         Some(LogSlice {
             from: from.min(*base),
             to: *to,

@@ -1,4 +1,4 @@
-//! What a log knows of its transactions: how far they have ended, and which were aborted (TX-6, TX-10).
+//! The transaction state of a log: the last stable offset, and the aborted transactions (TX-6, TX-10).
 
 use std::ops::Range;
 use std::slice;
@@ -24,8 +24,8 @@ impl<D: Dir> PartitionLog<D> {
         self.write_claimed(slice::from_ref(marker), now)
     }
 
-    /// The first offset of the earliest open transaction, or the log end. A transaction whose records are all deleted does
-    /// not count: a leader that began its log after them writes no marker for it.
+    /// The first offset of the earliest open transaction, or the log end. A transaction whose records have all been
+    /// deleted is ignored, because a leader whose log began after them never writes a marker for it.
     fn first_open(&self) -> Offset {
         let mut open = self.producers.open_transactions();
         let earliest = open.find(|transaction| transaction.end > self.start.offset);
@@ -43,9 +43,10 @@ impl<D: Dir> PartitionLog<D> {
         end <= self.high_watermark.min(self.flushed_end)
     }
 
-    /// Every transaction with records below this offset has a marker that no truncation or power loss takes away. Below
-    /// the tombstone `horizon` any marker suffices: the in-sync replicas have compacted that far, and the high watermark may
-    /// not rise before this replica has done so too.
+    /// The offset below which every transaction has a marker that survives any truncation or power loss.
+    ///
+    /// Below the tombstone `horizon`, any marker suffices. The in-sync replicas have already compacted that far, and
+    /// the high watermark may be unable to advance until this replica has done so too.
     pub(crate) fn settled_end(&self, horizon: Offset) -> Offset {
         if self.is_durably_committed(self.producers.markers_end()) {
             self.first_open()
@@ -54,18 +55,20 @@ impl<D: Dir> PartitionLog<D> {
         }
     }
 
-    /// Notes how far the markers are committed, so that compaction can go on while newer ones are not. Call it after the
-    /// high watermark or the flushed end may have risen.
+    /// Records how far the markers are committed, so that compaction can proceed while newer markers are not. Call it
+    /// whenever the high watermark or the flushed end may have advanced.
     pub fn note_committed_markers(&mut self) {
-        let now = (self.producers.markers_end(), self.first_open());
-        let samples = [Some(now), self.settled.sample].into_iter().flatten();
-        let reached = samples
+        let current_sample = (self.producers.markers_end(), self.first_open());
+        let samples = [Some(current_sample), self.settled.sample]
+            .into_iter()
+            .flatten();
+        let committed_sample = samples
             .filter(|(markers, _)| self.is_durably_committed(*markers))
             .max();
-        if let Some((_, end)) = reached {
+        if let Some((_, end)) = committed_sample {
             self.settled = SettledEnd { end, sample: None };
         }
-        self.settled.sample.get_or_insert(now);
+        self.settled.sample.get_or_insert(current_sample);
     }
 }
 
@@ -73,16 +76,16 @@ impl<D: Dir> LogReader<D> {
     /// The aborted transactions that overlap a range of offsets below the last stable offset, in the order of their markers.
     pub fn aborted(&self, range: Range<Offset>) -> Vec<AbortedTransaction> {
         let segments = self.shared.segments.read();
-        let reached = segments.partition_point(|segment| segment.base <= range.start);
+        let next_index = segments.partition_point(|segment| segment.base <= range.start);
         let mut aborted = Vec::new();
-        for segment in &segments[reached.saturating_sub(1)..] {
+        for segment in &segments[next_index.saturating_sub(1)..] {
             aborted.extend(segment.index.read().aborted_in(range.clone()));
         }
         aborted
     }
 
-    /// Rises whenever a segment is replaced or deleted. Batches and the result of [`Self::aborted`] belong together only if it has not
-    /// risen between the two reads.
+    /// A counter that increases whenever a segment is replaced or deleted. Batches and the result of [`Self::aborted`]
+    /// are consistent only if it did not change between the two reads.
     pub fn rewrites(&self) -> u64 {
         self.shared.rewrites.load(Ordering::Acquire)
     }

@@ -2,9 +2,9 @@
 //! whether indexes, checkpoints and snapshots agree with them. Each finding names the file, the
 //! position and the offset. The check continues after damage.
 //!
-//! It cannot detect everything. In a log that was not closed, no index covers the last batches. Their leader epochs
-//! are outside the CRC, so it misses a wrong one that does not fall. It also misses whole batches above the
-//! recovery point, and whole position records, that are missing at the end.
+//! It cannot detect everything. If a log was not closed cleanly, no index covers its last batches, and their CRCs do
+//! not cover their leader epochs, so a wrong epoch goes unnoticed unless it decreases. The check also misses whole
+//! batches above the recovery point, and whole checkpoint records, that are missing at the end of a file.
 
 use quorate_types::Offset;
 
@@ -12,7 +12,7 @@ use crate::checkpoint::POSITIONS_LEN;
 use crate::dir::Dir;
 use crate::error::LogError;
 use crate::finding::{Findings, Severity};
-use crate::partition_log::POSITIONS_FILE;
+use crate::partition_log::CHECKPOINT_FILE;
 use crate::segment_file::SegmentFile;
 use crate::verify_files::{
     CheckpointFiles, check_snapshots, read_checkpoint_files, report_other_files,
@@ -29,44 +29,47 @@ pub fn verify_partition<D: Dir>(
     folder: &str,
     only: Option<Offset>,
     findings: &mut Findings,
-    checked: &mut CheckTotals,
+    totals: &mut CheckTotals,
 ) -> Result<(), LogError> {
     let bases = segments(dir, folder)?;
-    let mut quiet = Findings::new(std::path::Path::new(""));
-    // When only one segment is checked, the other files are read but not judged.
-    let beside = if only.is_some() {
-        &mut quiet
+    let mut ignored_findings = Findings::new(std::path::Path::new(""));
+    // If only one segment is checked, the other files are read, but their defects are not reported.
+    let checkpoint_findings = if only.is_some() {
+        &mut ignored_findings
     } else {
         &mut *findings
     };
-    let known = read_checkpoint_files(dir, folder, beside)?;
+    let checkpoint_files = read_checkpoint_files(dir, folder, checkpoint_findings)?;
+
     let mut end: Option<CheckedEnd> = None;
-    for (number, base) in bases.iter().copied().enumerate() {
-        if only.is_some_and(|wanted| wanted != base) {
+    for (index, base) in bases.iter().copied().enumerate() {
+        if only.is_some_and(|only| only != base) {
             continue;
         }
-        let next_base = bases.get(number + 1).copied();
+
+        let next_base = bases.get(index + 1).copied();
         let mut check = SegmentCheck {
             dir,
             folder,
             base,
             next_base,
-            known: &known,
+            checkpoint_files: &checkpoint_files,
             findings,
         };
-        match check.run(end.take(), checked) {
-            Ok(reached) => end = Some(reached),
+        match check.run(end.take(), totals) {
+            Ok(segment_end) => end = Some(segment_end),
             Err(error) => {
                 let path = SegmentFile::Log.path(folder, base);
                 findings.add(Severity::Corruption, &path, 0, base, error.to_string());
             }
         }
-        checked.segments += 1;
+        totals.segments += 1;
     }
-    let whole = only.is_none() || only == bases.last().copied();
-    if let Some(reached) = end.filter(|_| whole) {
-        check_end(folder, &bases, &known, reached, findings);
-    } else if bases.is_empty() && known.expected() > Offset::ZERO {
+
+    let includes_last = only.is_none() || only == bases.last().copied();
+    if includes_last && let Some(end) = end {
+        check_end(folder, &bases, &checkpoint_files, end, findings);
+    } else if bases.is_empty() && checkpoint_files.expected() > Offset::ZERO {
         findings.add(
             Severity::Corruption,
             folder,
@@ -75,14 +78,15 @@ pub fn verify_partition<D: Dir>(
             format!(
                 "there is no segment, but the log had reached {}: the next start marks the \
                  replica as damaged and copies it from the other replicas",
-                known.expected()
+                checkpoint_files.expected()
             ),
         );
     }
+
     if only.is_none() {
         check_snapshots(dir, folder, findings)?;
         report_other_files(dir, folder, &bases, findings)?;
-        checked.partitions += 1;
+        totals.partitions += 1;
     }
     Ok(())
 }
@@ -91,27 +95,28 @@ pub fn verify_partition<D: Dir>(
 fn check_end(
     folder: &str,
     bases: &[Offset],
-    known: &CheckpointFiles,
+    checkpoint_files: &CheckpointFiles,
     mut end: CheckedEnd,
     findings: &mut Findings,
 ) {
     let last = bases.last().copied().unwrap_or_default();
     let file = SegmentFile::Log.path(folder, last);
-    let damaged = end.kept.is_some();
+    let is_damaged = end.intact_end.is_some();
     let length = end.length;
     end.note_cut(&file, length);
-    let Some((file, position, log_end)) = end.kept else {
+    let Some((file, position, log_end)) = end.intact_end else {
         return;
     };
-    if let Some((positions, at)) = known.positions
+
+    if let Some((positions, record_position)) = checkpoint_files.positions
         && end.closed
-        && !damaged
+        && !is_damaged
         && positions.recovery_point < log_end
     {
         findings.add(
             Severity::TornTail,
-            &format!("{folder}/{POSITIONS_FILE}"),
-            at + POSITIONS_LEN as u64,
+            &format!("{folder}/{CHECKPOINT_FILE}"),
+            record_position + POSITIONS_LEN as u64,
             positions.recovery_point,
             format!(
                 "the log was closed at offset {log_end}, but the last record here has it flushed \
@@ -120,8 +125,9 @@ fn check_end(
             ),
         );
     }
+
     // The damage itself has been reported already.
-    if log_end < known.expected() && !damaged {
+    if log_end < checkpoint_files.expected() && !is_damaged {
         findings.add(
             Severity::Corruption,
             &file,
@@ -130,27 +136,28 @@ fn check_end(
             format!(
                 "the log ends at offset {log_end}, but records up to {} had been flushed or committed: \
                  the next start marks the replica as damaged and copies it from the other replicas",
-                known.expected()
+                checkpoint_files.expected()
             ),
         );
     }
-    check_log_start(folder, bases, known, findings);
+    check_log_start(folder, bases, checkpoint_files, findings);
 }
 
 /// Checks that the first segment contains the log start.
 fn check_log_start(
     folder: &str,
     bases: &[Offset],
-    known: &CheckpointFiles,
+    checkpoint_files: &CheckpointFiles,
     findings: &mut Findings,
 ) {
-    if let (Some((positions, at)), Some(first)) = (known.positions, bases.first())
+    if let (Some((positions, record_position)), Some(first)) =
+        (checkpoint_files.positions, bases.first())
         && positions.log_start < *first
     {
         findings.add(
             Severity::Corruption,
-            &format!("{folder}/{POSITIONS_FILE}"),
-            at,
+            &format!("{folder}/{CHECKPOINT_FILE}"),
+            record_position,
             positions.log_start,
             format!(
                 "the log starts at offset {}, but the first segment only at {first}: the records \

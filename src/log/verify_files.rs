@@ -1,9 +1,9 @@
-//! Checks the small files of a partition: positions, indexes and snapshots. Also reports other files.
+//! Checks the small files of a partition: its checkpoint, indexes and snapshots. Also reports unexpected files.
 
 use quorate_record::{LeaderEpochCache, ProducerStates};
 use quorate_types::Offset;
 
-use crate::checkpoint::{POSITIONS_LEN, Positions, frame_fault, unframe};
+use crate::checkpoint::{POSITIONS_LEN, Positions, frame_defect, unframe};
 use crate::clean::CLEAN_FILE;
 use crate::damage::DAMAGED_FILE;
 use crate::dir::{Dir, DirFile, OpenMode, read_file};
@@ -12,15 +12,15 @@ use crate::finding::{Findings, Severity};
 use crate::gaps::GAPS_FILE;
 use crate::index::{IndexEntry, StoredIndex};
 use crate::merge::MERGED_FILE;
-use crate::partition_log::POSITIONS_FILE;
+use crate::partition_log::CHECKPOINT_FILE;
 use crate::segment_file::{NEW, SegmentFile};
 use crate::set_aside::SET_ASIDE;
 
-/// What the small files beside the segments say of the log.
+/// The state of a log according to its checkpoint and `gaps` files.
 pub(crate) struct CheckpointFiles {
-    /// Offsets may be missing ([`crate::gaps`]).
+    /// Whether offsets may be missing ([`crate::gaps`]).
     pub(crate) has_gaps: bool,
-    /// The last intact positions, and where they are in the file.
+    /// The last intact checkpoint record, and its position in the file.
     pub(crate) positions: Option<(Positions, u64)>,
 }
 
@@ -38,35 +38,37 @@ impl CheckpointFiles {
     }
 }
 
-/// Reads the positions file and reports faults in it.
+/// Reads the checkpoint file and reports its defects.
 pub(crate) fn read_checkpoint_files<D: Dir>(
     dir: &D,
     folder: &str,
     findings: &mut Findings,
 ) -> Result<CheckpointFiles, LogError> {
-    let names = dir.list(folder).map_err(at(folder))?;
-    let has_batches = SegmentFile::Log.offsets(&names).any(|base| {
+    let entries = dir.list(folder).map_err(at(folder))?;
+    let has_batches = SegmentFile::Log.offsets(&entries).any(|base| {
         length_of(dir, &SegmentFile::Log.path(folder, base)).is_ok_and(|length| length > 0)
     });
-    let positions_path = format!("{folder}/{POSITIONS_FILE}");
+
+    let positions_path = format!("{folder}/{CHECKPOINT_FILE}");
     let positions = match read_or_report(dir, &positions_path, findings) {
         Some(file) => check_positions(&positions_path, &file, findings),
         None => {
             if has_batches {
-                let what = "is missing: the next start reads the whole log and does not know \
+                let message = "is missing: the next start reads the whole log and does not know \
                             which records were flushed or committed";
-                findings.add(Severity::Corruption, &positions_path, None, None, what);
+                findings.add(Severity::Corruption, &positions_path, None, None, message);
             }
             None
         }
     };
+
     Ok(CheckpointFiles {
-        has_gaps: names.iter().any(|entry| entry.name == GAPS_FILE),
+        has_gaps: entries.iter().any(|entry| entry.name == GAPS_FILE),
         positions,
     })
 }
 
-/// No valid file is larger: a snapshot of 100,000 producers has 10 MiB.
+/// The maximum size of a file that is read. Valid files are much smaller: a snapshot of 100,000 producers has 10 MiB.
 const FILE_MAX: u64 = 256 << 20;
 
 fn length_of<D: Dir>(dir: &D, path: &str) -> std::io::Result<u64> {
@@ -86,27 +88,32 @@ pub(crate) fn read_or_report<D: Dir>(
         _ => read_file(dir, path),
     };
     file.unwrap_or_else(|error| {
-        let what = format!("cannot be read: {error}");
-        findings.add(Severity::Corruption, path, 0, None, what);
+        let message = format!("cannot be read: {error}");
+        findings.add(Severity::Corruption, path, 0, None, message);
         None
     })
 }
 
-/// Checks the records of the positions file. The last intact one counts. Records are appended, so a
-/// crash can tear only the last one.
+/// Checks the records of the checkpoint file, and returns the last intact one. Records are appended, so a crash can
+/// tear only the last one.
 fn check_positions(path: &str, file: &[u8], findings: &mut Findings) -> Option<(Positions, u64)> {
     let chunks = file.chunks(POSITIONS_LEN);
     let records: Vec<Option<Positions>> = chunks.map(Positions::decode).collect();
     let last_intact = records.iter().rposition(Option::is_some);
-    for (number, _) in records.iter().enumerate().filter(|(_, r)| r.is_none()) {
-        let position = (number * POSITIONS_LEN) as u64;
-        let (severity, what) = match last_intact {
-            None if number == 0 && file.len() >= POSITIONS_LEN => (
+
+    for (index, _) in records
+        .iter()
+        .enumerate()
+        .filter(|(_, record)| record.is_none())
+    {
+        let position = (index * POSITIONS_LEN) as u64;
+        let (severity, message) = match last_intact {
+            None if index == 0 && file.len() >= POSITIONS_LEN => (
                 Severity::Corruption,
                 "no record is intact: the next start reads the whole log and does not know which \
                  records were flushed or committed",
             ),
-            Some(last) if number < last => (
+            Some(last) if index < last => (
                 Severity::Corruption,
                 "a record has a wrong CRC or version; later records are intact and are used",
             ),
@@ -116,21 +123,30 @@ fn check_positions(path: &str, file: &[u8], findings: &mut Findings) -> Option<(
                  rewrites the file",
             ),
         };
-        findings.add(severity, path, position, None, what);
+        findings.add(severity, path, position, None, message);
     }
+
     let last = last_intact?;
-    let (positions, position) = (records[last]?, (last * POSITIONS_LEN) as u64);
+    let positions = records[last]?;
+    let position = (last * POSITIONS_LEN) as u64;
     let Positions {
         high_watermark,
         recovery_point,
         log_start,
     } = positions;
+
     if log_start > high_watermark || high_watermark > recovery_point {
-        let what = format!(
+        let message = format!(
             "log start {log_start}, high watermark {high_watermark} and recovery point \
              {recovery_point} are not in this order"
         );
-        findings.add(Severity::Corruption, path, position, high_watermark, what);
+        findings.add(
+            Severity::Corruption,
+            path,
+            position,
+            high_watermark,
+            message,
+        );
     }
     Some((positions, position))
 }
@@ -157,11 +173,11 @@ impl SegmentIndex {
     /// The checksum that the heads of all batches up to `position` must have; `None` if the index has none for it.
     pub(crate) fn checksum_at(&self, position: u64) -> Option<u32> {
         let entries = self.entries();
-        let at = entries.binary_search_by_key(&position, IndexEntry::position);
-        let at_end = (position == self.stored.size).then(|| self.stored.index.heads());
-        at.ok()
-            .map(|number| entries[number].heads_before)
-            .or(at_end)
+        match entries.binary_search_by_key(&position, IndexEntry::position) {
+            Ok(index) => Some(entries[index].heads_before),
+            Err(_) if position == self.stored.size => Some(self.stored.index.heads()),
+            Err(_) => None,
+        }
     }
 
     /// Whether the index covers the batch at a position.
@@ -189,54 +205,58 @@ pub(crate) fn check_segment_index<D: Dir>(
     dir: &D,
     folder: &str,
     base: Offset,
-    (next, length): (Option<Offset>, u64),
+    next: Option<Offset>,
+    length: u64,
     findings: &mut Findings,
 ) -> SegmentIndex {
     let path = SegmentFile::Index.path(folder, base);
-    let then = "The next start reads the segment instead";
+    let consequence = "The next start reads the segment instead";
     let decoded = match read_or_report(dir, &path, findings) {
         Some(file) => {
-            let stored = StoredIndex::decode(&file);
-            if stored.is_none() {
-                let fault = frame_fault(&file).unwrap_or((4, "is not an index".to_owned()));
-                let what = format!("{}. {then}", fault.1);
-                findings.add(Severity::Corruption, &path, fault.0, base, what);
+            let stored_index = StoredIndex::decode(&file);
+            if stored_index.is_none() {
+                let (position, why) =
+                    frame_defect(&file).unwrap_or((4, "is not an index".to_owned()));
+                let message = format!("{why}. {consequence}");
+                findings.add(Severity::Corruption, &path, position, base, message);
             }
-            stored
+            stored_index
         }
         None => {
             if next.is_some() {
-                let what = "is missing: the next start reads the segment and writes it again";
-                findings.add(Severity::Note, &path, None, None, what);
+                let message = "is missing: the next start reads the segment and writes it again";
+                findings.add(Severity::Note, &path, None, None, message);
             }
             None
         }
     };
-    let agrees = |stored: &StoredIndex| {
-        let covered = (stored.size, stored.end);
-        stored.size <= length && next.is_none_or(|end| covered == (length, end))
+
+    let agrees = |stored_index: &StoredIndex| {
+        let covered = (stored_index.size, stored_index.end);
+        stored_index.size <= length && next.is_none_or(|end| covered == (length, end))
     };
-    if let Some(wrong) = decoded.as_ref().filter(|index| !agrees(index)) {
-        let (size, end) = (wrong.size, wrong.end);
-        let what = format!(
-            "was written for {size} bytes up to offset {end}, but the segment has {length} bytes. {then}"
+    if let Some(stored_index) = decoded.as_ref().filter(|index| !agrees(index)) {
+        let StoredIndex { size, end, .. } = *stored_index;
+        let message = format!(
+            "was written for {size} bytes up to offset {end}, but the segment has {length} bytes. {consequence}"
         );
-        // A process that is killed right after it has closed a segment leaves an index of the beginning.
+        // A crash right after a segment was closed leaves an index that covers only its beginning.
         let severity = if size < length && next.is_none_or(|next_base| end < next_base) {
             Severity::Note
         } else {
             Severity::Corruption
         };
-        findings.add(severity, &path, 4, base, what);
+        findings.add(severity, &path, 4, base, message);
     }
+
     let is_missing = decoded.is_none();
     let valid = decoded.filter(agrees);
     let is_current = valid.as_ref().is_some_and(|index| index.size == length);
-    let stored = valid.unwrap_or_else(|| StoredIndex::empty(base));
+    let stored_index = valid.unwrap_or_else(|| StoredIndex::empty(base));
     SegmentIndex {
         path,
-        epochs: LeaderEpochCache::from_entries(stored.epochs.clone()).unwrap_or_default(),
-        stored,
+        epochs: LeaderEpochCache::from_entries(stored_index.epochs.clone()).unwrap_or_default(),
+        stored: stored_index,
         is_current,
         is_missing,
     }
@@ -248,23 +268,24 @@ pub(crate) fn check_snapshots<D: Dir>(
     folder: &str,
     findings: &mut Findings,
 ) -> Result<(), LogError> {
-    let names = dir.list(folder).map_err(at(folder))?;
-    for base in SegmentFile::Snapshot.offsets(&names) {
+    let entries = dir.list(folder).map_err(at(folder))?;
+    for base in SegmentFile::Snapshot.offsets(&entries) {
         let path = SegmentFile::Snapshot.path(folder, base);
         let Some(file) = read_or_report(dir, &path, findings) else {
             continue;
         };
-        let fault = frame_fault(&file).or_else(|| {
-            let read = unframe(&file).and_then(ProducerStates::decode);
-            read.is_none()
+        let defect = frame_defect(&file).or_else(|| {
+            let states = unframe(&file).and_then(ProducerStates::decode);
+            states
+                .is_none()
                 .then(|| (4, "is not a list of producers".to_owned()))
         });
-        if let Some((position, why)) = fault {
-            let what = format!(
+        if let Some((position, why)) = defect {
+            let message = format!(
                 "{why}. The next start uses an older snapshot, or restores the producers from the \
                  batches"
             );
-            findings.add(Severity::Corruption, &path, position, base, what);
+            findings.add(Severity::Corruption, &path, position, base, message);
         }
     }
     Ok(())
@@ -282,21 +303,22 @@ pub(crate) fn report_other_files<D: Dir>(
         let path = format!("{folder}/{name}");
         if let Some((kind, base)) = SegmentFile::parse(name) {
             if SegmentFile::DERIVED.contains(&kind) && !bases.contains(&base) {
-                let what = "belongs to no segment: it is not used";
-                findings.add(Severity::Note, &path, None, base, what);
+                let message = "belongs to no segment: it is not used";
+                findings.add(Severity::Note, &path, None, base, message);
             }
             continue;
         }
-        if [POSITIONS_FILE, GAPS_FILE, CLEAN_FILE].contains(&&name[..]) {
+
+        if [CHECKPOINT_FILE, GAPS_FILE, CLEAN_FILE].contains(&&name[..]) {
             continue;
         }
         if name == DAMAGED_FILE {
-            let what = "marks the replica as damaged: the next start checks every batch and \
+            let message = "marks the replica as damaged: the next start checks every batch and \
                         reports it";
-            findings.add(Severity::Corruption, &path, None, None, what);
+            findings.add(Severity::Corruption, &path, None, None, message);
             continue;
         }
-        let what = if name == MERGED_FILE {
+        let message = if name == MERGED_FILE {
             "says that the node stopped while it merged segments: the next start completes that"
         } else if name.ends_with(".tmp") || name.ends_with(NEW) {
             "was being written when the node stopped: it is not used"
@@ -305,7 +327,7 @@ pub(crate) fn report_other_files<D: Dir>(
         } else {
             "does not belong to a log: it is not used"
         };
-        findings.add(Severity::Note, &path, None, None, what);
+        findings.add(Severity::Note, &path, None, None, message);
     }
     Ok(())
 }

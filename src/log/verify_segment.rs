@@ -1,5 +1,6 @@
-//! Checks a segment: each batch by itself, its place after the batch before it, and whether the
-//! index agrees with the batches.
+//! Checks one segment: that each batch is valid and follows the previous one, and that the index matches the batches.
+
+use std::ops::Range;
 
 use quorate_record::{Batch, BatchError};
 use quorate_types::{LeaderEpoch, Offset, Timestamp};
@@ -30,38 +31,37 @@ pub struct CheckTotals {
 pub(crate) struct CheckedEnd {
     /// The next expected offset.
     next: Offset,
-    /// The next expected offset if the last batch's own offset was corrupt: counted on from the
-    /// batch before it.
+    /// The next expected offset in case the last batch's base offset was corrupt, counted from the batch before it.
     alternative: Option<Offset>,
-    /// The last part was damaged, so the number of missing records is unknown. Any higher offset
-    /// may follow.
+    /// Whether the last part was corrupt. The number of missing records is then unknown, so any higher offset may
+    /// follow.
     gap: bool,
     epoch: LeaderEpoch,
     /// The size of the segment in bytes.
     pub(crate) length: u64,
-    /// The segment was closed, and nothing has been written to it since.
+    /// Whether the segment was closed, and nothing has been written to it since.
     pub(crate) closed: bool,
-    /// The end of the intact part, before the first damage. A restart keeps the log up to here.
-    pub(crate) kept: Option<(String, u64, Offset)>,
+    /// The file, position and offset at which the intact part of the log ends. Recovery keeps the log up to here.
+    pub(crate) intact_end: Option<(String, u64, Offset)>,
 }
 
 impl CheckedEnd {
-    /// Notes that a restart would truncate the log here, unless it does so earlier.
+    /// Records that recovery would truncate the log here, unless it already does so at an earlier point.
     pub(crate) fn note_cut(&mut self, file: &str, position: u64) {
         let next = self.next;
-        self.kept
+        self.intact_end
             .get_or_insert_with(|| (file.to_owned(), position, next));
     }
 }
 
-/// The check of the batches since the last checksum in the index.
+/// The state of the check for the batches since the last checksum in the index.
 #[derive(Default)]
 struct HeadsCheck {
-    /// Over the heads of all batches so far.
+    /// The checksum of the heads of all batches so far.
     checksum: u32,
     /// The position of the last checksum.
     from: u64,
-    /// One of the batches since then was reported.
+    /// Whether one of the batches since then has already been reported.
     has_finding: bool,
 }
 
@@ -71,21 +71,23 @@ pub(crate) struct SegmentCheck<'a, D: Dir> {
     pub(crate) folder: &'a str,
     pub(crate) base: Offset,
     pub(crate) next_base: Option<Offset>,
-    pub(crate) known: &'a CheckpointFiles,
+    pub(crate) checkpoint_files: &'a CheckpointFiles,
     pub(crate) findings: &'a mut Findings,
 }
 
 impl<D: Dir> SegmentCheck<'_, D> {
-    /// Checks the whole segment. `before` is the end of the previous segment.
+    /// Checks the whole segment. `previous` is the end of the previous segment.
     pub(crate) fn run(
         &mut self,
-        before: Option<CheckedEnd>,
-        checked: &mut CheckTotals,
+        previous: Option<CheckedEnd>,
+        totals: &mut CheckTotals,
     ) -> Result<CheckedEnd, LogError> {
         let mut walk = SegmentWalk::open(self.dir, self.folder, self.base)?;
-        let (path, length) = (walk.path().to_owned(), walk.length());
-        checked.bytes += length;
-        let mut end = match before {
+        let path = walk.path().to_owned();
+        let length = walk.length();
+        totals.bytes += length;
+
+        let mut end = match previous {
             Some(previous) => self.check_start(previous, &path, length),
             None => CheckedEnd {
                 next: self.base,
@@ -94,36 +96,44 @@ impl<D: Dir> SegmentCheck<'_, D> {
                 epoch: LeaderEpoch::ZERO,
                 length,
                 closed: false,
-                kept: None,
+                intact_end: None,
             },
         };
+
         let index = check_segment_index(
             self.dir,
             self.folder,
             self.base,
-            (self.next_base, length),
+            self.next_base,
+            length,
             self.findings,
         );
         end.closed = index.is_current();
+
         let mut entries = index.entries().iter().copied().peekable();
         let mut max_timestamp = Timestamp::from_millis(i64::MIN);
         let mut heads = HeadsCheck::default();
-        let mut damaged = false;
+        let mut is_damaged = false;
         while let Some(part) = walk.next_part()? {
             match part {
                 SegmentPart::Batch { position, batch } => {
-                    checked.batches += 1;
-                    checked.records += u64::from(batch.header().record_count);
-                    let is_right = self.check_batch(&path, position, &batch, &index, &mut end);
-                    if index.covers(position) && !damaged {
-                        let found = (position, batch.base_offset(), max_timestamp);
-                        self.check_index_entries(index.path(), &mut entries, found);
+                    totals.batches += 1;
+                    totals.records += u64::from(batch.header().record_count);
+                    let is_valid = self.check_batch(&path, position, &batch, &index, &mut end);
+                    if index.covers(position) && !is_damaged {
+                        self.check_index_entries(
+                            index.path(),
+                            &mut entries,
+                            position,
+                            batch.base_offset(),
+                            max_timestamp,
+                        );
                     }
                     max_timestamp = max_timestamp.max(batch.header().max_timestamp);
-                    heads.has_finding |= !is_right;
-                    if !damaged {
+                    heads.has_finding |= !is_valid;
+                    if !is_damaged {
                         let next = position + batch.size() as u64;
-                        self.check_heads(&path, &mut heads, (&batch, next), &index);
+                        self.check_heads(&path, &mut heads, &batch, next, &index);
                     }
                 }
                 SegmentPart::Damage {
@@ -132,25 +142,24 @@ impl<D: Dir> SegmentCheck<'_, D> {
                     error,
                     ..
                 } => {
-                    damaged = true;
-                    self.report_damage(&path, (position, until, length), &error, &index, &mut end);
+                    is_damaged = true;
+                    self.report_damage(&path, position..until, length, &error, &index, &mut end);
                 }
             }
         }
-        if !damaged {
+
+        if !is_damaged {
             for entry in entries {
                 self.report_index_entry(index.path(), &entry, "there is no batch");
             }
-        }
-        if !damaged {
             self.check_next_start(&path, length, &index, &mut end);
         }
         Ok(end)
     }
 
     /// Checks that this segment starts where the previous one ends.
-    fn check_start(&mut self, before: CheckedEnd, path: &str, length: u64) -> CheckedEnd {
-        if self.base < before.next && before.alternative != Some(self.base) {
+    fn check_start(&mut self, previous: CheckedEnd, path: &str, length: u64) -> CheckedEnd {
+        if self.base < previous.next && previous.alternative != Some(self.base) {
             self.findings.add(
                 Severity::Corruption,
                 path,
@@ -159,7 +168,7 @@ impl<D: Dir> SegmentCheck<'_, D> {
                 format!(
                     "the segment starts at offset {}, but the previous one ends at {}: the next \
                      start removes this one ({length} bytes)",
-                    self.base, before.next
+                    self.base, previous.next
                 ),
             );
         }
@@ -168,7 +177,7 @@ impl<D: Dir> SegmentCheck<'_, D> {
             alternative: None,
             gap: false,
             length,
-            ..before
+            ..previous
         }
     }
 
@@ -180,12 +189,13 @@ impl<D: Dir> SegmentCheck<'_, D> {
         index: &SegmentIndex,
         end: &mut CheckedEnd,
     ) {
-        let is_on_disk = |next| next <= self.known.recovery_point();
+        let is_on_disk = |next| next <= self.checkpoint_files.recovery_point();
         if let Some(next) = self.next_base
             && end.next < next
             && end.alternative != Some(next)
-            // As in recovery: offsets may be missing, but no batch that the index or a sync has covered.
-            && !(self.known.has_gaps
+            // As in recovery, missing offsets are a legal gap only if the index or a sync shows that no batch was lost
+            // (S20).
+            && !(self.checkpoint_files.has_gaps
                 && (index.is_current() || index.is_missing() && is_on_disk(next)))
         {
             self.findings.add(
@@ -204,7 +214,7 @@ impl<D: Dir> SegmentCheck<'_, D> {
         }
     }
 
-    /// Checks the batch's place in the log. Returns whether it is right.
+    /// Checks the batch's offsets, leader epoch and records. Returns whether its offsets and epoch are valid.
     fn check_batch(
         &mut self,
         path: &str,
@@ -213,31 +223,34 @@ impl<D: Dir> SegmentCheck<'_, D> {
         index: &SegmentIndex,
         end: &mut CheckedEnd,
     ) -> bool {
-        let (base, epoch) = (batch.base_offset(), batch.leader_epoch());
-        let mut wrong = Vec::new();
-        let has_gaps = end.gap || self.known.has_gaps;
+        let base = batch.base_offset();
+        let epoch = batch.leader_epoch();
+
+        let mut problems = Vec::new();
+        let has_gaps = end.gap || self.checkpoint_files.has_gaps;
         let follows = batch.header().follows(end.next, has_gaps) || Some(base) == end.alternative;
         if !follows {
-            wrong.push(format!(
+            problems.push(format!(
                 "the batch starts at offset {base} instead of {}",
                 end.next
             ));
         }
         if epoch < end.epoch {
-            wrong.push(format!(
+            problems.push(format!(
                 "the batch has leader epoch {epoch}, but an earlier one has {}",
                 end.epoch
             ));
         }
-        if !self.known.has_gaps && !batch.header().is_dense() {
-            wrong.push("the batch has fewer records than offsets".to_owned());
+        if !self.checkpoint_files.has_gaps && !batch.header().is_dense() {
+            problems.push("the batch has fewer records than offsets".to_owned());
         }
         if !batch.is_stamped() {
-            wrong.push("the batch's leader epoch is negative".to_owned());
+            problems.push("the batch's leader epoch is negative".to_owned());
         }
-        let is_in_place = wrong.is_empty();
-        for what in wrong {
-            let message = format!("{what}. {}", self.consequence(end.next, index));
+
+        let is_in_place = problems.is_empty();
+        for problem in problems {
+            let message = format!("{problem}. {}", self.consequence(end.next, index));
             self.findings.add(
                 self.severity(end.next),
                 path,
@@ -247,6 +260,7 @@ impl<D: Dir> SegmentCheck<'_, D> {
             );
             end.note_cut(path, position);
         }
+
         let is_epoch_right = self.check_epoch(path, position, batch, index);
         let decoded = batch
             .iter(Batch::MAX_DECOMPRESSED)
@@ -263,6 +277,7 @@ impl<D: Dir> SegmentCheck<'_, D> {
                 ),
             );
         }
+
         let count = u64::from(batch.header().offset_count());
         end.gap = false;
         end.alternative = (!follows).then(|| end.next.plus(count));
@@ -271,26 +286,28 @@ impl<D: Dir> SegmentCheck<'_, D> {
         is_in_place && is_epoch_right
     }
 
-    /// Checks the heads of the batches up to the one that ends at `next`, if the index has a checksum for them. In a log
-    /// with gaps, only this notices a changed offset that still rises (S34).
+    /// Checks the heads of the batches up to the one that ends at position `next`, if the index has a checksum for
+    /// them. In a log with gaps, only this check detects a corrupt offset that is still in ascending order (S34).
     fn check_heads(
         &mut self,
         path: &str,
         heads: &mut HeadsCheck,
-        (batch, next): (&Batch, u64),
+        batch: &Batch,
+        next: u64,
         index: &SegmentIndex,
     ) {
         heads.checksum = batch.header().extend_head_checksum(heads.checksum);
         let Some(checksum) = index.checksum_at(next) else {
             return;
         };
+
         if checksum != heads.checksum && !heads.has_finding {
-            let what = format!(
+            let message = format!(
                 "{} has another checksum for the offsets and epochs of the batches from here to position {next}",
                 index.path()
             );
             self.findings
-                .add(Severity::Corruption, path, heads.from, None, what);
+                .add(Severity::Corruption, path, heads.from, None, message);
         }
         *heads = HeadsCheck {
             checksum,
@@ -307,31 +324,38 @@ impl<D: Dir> SegmentCheck<'_, D> {
         batch: &Batch,
         index: &SegmentIndex,
     ) -> bool {
-        let (base, epoch) = (batch.base_offset(), batch.leader_epoch());
+        let base = batch.base_offset();
+        let epoch = batch.leader_epoch();
         let last = Offset::new(batch.end_offset().get() - 1);
-        let stored = index.epochs().epoch_at(base);
-        let agrees = stored == Some(epoch) && index.epochs().epoch_at(last) == stored;
+        let indexed_epoch = index.epochs().epoch_at(base);
+        let agrees = indexed_epoch == Some(epoch) && index.epochs().epoch_at(last) == indexed_epoch;
         if agrees || !index.covers(position) {
             return true;
         }
+
         let recorded =
-            stored.map_or_else(|| "no epoch".to_owned(), |other| format!("epoch {other}"));
+            indexed_epoch.map_or_else(|| "no epoch".to_owned(), |other| format!("epoch {other}"));
         let name = index.path();
-        let what =
+        let message =
             format!("the batch has leader epoch {epoch}, but {name} has {recorded} at its offset");
         self.findings
-            .add(Severity::Corruption, path, position, base, what);
+            .add(Severity::Corruption, path, position, base, message);
         false
     }
 
     fn report_damage(
         &mut self,
         path: &str,
-        (position, until, length): (u64, u64, u64),
+        damage: Range<u64>,
+        length: u64,
         error: &BatchError,
         index: &SegmentIndex,
         end: &mut CheckedEnd,
     ) {
+        let Range {
+            start: position,
+            end: until,
+        } = damage;
         let rest = if until < length {
             format!("the next intact batch is at {until}")
         } else {
@@ -343,6 +367,7 @@ impl<D: Dir> SegmentCheck<'_, D> {
             }
             _ => self.consequence(end.next, index),
         };
+
         self.findings.add(
             self.severity(end.next),
             path,
@@ -360,7 +385,7 @@ impl<D: Dir> SegmentCheck<'_, D> {
     /// Damage counts as corruption if the data had reached the disk: below the recovery point or
     /// the high watermark, and in every closed segment.
     fn severity(&self, offset: Offset) -> Severity {
-        if offset < self.known.expected() || self.next_base.is_some() {
+        if offset < self.checkpoint_files.expected() || self.next_base.is_some() {
             Severity::Corruption
         } else {
             Severity::TornTail
@@ -369,14 +394,14 @@ impl<D: Dir> SegmentCheck<'_, D> {
 
     /// What the node does about damage at `offset`.
     fn consequence(&self, offset: Offset, index: &SegmentIndex) -> String {
-        let trusted = index.is_current()
+        let is_trusted = index.is_current()
             && self
                 .next_base
-                .is_some_and(|next| next <= self.known.recovery_point());
-        if trusted {
+                .is_some_and(|next| next <= self.checkpoint_files.recovery_point());
+        if is_trusted {
             "Closed segments are not checked at startup, so reads of this batch will fail"
                 .to_owned()
-        } else if offset < self.known.expected() {
+        } else if offset < self.checkpoint_files.expected() {
             "The next start truncates the log here, marks the replica as damaged and copies it \
              from the other replicas"
                 .to_owned()
@@ -393,7 +418,9 @@ impl<D: Dir> SegmentCheck<'_, D> {
         &mut self,
         path: &str,
         entries: &mut std::iter::Peekable<impl Iterator<Item = IndexEntry>>,
-        (position, base, max_timestamp): (u64, Offset, Timestamp),
+        position: u64,
+        base: Offset,
+        max_timestamp: Timestamp,
     ) {
         while let Some(entry) = entries.next_if(|entry| entry.position() <= position) {
             if entry.position() < position {

@@ -1,5 +1,5 @@
-//! Reads a segment batch by batch and continues after damage at the next intact batch. Only one
-//! batch is in memory at a time. A start of the node reads batches in the same way (`read_batch`).
+//! Reads a segment batch by batch, and skips over corrupt data to the next intact batch. Only one batch is in memory at
+//! a time. Recovery reads batches with the same function (`read_batch`).
 
 use bytes::Bytes;
 use quorate_record::{Batch, BatchError, BatchHeader, HEADER_LEN};
@@ -56,15 +56,16 @@ pub struct SegmentWalk<F> {
     epoch: LeaderEpoch,
 }
 
-/// The base offsets of a partition's segments, in ascending order. Leaves out those whose place a merged one has taken.
+/// The base offsets of a partition's segments, in ascending order. Omits those that an interrupted merge has already
+/// replaced.
 ///
 /// # Errors
 /// A disk error.
 pub fn segments<D: Dir>(dir: &D, folder: &str) -> Result<Vec<Offset>, LogError> {
-    let names = dir.list(folder).map_err(at(folder))?;
-    let merge = Merge::find(dir, folder, &names)?;
-    let is_replaced = |base: &Offset| merge.is_some_and(|unfinished| unfinished.replaces(*base));
-    let bases = SegmentFile::Log.offsets(&names);
+    let entries = dir.list(folder).map_err(at(folder))?;
+    let merge = Merge::find(dir, folder, &entries)?;
+    let is_replaced = |base: &Offset| merge.is_some_and(|merge| merge.replaces(*base));
+    let bases = SegmentFile::Log.offsets(&entries);
     Ok(bases.filter(|base| !is_replaced(base)).collect())
 }
 
@@ -106,13 +107,14 @@ impl<F: DirFile> SegmentWalk<F> {
         if self.position >= self.length {
             return Ok(None);
         }
+
         let position = self.position;
         match self.batch_at(position)? {
             Ok(batch) => {
                 self.position += batch.size() as u64;
-                // The offset is outside the CRC, so a corrupt one may be far too high.
-                let counted = self.next.plus(u64::from(batch.header().offset_count()));
-                self.next = counted.min(batch.end_offset());
+                // The CRC does not cover the base offset, so a corrupt one may be far too high.
+                let expected_end = self.next.plus(u64::from(batch.header().offset_count()));
+                self.next = expected_end.min(batch.end_offset());
                 Ok(Some(SegmentPart::Batch { position, batch }))
             }
             Err(error) => {
@@ -132,8 +134,8 @@ impl<F: DirFile> SegmentWalk<F> {
     fn header_at(&self, position: u64) -> Result<Option<BatchHeader>, LogError> {
         let mut head = [0; HEADER_LEN];
         let result = self.file.read_at(&mut head, position);
-        let read = result.map_err(at(&self.path))?;
-        Ok(BatchHeader::read(&head[..read]).ok())
+        let count = result.map_err(at(&self.path))?;
+        Ok(BatchHeader::read(&head[..count]).ok())
     }
 
     fn batch_at(&self, position: u64) -> Result<Result<Batch, BatchError>, LogError> {
@@ -159,26 +161,29 @@ impl<F: DirFile> SegmentWalk<F> {
     /// The position of the next intact batch after damage. Checks first where the damaged batch
     /// claims to end, then every position.
     fn resume_after(&self, damage: u64, header: Option<&BatchHeader>) -> Result<u64, LogError> {
-        if let Some(damaged) = header {
-            let next = damage + damaged.size as u64;
+        if let Some(header) = header {
+            let next = damage + header.size as u64;
             if next < self.length && self.starts_batch(next)? {
                 return Ok(next);
             }
         }
-        let mut checked = 0;
+
+        let mut checked_bytes = 0;
         let mut start = damage + 1;
         while start + HEADER_LEN as u64 <= self.length {
-            let want = BLOCK.min((self.length - start) as usize);
-            let mut block = vec![0; want];
+            let read_len = BLOCK.min((self.length - start) as usize);
+            let mut block = vec![0; read_len];
             let result = self.file.read_at(&mut block, start);
-            let read = result.map_err(at(&self.path))?;
-            let Some(last) = read.checked_sub(HEADER_LEN) else {
+            let count = result.map_err(at(&self.path))?;
+            let Some(last) = count.checked_sub(HEADER_LEN) else {
                 break;
             };
+
             for inner in 0..=last {
                 let Ok(header) = BatchHeader::read(&block[inner..inner + HEADER_LEN]) else {
                     continue;
                 };
+
                 let position = start + inner as u64;
                 if header.base_offset <= self.next
                     || header.leader_epoch < self.epoch
@@ -186,8 +191,9 @@ impl<F: DirFile> SegmentWalk<F> {
                 {
                     continue;
                 }
-                checked += CANDIDATE_MIN.max(header.size as u64);
-                if checked > CANDIDATES_MAX {
+
+                checked_bytes += CANDIDATE_MIN.max(header.size as u64);
+                if checked_bytes > CANDIDATES_MAX {
                     return Ok(self.length);
                 }
                 if self.starts_batch(position)? {
@@ -202,7 +208,7 @@ impl<F: DirFile> SegmentWalk<F> {
     /// Whether an intact batch starts at `position` that could belong to this segment.
     fn starts_batch(&self, position: u64) -> Result<bool, LogError> {
         let batch = self.batch_at(position)?;
-        Ok(batch.is_ok_and(|intact| intact.base_offset() >= self.base))
+        Ok(batch.is_ok_and(|batch| batch.base_offset() >= self.base))
     }
 }
 
@@ -214,26 +220,30 @@ pub(crate) fn read_batch<F: DirFile>(
     position: u64,
     length: u64,
 ) -> Result<Result<Batch, BatchError>, LogError> {
-    let left = length - position;
+    let remaining = length - position;
     let mut head = [0; HEADER_LEN];
-    let have = head.len().min(usize::try_from(left).unwrap_or(usize::MAX));
+    let have = head
+        .len()
+        .min(usize::try_from(remaining).unwrap_or(usize::MAX));
     file.read_at(&mut head[..have], position)
         .map_err(at(path))?;
     let size = match BatchHeader::size_of(&head[..have]) {
         Ok(size) => size,
-        Err(why) => return Ok(Err(why)),
+        Err(error) => return Ok(Err(error)),
     };
+
     if size > BATCH_MAX {
         // Do not allocate memory for a corrupt length.
         let length = i32::try_from(size).unwrap_or(i32::MAX);
         return Ok(Err(BatchError::Length(length)));
     }
-    if size as u64 > left {
+    if size as u64 > remaining {
         return Ok(Err(BatchError::Truncated {
-            have: left as usize,
+            have: remaining as usize,
             need: size,
         }));
     }
+
     let mut bytes = vec![0; size];
     file.read_at(&mut bytes, position).map_err(at(path))?;
     Ok(Batch::parse(Bytes::from(bytes)))
