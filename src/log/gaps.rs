@@ -70,6 +70,12 @@ impl<D: Dir> PartitionLog<D> {
 
     /// Advances the log end to `end`, skipping offsets that have no records.
     pub(crate) fn skip_to(&mut self, end: Offset) -> Result<(), LogError> {
+        assert!(
+            end >= self.log_end,
+            "{}: skipping offsets would lower the log end",
+            self.path
+        );
+
         self.allow_gaps()?;
         // The stored index may say that the segment ends at its last batch, which would contradict the next segment.
         remove_derived(&*self.dir, &self.path, self.active.base)?;

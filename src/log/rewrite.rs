@@ -284,6 +284,11 @@ impl<D: Dir> Rewriter<D> {
         let Some(next) = segments.get(first + old_segments.len()) else {
             panic!("{path}: the active segment must not be replaced");
         };
+        let mut pairs = segments[first..].iter().zip(old_segments);
+        assert!(
+            pairs.all(|(current, old)| Arc::ptr_eq(current, old)),
+            "{path}: the old segments changed while they were merged"
+        );
         assert_eq!(
             next.base, stored_index.end,
             "{path}: the new segment does not cover the offsets of the old ones"
