@@ -18,7 +18,7 @@ use tokio_rustls::TlsStream;
 use crate::peer::Peer;
 use crate::tls::explain;
 
-/// Bytes that are read from a connection before its login (SEC-20).
+/// The maximum number of bytes that are read from a connection before the client has logged in (SEC-20).
 pub const BYTES_BEFORE_LOGIN: usize = 64 << 10;
 
 pub(crate) enum Socket {
@@ -26,7 +26,7 @@ pub(crate) enum Socket {
     Tls(Box<TlsStream<TcpStream>>),
 }
 
-/// Calls a method of whichever kind the socket is.
+/// Evaluates an expression for the socket's stream, whether or not it uses TLS.
 macro_rules! either {
     ($socket:expr, $stream:ident => $call:expr) => {
         match $socket {
@@ -36,30 +36,30 @@ macro_rules! either {
     };
 }
 
-/// A connection that was accepted or opened. Other crates know of no other kind.
+/// An accepted or outgoing connection. Other crates use this type instead of TCP or TLS streams.
 pub struct Conn {
     pub(crate) socket: Socket,
     /// Resolves when the connection must end, with the reason.
     end: Option<BoxFuture<'static, &'static str>>,
-    /// The caller while it has no login, and the bytes that it may still send.
+    /// The peer and the number of bytes that it may still send. `None` if it has logged in or does not need to.
     before_login: Option<(Peer, usize)>,
 }
 
-/// What an attempt to connect shows.
+/// The result of [`Conn::probe`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reached {
-    /// A process listens, or did a moment ago: a listener that closes resets the connections that wait for it.
+    /// A process is listening, or was a moment ago: a listener that closes resets the connections in its backlog.
     Accepted,
-    /// The machine answers, and no process listens.
+    /// The host responds, but no process is listening on the port.
     Refused,
-    /// Nothing answers in time, or the address cannot be reached.
+    /// The attempt timed out, or the address is unreachable.
     Silent,
 }
 
 pub(crate) async fn dial(to: &Endpoint) -> io::Result<TcpStream> {
     let stream = TcpStream::connect((to.host.as_str(), to.port)).await?;
-    // Without this option only latency suffers.
-    let _slower = stream.set_nodelay(true);
+    // Ignore a failure, which only increases latency.
+    let _result = stream.set_nodelay(true);
     Ok(stream)
 }
 
@@ -80,13 +80,13 @@ impl Conn {
         }
     }
 
-    /// Makes reads fail once `end` has resolved, besides for the reasons that were set before.
+    /// Makes reads fail with `reason` once `end` resolves. Conditions that were set earlier still apply.
     pub(crate) fn end_when(
         &mut self,
         end: impl Future<Output = ()> + Send + 'static,
-        why: &'static str,
+        reason: &'static str,
     ) {
-        let new = end.map(move |()| why).boxed();
+        let new = end.map(move |()| reason).boxed();
         self.end = Some(match self.end.take() {
             Some(old) => futures::future::select(old, new)
                 .map(|first| first.factor_first().0)
@@ -95,20 +95,20 @@ impl Conn {
         });
     }
 
-    /// Reads at most 64 KiB until the caller is admitted.
+    /// Stops reading after [`BYTES_BEFORE_LOGIN`] until the peer is admitted.
     pub(crate) fn limit_until_login(&mut self, peer: Peer) {
         self.before_login = Some((peer, BYTES_BEFORE_LOGIN));
     }
 
-    /// Connects without TLS and without a protocol.
+    /// Opens a plain TCP connection.
     ///
     /// # Errors
-    /// The operating system's, if the host is unknown or nothing answers there. It may take minutes to give up.
+    /// The host is unknown or does not accept the connection. The operating system may take minutes to give up.
     pub async fn open(to: &Endpoint) -> io::Result<Self> {
         dial(to).await.map(Self::plain)
     }
 
-    /// Connects for at most `limit`, to see whether a process listens.
+    /// Tries to connect, for at most `limit`, to find out whether a process is listening.
     pub async fn probe(to: &Endpoint, limit: Duration) -> Reached {
         match timeout(limit, Self::open(to)).await {
             Ok(Ok(_)) => Reached::Accepted,
@@ -118,19 +118,19 @@ impl Conn {
         }
     }
 
-    /// Lets TCP find out that the peer is gone: after `silence` it probes, then again after each `pause`.
-    pub fn keep_alive(&self, silence: Duration, pause: Duration) {
+    /// Enables TCP keepalive. The first probe is sent after the connection has been `idle`, and then every `interval`.
+    pub fn keep_alive(&self, idle: Duration, interval: Duration) {
         let stream = match &self.socket {
             Socket::Plain(stream) => stream,
             Socket::Tls(encrypted) => encrypted.get_ref().0,
         };
-        let keepalive = TcpKeepalive::new().with_time(silence).with_interval(pause);
-        // Without it, the connection stays open until the idle timeout.
-        let _longer = SockRef::from(stream).set_tcp_keepalive(&keepalive);
+        let keepalive = TcpKeepalive::new().with_time(idle).with_interval(interval);
+        // Ignore a failure. A dead connection is then closed by the idle timeout instead.
+        let _result = SockRef::from(stream).set_tcp_keepalive(&keepalive);
     }
 
-    /// Lets the caller's runtime watch the socket from now on.
-    pub(crate) fn move_here(&mut self) -> io::Result<()> {
+    /// Registers the socket with the current Tokio runtime instead of the previous one.
+    pub(crate) fn move_to_current_runtime(&mut self) -> io::Result<()> {
         let stream = match &mut self.socket {
             Socket::Plain(stream) => stream,
             Socket::Tls(encrypted) => encrypted.get_mut().0,
@@ -139,28 +139,28 @@ impl Conn {
         Ok(())
     }
 
-    /// Waits for the first byte inside any TLS, and leaves it there for the next read. `None` once the connection has
-    /// ended.
+    /// Waits for the first byte, after decryption, without consuming it. Returns `None` if the connection has ended.
     pub(crate) async fn peek_byte(&mut self) -> io::Result<Option<u8>> {
         match &mut self.socket {
             Socket::Plain(stream) => {
                 let mut first = [0];
-                let read = stream.peek(&mut first).await?;
-                Ok((read == 1).then_some(first[0]))
+                let count = stream.peek(&mut first).await?;
+                Ok((count == 1).then_some(first[0]))
             }
             Socket::Tls(stream) => Ok(stream.fill_buf().await?.first().copied()),
         }
     }
 
-    /// Whether a caller without a login has used up its bytes. The reader is woken when it is admitted.
+    /// Whether a peer that has not logged in has reached its byte limit. The task is woken when the peer is admitted.
     fn must_wait(&mut self, cx: &Context<'_>) -> bool {
-        let Some((peer, left)) = &self.before_login else {
+        let Some((peer, remaining)) = &self.before_login else {
             return false;
         };
         peer.wake_on_admission(cx.waker());
         if peer.is_pending() {
-            return *left == 0;
+            return *remaining == 0;
         }
+
         self.before_login = None;
         false
     }
@@ -173,22 +173,30 @@ impl AsyncRead for Conn {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         if let Some(end) = &mut self.end
-            && let Poll::Ready(why) = end.poll_unpin(cx)
+            && let Poll::Ready(reason) = end.poll_unpin(cx)
         {
-            self.end = Some(std::future::ready(why).boxed());
-            return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, why)));
+            self.end = Some(std::future::ready(reason).boxed());
+            return Poll::Ready(Err(io::Error::new(
+                io::ErrorKind::ConnectionAborted,
+                reason,
+            )));
         }
+
         if self.must_wait(cx) {
             return Poll::Pending;
         }
+
         let before = buffer.filled().len();
-        let read =
-            std::task::ready!(either!(&mut self.socket, it => Pin::new(it).poll_read(cx, buffer)));
-        if let Some((_, left)) = &mut self.before_login {
-            *left = left.saturating_sub(buffer.filled().len() - before);
+        let result = std::task::ready!(
+            either!(&mut self.socket, stream => Pin::new(stream).poll_read(cx, buffer))
+        );
+        if let Some((_, remaining)) = &mut self.before_login {
+            *remaining = remaining.saturating_sub(buffer.filled().len() - before);
         }
-        Poll::Ready(match read {
-            // Many clients end TLS without a word. All our protocols notice a message that is cut.
+
+        Poll::Ready(match result {
+            // Many clients close without sending `close_notify`. That is safe, because all our protocols detect a
+            // truncated message.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
             other => other.map_err(explain),
         })
@@ -201,7 +209,7 @@ impl AsyncWrite for Conn {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        either!(&mut self.socket, it => Pin::new(it).poll_write(cx, bytes))
+        either!(&mut self.socket, stream => Pin::new(stream).poll_write(cx, bytes))
     }
 
     fn poll_write_vectored(
@@ -209,18 +217,18 @@ impl AsyncWrite for Conn {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        either!(&mut self.socket, it => Pin::new(it).poll_write_vectored(cx, slices))
+        either!(&mut self.socket, stream => Pin::new(stream).poll_write_vectored(cx, slices))
     }
 
     fn is_write_vectored(&self) -> bool {
-        either!(&self.socket, it => it.is_write_vectored())
+        either!(&self.socket, stream => stream.is_write_vectored())
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        either!(&mut self.socket, it => Pin::new(it).poll_flush(cx))
+        either!(&mut self.socket, stream => Pin::new(stream).poll_flush(cx))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        either!(&mut self.socket, it => Pin::new(it).poll_shutdown(cx))
+        either!(&mut self.socket, stream => Pin::new(stream).poll_shutdown(cx))
     }
 }

@@ -1,8 +1,7 @@
-//! Connections of HTTP/2 ports. Those that stay silent are closed, and those without a request make room for others.
+//! Accepted HTTP connections, which are closed when they are idle or displaced by a newer connection.
 //!
-//! An HTTP/2 client answers the server's pings, so that each live client sends something every few
-//! seconds. Half-open connections, port scanners and forgotten telnet sessions send nothing and are
-//! closed.
+//! An HTTP/2 client responds to the server's pings, so a live client sends something every few seconds. Half-open
+//! connections, port scanners and forgotten telnet sessions send nothing, and are closed.
 
 use std::io;
 use std::pin::Pin;
@@ -24,10 +23,11 @@ use crate::peer::Peer;
 use crate::quota::{Displaced, OpenConnection};
 use crate::shared_limit::SharedPermit;
 
-/// The end of an HTTP/1.1 request's head. The first lines of an HTTP/2 client end in the same way.
+/// The end of an HTTP/1.1 request's headers. The HTTP/2 connection preface contains the same sequence.
 const HEAD_END: &[u8] = b"\r\n\r\n";
 
-/// A Kafka client begins with a length, whose first byte is 0. HTTP begins with a letter.
+/// Whether a connection's first byte indicates Kafka's protocol. A Kafka request begins with its length, whose first
+/// byte is 0, whereas HTTP begins with a letter.
 pub(crate) fn is_kafka(first: u8) -> bool {
     first == 0
 }
@@ -35,11 +35,11 @@ pub(crate) fn is_kafka(first: u8) -> bool {
 /// Limits of a listener.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConnectionLimits {
-    /// Most open connections. Above that, see [`ConnectionQuota`](crate::ConnectionQuota).
+    /// The maximum number of open connections. [`ConnectionQuota`](crate::ConnectionQuota) enforces it.
     pub connections: usize,
     /// A connection that has sent nothing for this long is closed.
     pub idle: Duration,
-    /// The same for a connection that has not sent its first byte.
+    /// A new connection that has not sent its first byte after this long is closed.
     pub first_byte: Duration,
 }
 
@@ -48,7 +48,7 @@ pub(crate) fn connections(
     limits: ConnectionLimits,
 ) -> impl Stream<Item = io::Result<Connection>> {
     let log_limit = Arc::new(LogLimit::default());
-    accepted.map(move |socket| Ok(Connection::new(socket, limits, Arc::clone(&log_limit))))
+    accepted.map(move |accepted| Ok(Connection::new(accepted, limits, Arc::clone(&log_limit))))
 }
 
 /// An accepted connection, which counts against the limit while it is open.
@@ -56,20 +56,20 @@ pub struct Connection {
     stream: Conn,
     peer: Peer,
     limits: ConnectionLimits,
-    /// The last sign of life.
+    /// The time at which the peer was last known to be alive.
     last_active: Instant,
-    has_spoken: bool,
-    /// A browser that listens to a stream sends nothing, and HTTP/1.1 has no pings. There it counts that the peer takes
-    /// what is sent.
-    writes_count: bool,
+    has_received: bool,
+    /// Whether a successful write counts as activity. This is the case for HTTP/1.1, which has no pings: a browser that
+    /// is reading a stream sends nothing.
+    writes_are_activity: bool,
     idle_timer: Pin<Box<Sleep>>,
     log_limit: Arc<LogLimit>,
-    /// How many bytes of [`HEAD_END`] were read last.
+    /// The number of bytes of [`HEAD_END`] that the input has matched so far.
     head_end: usize,
     open: OpenConnection,
     /// `None` once the connection was displaced.
     displaced: Option<Displaced>,
-    /// Set when another runtime is to take the connection over (S25).
+    /// The runtime to which the connection should move, once one has been chosen (S25).
     pub(crate) new_runtime: Arc<OnceLock<Handle>>,
     has_moved: bool,
     window_permit: Option<SharedPermit>,
@@ -83,8 +83,8 @@ impl Connection {
             peer: accepted.peer,
             limits,
             last_active: now,
-            has_spoken: false,
-            writes_count: false,
+            has_received: false,
+            writes_are_activity: false,
             idle_timer: Box::pin(sleep_until(now + limits.first_byte)),
             log_limit,
             head_end: 0,
@@ -105,18 +105,20 @@ impl Connection {
         if !self.has_moved
             && let Some(runtime) = self.new_runtime.get()
         {
-            let _entered = runtime.enter();
-            self.stream.move_here()?;
+            let _guard = runtime.enter();
+            self.stream.move_to_current_runtime()?;
             self.has_moved = true;
         }
         Ok(())
     }
 
-    /// A Kafka client would take an HTTP response for the length of a huge one, and use up its memory.
-    fn check_first_bytes(&self, read: &[u8]) -> io::Result<()> {
-        if self.has_spoken || !read.first().is_some_and(|first| is_kafka(*first)) {
+    /// Rejects a Kafka client without responding. It would read an HTTP response as the length of a huge message, and
+    /// run out of memory.
+    fn check_first_bytes(&self, bytes: &[u8]) -> io::Result<()> {
+        if self.has_received || !bytes.first().is_some_and(|first| is_kafka(*first)) {
             return Ok(());
         }
+
         let why = "the client is using the Kafka protocol, which is served only on the `listen` and \
              `kafka-listen` ports";
         let peer = self.peer.address;
@@ -126,9 +128,9 @@ impl Connection {
         Err(io::Error::new(io::ErrorKind::InvalidData, why))
     }
 
-    /// Half a request does not count as one.
-    fn find_request(&mut self, read: &[u8]) {
-        for byte in read {
+    /// Scans the input for the end of the first request's headers. Until then, the connection counts as having no request.
+    fn find_request(&mut self, bytes: &[u8]) {
+        for byte in bytes {
             if self.head_end == HEAD_END.len() {
                 break;
             }
@@ -138,6 +140,7 @@ impl Connection {
                 _ => 0,
             };
         }
+
         if self.head_end == HEAD_END.len() {
             self.open.on_request();
         }
@@ -158,8 +161,8 @@ impl Connection {
         Err(io::Error::new(io::ErrorKind::ConnectionAborted, why))
     }
 
-    fn note_write(&mut self, written: &Poll<io::Result<usize>>) {
-        if self.writes_count && matches!(written, Poll::Ready(Ok(_))) {
+    fn note_write(&mut self, result: &Poll<io::Result<usize>>) {
+        if self.writes_are_activity && matches!(result, Poll::Ready(Ok(_))) {
             self.last_active = Instant::now();
         }
     }
@@ -167,11 +170,12 @@ impl Connection {
     /// Ready when the peer has been silent for too long. The timer is reset only when it fires,
     /// because reads are frequent.
     fn poll_idle(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
-        let timeout = if self.has_spoken {
+        let timeout = if self.has_received {
             self.limits.idle
         } else {
             self.limits.first_byte
         };
+
         loop {
             std::task::ready!(self.idle_timer.as_mut().poll(cx));
             let deadline = self.last_active + timeout;
@@ -192,21 +196,24 @@ impl AsyncRead for Connection {
     ) -> Poll<io::Result<()>> {
         self.check_open(cx)?;
         self.follow_runtime()?;
-        // The reader is also woken when the caller has logged in.
+
+        // This task is also woken when the peer logs in, which is when an earlier request begins to count.
         self.find_request(&[]);
+
         let before = buffer.filled().len();
         match Pin::new(&mut self.stream).poll_read(cx, buffer) {
             Poll::Ready(result) => {
-                let read = &buffer.filled()[before..];
-                let done = result.and_then(|()| self.check_first_bytes(read));
-                self.find_request(read);
-                if !self.has_spoken {
+                let bytes = &buffer.filled()[before..];
+                let result = result.and_then(|()| self.check_first_bytes(bytes));
+                self.find_request(bytes);
+
+                if !self.has_received {
                     // HTTP/2 begins with `PRI * HTTP/2.0`.
-                    self.writes_count = !b"PRI".starts_with(&read[..read.len().min(3)]);
+                    self.writes_are_activity = !b"PRI".starts_with(&bytes[..bytes.len().min(3)]);
                 }
                 self.last_active = Instant::now();
-                self.has_spoken = true;
-                Poll::Ready(done)
+                self.has_received = true;
+                Poll::Ready(result)
             }
             Poll::Pending => self.poll_idle(cx).map(Err),
         }
@@ -221,9 +228,9 @@ impl AsyncWrite for Connection {
     ) -> Poll<io::Result<usize>> {
         self.check_open(cx)?;
         self.follow_runtime()?;
-        let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
-        self.note_write(&written);
-        written
+        let result = Pin::new(&mut self.stream).poll_write(cx, bytes);
+        self.note_write(&result);
+        result
     }
 
     fn poll_write_vectored(
@@ -233,9 +240,9 @@ impl AsyncWrite for Connection {
     ) -> Poll<io::Result<usize>> {
         self.check_open(cx)?;
         self.follow_runtime()?;
-        let written = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
-        self.note_write(&written);
-        written
+        let result = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
+        self.note_write(&result);
+        result
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -318,8 +325,8 @@ mod tests {
             };
             assert_eq!(is_accepted, makes_room, "{sent:?}");
             drop(first);
-            let ended = serving.await.unwrap().unwrap_err().kind();
-            assert_eq!(ended == io::ErrorKind::ConnectionAborted, makes_room);
+            let kind = serving.await.unwrap().unwrap_err().kind();
+            assert_eq!(kind == io::ErrorKind::ConnectionAborted, makes_room);
         }
     }
 
@@ -350,22 +357,22 @@ mod tests {
         let (at, mut incoming) = listening(9, SHORT).await;
         let mut peer = TcpStream::connect(at).await.unwrap();
         let mut silent = incoming.next().await.unwrap().unwrap();
-        let begun = Instant::now();
+        let start = Instant::now();
         let error = silent.read_u8().await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
         assert!(
-            begun.elapsed() < SHORT * 4,
+            start.elapsed() < SHORT * 4,
             "the first byte has a shorter timeout"
         );
 
         let mut other = TcpStream::connect(at).await.unwrap();
-        let mut heard = incoming.next().await.unwrap().unwrap();
+        let mut active = incoming.next().await.unwrap().unwrap();
         other.write_u8(7).await.unwrap();
-        assert_eq!(heard.read_u8().await.unwrap(), 7);
-        let begun = Instant::now();
-        let error = heard.read_u8().await.unwrap_err();
+        assert_eq!(active.read_u8().await.unwrap(), 7);
+        let start = Instant::now();
+        let error = active.read_u8().await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
-        assert!(begun.elapsed() >= SHORT * 3, "{:?}", begun.elapsed());
+        assert!(start.elapsed() >= SHORT * 3, "{:?}", start.elapsed());
         drop(silent);
         assert!(peer.read_u8().await.is_err());
     }

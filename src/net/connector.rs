@@ -1,4 +1,4 @@
-//! gRPC over HTTP/2: the settings of both ends, and the connections to other nodes.
+//! The HTTP/2 settings of gRPC clients and servers, and the [`Connector`] that opens gRPC connections to nodes.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -27,11 +27,11 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) const SERVER_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 pub(crate) const SERVER_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// HTTP/2 settings of a server for clients. Large frames and windows halve the CPU time per byte. Keepalive
-/// detects a peer that is cut off much earlier than TCP does.
+/// Applies the HTTP/2 settings for a server that clients connect to. Large frames and windows halve the CPU time per
+/// byte, and keepalive pings detect an unreachable peer much earlier than TCP does.
 ///
-/// `window` is the window of each connection in bytes, at least 512 KiB. A stream gets half of it, so that one stream that is
-/// not being read does not block the others.
+/// `window` is the window of each connection in bytes, at least 512 KiB. A stream gets half of it, so that one stream
+/// that is not being read does not block the others.
 pub fn tune_server(server: Server, window: u32) -> Server {
     server
         .max_frame_size(FRAME_BYTES.min(window / 8))
@@ -41,14 +41,14 @@ pub fn tune_server(server: Server, window: u32) -> Server {
         .http2_keepalive_timeout(Some(SERVER_KEEPALIVE_TIMEOUT))
 }
 
-/// The address of a node's web pages, without a path.
+/// The base URL of a node's HTTP server.
 pub fn web_address(node: &Endpoint, is_encrypted: bool) -> String {
     let scheme = if is_encrypted { "https" } else { "http" };
     format!("{scheme}://{node}")
 }
 
-/// Opens gRPC connections, one for each address. What must not wait behind records, such as heartbeats, has a connector
-/// of its own.
+/// Opens and caches one gRPC connection per address. Traffic that must not queue behind records, such as heartbeats,
+/// needs a separate connector.
 #[derive(Debug)]
 pub struct Connector {
     transport: Transport,
@@ -57,7 +57,7 @@ pub struct Connector {
 }
 
 impl Connector {
-    /// Gives up connecting to an address after `connect_timeout`. A TLS handshake may take 10 s more.
+    /// Creates a connector that gives up connecting after `connect_timeout`. A TLS handshake may take another 10 s.
     pub fn new(transport: Transport, connect_timeout: Duration) -> Self {
         Self {
             transport,
@@ -66,55 +66,59 @@ impl Connector {
         }
     }
 
-    /// For a node's calls to other nodes. Gives up connecting after 1 s.
+    /// Creates a connector for calls from one node to another, with a connect timeout of 1 s.
     pub fn between_nodes(tls: &NodeTls) -> Self {
         Self::new(Transport::Node(tls.clone()), CONNECT_TIMEOUT)
     }
 
-    /// The connection to an address. It is opened by the first call, and opened again after it breaks.
+    /// Returns the shared channel to an address. It connects on the first call, and reconnects after a failure.
     ///
     /// # Errors
-    /// The host cannot stand in an address.
+    /// The host is not valid in a URI.
     pub fn channel(&self, to: &Endpoint) -> Result<Channel, Error> {
         let mut channels = self.channels.lock();
         if let Some(channel) = channels.get(to) {
             return Ok(channel.clone());
         }
+
         let channel = endpoint(to)?.connect_with_connector_lazy(self.opener(to));
         channels.insert(to.clone(), channel.clone());
         Ok(channel)
     }
 
-    /// Opens a connection that nothing else uses. The caller's runtime drives it.
+    /// Opens a dedicated connection, which runs on the caller's runtime.
     ///
     /// # Errors
-    /// The host cannot stand in an address, or nothing accepts the connection in time.
+    /// The host is not valid in a URI, or the connection fails or times out.
     pub async fn connect(&self, to: &Endpoint) -> Result<Channel, Error> {
         endpoint(to)?.connect_with_connector(self.opener(to)).await
     }
 
     fn opener(&self, to: &Endpoint) -> BoxService<http::Uri, TokioIo<Conn>, std::io::Error> {
-        let (transport, address, limit) =
-            (self.transport.clone(), to.clone(), self.connect_timeout);
+        let transport = self.transport.clone();
+        let address = to.clone();
+        let limit = self.connect_timeout;
+
         BoxService::new(tower::service_fn(move |_uri| {
-            let (way, node) = (transport.clone(), address.clone());
+            let transport = transport.clone();
+            let address = address.clone();
             async move {
-                // If a call gives up while it connects, the channel hands the outcome of that attempt to the next call,
-                // however much later it comes. The node may have restarted by then.
-                let opened = match way.open(&node, limit).await {
+                // If a call is dropped while it connects, the channel passes the result of that attempt to the next
+                // call, however much later it comes. The node may have restarted by then, so retry a refusal once.
+                let result = match transport.open(&address, limit).await {
                     Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
-                        way.open(&node, limit).await
+                        transport.open(&address, limit).await
                     }
-                    opened => opened,
+                    result => result,
                 };
-                opened.map(TokioIo::new)
+                result.map(TokioIo::new)
             }
         }))
     }
 }
 
 fn endpoint(to: &Endpoint) -> Result<tonic::transport::Endpoint, Error> {
-    // With https, tonic would want to do the TLS itself.
+    // Always use the `http` scheme. With `https`, tonic would try to perform the TLS handshake itself.
     let endpoint = tonic::transport::Endpoint::from_shared(web_address(to, false))?;
     Ok(endpoint
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)

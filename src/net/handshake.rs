@@ -1,4 +1,4 @@
-//! One port for connections with and without TLS: the first byte tells (SEC-6).
+//! Performs the TLS handshakes of a port. A port serves both TLS and plaintext, distinguished by the first byte (SEC-6).
 
 use std::io;
 use std::sync::Arc;
@@ -19,26 +19,26 @@ use crate::peer::Peer;
 use crate::quota::OpenConnection;
 use crate::tls::{Certificate, NodeTls, chain_fingerprints, explain};
 
-/// The first byte of a TLS handshake. It begins no HTTP request, and as a Kafka length it exceeds the largest request.
+/// The first byte of a TLS handshake. No HTTP request begins with it, and a Kafka request that did would be too large.
 const TLS_RECORD: u8 = 0x16;
-/// How long each half of a handshake may take, and then a login (SEC-20).
+/// The timeout for each of these steps: receiving the `ClientHello`, completing the handshake, and logging in (SEC-20).
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
-/// A port for clients begins 500 handshakes a second, and 50 at once.
+/// Together, these two limit a client port to 500 handshakes per second, with bursts of 50.
 const HANDSHAKE_INTERVAL: Duration = Duration::from_millis(2);
 const HANDSHAKE_BURST: Duration = Duration::from_millis(100);
 
-/// The handshakes of a port. Cheap to clone.
+/// Performs and rate-limits the TLS handshakes of one port. Cheap to clone.
 #[derive(Clone)]
 pub struct Handshakes {
     tls: NodeTls,
     is_internal: bool,
-    /// When the next one may begin.
+    /// The time at which the next handshake may begin, not counting the burst allowance.
     next: Arc<Mutex<Instant>>,
     log_limit: Arc<LogLimit>,
 }
 
 impl Handshakes {
-    /// For a port that clients call.
+    /// Creates the handshakes for a port that clients connect to.
     pub fn with_clients(tls: NodeTls) -> Self {
         Self {
             tls,
@@ -48,7 +48,7 @@ impl Handshakes {
         }
     }
 
-    /// For the port that other nodes call.
+    /// Creates the handshakes for the internal port, which other nodes connect to.
     pub fn with_nodes(tls: NodeTls) -> Self {
         Self {
             is_internal: true,
@@ -56,13 +56,13 @@ impl Handshakes {
         }
     }
 
-    /// Whether new connections have limits until their login.
+    /// Whether new connections are restricted until they have logged in.
     pub fn needs_login(&self) -> bool {
         self.tls.mode() == Mode::On
     }
 
-    /// Waits up to `limit` for a caller's first byte, and completes its TLS if it has begun one. `None` if that fails, or
-    /// the connection has made room for another.
+    /// Waits up to `limit` for the peer's first byte, and completes the TLS handshake if the peer has begun one. Returns
+    /// `None` if either step fails, or if the connection is displaced by a newer one.
     pub async fn complete(&self, accepted: Accepted, limit: Duration) -> Option<Accepted> {
         let Accepted {
             mut stream,
@@ -71,24 +71,26 @@ impl Handshakes {
             mut displaced,
         } = accepted;
         peer.is_internal = self.is_internal;
-        let patience = if peer.is_pending() {
+
+        let first_byte_timeout = if peer.is_pending() {
             limit.min(STEP_TIMEOUT)
         } else {
             limit
         };
         let first = tokio::select! {
-            read = timeout(patience, stream.peek_byte()) => read.ok()?.ok()??,
+            result = timeout(first_byte_timeout, stream.peek_byte()) => result.ok()?.ok()??,
             _ = &mut displaced => return None,
         };
+
         if first == TLS_RECORD {
             let Socket::Plain(socket) = stream.socket else {
                 return None;
             };
-            let shaken = tokio::select! {
-                shaken = self.shake_hands(socket, &mut peer, &open) => shaken,
+            let result = tokio::select! {
+                result = self.handshake(socket, &mut peer, &open) => result,
                 _ = &mut displaced => return None,
             };
-            stream = shaken.inspect_err(|error| self.report(&peer, error)).ok()?;
+            stream = result.inspect_err(|error| self.report(&peer, error)).ok()?;
         } else if self.is_internal && self.needs_login() {
             self.report(
                 &peer,
@@ -101,20 +103,23 @@ impl Handshakes {
                 "connections between nodes now require TLS",
             );
         }
+
         if self.is_internal {
             peer.admit();
         }
+
         if peer.is_pending() {
             let caller = peer.clone();
-            let late = async move {
+            let login_timeout = async move {
                 sleep(STEP_TIMEOUT).await;
                 if !caller.is_pending() {
                     std::future::pending().await
                 }
             };
-            stream.end_when(late, "the client did not authenticate within 10 s");
+            stream.end_when(login_timeout, "the client did not authenticate within 10 s");
             stream.limit_until_login(peer.clone());
         }
+
         Some(Accepted {
             stream,
             peer,
@@ -123,24 +128,26 @@ impl Handshakes {
         })
     }
 
-    async fn shake_hands(
+    async fn handshake(
         &self,
         socket: TcpStream,
         peer: &mut Peer,
         open: &OpenConnection,
     ) -> io::Result<Conn> {
-        let lacking = || {
+        let no_certificate = || {
             io::Error::new(
                 io::ErrorKind::Unsupported,
                 "the peer is using TLS, but this node has no certificate in its `tls-dir`",
             )
         };
-        let identity = self.tls.identity().ok_or_else(lacking)?;
+        let identity = self.tls.identity().ok_or_else(no_certificate)?;
+
         let hello = timeout(
             STEP_TIMEOUT,
             LazyConfigAcceptor::new(Acceptor::default(), socket),
         )
         .await??;
+
         let config = if self.is_internal {
             &identity.for_nodes
         } else {
@@ -151,12 +158,14 @@ impl Handshakes {
         let stream = timeout(STEP_TIMEOUT, hello.into_stream(Arc::clone(config)))
             .await?
             .map_err(explain)?;
+
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        let shown = chain.first().and_then(Certificate::parse);
+        let certificate = chain.first().and_then(Certificate::parse);
         let keys = chain_fingerprints(chain).unwrap_or_default();
         let mut conn = Conn::encrypted(stream);
         peer.is_encrypted = true;
-        if let Some(certificate) = shown {
+
+        if let Some(certificate) = certificate {
             conn.end_when(self.tls.revocation(keys), "the certificate is revoked");
             let role = certificate.role_in(&identity.own.domain);
             peer.certificate = Some((Arc::new(certificate), role));
@@ -164,6 +173,7 @@ impl Handshakes {
         Ok(conn)
     }
 
+    /// Waits until the rate limit allows another handshake.
     async fn wait_for_turn(&self) {
         let mut next = self.next.lock().await;
         if *next > Instant::now() + HANDSHAKE_BURST {
@@ -172,17 +182,19 @@ impl Handshakes {
         *next = (*next).max(Instant::now()) + HANDSHAKE_INTERVAL;
     }
 
+    /// Records and logs a failed handshake, unless the failure is expected.
     fn report(&self, peer: &Peer, error: &io::Error) {
         use io::ErrorKind as E;
-        let is_gone = matches!(
+        let is_disconnect = matches!(
             error.kind(),
             E::UnexpectedEof | E::ConnectionReset | E::TimedOut | E::BrokenPipe
         );
-        // While certificates are handed out, nodes try TLS first.
-        let is_early = self.is_internal && error.kind() == E::Unsupported && !self.needs_login();
-        if is_gone || is_early {
+        // While certificates are being rolled out, a node that has one tries TLS even with nodes that do not.
+        let is_rollout = self.is_internal && error.kind() == E::Unsupported && !self.needs_login();
+        if is_disconnect || is_rollout {
             return;
         }
+
         self.tls.note_failure(peer.address.ip(), error.to_string());
         if self.log_limit.allows(peer.address.ip(), "handshake") {
             warn!(target: "quorate::audit", peer = %peer.address, %error, "refused a connection");

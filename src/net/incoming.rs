@@ -12,32 +12,32 @@ use crate::metrics::count_refused_connection;
 use crate::peer::Peer;
 use crate::quota::{ConnectionQuota, Displaced, OpenConnection};
 
-/// Pause after a failed accept, most often because no file descriptors are left.
+/// The pause after a failed accept. The usual cause is that the process has run out of file descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
-/// How often to log that there are too many connections.
+/// The minimum time between warnings about too many connections.
 const WARN_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The connections of a listener as they come.
+/// Accepts the connections of a listener, within a [`ConnectionQuota`].
 pub struct Incoming {
     listener: TcpListener,
     quota: Arc<ConnectionQuota>,
     last_warning: Option<Instant>,
 }
 
-/// A connection from a client.
+/// A newly accepted connection.
 pub struct Accepted {
     /// The connection itself.
     pub stream: Conn,
     /// The client.
     pub peer: Peer,
-    /// Its place among the open connections.
+    /// Its slot in the port's quota.
     pub open: OpenConnection,
-    /// When to give it up.
+    /// Resolves when the connection must be closed.
     pub displaced: Displaced,
 }
 
 impl Incoming {
-    /// Accepts connections as far as the quota allows. Several listeners may share one.
+    /// Wraps a listener. Several listeners may share one quota.
     pub fn new(listener: TcpListener, quota: Arc<ConnectionQuota>) -> Self {
         Self {
             listener,
@@ -46,8 +46,8 @@ impl Incoming {
         }
     }
 
-    /// Waits for the next connection. Above the limit, another one makes room for it, or it is closed at once.
-    /// `needs_login` tells whether a new connection has limits until its login (SEC-20).
+    /// Waits for the next connection. At the limit, a new connection either displaces another one or is closed at once.
+    /// `needs_login` returns whether a new connection is restricted until it has logged in (SEC-20).
     pub async fn next(&mut self, needs_login: impl Fn() -> bool) -> Accepted {
         let port = self.quota.port;
         loop {
@@ -60,17 +60,20 @@ impl Incoming {
                     continue;
                 }
             };
+
             if self.quota.is_full() {
                 self.warn_full();
             }
+
             let local = stream.local_addr().unwrap_or(address).ip();
             let peer = Peer::new(address, local, needs_login());
             let Some((open, displaced)) = self.quota.admit(&peer).await else {
                 count_refused_connection(port);
                 continue;
             };
-            // Without this option only latency suffers.
-            let _slower = stream.set_nodelay(true);
+
+            // Ignore a failure, which only increases latency.
+            let _result = stream.set_nodelay(true);
             return Accepted {
                 stream: Conn::plain(stream),
                 peer,
@@ -84,10 +87,9 @@ impl Incoming {
         let last = self.last_warning;
         if last.is_none_or(|at| at.elapsed() > WARN_INTERVAL) {
             self.last_warning = Some(Instant::now());
-            let (port, limit) = (self.quota.port, self.quota.limit);
             warn!(
-                port,
-                limit,
+                port = self.quota.port,
+                limit = self.quota.limit,
                 "too many connections; idle connections are closed first, then new ones are refused"
             );
         }

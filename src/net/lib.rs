@@ -1,4 +1,7 @@
-//! Every connection of a process, with or without TLS. Ports accept them up to a limit; a [`Connector`] opens them.
+//! Opens and accepts all connections of a process, with or without TLS.
+//!
+//! [`accept`] serves a port up to a connection limit, and a [`Connector`] opens gRPC connections. The crate also has the
+//! limits by which tenants share a node: [`SharedLimit`] and [`WorkQueue`].
 
 mod conn;
 mod connection;

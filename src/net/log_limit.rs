@@ -1,4 +1,4 @@
-//! Keeps one client from filling the log.
+//! Rate-limits log messages, so that one client cannot flood the node's log.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -7,31 +7,33 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// How often one client may cause a line in the log for the same reason.
+/// The minimum time between messages for the same client and reason.
 const INTERVAL: Duration = Duration::from_secs(10);
-/// Clients that are remembered.
+/// The maximum number of tracked pairs of client and reason. Messages for further pairs are suppressed.
 const MAX_CLIENTS: usize = 1_000;
 
-/// Says whether a client may cause a line in the log.
+/// A rate limit for log messages, per client address and reason.
 #[derive(Debug, Default)]
 pub struct LogLimit(Mutex<BTreeMap<(IpAddr, &'static str), Instant>>);
 
 impl LogLimit {
-    /// Whether to log something about the client now, for this reason.
+    /// Whether a message about this client and reason may be logged now. If so, it counts against the limit.
     pub fn allows(&self, client: IpAddr, reason: &'static str) -> bool {
         let key = (client, reason);
         let now = Instant::now();
-        let mut last = self.0.lock();
-        if last.get(&key).is_some_and(|at| now < *at + INTERVAL) {
+        let mut last_logged = self.0.lock();
+        if last_logged.get(&key).is_some_and(|at| now < *at + INTERVAL) {
             return false;
         }
-        if last.len() >= MAX_CLIENTS {
-            last.retain(|_, at| now < *at + INTERVAL);
+
+        if last_logged.len() >= MAX_CLIENTS {
+            last_logged.retain(|_, at| now < *at + INTERVAL);
         }
-        if last.len() >= MAX_CLIENTS {
+        if last_logged.len() >= MAX_CLIENTS {
             return false;
         }
-        last.insert(key, now);
+
+        last_logged.insert(key, now);
         true
     }
 }

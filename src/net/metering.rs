@@ -1,7 +1,7 @@
 //! Charges the time that a request takes to its sender, including the time on threads for blocking work (SEC-30).
 //!
 //! A frontend runs each request through [`Meter::run`]. Code below it hands blocking work to a [`WorkQueue`] or to
-//! [`spawn_metered`], which find the meter of the request that is being polled. Work outside a request is the node's own.
+//! [`spawn_metered`], which find the meter of the request that is being polled. Work outside a request is not charged.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -16,17 +16,17 @@ tokio::task_local! {
     static METER: Meter;
 }
 
-/// The sender of a request, as seen by the code that works for it.
+/// Identifies the sender of a request, and charges it for the time that the request takes.
 #[derive(Clone, Default)]
 pub struct Meter {
-    /// Whose share of a [`WorkQueue`] the request uses.
+    /// The tenant whose share of a [`WorkQueue`] the request uses.
     pub tenant: Tenant,
     /// Receives each span of time for which the request has kept a thread busy. `None` if no quota applies.
     pub charge: Option<Arc<dyn Fn(Duration) + Send + Sync>>,
 }
 
 impl Meter {
-    /// Runs a request. Inside another metered request, the outer meter counts.
+    /// Runs a request with this meter. If it is nested in another metered request, the outer meter applies.
     pub async fn run<F: Future>(self, request: F) -> F::Output {
         let mut request = pin!(request);
         let is_default = self.tenant == Tenant::Privileged && self.charge.is_none();
@@ -40,7 +40,7 @@ impl Meter {
         .await
     }
 
-    /// The meter of the request that is being polled, or the node's own.
+    /// The meter of the request that is being polled. Outside a request, it is a privileged one that charges nothing.
     pub fn current() -> Self {
         METER.try_with(Self::clone).unwrap_or_default()
     }
@@ -70,13 +70,13 @@ pub fn spawn_metered<T: Send + 'static>(
 pub struct WorkQueue(SharedLimit);
 
 impl WorkQueue {
-    /// A queue that runs up to `concurrency` jobs at a time.
+    /// Creates a queue that runs up to `concurrency` jobs at a time.
     pub fn new(concurrency: usize) -> Self {
         Self(SharedLimit::new(concurrency))
     }
 
-    /// Waits for a turn, and runs `work` as [`spawn_metered`] does. A job that has started keeps its turn until it ends,
-    /// so cancelling requests does not get around the limit.
+    /// Waits for a free slot, and runs `work` as [`spawn_metered`] does. A job that has started keeps its slot until it
+    /// ends, so a client cannot bypass the limit by canceling requests.
     ///
     /// # Errors
     /// If `work` panics, or the runtime shuts down.

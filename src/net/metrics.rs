@@ -2,7 +2,7 @@
 
 use metrics::{Gauge, counter, describe_counter, describe_gauge, gauge};
 
-/// Describes the metrics. To be called once, when the recorder is installed.
+/// Describes the metrics. Call it once, after the recorder is installed.
 pub fn describe() {
     describe_gauge!("quorate_connections", "Open connections");
     describe_counter!(

@@ -1,4 +1,4 @@
-//! The HTTP/2 server of the port for nodes. Unlike tonic's, it can hand a connection to another runtime (S25).
+//! The HTTP/2 server of the internal port. Unlike tonic's server, it can move a connection to another runtime (S25).
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -27,10 +27,10 @@ use crate::connector::{
     STREAM_WINDOW,
 };
 
-/// The runtime that takes over the connection of a request with this path, if there is one. A connection moves only once.
+/// Maps a request path to the runtime that should take over its connection, if any. A connection moves at most once.
 pub type RuntimeChoice = Arc<dyn Fn(&str) -> Option<Handle> + Send + Sync>;
 
-/// Runs the calls of a connection on the runtime that has it.
+/// Spawns the calls of a connection on the runtime that currently owns the connection.
 #[derive(Clone)]
 struct CallExecutor(Arc<OnceLock<Handle>>);
 
@@ -43,8 +43,8 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for CallExe
     }
 }
 
-/// Serves connections with at most `max_streams` calls each. After `cancel` it takes no more connections and calls, and
-/// returns when the open calls have ended. Requests have their [`Peer`](crate::Peer) in their extensions.
+/// Serves connections, each with at most `max_streams` concurrent calls. After `cancel`, it accepts no new connections
+/// or calls, and returns when the running calls have ended. Each request has its [`Peer`](crate::Peer) as an extension.
 pub async fn serve_http2<S, B>(
     incoming: impl Stream<Item = io::Result<Connection>>,
     service: S,
@@ -61,19 +61,22 @@ pub async fn serve_http2<S, B>(
         let mut connections = pin!(incoming);
         while let Some(Ok(connection)) = connections.next().await {
             let new_runtime = Arc::clone(&connection.new_runtime);
-            let (peer, routes) = (connection.connect_info(), service.clone());
-            let (choose, chosen) = (Arc::clone(&choose_runtime), Arc::clone(&new_runtime));
+            let peer = connection.connect_info();
+            let service = service.clone();
+            let choose_runtime = Arc::clone(&choose_runtime);
+            let runtime_slot = Arc::clone(&new_runtime);
             let calls = service_fn(move |mut request: Request<Incoming>| {
-                if let Some(runtime) = choose(request.uri().path()) {
-                    chosen.get_or_init(|| runtime);
+                if let Some(runtime) = choose_runtime(request.uri().path()) {
+                    runtime_slot.get_or_init(|| runtime);
                 }
                 request.extensions_mut().insert(peer.clone());
-                routes.clone().oneshot(request)
+                service.clone().oneshot(request)
             });
+
             let http2 = Builder::new(CallExecutor(Arc::clone(&new_runtime)))
                 .timer(TokioTimer::new())
                 .max_concurrent_streams(max_streams)
-                // The count never falls, and each call that is refused unread may raise it.
+                // Disable this limit. Its count never decreases, and any call that is refused unread may increase it.
                 .max_local_error_reset_streams(None)
                 .max_frame_size(FRAME_BYTES)
                 .initial_stream_window_size(STREAM_WINDOW)
@@ -81,40 +84,42 @@ pub async fn serve_http2<S, B>(
                 .keep_alive_interval(SERVER_KEEPALIVE_INTERVAL)
                 .keep_alive_timeout(SERVER_KEEPALIVE_TIMEOUT)
                 .serve_connection(TokioIo::new(connection), calls);
-            let stop = cancel.clone();
+
+            let cancel = cancel.clone();
             let serving = tasks.track_future(async move {
-                let mut open = pin!(http2);
-                let ended = match stop.run_until_cancelled(&mut open).await {
-                    Some(ended) => ended,
+                let mut http2 = pin!(http2);
+                let result = match cancel.run_until_cancelled(&mut http2).await {
+                    Some(result) => result,
                     None => {
-                        open.as_mut().graceful_shutdown();
-                        open.await
+                        http2.as_mut().graceful_shutdown();
+                        http2.await
                     }
                 };
-                if let Err(error) = ended {
+                if let Err(error) = result {
                     debug!(%error, "the connection of a node failed");
                 }
             });
             tokio::spawn(run_until_moved(serving, new_runtime));
         }
     };
+
     cancel.run_until_cancelled(accepting).await;
     tasks.close();
     tasks.wait().await;
 }
 
-/// Runs a connection here until it ends, or until one of its requests has named another runtime. That one runs the rest.
+/// Drives a connection until it ends or one of its requests selects another runtime, which then takes it over.
 async fn run_until_moved(
     connection: impl Future<Output = ()> + Send + 'static,
     new_runtime: Arc<OnceLock<Handle>>,
 ) {
     let mut serving = Box::pin(connection);
-    let chosen = poll_fn(|cx| match serving.as_mut().poll(cx) {
+    let next_runtime = poll_fn(|cx| match serving.as_mut().poll(cx) {
         Poll::Ready(()) => Poll::Ready(None),
         Poll::Pending if new_runtime.get().is_some() => Poll::Ready(new_runtime.get()),
         Poll::Pending => Poll::Pending,
     });
-    if let Some(runtime) = chosen.await {
+    if let Some(runtime) = next_runtime.await {
         runtime.spawn(serving);
     }
 }
@@ -136,8 +141,8 @@ mod tests {
 
     fn runtime_named(name: &str) -> tokio::runtime::Runtime {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
-        let named = builder.worker_threads(1).thread_name(name);
-        named.enable_all().build().unwrap()
+        let builder = builder.worker_threads(1).thread_name(name);
+        builder.enable_all().build().unwrap()
     }
 
     /// The name of the thread that has served the call.

@@ -1,4 +1,4 @@
-//! The table of a port's open connections. It decides which connection makes room for another, and closes it.
+//! The table of a port's open connections. It decides which connection to close when the port is at its limit.
 //!
 //! Closing a connection only removes it from this table. Its task notices that and ends.
 
@@ -11,21 +11,22 @@ use parking_lot::Mutex;
 use quorate_auth::Tenant;
 use tokio::sync::oneshot;
 
-/// Connections are numbered in the order in which they were accepted. A connection ends when its sender is dropped.
+/// The open connections of a port, numbered in the order in which they were accepted. Dropping a connection's sender
+/// closes it. A connection is *silent* until its first request, or until its login if it needs one.
 #[derive(Debug, Default)]
 pub(crate) struct OpenConnections {
     limit: usize,
     next: u64,
     by_address: BTreeMap<IpAddr, BTreeMap<u64, oneshot::Sender<()>>>,
-    /// Those without a request whose handshake has not begun, or that have none.
+    /// The silent connections that have not begun a TLS handshake.
     waiting: BTreeMap<u64, IpAddr>,
-    /// Those without a request whose handshake has begun.
-    advanced: BTreeMap<u64, IpAddr>,
+    /// The silent connections that have begun a TLS handshake.
+    handshaking: BTreeMap<u64, IpAddr>,
     /// The last address that had more than half of the connections.
     largest: Option<IpAddr>,
     /// The tenant of each connection that has one.
     tenants: HashMap<u64, Tenant>,
-    /// The same by tenant. Has no entry for a tenant without connections.
+    /// The inverse of `tenants`. A tenant without connections has no entry.
     by_tenant: HashMap<Tenant, BTreeMap<u64, IpAddr>>,
 }
 
@@ -64,9 +65,9 @@ impl OpenConnections {
         self.next += 1;
         self.waiting.insert(number, address);
 
-        let same = self.by_address.entry(address).or_default();
-        same.insert(number, end);
-        if same.len() > self.limit / 2 {
+        let connections = self.by_address.entry(address).or_default();
+        connections.insert(number, end);
+        if connections.len() > self.limit / 2 {
             self.largest = Some(address);
         }
         number
@@ -76,23 +77,24 @@ impl OpenConnections {
     fn remove(&mut self, number: u64, address: IpAddr) {
         self.remove_silent(number);
         self.remove_tenant(number);
-        if let Some(same) = self.by_address.get_mut(&address) {
-            same.remove(&number);
-            if same.is_empty() {
+        if let Some(connections) = self.by_address.get_mut(&address) {
+            connections.remove(&number);
+            if connections.is_empty() {
                 self.by_address.remove(&address);
             }
         }
     }
 
+    /// Stops counting a connection as silent.
     pub(crate) fn remove_silent(&mut self, number: u64) {
         self.waiting.remove(&number);
-        self.advanced.remove(&number);
+        self.handshaking.remove(&number);
     }
 
-    /// Notes that a connection has its turn for a TLS handshake.
-    pub(crate) fn advance(&mut self, number: u64) {
+    /// Records that a connection has begun its TLS handshake.
+    pub(crate) fn on_handshake(&mut self, number: u64) {
         if let Some(address) = self.waiting.remove(&number) {
-            self.advanced.insert(number, address);
+            self.handshaking.insert(number, address);
         }
     }
 
@@ -129,11 +131,12 @@ impl OpenConnections {
         has_room
     }
 
-    /// Whether a tenant may have one more connection (SEC-31). Beyond its share, it takes the place of the newest connection
-    /// of the principal that has the most. That principal must have at least two more, so it cannot win the place back.
+    /// Whether a tenant may have one more connection (SEC-31). If its share is used up, this closes the newest connection
+    /// of the principal that has the most. That principal must have at least two more connections than the tenant, so
+    /// that the two cannot keep displacing each other.
     fn make_room_for_tenant(&mut self, tenant: &Tenant) -> bool {
-        let held = self.by_tenant.get(tenant).map_or(0, BTreeMap::len);
-        if tenant.headroom(self.limit as u64, self.tenants.len() as u64, held as u64) > 0 {
+        let count = self.by_tenant.get(tenant).map_or(0, BTreeMap::len);
+        if tenant.headroom(self.limit as u64, self.tenants.len() as u64, count as u64) > 0 {
             return true;
         }
 
@@ -141,7 +144,7 @@ impl OpenConnections {
             .by_tenant
             .iter()
             .filter(|(other, connections)| {
-                **other != Tenant::Privileged && connections.len() > held + 1
+                **other != Tenant::Privileged && connections.len() > count + 1
             })
             .max_by_key(|(_, connections)| connections.len())
             .and_then(|(_, connections)| connections.last_key_value());
@@ -153,34 +156,39 @@ impl OpenConnections {
         true
     }
 
-    /// The connection without a request that is the next to make room.
+    /// The silent connection to close next: the oldest one in the longer queue.
     fn next_silent(&self) -> Option<(u64, IpAddr)> {
-        let longer = max_by_key(&self.advanced, &self.waiting, |queue| queue.len());
+        let longer = max_by_key(&self.handshaking, &self.waiting, |queue| queue.len());
         let oldest = longer.first_key_value();
         oldest.map(|(number, address)| (*number, *address))
     }
 
-    /// Ends a connection without a request if there are `most` of them. Returns whether it did.
-    pub(crate) fn limit_silent(&mut self, most: usize) -> bool {
-        let is_full = self.waiting.len() + self.advanced.len() >= most;
-        let Some((number, address)) = self.next_silent().filter(|_| is_full) else {
+    /// Closes a silent connection if there are at least `max` of them. Returns whether it closed one.
+    pub(crate) fn limit_silent(&mut self, max: usize) -> bool {
+        if self.waiting.len() + self.handshaking.len() < max {
+            return false;
+        }
+
+        let Some((number, address)) = self.next_silent() else {
             return false;
         };
         self.remove(number, address);
         true
     }
 
-    /// Ends a connection in favor of a new one from `address`. `false` if none has to make room.
+    /// Closes a connection in favor of a new one from `address`. Returns `false` if none may be closed.
     pub(crate) fn make_room(&mut self, address: IpAddr) -> bool {
-        let of_largest = || {
-            let largest = self.largest.filter(|largest| *largest != address)?;
-            let same = self.by_address.get(&largest)?;
-            let oldest = same
-                .first_key_value()
-                .filter(|_| same.len() > self.limit / 2);
-            oldest.map(|(number, _)| (*number, largest))
+        let oldest_of_largest = || {
+            let largest = self.largest?;
+            let connections = self.by_address.get(&largest)?;
+            if largest == address || connections.len() <= self.limit / 2 {
+                return None;
+            }
+            let (number, _) = connections.first_key_value()?;
+            Some((*number, largest))
         };
-        let Some((number, address)) = self.next_silent().or_else(of_largest) else {
+
+        let Some((number, address)) = self.next_silent().or_else(oldest_of_largest) else {
             return false;
         };
         self.remove(number, address);

@@ -1,7 +1,7 @@
-//! The logins of a node's open connections and streams, which end when their login does (SEC-33).
+//! Tracks the logins of a node's open connections and streams, and closes them when their login ends (SEC-33).
 //!
-//! A sweep looks only at logins that are new or have expired, so idle connections cost nothing. It looks at all logins only
-//! after the security settings have changed.
+//! A sweep checks only the logins that are new or have expired, so idle connections cost nothing. It checks all logins
+//! only after the security settings have changed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -18,8 +18,8 @@ use tokio::time::Instant;
 
 use crate::open_connections::ConnectionEntry;
 
-/// How long a connection outlives its login. In this time streams tell their clients why they end, and a user who has
-/// changed their own password gets the response. New requests are already refused.
+/// How long a connection stays open after its login has ended. This lets streams send the reason to their clients, and
+/// lets a user who has changed their own password receive the response. New requests are already refused.
 const CLOSE_DELAY: Duration = Duration::from_millis(500);
 
 /// The logins that are in use on a node. Clones refer to the same logins.
@@ -35,23 +35,23 @@ struct LoginTable {
     expirations: BTreeSet<(Timestamp, u64)>,
     /// The logins that have ended, each with the time at which its connection is closed.
     closing: VecDeque<(Instant, u64)>,
-    /// The settings of the last sweep, and the first id that it has not seen.
-    swept: Option<(Arc<Security>, Mode, u64)>,
+    /// The settings at the last sweep, and the first ID that it did not check.
+    last_sweep: Option<(Arc<Security>, Mode, u64)>,
 }
 
 struct WatchedLogin {
     login: Arc<Login>,
     connection: Option<ConnectionEntry>,
     /// `None` once the login has ended.
-    ended: Option<oneshot::Sender<Denial>>,
+    sender: Option<oneshot::Sender<Denial>>,
 }
 
-/// Tells when a login ends. Dropping it stops the watch.
+/// Reports when a login ends. Dropping it stops the watch.
 pub struct LoginWatch {
     logins: OpenLogins,
     id: u64,
     login: Arc<Login>,
-    ended: oneshot::Receiver<Denial>,
+    receiver: oneshot::Receiver<Denial>,
 }
 
 impl OpenLogins {
@@ -60,11 +60,11 @@ impl OpenLogins {
         login: &Arc<Login>,
         connection: Option<ConnectionEntry>,
     ) -> LoginWatch {
-        let (sender, ended) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let watched = WatchedLogin {
             login: Arc::clone(login),
             connection,
-            ended: Some(sender),
+            sender: Some(sender),
         };
 
         let mut table = self.table.lock();
@@ -77,24 +77,25 @@ impl OpenLogins {
             logins: self.clone(),
             id,
             login: Arc::clone(login),
-            ended,
+            receiver,
         }
     }
 
-    /// Ends the logins that the cluster no longer serves, and closes the connections of those that ended earlier.
+    /// Ends the logins that are no longer valid, and closes the connections of those that ended `CLOSE_DELAY` ago.
     /// `settings` must return the current settings. `now` is the cluster's time.
     pub fn sweep(&self, settings: impl FnOnce() -> (Arc<Security>, Mode), now: Timestamp) {
         let mut table = self.table.lock();
-        // Settings that were read before the lock could be older than a login, and would take its new user for a deleted one.
+        // Read the settings under the lock. Otherwise they could predate a login, whose new user would then seem to
+        // have been deleted.
         let (security, mode) = settings();
         let instant = Instant::now();
 
         for id in table.take_due(&security, mode, now) {
             if let Some(watched) = table.logins.get_mut(&id)
                 && let Err(denial) = security.admit(mode, &watched.login, || now)
-                && let Some(ended) = watched.ended.take()
+                && let Some(sender) = watched.sender.take()
             {
-                let _dropped = ended.send(denial);
+                let _result = sender.send(denial);
                 table.closing.push_back((instant + CLOSE_DELAY, id));
             }
         }
@@ -116,21 +117,21 @@ impl LoginTable {
     /// The logins that may have ended since the last sweep.
     fn take_due(&mut self, security: &Arc<Security>, mode: Mode, now: Timestamp) -> Vec<u64> {
         let current = (Arc::clone(security), mode, self.next_id);
-        let first = match self.swept.replace(current) {
-            Some((old, old_mode, unseen)) if Arc::ptr_eq(&old, security) && old_mode == mode => {
-                unseen
+        let first = match self.last_sweep.replace(current) {
+            Some((old, old_mode, next_id)) if Arc::ptr_eq(&old, security) && old_mode == mode => {
+                next_id
             }
             _ => 0,
         };
-        let mut due: Vec<u64> = self.logins.range(first..).map(|(id, _)| *id).collect();
+        let mut ids: Vec<u64> = self.logins.range(first..).map(|(id, _)| *id).collect();
 
         while let Some(&(end, id)) = self.expirations.first()
             && end <= now
         {
             self.expirations.pop_first();
-            due.push(id);
+            ids.push(id);
         }
-        due
+        ids
     }
 }
 
@@ -139,9 +140,9 @@ impl LoginWatch {
         &self.login
     }
 
-    /// Ready, with the error for the client, when the login has ended. Must not be called again after that.
+    /// Returns the error for the client once the login has ended. Must not be called again after that.
     pub fn poll_ended(&mut self, cx: &mut Context<'_>) -> Poll<RequestError> {
-        let Ok(denial) = ready!(Pin::new(&mut self.ended).poll(cx)) else {
+        let Ok(denial) = ready!(Pin::new(&mut self.receiver).poll(cx)) else {
             unreachable!("the table keeps the sender until the watch is dropped");
         };
         Poll::Ready(denial.explain(&self.login, Operation::Describe, Resource::CLUSTER))

@@ -1,4 +1,4 @@
-//! The other end of an accepted connection.
+//! The remote end of an accepted connection, and its login state.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,21 +14,21 @@ use crate::open_connections::ConnectionEntry;
 use crate::open_logins::{LoginWatch, OpenLogins};
 use crate::tls::Certificate;
 
-/// Calls of unknown callers that each connection may always have in progress.
+/// The number of concurrent calls that each connection may always make before its caller is identified.
 const UNIDENTIFIED_CALLS: usize = 4;
 
-/// What a connection shows of its caller. Requests of HTTP ports have it in their extensions. Cheap to clone.
+/// The remote end of a connection. Each HTTP request has it as an extension. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Peer {
-    /// The caller's address.
+    /// The remote address.
     pub address: SocketAddr,
-    /// The address that it has called.
+    /// The local address to which the peer connected.
     pub local: IpAddr,
-    /// Whether it has called the port for nodes.
+    /// Whether the peer connected to the internal port.
     pub is_internal: bool,
-    /// Whether it uses TLS.
+    /// Whether the connection uses TLS.
     pub is_encrypted: bool,
-    /// Its verified certificate, and what that makes it in this cluster.
+    /// The peer's verified certificate, and the role that it grants in this cluster.
     pub certificate: Option<(Arc<Certificate>, CertificateRole)>,
     state: Arc<LoginState>,
 }
@@ -37,17 +37,18 @@ pub struct Peer {
 struct LoginState {
     is_pending: AtomicBool,
     reader: AtomicWaker,
+    /// The `authorization` header of the last call, and the login that it resulted in.
     last: Mutex<Option<(Secret, Login)>>,
     entry: OnceLock<ConnectionEntry>,
     /// The tenant whose share of the connections this one counts toward.
     tenant: Mutex<Option<Tenant>>,
-    /// The login with which the connection ends.
+    /// Closes the connection when its login ends.
     watch: Mutex<Option<LoginWatch>>,
     unidentified_calls: Arc<Semaphore>,
 }
 
 impl Peer {
-    /// A caller without TLS. If it `needs_login`, its connection has limits until [`Self::admit_as`] (SEC-20).
+    /// Creates a peer without TLS. If it `needs_login`, its connection is restricted until [`Self::admit_as`] (SEC-20).
     pub fn new(address: SocketAddr, local: IpAddr, needs_login: bool) -> Self {
         let state = LoginState {
             is_pending: needs_login.into(),
@@ -72,7 +73,7 @@ impl Peer {
         self.state.entry.get_or_init(|| entry);
     }
 
-    /// Counts the connection toward a tenant's share (SEC-31), and lifts the limits of a connection without a login.
+    /// Counts the connection toward a tenant's share (SEC-31), and lifts the restrictions that apply before a login.
     /// Returns `false`, and changes nothing, if the tenant has used up its share.
     pub fn admit_as(&self, tenant: &Tenant) -> bool {
         let mut current = self.state.tenant.lock();
@@ -90,7 +91,7 @@ impl Peer {
         true
     }
 
-    /// Makes the connection end with this login, instead of the one that was set before (SEC-33).
+    /// Closes the connection when this login ends. Replaces any login that was set before (SEC-33).
     pub fn end_with(&self, logins: &OpenLogins, login: &Arc<Login>) {
         let mut watch = self.state.watch.lock();
         if watch.as_ref().is_none_or(|watch| watch.login() != login) {
@@ -104,15 +105,16 @@ impl Peer {
         logins.watch(login, self.state.entry.get().cloned())
     }
 
-    /// Takes a permit for a call whose caller is not known yet: one of the connection's own four, or else one of `shared`.
-    /// So others can use up `shared` without keeping a new client from logging in. Returns `None` if there is neither.
+    /// Takes a permit for a call whose caller has not been identified yet: one of the connection's own four, or else one
+    /// from `shared`. A new client can therefore log in even if others have used up `shared`. Returns `None` if no
+    /// permit is available.
     pub fn begin_unidentified_call(&self, shared: &Arc<Semaphore>) -> Option<OwnedSemaphorePermit> {
         [&self.state.unidentified_calls, shared]
             .into_iter()
             .find_map(|permits| Arc::clone(permits).try_acquire_owned().ok())
     }
 
-    /// Lifts the limits of a connection without a login.
+    /// Lifts the restrictions that apply before a login.
     pub(crate) fn admit(&self) {
         if self.is_pending() {
             self.state.is_pending.store(false, Ordering::Release);
@@ -120,7 +122,7 @@ impl Peer {
         }
     }
 
-    /// Whether the connection still has the limits of one without a login.
+    /// Whether the connection is still restricted because the peer has not logged in.
     pub fn is_pending(&self) -> bool {
         self.state.is_pending.load(Ordering::Acquire)
     }
@@ -129,15 +131,15 @@ impl Peer {
         self.state.reader.register(reader);
     }
 
-    /// Remembers the login that a header stands for, so that the next call need not check a password or a signature.
+    /// Caches the login for an `authorization` header, so that the next call need not check a password or a signature.
     pub fn remember(&self, header: Secret, login: Login) {
         *self.state.last.lock() = Some((header, login));
     }
 
-    /// The login of the last call, if it had the same header. It may have ended since.
+    /// The cached login, if it is for the same header. The login may have ended since it was cached.
     pub fn remembered(&self, header: &Secret) -> Option<Login> {
         let last = self.state.last.lock();
-        let same = last.as_ref().filter(|(known, _)| known == header);
-        same.map(|(_, login)| login.clone())
+        let (last_header, login) = last.as_ref()?;
+        (last_header == header).then(|| login.clone())
     }
 }

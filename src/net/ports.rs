@@ -1,4 +1,4 @@
-//! Free ports for local clusters that run side by side, as they do in tests.
+//! Finds free ports for local clusters that run side by side, as they do in tests.
 
 use std::io;
 use std::net::ToSocketAddrs;
@@ -8,10 +8,10 @@ use std::sync::LazyLock;
 use parking_lot::Mutex;
 use socket2::{Domain, Socket, Type};
 
-/// Below the ephemeral ports of Linux, which the kernel gives to outgoing connections and to listeners on port 0.
+/// This range is below Linux's ephemeral ports, which the kernel assigns to outgoing connections and to port 0.
 const PORTS: Range<u16> = 10_000..32_768;
 
-/// The first port that this process has not tried yet. The random start keeps processes apart.
+/// The first port that this process has not tried yet. It starts at random, so that processes rarely collide.
 static NEXT_PORT: LazyLock<Mutex<u16>> = LazyLock::new(|| Mutex::new(rand::random_range(PORTS)));
 
 /// Returns the first of `count` consecutive ports that are free on `host`.

@@ -1,4 +1,4 @@
-//! One port for clients of two protocols: tells them apart by their first byte.
+//! Serves HTTP and Kafka clients on one port. The first byte of a connection identifies its protocol.
 
 use std::io;
 use std::time::Duration;
@@ -14,11 +14,11 @@ use crate::handshake::Handshakes;
 use crate::incoming::{Accepted, Incoming};
 use crate::quota::ConnectionQuota;
 
-/// Connections that wait until a server takes them.
+/// The maximum number of connections that are queued for the HTTP server.
 const PENDING: usize = 16;
 
-/// The connections of HTTP clients, after their handshakes. Those of Kafka clients go to `kafka` if it is given. The port is
-/// closed when the stream is dropped.
+/// Accepts connections, completes their TLS handshakes, and returns the HTTP connections. If `kafka` is set, Kafka
+/// connections are sent there. Dropping the stream closes the port.
 pub fn accept(
     listener: TcpListener,
     port: &'static str,
@@ -29,34 +29,43 @@ pub fn accept(
     let quota = ConnectionQuota::new(port, limits.connections);
     let mut incoming = Incoming::new(listener, quota);
     let (http, receiver) = mpsc::channel(PENDING);
+
     tokio::spawn(async move {
-        let mut silent = JoinSet::new();
+        let mut tasks = JoinSet::new();
         loop {
             let accepted = tokio::select! {
                 accepted = incoming.next(|| handshakes.needs_login()) => accepted,
                 () = http.closed() => return,
             };
-            let (to_http, to_kafka, tls) = (http.clone(), kafka.clone(), handshakes.clone());
-            silent.spawn(async move {
-                let complete = tls.complete(accepted, limits.first_byte).await?;
-                let (connection, first) = wait_for_first_byte(complete, limits.first_byte).await?;
-                let server = to_kafka.filter(|_| is_kafka(first)).unwrap_or(to_http);
-                // A server that stops takes no more connections.
-                server.send(connection).await.ok()
+
+            let http = http.clone();
+            let kafka = kafka.clone();
+            let handshakes = handshakes.clone();
+            tasks.spawn(async move {
+                let accepted = handshakes.complete(accepted, limits.first_byte).await?;
+                let (accepted, first) = wait_for_first_byte(accepted, limits.first_byte).await?;
+                let server = match kafka {
+                    Some(kafka) if is_kafka(first) => kafka,
+                    _ => http,
+                };
+                // This fails if the server is shutting down, which closes the connection.
+                server.send(accepted).await.ok()
             });
-            while silent.try_join_next().is_some() {}
+
+            while tasks.try_join_next().is_some() {}
         }
     });
-    let taken = stream::unfold(receiver, async |mut taken| {
-        Some((taken.recv().await?, taken))
+
+    let http_connections = stream::unfold(receiver, async |mut receiver| {
+        Some((receiver.recv().await?, receiver))
     });
-    connections(taken, limits)
+    connections(http_connections, limits)
 }
 
-/// `None` if the client sends nothing in time, or the connection made room for another.
+/// Peeks at the first byte. Returns `None` if the client sends nothing in time, or if the connection is displaced.
 async fn wait_for_first_byte(mut accepted: Accepted, limit: Duration) -> Option<(Accepted, u8)> {
     let first = tokio::select! {
-        read = timeout(limit, accepted.stream.peek_byte()) => read.ok()?.ok()??,
+        result = timeout(limit, accepted.stream.peek_byte()) => result.ok()?.ok()??,
         _ = &mut accepted.displaced => return None,
     };
     Some((accepted, first))

@@ -1,12 +1,12 @@
-//! The open connections of a port, and which of them makes room for a new one.
+//! Limits the open connections of a port, so that a client that keeps reconnecting cannot lock out all others.
 //!
-//! A program that connects again and again must not lock all others out. At the limit, the oldest connection without a
-//! request is closed. If each has sent one, an address with more than half of the connections loses its oldest one to
-//! another address. It cannot win the place back, so nobody takes places from each other in turn.
+//! At the limit, a new connection displaces the oldest *silent* one, which has not sent a request yet. If there is none,
+//! an address that has more than half of the connections loses its oldest one to another address. It cannot win that
+//! slot back, so two addresses never keep displacing each other.
 //!
-//! While security is on, a connection counts as one without a request until its login, and such connections may take a
-//! quarter of the places (SEC-20). Those that have had their turn for a TLS handshake form a queue of their own, and the
-//! longer queue makes room. In a single queue, the retries of a crowd would displace each login before it is complete.
+//! While security is on, a connection counts as silent until it has logged in, and silent connections may use a quarter
+//! of the slots (SEC-20). Those that have begun a TLS handshake form a separate queue, and the longer queue loses a
+//! connection first. With a single queue, the retries of many clients would displace every login before it completes.
 //! After its login, a connection counts toward the share of its principal (SEC-31).
 
 use std::sync::Arc;
@@ -21,10 +21,10 @@ use crate::metrics::{OpenGauge, count_refused_connection};
 use crate::open_connections::{ConnectionEntry, OpenConnections};
 use crate::peer::Peer;
 
-/// How long a connection may take to make room for another.
-const ROOM_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a new connection waits for a displaced one to release its slot.
+const DISPLACE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The open connections of one or several listeners, up to a limit.
+/// A limit on the open connections of one or more listeners.
 pub struct ConnectionQuota {
     pub(crate) port: &'static str,
     pub(crate) limit: usize,
@@ -32,7 +32,7 @@ pub struct ConnectionQuota {
     open: Arc<Mutex<OpenConnections>>,
 }
 
-/// Counts an open connection for as long as it exists.
+/// A connection's slot in a [`ConnectionQuota`]. Dropping it releases the slot.
 pub struct OpenConnection {
     entry: ConnectionEntry,
     peer: Peer,
@@ -41,7 +41,7 @@ pub struct OpenConnection {
     _permit: OwnedSemaphorePermit,
 }
 
-/// Resolves when the connection must end, because another one gets its place or its login has ended.
+/// Resolves when the connection must be closed, because a newer one takes its slot or its login has ended.
 pub type Displaced = oneshot::Receiver<()>;
 
 impl ConnectionQuota {
@@ -59,19 +59,24 @@ impl ConnectionQuota {
         self.permits.available_permits() == 0
     }
 
-    /// Takes a place for a connection from this address. `None` if none becomes free.
+    /// Takes a slot for a new connection, displacing another one if necessary. Returns `None` if no slot becomes free.
     pub(crate) async fn admit(&self, peer: &Peer) -> Option<(OpenConnection, Displaced)> {
         let address = peer.address.ip();
         if peer.is_pending() && self.open.lock().limit_silent(self.limit.div_ceil(4)) {
             count_refused_connection(self.port);
         }
-        let mut acquired = Arc::clone(&self.permits).try_acquire_owned().ok();
-        if acquired.is_none() && self.open.lock().make_room(address) {
+
+        let mut permit = Arc::clone(&self.permits).try_acquire_owned().ok();
+        if permit.is_none() && self.open.lock().make_room(address) {
             count_refused_connection(self.port);
-            let free = Arc::clone(&self.permits).acquire_owned();
-            acquired = timeout(ROOM_TIMEOUT, free).await.ok().and_then(Result::ok);
+            let acquire = Arc::clone(&self.permits).acquire_owned();
+            permit = timeout(DISPLACE_TIMEOUT, acquire)
+                .await
+                .ok()
+                .and_then(Result::ok);
         }
-        let permit = acquired?;
+        let permit = permit?;
+
         let (end, displaced) = oneshot::channel();
         let entry = ConnectionEntry {
             table: Arc::clone(&self.open),
@@ -92,7 +97,7 @@ impl ConnectionQuota {
 }
 
 impl OpenConnection {
-    /// The client has sent a request.
+    /// Records that the client has sent a request. Has no effect before a required login.
     pub fn on_request(&self) {
         if self.is_silent.load(Ordering::Relaxed) && !self.peer.is_pending() {
             self.is_silent.store(false, Ordering::Relaxed);
@@ -100,9 +105,9 @@ impl OpenConnection {
         }
     }
 
-    /// The connection has its turn for a TLS handshake.
+    /// Records that the connection has begun its TLS handshake.
     pub(crate) fn on_handshake(&self) {
-        self.entry.table.lock().advance(self.entry.number);
+        self.entry.table.lock().on_handshake(self.entry.number);
     }
 }
 
@@ -128,10 +133,8 @@ mod tests {
 
     /// Opens connections that need a login to a port with 16 places, calls `step` for each, and lists those that stay.
     async fn staying(count: usize, step: impl Fn(usize, &OpenConnection)) -> Vec<usize> {
-        let (quota, address) = (
-            ConnectionQuota::new("test", 16),
-            IpAddr::from([10, 0, 0, 1]),
-        );
+        let quota = ConnectionQuota::new("test", 16);
+        let address = IpAddr::from([10, 0, 0, 1]);
         let mut all = Vec::new();
         for number in 0..count {
             let caller = Peer::new((address, 1).into(), address, true);
@@ -178,7 +181,8 @@ mod tests {
     #[tokio::test]
     async fn the_principal_with_the_most_connections_gives_way() {
         let quota = ConnectionQuota::new("test", 32);
-        let [eve, bob] = ["eve", "bob"].map(|it| Tenant::Principal(Principal::new(it).unwrap()));
+        let [eve, bob] =
+            ["eve", "bob"].map(|name| Tenant::Principal(Principal::new(name).unwrap()));
 
         let mut of_eve = fill_share(&quota, &eve, &mut Vec::new()).await;
         assert_eq!(of_eve.len(), 23);
@@ -226,12 +230,13 @@ mod tests {
         open
     }
 
-    /// Admits a connection while `open` ends as soon as it is displaced.
+    /// Admits a new connection, and closes `old` as soon as it is displaced.
     async fn admit_instead(
         quota: &Arc<ConnectionQuota>,
         address: IpAddr,
-        (open, displaced): (OpenConnection, Displaced),
+        old: (OpenConnection, Displaced),
     ) -> (OpenConnection, Displaced) {
+        let (open, displaced) = old;
         let ending = async {
             let _dropped = displaced.await;
             drop(open);

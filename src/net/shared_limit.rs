@@ -1,4 +1,4 @@
-//! A semaphore that knows who holds its permits (SEC-31).
+//! A semaphore that divides its permits fairly among tenants (SEC-31).
 //!
 //! Use a [`SharedLimit`] for anything on a node that clients compete for: requests, streams, or bytes of memory. Each tenant
 //! gets at most its [share](Tenant::share) and waits in a queue of its own, so no tenant waits behind another.
@@ -20,9 +20,9 @@ pub struct SharedLimit {
 struct State {
     capacity: usize,
     total: usize,
-    /// Has no entry for a tenant that holds nothing.
+    /// The units that each tenant holds. A tenant that holds nothing has no entry.
     held: HashMap<Tenant, usize>,
-    /// The waiters of each tenant, by their tickets. Has no entry for a tenant without waiters.
+    /// The waiters of each tenant, ordered by ticket. A tenant without waiters has no entry.
     queues: HashMap<Tenant, BTreeMap<u64, Waiter>>,
     next_ticket: u64,
 }
@@ -38,11 +38,11 @@ impl State {
     }
 
     fn headroom(&self, tenant: &Tenant) -> usize {
-        let held = self.held_by(tenant);
-        tenant.headroom(self.capacity as u64, self.total as u64, held as u64) as usize
+        let units = self.held_by(tenant);
+        tenant.headroom(self.capacity as u64, self.total as u64, units as u64) as usize
     }
 
-    /// What a tenant can take without passing its own waiters.
+    /// The units that a tenant can take without overtaking its own waiters.
     fn available(&self, tenant: &Tenant) -> usize {
         if self.queues.contains_key(tenant) {
             return 0;
@@ -62,10 +62,10 @@ impl State {
     }
 
     fn release(&mut self, tenant: &Tenant, units: usize) {
-        if let Some(held) = self.held.get_mut(tenant) {
-            *held -= units;
+        if let Some(balance) = self.held.get_mut(tenant) {
+            *balance -= units;
             self.total -= units;
-            if *held == 0 {
+            if *balance == 0 {
                 self.held.remove(tenant);
             }
         }
@@ -81,7 +81,7 @@ impl State {
         waiter
     }
 
-    /// The first waiter of the tenant that holds the least, among those whose first waiter fits.
+    /// The waiter to serve next. Of the tenants whose first waiter fits, it picks the one that holds the fewest units.
     fn next_waiter(&self) -> Option<(Tenant, u64)> {
         let candidates = self.queues.iter().filter_map(|(tenant, queue)| {
             let (ticket, waiter) = queue.first_key_value()?;
@@ -98,14 +98,14 @@ impl State {
             && let Some(waiter) = self.remove_waiter(&tenant, ticket)
         {
             self.take(&tenant, waiter.units);
-            // If the wait was cancelled, its `QueuedPermit` releases the units.
-            let _cancelled = waiter.granted.send(());
+            // If the wait was canceled, its `QueuedPermit` releases the units.
+            let _result = waiter.granted.send(());
         }
     }
 }
 
 impl SharedLimit {
-    /// A limit of `capacity` units.
+    /// Creates a limit of `capacity` units.
     pub fn new(capacity: usize) -> Self {
         let state = State {
             capacity,
@@ -119,7 +119,7 @@ impl SharedLimit {
         }
     }
 
-    /// The number of units.
+    /// The total number of units.
     pub fn capacity(&self) -> usize {
         self.state.lock().capacity
     }
@@ -129,7 +129,7 @@ impl SharedLimit {
         self.state.lock().total
     }
 
-    /// The most that `tenant` may hold, given what the other tenants hold now.
+    /// The maximum number of units that `tenant` may hold, given what the other tenants hold now.
     pub fn share(&self, tenant: &Tenant) -> usize {
         let state = self.state.lock();
         let held_by_others = state.total - state.held_by(tenant);
@@ -143,7 +143,7 @@ impl SharedLimit {
 
     /// Takes `units` without waiting. Returns `None` if they exceed the tenant's share, or if the tenant has waiters.
     ///
-    /// A request for more than the tenant could ever hold takes all that it could hold, so that it can succeed.
+    /// A request for more than the tenant could ever hold is reduced to that maximum, so that it can succeed.
     pub fn try_acquire(&self, tenant: &Tenant, units: usize) -> Option<SharedPermit> {
         let mut state = self.state.lock();
         let clamped = state.clamp(tenant, units);
@@ -156,7 +156,7 @@ impl SharedLimit {
     }
 
     /// Takes `units` as [`Self::try_acquire`] does, but waits for them. The waiters of one tenant are served in order.
-    /// Dropping the future gives up its place. The caller must bound the wait.
+    /// Dropping the future leaves the queue. The caller must bound the wait.
     pub async fn acquire(&self, tenant: &Tenant, units: usize) -> SharedPermit {
         let (queued, granted) = {
             let mut state = self.state.lock();
@@ -176,8 +176,8 @@ impl SharedLimit {
             (QueuedPermit { permit, ticket }, receiver)
         };
 
-        // The sender stays in the queue until it has been used or `queued` is dropped.
-        let _never_closed = granted.await;
+        // This cannot fail, because the sender stays in the queue until it has been used or `queued` is dropped.
+        let _result = granted.await;
         queued.into_permit()
     }
 
@@ -234,12 +234,12 @@ impl SharedPermit {
         self.units
     }
 
-    /// The tenant that is charged for them.
+    /// The tenant that is charged for the units.
     pub fn tenant(&self) -> &Tenant {
         &self.tenant
     }
 
-    /// Whether the units are those of `limit`.
+    /// Whether this permit was taken from `limit`.
     pub fn belongs_to(&self, limit: &SharedLimit) -> bool {
         Arc::ptr_eq(&self.limit.state, &limit.state)
     }
@@ -273,7 +273,10 @@ impl SharedPermit {
     /// # Panics
     /// If the permits belong to different limits or tenants.
     pub fn merge(&mut self, mut other: Self) {
-        assert!(other.belongs_to(&self.limit) && other.tenant == self.tenant);
+        assert!(
+            other.belongs_to(&self.limit) && other.tenant == self.tenant,
+            "permits of different limits or tenants cannot be merged"
+        );
         self.units += std::mem::take(&mut other.units);
     }
 }

@@ -1,4 +1,4 @@
-//! TLS for both ends of every connection (SEC-1, SEC-6 to SEC-11).
+//! TLS for servers and clients: loading, issuing and verifying certificates (SEC-1, SEC-6 to SEC-11).
 
 mod authority;
 mod certificate;

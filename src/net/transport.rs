@@ -1,4 +1,4 @@
-//! How a process opens its connections: with TLS or without.
+//! Opens outgoing connections, with or without TLS.
 
 use std::io;
 use std::sync::Arc;
@@ -20,25 +20,26 @@ use tokio_rustls::client::TlsStream;
 use crate::conn::{Conn, dial};
 use crate::tls::{ClientFolder, NodeTls, chain_fingerprints, explain, web_client};
 
-/// How long a handshake may take. A busy node lets clients wait for their turn.
+/// The timeout of a TLS handshake. It is long, because a busy node rate-limits handshakes.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long [`NodeTls::probe`] and [`NodeTls::get`] take at most.
+/// The timeout of each step of [`NodeTls::probe`].
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout of each request of [`NodeTls::get`].
 const GET_TIMEOUT: Duration = Duration::from_secs(4);
-/// Bytes of a document that [`NodeTls::get`] reads.
+/// The maximum size of a document that [`NodeTls::get`] fetches, in bytes.
 const MAX_DOCUMENT: usize = 1 << 20;
-/// Redirects that it follows.
+/// The maximum number of redirects that [`NodeTls::get`] follows.
 const MAX_REDIRECTS: usize = 3;
 
-/// How connections are opened. Cheap to clone.
+/// The security protocol of outgoing connections. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub enum Transport {
-    /// Never with TLS.
+    /// Never uses TLS.
     #[default]
     Plaintext,
-    /// Always with TLS, to a node whose certificate has the name that is called.
+    /// Always uses TLS, and verifies the node's host name.
     Client(ClientFolder),
-    /// From node to node: with TLS if both have a certificate (SEC-10).
+    /// Connects one node to another. Uses TLS if both have a certificate (SEC-10).
     Node(NodeTls),
 }
 
@@ -48,12 +49,13 @@ async fn encrypt(
     config: Arc<ClientConfig>,
 ) -> io::Result<TlsStream<TcpStream>> {
     let name = ServerName::try_from(to.host.clone()).map_err(io::Error::other)?;
-    let shaken = timeout(
+    let result = timeout(
         HANDSHAKE_TIMEOUT,
         TlsConnector::from(config).connect(name, stream),
     )
     .await?;
-    shaken.map_err(|error| match error.kind() {
+
+    result.map_err(|error| match error.kind() {
         io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => io::Error::new(
             error.kind(),
             "TLS: the peer closed the connection, possibly because it has no certificate",
@@ -63,7 +65,7 @@ async fn encrypt(
 }
 
 impl Transport {
-    /// Connects. `limit` is for TCP alone.
+    /// Opens a connection. `limit` applies only to the TCP connect, not to the TLS handshake.
     pub(crate) async fn open(&self, to: &Endpoint, limit: Duration) -> io::Result<Conn> {
         let stream = timeout(limit, dial(to)).await??;
         match self {
@@ -72,8 +74,8 @@ impl Transport {
                 .await
                 .map(Conn::encrypted),
             Self::Node(tls) if !tls.has_certificate() => tls.without_tls(stream, to),
-            // In TLS 1.3 the handshake succeeds here before the other end has judged our certificate. So while plaintext
-            // is allowed, only a probe shows that TLS works.
+            // In TLS 1.3, the client's handshake succeeds before the server has verified the client's certificate. So
+            // while plaintext is still allowed, a probe is needed to find out whether TLS works.
             Self::Node(tls) if tls.may_fall_back(to) => {
                 if tls.probe_on(stream, to).await.is_err() && tls.may_fall_back(to) {
                     return tls.without_tls(timeout(limit, dial(to)).await??, to);
@@ -92,6 +94,7 @@ impl NodeTls {
                 "security is on, but this node has no certificate in its `tls-dir`",
             ));
         }
+
         let mut conn = Conn::plain(stream);
         conn.end_when(
             self.plaintext_ends(Some(to.clone())),
@@ -105,22 +108,24 @@ impl NodeTls {
             .identity()
             .ok_or_else(|| io::Error::other("this node has no certificate"))?;
         let encrypted = encrypt(stream, to, Arc::clone(&identity.dialing)).await?;
+
         let chain = encrypted
             .get_ref()
             .1
             .peer_certificates()
             .unwrap_or_default();
         let keys = chain_fingerprints(chain).unwrap_or_default();
+
         let mut conn = Conn::encrypted(encrypted);
         conn.end_when(self.revocation(keys), "the certificate is revoked");
         Ok(conn)
     }
 
-    /// Checks that this node and another one accept each other's certificates. If they do, plaintext connections to that
-    /// node end, and are opened again with TLS.
+    /// Checks that this node and another one accept each other's certificates. If they do, the plaintext connections to
+    /// that node are closed, and reopened with TLS.
     ///
     /// # Errors
-    /// Why they do not, or that the node does not answer within 2 s.
+    /// A certificate is rejected, or the node does not respond within 2 s.
     pub async fn probe(&self, node: &Endpoint) -> io::Result<()> {
         self.probe_on(timeout(PROBE_TIMEOUT, dial(node)).await??, node)
             .await
@@ -129,23 +134,24 @@ impl NodeTls {
     async fn probe_on(&self, stream: TcpStream, node: &Endpoint) -> io::Result<()> {
         let exchange = async {
             let mut conn = self.with_tls(stream, node).await?;
-            // An HTTP/2 server answers this preface with its settings.
+            // An HTTP/2 server responds to this preface with its settings.
             conn.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await?;
             conn.flush().await?;
             conn.read_u8().await.map(drop)
         };
+
         let outcome = timeout(PROBE_TIMEOUT, exchange)
             .await
-            .unwrap_or_else(|late| Err(late.into()));
+            .unwrap_or_else(|elapsed| Err(elapsed.into()));
         self.set_reached(node, outcome.is_ok());
         outcome
     }
 
-    /// Fetches a document of up to 1 MiB over https. It trusts the CAs of the system and of the node's folder, and follows
-    /// up to three redirects to https addresses. Each request may take 4 s.
+    /// Fetches a document of up to 1 MiB over HTTPS. It trusts the system's CAs and those in the node's TLS directory,
+    /// and follows up to three redirects to HTTPS URLs. Each request may take 4 s.
     ///
     /// # Errors
-    /// The address is not https, the server cannot be reached or trusted, or its status is not 200.
+    /// The URL is not HTTPS, the server is unreachable or untrusted, or the response status is not 200.
     pub async fn get(&self, url: &str) -> io::Result<Bytes> {
         let mut uri: http::Uri = url.parse().map_err(io::Error::other)?;
         for _ in 0..=MAX_REDIRECTS {
@@ -155,12 +161,15 @@ impl NodeTls {
                 return Ok(response.into_body());
             }
 
-            let location = response.headers().get(http::header::LOCATION);
-            let Some(location) = location.filter(|_| status.is_redirection()) else {
-                return Err(io::Error::other(format!(
-                    "the server responded with {status}"
-                )));
+            let location = match response.headers().get(http::header::LOCATION) {
+                Some(location) if status.is_redirection() => location,
+                _ => {
+                    return Err(io::Error::other(format!(
+                        "the server responded with {status}"
+                    )));
+                }
             };
+
             let mut target = http::Uri::try_from(location.as_bytes())
                 .map_err(io::Error::other)?
                 .into_parts();
@@ -181,13 +190,16 @@ impl NodeTls {
             host: authority.host().trim_matches(['[', ']']).to_owned(),
             port: authority.port_u16().unwrap_or(443),
         };
+
         let request = http::Request::get(uri.path_and_query().map_or("/", |path| path.as_str()))
             .header(http::header::HOST, authority.as_str())
             .header(http::header::USER_AGENT, "quorate")
             .body(Empty::<Bytes>::new())
             .map_err(io::Error::other)?;
+
         let tls = self.clone();
         let roots = tokio::task::spawn_blocking(move || tls.web_roots()).await?;
+
         let exchange = async {
             let stream = encrypt(
                 dial(&server).await?,
@@ -195,10 +207,11 @@ impl NodeTls {
                 web_client(roots, None, b"http/1.1"),
             )
             .await?;
-            let opened =
+            let handshake =
                 hyper::client::conn::http1::handshake(TokioIo::new(Conn::encrypted(stream))).await;
-            let (mut sender, connection) = opened.map_err(io::Error::other)?;
-            let answer = async move {
+            let (mut sender, connection) = handshake.map_err(io::Error::other)?;
+
+            let response = async move {
                 let response = sender
                     .send_request(request)
                     .await
@@ -210,7 +223,7 @@ impl NodeTls {
                     body.map_err(io::Error::other)?.to_bytes(),
                 ))
             };
-            tokio::join!(answer, connection).0
+            tokio::join!(response, connection).0
         };
         timeout(GET_TIMEOUT, exchange).await?
     }

@@ -16,24 +16,24 @@ use crate::tls::folder::{FolderError, certificates, read_required};
 /// Apple's systems refuse certificates for more than 825 days.
 const LIFETIME: Duration = Duration::days(800);
 const AUTHORITY_LIFETIME: Duration = Duration::days(20 * 365);
-/// Certificates begin this long before they are made, because clocks differ.
+/// A certificate is valid from this long before it is issued, to allow for clock skew.
 const BACKDATED: Duration = Duration::hours(1);
 
 /// A CA with its key.
 pub struct Authority(Issuer<'static, KeyPair>);
 
-/// What a new certificate says.
+/// The contents of a certificate to issue.
 #[derive(Debug, Clone)]
 pub struct CertificateRequest<'a> {
     /// The common name, which becomes the holder's principal.
     pub name: &'a str,
     /// The host names and addresses of a node.
     pub hosts: &'a [String],
-    /// What the holder is.
+    /// The holder's role in the cluster.
     pub role: CertificateRole,
     /// The cluster's trust domain.
     pub domain: &'a str,
-    /// The certificate is valid for 800 days from an hour before this time.
+    /// The current time. The certificate is valid for 800 days, starting an hour earlier.
     pub now: Timestamp,
 }
 
@@ -63,70 +63,79 @@ fn parameters(
 }
 
 impl Authority {
-    /// Makes a CA that is valid for 20 years. Its name is unique, so that a file can hold it beside another one.
+    /// Generates a CA that is valid for 20 years. Its name is unique, so that one file can hold several such CAs.
     ///
     /// # Errors
-    /// The crypto library's.
+    /// The crypto library fails to generate the key or the certificate.
     pub fn generate(now: Timestamp) -> Result<(Self, IssuedCertificate), String> {
-        let made = || {
+        let generate = || {
             let name = format!("Quorate CA {:08x}", rand::random::<u32>());
-            let mut own = parameters(&name, &[], now, AUTHORITY_LIFETIME)?;
-            own.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-            own.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+            let mut parameters = parameters(&name, &[], now, AUTHORITY_LIFETIME)?;
+            parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+            parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+
             let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
-            let issued = IssuedCertificate {
-                certificate: own.self_signed(&key)?.pem(),
+            let certificate = IssuedCertificate {
+                certificate: parameters.self_signed(&key)?.pem(),
                 key: Secret::new(key.serialize_pem()),
             };
-            Ok((Self(Issuer::new(own, key)), issued))
+            Ok((Self(Issuer::new(parameters, key)), certificate))
         };
-        made().map_err(|error: rcgen::Error| error.to_string())
+        generate().map_err(|error: rcgen::Error| error.to_string())
     }
 
-    /// Reads a CA's key, and finds its certificate in a file that may hold others, too.
+    /// Reads a CA's key, and finds its certificate in a file that may also contain other certificates.
     ///
     /// # Errors
     /// A file is missing or malformed, or no certificate belongs to the key.
     pub fn read(certificate_file: &Path, key_file: &Path) -> Result<Self, FolderError> {
-        let parsed = KeyPair::from_pem(&String::from_utf8_lossy(&read_required(key_file)?));
-        let key = parsed.map_err(|error| FolderError::new(key_file, error))?;
-        let all = certificates(certificate_file, &read_required(certificate_file)?)?;
-        let own = all.iter().find(|der| {
-            let certificate = x509_parser::parse_x509_certificate(der);
-            certificate
-                .is_ok_and(|(_, it)| it.public_key().subject_public_key.data == key.der_bytes())
-        });
-        let own =
-            own.ok_or_else(|| FolderError::new(key_file, "the key belongs to a different CA"))?;
-        let issuer = Issuer::from_ca_cert_der(own, key);
+        let key = KeyPair::from_pem(&String::from_utf8_lossy(&read_required(key_file)?))
+            .map_err(|error| FolderError::new(key_file, error))?;
+
+        let certificates = certificates(certificate_file, &read_required(certificate_file)?)?;
+        let der = certificates
+            .iter()
+            .find(|der| {
+                x509_parser::parse_x509_certificate(der).is_ok_and(|(_, certificate)| {
+                    certificate.public_key().subject_public_key.data == key.der_bytes()
+                })
+            })
+            .ok_or_else(|| FolderError::new(key_file, "the key belongs to a different CA"))?;
+
+        let issuer = Issuer::from_ca_cert_der(der, key);
         issuer
             .map(Self)
             .map_err(|error| FolderError::new(certificate_file, error))
     }
 
-    /// Makes a certificate with a new key.
+    /// Issues a certificate with a new key.
     ///
     /// # Errors
     /// A host or the domain is not ASCII.
     pub fn issue(&self, request: &CertificateRequest<'_>) -> Result<IssuedCertificate, String> {
-        let made = || {
-            let mut own = parameters(request.name, request.hosts, request.now, LIFETIME)?;
+        let issue = || {
+            let mut parameters = parameters(request.name, request.hosts, request.now, LIFETIME)?;
             if let Some(uri) = role_uri(request.domain, request.role) {
-                own.subject_alt_names.push(SanType::URI(uri.try_into()?));
+                parameters
+                    .subject_alt_names
+                    .push(SanType::URI(uri.try_into()?));
             }
-            own.is_ca = IsCa::ExplicitNoCa;
-            own.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-            own.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+
+            parameters.is_ca = IsCa::ExplicitNoCa;
+            parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+            parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
             if !request.hosts.is_empty() {
-                own.extended_key_usages
+                parameters
+                    .extended_key_usages
                     .push(ExtendedKeyUsagePurpose::ServerAuth);
             }
+
             let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
             Ok(IssuedCertificate {
-                certificate: own.signed_by(&key, &self.0)?.pem(),
+                certificate: parameters.signed_by(&key, &self.0)?.pem(),
                 key: Secret::new(key.serialize_pem()),
             })
         };
-        made().map_err(|error: rcgen::Error| error.to_string())
+        issue().map_err(|error: rcgen::Error| error.to_string())
     }
 }

@@ -1,4 +1,4 @@
-//! What a certificate says.
+//! Parses X.509 certificates, and identifies their keys.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -16,32 +16,32 @@ use crate::tls::folder::{FolderError, certificates, read_required};
 /// How long nodes accept each other's certificates after they have expired (SEC-11).
 pub const NODE_GRACE: Duration = Duration::from_secs(30 * 86_400);
 
-/// The parts of an X.509 certificate that matter here. Parsing one verifies nothing.
+/// The parts of an X.509 certificate that Quorate uses. Parsing a certificate does not verify it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Certificate {
-    /// Its short name: the last common name, or else the first alternative name.
+    /// The short name: the last common name, or else the first subject alternative name.
     pub name: String,
-    /// Its full name.
+    /// The full distinguished name.
     pub subject: Subject,
     /// The host names and addresses for which it is valid.
     pub hosts: Vec<String>,
-    /// What its SPIFFE id makes it in the cluster of the domain.
+    /// The role that its SPIFFE ID grants in the cluster of `domain`.
     pub role: CertificateRole,
-    /// The trust domain of that id; empty for a client.
+    /// The trust domain of its SPIFFE ID. Empty for a client.
     pub domain: String,
-    /// Whether it signs others.
+    /// Whether it is a CA.
     pub is_authority: bool,
     /// The short name of its CA.
     pub issuer: String,
-    /// The beginning of its validity.
+    /// The start of its validity period.
     pub begins: Timestamp,
-    /// The end of its validity.
+    /// The end of its validity period.
     pub ends: Timestamp,
     /// Identifies its public key.
     pub fingerprint: Fingerprint,
 }
 
-/// The SPIFFE id of a role; `None` for a client.
+/// The SPIFFE ID of a role, or `None` for a client.
 pub(crate) fn role_uri(domain: &str, role: CertificateRole) -> Option<String> {
     match role {
         CertificateRole::Node => Some(format!("spiffe://{domain}/quorate/node")),
@@ -53,7 +53,7 @@ pub(crate) fn role_uri(domain: &str, role: CertificateRole) -> Option<String> {
 fn parse_role(uri: &str) -> Option<(CertificateRole, &str)> {
     let (domain, _path) = uri.strip_prefix("spiffe://")?.split_once('/')?;
     let mut roles = [CertificateRole::Node, CertificateRole::Admin].into_iter();
-    let role = roles.find(|it| role_uri(domain, *it).as_deref() == Some(uri))?;
+    let role = roles.find(|role| role_uri(domain, *role).as_deref() == Some(uri))?;
     Some((role, domain))
 }
 
@@ -69,8 +69,8 @@ fn host(name: &GeneralName<'_>) -> Option<String> {
     }
 }
 
-/// Hashes the part of a public key that stays the same however its holder encodes it: the x coordinate of a point, which may
-/// be compressed or not, or the modulus of an RSA key. Returns `None` if the key is malformed.
+/// Hashes the part of a public key that does not depend on its encoding: the x coordinate of an elliptic curve point,
+/// which may or may not be compressed, or the modulus of an RSA key. Returns `None` if the key is malformed.
 fn key_fingerprint(key: &SubjectPublicKeyInfo<'_>) -> Option<Fingerprint> {
     let algorithm = &key.algorithm.algorithm;
     let bytes: &[u8] = &key.subject_public_key.data;
@@ -92,7 +92,7 @@ fn key_fingerprint(key: &SubjectPublicKeyInfo<'_>) -> Option<Fingerprint> {
     Some(Fingerprint::of(bytes))
 }
 
-/// The fingerprints of all keys in a chain. Returns `None` if one cannot be read: it might be a revoked one.
+/// The fingerprints of all keys in a chain. Returns `None` if any key is unreadable, because it might be a revoked one.
 pub(crate) fn chain_fingerprints<'a>(
     chain: impl IntoIterator<Item = &'a CertificateDer<'a>>,
 ) -> Option<Vec<Fingerprint>> {
@@ -105,54 +105,57 @@ pub(crate) fn chain_fingerprints<'a>(
 
 impl Certificate {
     pub(crate) fn parse(der: &CertificateDer<'_>) -> Option<Self> {
-        let (_, parsed) = x509_parser::parse_x509_certificate(der).ok()?;
-        let extension = parsed.subject_alternative_name().ok()?;
-        let names = extension.map_or(&[][..], |it| &it.value.general_names);
-        let mut texts = names.iter().filter_map(|name| match name {
+        let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
+        let extension = certificate.subject_alternative_name().ok()?;
+        let names = extension.map_or(&[][..], |extension| &extension.value.general_names);
+        let mut alternative_names = names.iter().filter_map(|name| match name {
             GeneralName::URI(text) | GeneralName::RFC822Name(text) => Some((*text).to_owned()),
             other => host(other),
         });
-        let found = names.iter().find_map(|name| match name {
+
+        let spiffe_id = names.iter().find_map(|name| match name {
             GeneralName::URI(uri) => parse_role(uri),
             _ => None,
         });
-        let (role, domain) = found.unwrap_or((CertificateRole::Client, ""));
-        let subject = Subject::from_der(parsed.subject().as_raw())?;
-        let issuer = Subject::from_der(parsed.issuer().as_raw())?;
+        let (role, domain) = spiffe_id.unwrap_or((CertificateRole::Client, ""));
+
+        let subject = Subject::from_der(certificate.subject().as_raw())?;
+        let issuer = Subject::from_der(certificate.issuer().as_raw())?;
         let time = |at: x509_parser::time::ASN1Time| {
             Timestamp::from_millis(at.timestamp().saturating_mul(1_000))
         };
+
         Some(Self {
             name: subject
                 .common_name()
                 .map(str::to_owned)
-                .or_else(|| texts.next())
+                .or_else(|| alternative_names.next())
                 .unwrap_or_default(),
             subject,
             hosts: names.iter().filter_map(host).collect(),
             role,
             domain: domain.to_owned(),
-            is_authority: parsed.is_ca(),
+            is_authority: certificate.is_ca(),
             issuer: issuer
                 .common_name()
                 .map_or_else(|| issuer.to_string(), str::to_owned),
-            begins: time(parsed.validity().not_before),
-            ends: time(parsed.validity().not_after),
-            fingerprint: key_fingerprint(parsed.public_key())?,
+            begins: time(certificate.validity().not_before),
+            ends: time(certificate.validity().not_after),
+            fingerprint: key_fingerprint(certificate.public_key())?,
         })
     }
 
-    /// Reads all certificates of a PEM file: at least one.
+    /// Reads all certificates in a PEM file. The result is never empty.
     ///
     /// # Errors
     /// The file cannot be read, or has no certificate.
     pub fn read_all(file: &Path) -> Result<Vec<Self>, FolderError> {
-        let all = certificates(file, &read_required(file)?)?;
-        let parsed: Option<Vec<_>> = all.iter().map(Self::parse).collect();
-        parsed.ok_or_else(|| FolderError::new(file, "it has a malformed certificate"))
+        let ders = certificates(file, &read_required(file)?)?;
+        let certificates: Option<Vec<_>> = ders.iter().map(Self::parse).collect();
+        certificates.ok_or_else(|| FolderError::new(file, "it has a malformed certificate"))
     }
 
-    /// Its role in the cluster of a domain. A node or an administrator of another cluster is only a client.
+    /// Its role in the cluster with this trust domain. A node or an administrator of another cluster is only a client.
     pub(crate) fn role_in(&self, domain: &str) -> CertificateRole {
         if self.domain == domain {
             self.role
@@ -161,15 +164,16 @@ impl Certificate {
         }
     }
 
-    /// Whether clients accept it for a host name or an address.
+    /// Whether it is valid for a host name or an IP address.
     pub fn is_for(&self, host: &str) -> bool {
-        let wanted = host.trim_matches(['[', ']']);
-        let wildcard = wanted.split_once('.').map(|(_, rest)| format!("*.{rest}"));
+        let host = host.trim_matches(['[', ']']);
+        let wildcard = host.split_once('.').map(|(_, rest)| format!("*.{rest}"));
         let mut hosts = self.hosts.iter();
-        hosts.any(|own| own.eq_ignore_ascii_case(wanted) || wildcard.as_ref() == Some(own))
+        hosts.any(|name| name.eq_ignore_ascii_case(host) || wildcard.as_ref() == Some(name))
     }
 
-    /// Whether nodes accept it from each other at the cluster's time. While that is unknown, any date will do (SEC-11).
+    /// Whether nodes accept it from each other at this cluster time, including the grace period. If the time is unknown,
+    /// the validity period is not checked (SEC-11).
     pub(crate) fn serves_nodes_at(&self, time: Option<Timestamp>) -> bool {
         let last = self
             .ends

@@ -1,4 +1,4 @@
-//! The folder of a client: whom it trusts, and who it is. It is read again when it changes (SEC-1).
+//! A client's credentials directory: the CAs that it trusts, and its identity. It is reloaded when it changes (SEC-1).
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -17,10 +17,10 @@ use crate::tls::folder::{
 use crate::tls::verifiers::{system_roots, web_client};
 
 const NAMES: [&str; 5] = [CA_FILE, CERTIFICATE_FILE, KEY_FILE, LOGIN_FILE, TOKEN_FILE];
-/// The files are compared at most this often.
+/// The minimum time between checks for changed files.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A client's folder. Without `ca.crt` the client trusts the system's CAs. Cheap to clone.
+/// A client's credentials directory. Without `ca.crt`, the client trusts the system's CAs. Cheap to clone.
 #[derive(Clone)]
 pub struct ClientFolder {
     path: PathBuf,
@@ -38,6 +38,7 @@ impl LoadedFolder {
     fn parse(files: Files) -> Result<Self, FolderError> {
         let roots = files.roots()?.unwrap_or_else(system_roots);
         let identity = files.identity([CERTIFICATE_FILE, KEY_FILE])?;
+
         let line = |name| {
             files
                 .get(name)
@@ -53,14 +54,17 @@ impl LoadedFolder {
                     "it must contain a single line of the form USER:PASSWORD",
                 ));
             }
-            (None, token) => token.map(|text| format!("Bearer {text}")),
+            (None, token) => token.map(|token| format!("Bearer {token}")),
         };
-        let parsed = header.map(AsciiMetadataValue::try_from).transpose();
-        let mut authorization = parsed
+
+        let mut authorization = header
+            .map(AsciiMetadataValue::try_from)
+            .transpose()
             .map_err(|_| files.error(TOKEN_FILE, "it must contain a single line with the token"))?;
-        authorization
-            .iter_mut()
-            .for_each(|value| value.set_sensitive(true));
+        if let Some(value) = &mut authorization {
+            value.set_sensitive(true);
+        }
+
         Ok(Self {
             checked: Instant::now(),
             config: web_client(roots, identity, b"h2"),
@@ -71,14 +75,15 @@ impl LoadedFolder {
 }
 
 impl ClientFolder {
-    /// Reads a folder.
+    /// Reads a credentials directory.
     ///
     /// # Errors
-    /// There is no such folder, or one of its files cannot be used.
+    /// The directory does not exist, or one of its files cannot be used.
     pub fn open(path: &Path) -> Result<Self, FolderError> {
         if !path.is_dir() {
             return Err(FolderError::new(path, "there is no such directory"));
         }
+
         let loaded = LoadedFolder::parse(Files::read(path, &NAMES)?)?;
         Ok(Self {
             path: path.to_owned(),
@@ -86,8 +91,9 @@ impl ClientFolder {
         })
     }
 
-    /// Looks at the last set of files that was usable. A folder that is being replaced may be incomplete for a moment.
-    fn current<T>(&self, look: impl FnOnce(&LoadedFolder) -> T) -> T {
+    /// Calls `read` with the last usable set of files. Unusable sets are ignored, because a directory that is being
+    /// updated may be incomplete for a moment.
+    fn current<T>(&self, read: impl FnOnce(&LoadedFolder) -> T) -> T {
         let mut loaded = self.loaded.lock();
         if loaded.checked.elapsed() >= CHECK_INTERVAL {
             loaded.checked = Instant::now();
@@ -99,14 +105,14 @@ impl ClientFolder {
                 *loaded = newer;
             }
         }
-        look(&loaded)
+        read(&loaded)
     }
 
     pub(crate) fn config(&self) -> Arc<ClientConfig> {
         self.current(|loaded| Arc::clone(&loaded.config))
     }
 
-    /// The value of the header `authorization`, if the folder has a login or a token.
+    /// The value of the `authorization` header, if the directory contains a password or a token.
     pub fn authorization(&self) -> Option<AsciiMetadataValue> {
         self.current(|loaded| loaded.authorization.clone())
     }

@@ -1,4 +1,4 @@
-//! The files of a folder with certificates (SEC-1).
+//! Reads the certificates, keys and other credentials in a TLS directory (SEC-1).
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -11,20 +11,20 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 
-/// The CAs that the folder's owner trusts.
+/// The CAs that the directory's owner trusts.
 pub const CA_FILE: &str = "ca.crt";
-/// The owner's certificate, then any intermediate CAs.
+/// The owner's certificate, followed by any intermediate CAs.
 pub const CERTIFICATE_FILE: &str = "tls.crt";
 /// The owner's private key.
 pub const KEY_FILE: &str = "tls.key";
-/// One line, `USER:PASSWORD`.
+/// A single line of the form `USER:PASSWORD`.
 pub const LOGIN_FILE: &str = "login";
-/// A token of the cluster's issuer.
+/// A bearer token from the cluster's token issuer.
 pub const TOKEN_FILE: &str = "token";
-/// The certificate and the key that a node shows to clients instead of its own.
+/// The certificate and key that a node presents to clients, if they differ from those that it presents to nodes.
 pub(crate) const PUBLIC_FILES: [&str; 2] = ["public.crt", "public.key"];
 
-/// Bytes of a file that are read.
+/// The maximum number of bytes that are read from a file.
 const MAX_BYTES: u64 = 1 << 20;
 
 pub(crate) static PROVIDER: LazyLock<Arc<CryptoProvider>> =
@@ -39,7 +39,7 @@ pub struct FolderError {
 }
 
 impl FolderError {
-    /// `why` is a clause about the file, such as "it is missing".
+    /// Creates an error. `why` is a clause about the file, such as "it is missing".
     pub fn new(file: &Path, why: impl ToString) -> Self {
         Self {
             file: file.to_owned(),
@@ -48,10 +48,10 @@ impl FolderError {
     }
 }
 
-/// A file's bytes; `None` if it does not exist.
+/// Reads a file, or returns `None` if it does not exist.
 fn read_optional(file: &Path) -> Result<Option<Vec<u8>>, FolderError> {
     let mut bytes = Vec::new();
-    match File::open(file).and_then(|open| open.take(MAX_BYTES).read_to_end(&mut bytes)) {
+    match File::open(file).and_then(|reader| reader.take(MAX_BYTES).read_to_end(&mut bytes)) {
         Ok(_) => Ok(Some(bytes)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(FolderError::new(file, error)),
@@ -62,17 +62,21 @@ pub(crate) fn read_required(file: &Path) -> Result<Vec<u8>, FolderError> {
     read_optional(file)?.ok_or_else(|| FolderError::new(file, "it is missing"))
 }
 
-/// The certificates of a PEM file: at least one.
+/// Parses the certificates in a PEM file. The result is never empty.
 pub(crate) fn certificates(
     file: &Path,
     pem: &[u8],
 ) -> Result<Vec<CertificateDer<'static>>, FolderError> {
-    let parsed = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>();
-    let found = parsed.ok().filter(|all| !all.is_empty());
-    found.ok_or_else(|| FolderError::new(file, "it contains no complete certificate in PEM format"))
+    match CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>() {
+        Ok(certificates) if !certificates.is_empty() => Ok(certificates),
+        _ => Err(FolderError::new(
+            file,
+            "it contains no complete certificate in PEM format",
+        )),
+    }
 }
 
-/// Some files of a folder as they were at one moment. Comparing two shows whether something has changed.
+/// A snapshot of some files in a directory. Comparing two snapshots shows whether any of the files has changed.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Files {
     folder: PathBuf,
@@ -96,15 +100,18 @@ impl Files {
     }
 
     pub(crate) fn get(&self, name: &str) -> Option<&[u8]> {
-        let found = self.present.iter().find(|(known, _)| *known == name);
-        found.map(|(_, bytes)| &bytes[..])
+        let entry = self
+            .present
+            .iter()
+            .find(|(file_name, _)| *file_name == name);
+        entry.map(|(_, bytes)| &bytes[..])
     }
 
     pub(crate) fn error(&self, name: &str, why: impl ToString) -> FolderError {
         FolderError::new(&self.folder.join(name), why)
     }
 
-    /// The certificates of `ca.crt`, if that exists.
+    /// The certificates in `ca.crt`, if the file exists.
     pub(crate) fn trusted(&self) -> Result<Option<Vec<CertificateDer<'static>>>, FolderError> {
         let file = self.folder.join(CA_FILE);
         self.get(CA_FILE)
@@ -112,11 +119,12 @@ impl Files {
             .transpose()
     }
 
-    /// The CAs of `ca.crt`, if that exists.
+    /// The certificates in `ca.crt` as a root store, if the file exists.
     pub(crate) fn roots(&self) -> Result<Option<RootCertStore>, FolderError> {
         let Some(trusted) = self.trusted()? else {
             return Ok(None);
         };
+
         let mut roots = RootCertStore::empty();
         for authority in trusted {
             roots
@@ -126,7 +134,7 @@ impl Files {
         Ok(Some(roots))
     }
 
-    /// A certificate with its key, if one of both files exists.
+    /// Loads a certificate chain with its key. Returns `None` if neither file exists.
     pub(crate) fn identity(
         &self,
         [chain_file, key_file]: [&str; 2],
@@ -137,6 +145,7 @@ impl Files {
             (Some(_), None) => return Err(self.error(key_file, "it is missing")),
             (None, Some(_)) => return Err(self.error(chain_file, "it is missing")),
         };
+
         let unreadable = |_| {
             self.error(
                 key_file,
@@ -148,7 +157,7 @@ impl Files {
         let key = key.map_err(|error| self.error(key_file, error))?;
         let chain = certificates(&self.folder.join(chain_file), chain)?;
 
-        // `CertifiedKey::from_der` compares the keys, too, but refuses certificates of version 1.
+        // `CertifiedKey::from_der` would also compare the keys, but it rejects X.509 version 1 certificates.
         let (_, certificate) = x509_parser::parse_x509_certificate(&chain[0])
             .map_err(|_| self.error(chain_file, "it is malformed"))?;
         if key

@@ -1,4 +1,4 @@
-//! The certificate of a node, and what the cluster demands of its connections.
+//! A node's certificates, and the cluster's TLS policy for its connections.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -24,36 +24,37 @@ const NAMES: [&str; 5] = [
     PUBLIC_FILES[0],
     PUBLIC_FILES[1],
 ];
-/// Addresses whose last failed handshake is remembered.
+/// The maximum number of addresses whose last failed handshake is remembered.
 const MAX_FAILED: usize = 100;
-/// Addresses of nodes that are remembered as reached by TLS.
+/// The maximum number of node addresses that are remembered as reachable with TLS.
 const MAX_REACHED: usize = 4_096;
 
-/// What the metadata says about connections.
+/// The part of the cluster metadata that determines which connections are allowed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TlsPolicy {
-    /// `None` while this node knows nothing of its cluster.
+    /// The security mode, or `None` while this node has no metadata.
     pub mode: Option<Mode>,
-    /// The certificates that are refused.
+    /// The fingerprints of the revoked certificates.
     pub revoked: BTreeSet<Fingerprint>,
 }
 
-/// The handshakes from one address that have failed.
+/// The failed handshakes from one address.
 #[derive(Debug, Clone)]
 pub struct FailedHandshake {
-    /// The reason of the last one.
+    /// The reason for the last failure.
     pub why: String,
-    /// Their number.
+    /// The number of failures.
     pub count: u64,
-    /// The time of the last one.
+    /// The time of the last failure.
     pub last: Timestamp,
 }
 
-/// A complete, checked set of files.
+/// A node's validated certificates, and the TLS configurations built from them.
 pub(crate) struct NodeIdentity {
+    /// The certificate that this node presents to other nodes.
     pub(crate) own: Certificate,
-    /// What the ports for clients show.
-    shown: Certificate,
+    /// The certificate that this node presents to clients.
+    public: Certificate,
     roots: RootCertStore,
     /// The keys in `ca.crt` that may sign certificates.
     authority_keys: Vec<Fingerprint>,
@@ -62,7 +63,7 @@ pub(crate) struct NodeIdentity {
     pub(crate) dialing: Arc<ClientConfig>,
 }
 
-/// Everything whose change may end a connection.
+/// The state that open connections watch, because a change to it may require closing them.
 #[derive(Default)]
 struct ConnectionRules {
     policy: TlsPolicy,
@@ -72,7 +73,7 @@ struct ConnectionRules {
 }
 
 impl ConnectionRules {
-    /// A node with a certificate that does not know the mode assumes the strictest one (SEC-10).
+    /// The mode to enforce. A node that has a certificate but does not know the mode assumes the strictest one (SEC-10).
     fn mode(&self) -> Mode {
         let assumed = if self.has_certificate {
             Mode::On
@@ -101,14 +102,14 @@ impl ClusterState for KnownCluster {
 
 #[derive(Default)]
 struct FolderState {
-    /// The files of `identity`.
+    /// The files from which `identity` was built.
     files: Option<Files>,
     identity: Option<Arc<NodeIdentity>>,
-    /// Why the present files are not in use.
+    /// The reason why the files that are now in the directory are not in use.
     problem: Option<FolderError>,
 }
 
-/// TLS of one node, for its ports and its calls to other nodes. The default has no folder. Cheap to clone.
+/// A node's TLS state, for its ports and its calls to other nodes. The default has no TLS directory. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct NodeTls {
     path: Option<Arc<PathBuf>>,
@@ -124,7 +125,7 @@ impl fmt::Debug for NodeTls {
 }
 
 impl NodeTls {
-    /// TLS with the files of a folder, which [`Self::reload`] reads.
+    /// Creates the TLS state for a directory. The files are not read until [`Self::reload`] is called.
     pub fn new(folder: &Path) -> Self {
         Self {
             path: Some(Arc::new(folder.to_owned())),
@@ -132,27 +133,34 @@ impl NodeTls {
         }
     }
 
-    /// Reads the folder, and uses its files if they have changed. It blocks. Returns whether there is a new set.
+    /// Reads the directory, and switches to its files if they have changed. Returns whether it switched. Blocks.
     ///
     /// # Errors
-    /// The files are not a usable set. The set from before stays in use then (SEC-8).
+    /// The files are not a usable set. The previous set then stays in use (SEC-8).
     pub fn reload(&self) -> Result<bool, FolderError> {
         let Some(path) = &self.path else {
             return Ok(false);
         };
-        let known = self.folder.lock().files.clone();
+
+        let old_files = self.folder.lock().files.clone();
         let loaded = Files::read(path, &NAMES).and_then(|files| {
-            let is_same = known.map_or(files.is_empty(), |old| old == files);
-            let identity = (!is_same).then(|| self.parse(&files)).transpose()?;
-            Ok(identity.map(|new| (files, Arc::new(new))))
+            let is_unchanged = old_files.map_or(files.is_empty(), |old| old == files);
+            if is_unchanged {
+                return Ok(None);
+            }
+            let identity = self.parse(&files)?;
+            Ok(Some((files, Arc::new(identity))))
         });
+
         let mut folder = self.folder.lock();
         folder.problem = loaded.as_ref().err().cloned();
         let Some((files, identity)) = loaded? else {
             return Ok(false);
         };
-        (folder.files, folder.identity) = (Some(files), Some(identity));
+        folder.files = Some(files);
+        folder.identity = Some(identity);
         drop(folder);
+
         self.cluster
             .rules
             .send_modify(|rules| rules.has_certificate = true);
@@ -166,10 +174,11 @@ impl NodeTls {
             .ok_or_else(|| missing(CERTIFICATE_FILE))?;
         let roots = files.roots()?.ok_or_else(|| missing(CA_FILE))?;
         let public = files.identity(PUBLIC_FILES)?;
-        let first = |chain: &[_], name| {
+
+        let parse_leaf = |chain: &[_], name| {
             Certificate::parse(&chain[0]).ok_or_else(|| files.error(name, "it is malformed"))
         };
-        let own = first(&identity.cert, CERTIFICATE_FILE)?;
+        let own = parse_leaf(&identity.cert, CERTIFICATE_FILE)?;
         if own.role != CertificateRole::Node {
             let why = "it is not a node certificate because it lacks the URI spiffe://DOMAIN/quorate/node";
             return Err(files.error(CERTIFICATE_FILE, why));
@@ -181,39 +190,44 @@ impl NodeTls {
         {
             return Err(files.error(CERTIFICATE_FILE, "it is for a node of another cluster"));
         }
-        let refused = |error| files.error(CERTIFICATE_FILE, format!("it {}", describe(&error)));
+
+        let rejection = |error| files.error(CERTIFICATE_FILE, format!("it {}", describe(&error)));
         let cluster = Arc::clone(&self.cluster);
-        let trusted = TrustStore::new(files.trusted()?.unwrap_or_default());
-        let authority_keys = trusted
+        let trust_store = TrustStore::new(files.trusted()?.unwrap_or_default());
+        let authority_keys = trust_store
             .authorities()
             .filter_map(|der| chain_fingerprints([der]))
             .flatten()
             .collect();
-        let nodes = PeerVerifier::for_nodes(trusted, roots.subjects(), &own.domain, cluster);
-        nodes
+        let verifier = PeerVerifier::for_nodes(trust_store, roots.subjects(), &own.domain, cluster);
+        verifier
             .check_node(&identity.cert[0], &identity.cert[1..])
-            .map_err(refused)?;
+            .map_err(rejection)?;
+
         let for_clients = public.unwrap_or_else(|| Arc::clone(&identity));
-        let shown = first(&for_clients.cert, PUBLIC_FILES[0])?;
-        // The days of grace are for a node that would otherwise have no certificate at all.
+        let public = parse_leaf(&for_clients.cert, PUBLIC_FILES[0])?;
+
+        // Do not replace a certificate with an expired one that ends even earlier. The grace period is only for a node
+        // that would otherwise have no certificate at all.
         let now = self.cluster.time().unwrap_or_else(Timestamp::now);
         if self
             .identity()
-            .is_some_and(|old| shown.ends < now.min(old.shown.ends))
+            .is_some_and(|old| public.ends < now.min(old.public.ends))
         {
-            let name = if shown == own {
+            let name = if public == own {
                 CERTIFICATE_FILE
             } else {
                 PUBLIC_FILES[0]
             };
             return Err(files.error(name, "it has expired"));
         }
+
         Ok(NodeIdentity {
-            for_clients: nodes.for_clients().server(for_clients),
-            for_nodes: nodes.server(Arc::clone(&identity)),
-            dialing: nodes.client(identity),
+            for_clients: verifier.for_clients().server(for_clients),
+            for_nodes: verifier.server(Arc::clone(&identity)),
+            dialing: verifier.client(identity),
             own,
-            shown,
+            public,
             roots,
             authority_keys,
         })
@@ -225,7 +239,8 @@ impl NodeTls {
 
     /// The certificates in use: the one for other nodes, and the one for clients. They may be the same.
     pub fn certificates(&self) -> Option<[Certificate; 2]> {
-        self.identity().map(|it| [it.own.clone(), it.shown.clone()])
+        self.identity()
+            .map(|identity| [identity.own.clone(), identity.public.clone()])
     }
 
     /// Whether a key belongs to a CA in `ca.crt`. Revoking it would not stop it from signing certificates (SEC-11).
@@ -239,24 +254,28 @@ impl NodeTls {
         self.cluster.rules.borrow().has_certificate
     }
 
-    /// Why the files that the folder had at the last look are not in use.
+    /// The reason why the last [`Self::reload`] rejected the files, if it did.
     pub fn problem(&self) -> Option<FolderError> {
         self.folder.lock().problem.clone()
     }
 
-    /// The CAs of the system and of the folder. It blocks.
+    /// The system's CAs, together with those in `ca.crt`. Blocks.
     pub(crate) fn web_roots(&self) -> RootCertStore {
         let mut roots = super::verifiers::system_roots();
-        roots.extend(self.identity().iter().flat_map(|it| it.roots.roots.clone()));
+        roots.extend(
+            self.identity()
+                .iter()
+                .flat_map(|identity| identity.roots.roots.clone()),
+        );
         roots
     }
 
-    /// Sets the source of the cluster's time, once.
+    /// Sets the source of the cluster's time. Only the first call has an effect.
     pub fn set_clock(&self, clock: impl Fn() -> Option<Timestamp> + Send + Sync + 'static) {
         self.cluster.clock.get_or_init(|| Box::new(clock));
     }
 
-    /// Ends the connections that the new policy does not allow.
+    /// Applies a new policy, and closes the connections that it does not allow.
     pub fn set_policy(&self, policy: TlsPolicy) {
         self.cluster
             .rules
@@ -278,7 +297,7 @@ impl NodeTls {
         }
     }
 
-    /// Notes the outcome of a handshake with another node. After a success, plaintext connections to it end.
+    /// Records the outcome of a handshake with another node. A success closes the plaintext connections to that node.
     pub(crate) fn set_reached(&self, node: &Endpoint, is_reached: bool) {
         self.cluster.rules.send_if_modified(|rules| {
             if is_reached {
@@ -289,19 +308,19 @@ impl NodeTls {
         });
     }
 
-    fn until<F>(&self, ends: F) -> impl Future<Output = ()> + Send + use<F>
+    fn until<F>(&self, condition: F) -> impl Future<Output = ()> + Send + use<F>
     where
         F: Fn(&ConnectionRules) -> bool + Send + Sync + 'static,
     {
         let mut rules = self.cluster.rules.subscribe();
         async move {
-            if rules.wait_for(ends).await.is_err() {
+            if rules.wait_for(condition).await.is_err() {
                 std::future::pending().await
             }
         }
     }
 
-    /// Returns when a plaintext connection between nodes must end. `to` is the address that this node has called.
+    /// Resolves when a plaintext connection between nodes must be closed. `to` is set for an outgoing connection.
     pub(crate) fn plaintext_ends(
         &self,
         to: Option<Endpoint>,
@@ -311,7 +330,7 @@ impl NodeTls {
         })
     }
 
-    /// Returns when one of the keys in a peer's chain is revoked.
+    /// Resolves when one of the keys in a peer's chain is revoked.
     pub(crate) fn revocation(
         &self,
         keys: Vec<Fingerprint>,
@@ -320,21 +339,25 @@ impl NodeTls {
     }
 
     pub(crate) fn note_failure(&self, from: IpAddr, why: String) {
-        let mut failed = self.failed.lock();
-        let count = failed.remove(&from).map_or(1, |before| before.count + 1);
-        if failed.len() >= MAX_FAILED
-            && let Some(oldest) = failed
+        let mut failures = self.failed.lock();
+        let count = failures
+            .remove(&from)
+            .map_or(1, |failure| failure.count + 1);
+
+        if failures.len() >= MAX_FAILED
+            && let Some(oldest) = failures
                 .iter()
-                .min_by_key(|(_, it)| it.last)
+                .min_by_key(|(_, failure)| failure.last)
                 .map(|(host, _)| *host)
         {
-            failed.remove(&oldest);
+            failures.remove(&oldest);
         }
+
         let last = Timestamp::now();
-        failed.insert(from, FailedHandshake { why, count, last });
+        failures.insert(from, FailedHandshake { why, count, last });
     }
 
-    /// The addresses whose connections were last refused during the handshake: at most 100.
+    /// The 100 addresses whose handshakes failed most recently.
     pub fn failed_handshakes(&self) -> BTreeMap<IpAddr, FailedHandshake> {
         self.failed.lock().clone()
     }

@@ -1,9 +1,9 @@
-//! Verifies the certificates of clients that Kafka accepts and the rules of the web do not (SEC-9): those of version 1,
-//! those that are marked as a CA, and those with critical policies or `anyExtendedKeyUsage`.
+//! Verifies client certificates that Kafka accepts but the Web PKI rules reject (SEC-9): X.509 version 1 certificates,
+//! certificates that are marked as a CA, and those with critical policies or `anyExtendedKeyUsage`.
 //!
-//! It is a subset of RFC 5280, section 6. What it does not evaluate, it refuses: name constraints and unknown critical
-//! extensions. Only a CA can sign: a certificate in `ca.crt` that is not marked as something else, or one of version 3 with
-//! `CA:TRUE` that such a CA has signed.
+//! It implements a subset of RFC 5280, section 6, and rejects what it does not evaluate: name constraints and unknown
+//! critical extensions. Only a CA can sign. A CA is a certificate in `ca.crt` that has `CA:TRUE` or is of version 1, or
+//! a version 3 certificate with `CA:TRUE` that another CA has signed.
 
 use quorate_auth::{DerElement, Subject};
 use rustls::client::danger::HandshakeSignatureValid;
@@ -17,13 +17,14 @@ use x509_parser::x509::{X509Name, X509Version};
 
 use crate::tls::folder::PROVIDER;
 
-/// Intermediate CAs of a client that are considered. With each used at most once, this bounds the signature checks.
+/// The maximum number of intermediate CAs that are considered. Each is used at most once, which bounds the number of
+/// signature checks.
 const MAX_INTERMEDIATES: usize = 6;
 
 /// The certificates of `ca.crt`.
 pub(crate) struct TrustStore {
     certificates: Vec<CertificateDer<'static>>,
-    /// Those that may sign others, with their normalized subjects.
+    /// The certificates that may sign others, with their normalized subjects.
     authorities: Vec<(String, CertificateDer<'static>)>,
 }
 
@@ -48,7 +49,9 @@ impl TrustStore {
 
     /// Whether exactly this certificate is in `ca.crt`, as a self-signed one must be.
     pub(crate) fn contains(&self, der: &CertificateDer<'_>) -> bool {
-        self.certificates.iter().any(|own| own[..] == der[..])
+        self.certificates
+            .iter()
+            .any(|certificate| certificate[..] == der[..])
     }
 
     /// Checks that a client's certificate is valid at `now`, and that it is in `ca.crt` or has a chain to a CA there.
@@ -63,6 +66,7 @@ impl TrustStore {
         if self.contains(der) {
             return Ok(());
         }
+
         check_extensions(&certificate)?;
         if certificate
             .key_usage()
@@ -91,14 +95,15 @@ impl TrustStore {
         Ok(())
     }
 
+    /// Whether a CA in `ca.crt` has signed the certificate.
     fn has_signed(&self, certificate: &X509Certificate<'_>) -> bool {
         let issuer = normalized(certificate.issuer());
-        let named = self
+        let candidates = self
             .authorities
             .iter()
             .filter(|(subject, _)| Some(subject) == issuer.as_ref());
 
-        named
+        candidates
             .filter_map(|(_, der)| parse(der).ok())
             .any(|authority| {
                 matches!(authority.name_constraints(), Ok(None))
@@ -137,7 +142,7 @@ fn check_validity(
     }
 }
 
-/// The checks that are the same for a client and for an intermediate CA.
+/// Checks the extensions for which the same rules apply to a client and to an intermediate CA.
 fn check_extensions(certificate: &X509Certificate<'_>) -> Result<(), CertificateError> {
     // Any policy is acceptable, as in Kafka.
     let understood = [
@@ -160,7 +165,7 @@ fn check_extensions(certificate: &X509Certificate<'_>) -> Result<(), Certificate
     }
 }
 
-/// `depth` is the number of intermediate CAs between this one and the client.
+/// Checks that an intermediate CA may sign. `depth` is the number of intermediate CAs between it and the client.
 fn check_intermediate(
     certificate: &X509Certificate<'_>,
     depth: u32,
@@ -171,13 +176,12 @@ fn check_intermediate(
 
     let constraints = certificate.basic_constraints().map_err(malformed)?;
     let usage = certificate.key_usage().map_err(malformed)?;
-    let may_sign = constraints.is_some_and(|it| {
-        it.value.ca
-            && it
-                .value
-                .path_len_constraint
-                .is_none_or(|limit| depth <= limit)
-    }) && usage.is_none_or(|it| it.value.key_cert_sign())
+    let is_ca = constraints.is_some_and(|constraints| {
+        let max_depth = constraints.value.path_len_constraint;
+        constraints.value.ca && max_depth.is_none_or(|max_depth| depth <= max_depth)
+    });
+    let may_sign = is_ca
+        && usage.is_none_or(|usage| usage.value.key_cert_sign())
         && certificate.name_constraints().map_err(malformed)?.is_none();
     if may_sign {
         Ok(())
@@ -186,7 +190,7 @@ fn check_intermediate(
     }
 }
 
-/// A certificate's signature with what it covers.
+/// A certificate's signature, together with the bytes that it covers.
 struct SignedPart<'a> {
     message: &'a [u8],
     algorithm: &'a [u8],
@@ -194,7 +198,7 @@ struct SignedPart<'a> {
 }
 
 impl<'a> SignedPart<'a> {
-    /// The bytes outside the signed part must have their one valid encoding, so that all parsers read the same certificate.
+    /// Splits a certificate. The unsigned bytes must be encoded canonically, so that all parsers read the same certificate.
     fn parse(der: &'a [u8]) -> Option<Self> {
         const SEQUENCE: u8 = 0x30;
         const BIT_STRING: u8 = 0x03;
@@ -203,11 +207,12 @@ impl<'a> SignedPart<'a> {
         let [signed, algorithm, signature] = certificate.children()?[..] else {
             return None;
         };
-        // The version and the serial number come before it, and are not sequences.
+
+        // The algorithm is the first sequence in the signed part. Only the version and the serial number precede it.
         let signed_algorithm = signed
             .children()?
             .into_iter()
-            .find(|it| it.tag == SEQUENCE)?;
+            .find(|element| element.tag == SEQUENCE)?;
         if certificate.tag != SEQUENCE
             || signature.tag != BIT_STRING
             || algorithm != signed_algorithm
@@ -233,17 +238,18 @@ fn is_signed_by(certificate: &X509Certificate<'_>, issuer: &X509Certificate<'_>)
         .all
         .iter()
         .copied();
-    let mut named = algorithms
-        .filter(|it| without_null(&it.signature_alg_id()) == without_null(signed.algorithm));
-    named.any(|algorithm| verifies(issuer, algorithm, signed.message, signed.signature))
+    let mut candidates = algorithms.filter(|algorithm| {
+        without_null(&algorithm.signature_alg_id()) == without_null(signed.algorithm)
+    });
+    candidates.any(|algorithm| verifies(issuer, algorithm, signed.message, signed.signature))
 }
 
-/// Older versions of `keytool` give ECDSA signatures a NULL as their parameters.
+/// Strips NULL parameters from an algorithm identifier. Older versions of `keytool` add them to ECDSA signatures.
 fn without_null(algorithm: &[u8]) -> &[u8] {
     algorithm.strip_suffix(&[0x05, 0x00]).unwrap_or(algorithm)
 }
 
-/// Whether the key of `signer` is of the type that an algorithm needs, and has made a signature.
+/// Whether the key of `signer` has the type that the algorithm requires, and made the signature.
 fn verifies(
     signer: &X509Certificate<'_>,
     algorithm: &dyn SignatureVerificationAlgorithm,
@@ -263,7 +269,7 @@ fn verifies(
             .is_ok()
 }
 
-/// Checks that the peer has the key of its certificate, in TLS 1.2. The function of rustls refuses version 1.
+/// Checks that a TLS 1.2 peer owns its certificate's key. The function in rustls rejects X.509 version 1.
 pub(crate) fn verify_tls12_signature(
     message: &[u8],
     der: &CertificateDer<'_>,
@@ -282,7 +288,7 @@ pub(crate) fn verify_tls12_signature(
     }
 }
 
-/// The same in TLS 1.3.
+/// Checks that a TLS 1.3 peer owns its certificate's key.
 pub(crate) fn verify_tls13_signature(
     message: &[u8],
     der: &CertificateDer<'_>,

@@ -1,4 +1,4 @@
-//! Which certificates are accepted from nodes and from clients.
+//! Decides which certificates are accepted from nodes and from clients, and builds the rustls configurations.
 
 use std::fmt;
 use std::io;
@@ -24,7 +24,7 @@ use crate::tls::trust_store::{self, TrustStore};
 
 const VERSIONS: &str = "the provider has TLS 1.2 and 1.3";
 
-/// What the cluster knows at the moment of a handshake.
+/// The cluster state that a handshake depends on.
 pub(crate) trait ClusterState: Send + Sync {
     /// The cluster's time, if this node knows it.
     fn time(&self) -> Option<Timestamp>;
@@ -35,15 +35,15 @@ pub(crate) trait ClusterState: Send + Sync {
 #[derive(Clone)]
 pub(crate) struct PeerVerifier {
     trusted: Arc<TrustStore>,
-    /// The subjects of all trusted certificates. Clients choose their certificate by them.
+    /// The subjects of all trusted certificates. Clients use them to choose which certificate to present.
     hints: Vec<DistinguishedName>,
     /// The trusted certificates that may sign others.
     roots: Arc<RootCertStore>,
-    /// Verifies chains to `roots` by the rules of the web. `None` if there is no root.
+    /// Verifies chains to `roots` by the Web PKI rules. `None` if there are no roots.
     chains: Option<Arc<dyn ClientCertVerifier>>,
-    /// The domain in the URIs of this cluster.
+    /// The trust domain in this cluster's SPIFFE IDs.
     domain: String,
-    /// Whether the peers are nodes.
+    /// Whether peers must present a node certificate.
     wants_nodes: bool,
     cluster: Arc<dyn ClusterState>,
 }
@@ -89,7 +89,7 @@ impl PeerVerifier {
         }
     }
 
-    /// Checks all but the chain, and returns the time at which to check that.
+    /// Checks everything except the chain, and returns the time at which the chain must be valid.
     fn check(
         &self,
         der: &CertificateDer<'_>,
@@ -97,54 +97,58 @@ impl PeerVerifier {
     ) -> Result<UnixTime, Error> {
         let certificate = Certificate::parse(der).ok_or(CertificateError::BadEncoding)?;
         let time = self.cluster.time();
-        // A revoked client that is marked as a CA must not sign its own successor.
+
+        // Check the intermediates too, so that a revoked client that is marked as a CA cannot sign its own successor.
         let mut keys = chain_fingerprints(intermediates).ok_or(CertificateError::BadEncoding)?;
         keys.push(certificate.fingerprint.clone());
         if keys.iter().any(|key| self.cluster.is_revoked(key)) {
             return Err(CertificateError::Revoked.into());
         }
+
         if !self.wants_nodes {
             return Ok(unix_time(time.unwrap_or_else(Timestamp::now)));
         }
+
         if certificate.role_in(&self.domain) != CertificateRole::Node {
             return Err(CertificateError::ApplicationVerificationFailure.into());
         }
+
         let now = time.unwrap_or_else(Timestamp::now);
-        match certificate.serves_nodes_at(time) {
-            true => Ok(unix_time(now.min(certificate.ends).max(certificate.begins))),
-            false if now < certificate.begins => Err(CertificateError::NotValidYet.into()),
-            false => Err(CertificateError::Expired.into()),
+        if certificate.serves_nodes_at(time) {
+            // Clamp the time to the validity period, so that the chain check passes during the grace period.
+            Ok(unix_time(now.min(certificate.ends).max(certificate.begins)))
+        } else if now < certificate.begins {
+            Err(CertificateError::NotValidYet.into())
+        } else {
+            Err(CertificateError::Expired.into())
         }
     }
 
-    /// Checks a node's certificate, whichever end of a connection it is at.
+    /// Checks that a node's certificate is valid for both server and client authentication.
     pub(crate) fn check_node(
         &self,
-        own: &CertificateDer<'_>,
+        certificate: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
     ) -> Result<(), Error> {
-        let (time, algorithms) = (
-            self.check(own, intermediates)?,
-            PROVIDER.signature_verification_algorithms.all,
-        );
-        if self.trusted.contains(own) {
+        let time = self.check(certificate, intermediates)?;
+        if self.trusted.contains(certificate) {
             return Ok(());
         }
 
-        let parsed = ParsedCertificate::try_from(own)?;
+        let parsed = ParsedCertificate::try_from(certificate)?;
         verify_server_cert_signed_by_trust_anchor(
             &parsed,
             &self.roots,
             intermediates,
             time,
-            algorithms,
+            PROVIDER.signature_verification_algorithms.all,
         )?;
-        self.check_web_chain(own, intermediates, time)
+        self.check_web_chain(certificate, intermediates, time)
     }
 
     fn check_web_chain(
         &self,
-        own: &CertificateDer<'_>,
+        certificate: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         time: UnixTime,
     ) -> Result<(), Error> {
@@ -153,11 +157,11 @@ impl PeerVerifier {
             .as_ref()
             .ok_or(CertificateError::UnknownIssuer)?;
         chains
-            .verify_client_cert(own, intermediates, time)
+            .verify_client_cert(certificate, intermediates, time)
             .map(drop)
     }
 
-    /// The settings of a port. There is no resumption, which would keep an old client certificate (SEC-7).
+    /// Builds a port's configuration. Session resumption is off, because it would keep an old client certificate (SEC-7).
     pub(crate) fn server(&self, identity: Arc<CertifiedKey>) -> Arc<ServerConfig> {
         let mut config = ServerConfig::builder_with_provider(Arc::clone(&PROVIDER))
             .with_safe_default_protocol_versions()
@@ -170,7 +174,7 @@ impl PeerVerifier {
         Arc::new(config)
     }
 
-    /// The settings with which a node calls another.
+    /// Builds the configuration with which a node connects to other nodes.
     pub(crate) fn client(&self, identity: Arc<CertifiedKey>) -> Arc<ClientConfig> {
         let config = ClientConfig::builder_with_provider(Arc::clone(&PROVIDER))
             .with_safe_default_protocol_versions()
@@ -188,7 +192,7 @@ fn with_protocol(mut config: ClientConfig, protocol: &[u8]) -> Arc<ClientConfig>
     Arc::new(config)
 }
 
-/// The settings of a client that checks host names. `protocol` is the name in ALPN.
+/// Builds the configuration of a client that verifies host names. `protocol` is the ALPN protocol name.
 pub(crate) fn web_client(
     roots: RootCertStore,
     identity: Option<Arc<CertifiedKey>>,
@@ -199,25 +203,28 @@ pub(crate) fn web_client(
         .expect(VERSIONS)
         .with_root_certificates(roots);
     let config = match identity {
-        Some(own) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own))),
+        Some(identity) => {
+            builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity)))
+        }
         None => builder.with_no_client_auth(),
     };
     with_protocol(config, protocol)
 }
 
-/// The CAs of the operating system. Reading them takes some milliseconds.
+/// Loads the operating system's CAs, which takes a few milliseconds.
 pub(crate) fn system_roots() -> RootCertStore {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     roots
 }
 
-/// The fault of a certificate, as a clause after "it".
+/// Describes what is wrong with a certificate, as a clause that can follow "it".
 pub(crate) fn describe(error: &Error) -> String {
     use CertificateError as C;
     let Error::InvalidCertificate(problem) = error else {
         return format!("is not usable ({error})");
     };
+
     let clause = match problem {
         C::UnknownIssuer | C::BadSignature => {
             "is not signed by a CA in ca.crt, or lacks an intermediate CA"
@@ -234,10 +241,10 @@ pub(crate) fn describe(error: &Error) -> String {
     clause.to_owned()
 }
 
-/// Puts a failed handshake into words that say what to look at.
+/// Replaces a TLS error with a message that helps the user find the cause. Other errors are returned unchanged.
 pub(crate) fn explain(error: io::Error) -> io::Error {
     use AlertDescription as A;
-    let refused = |why| format!("the peer rejected our certificate because it {why}");
+    let rejection = |why| format!("the peer rejected our certificate because it {why}");
     let why = match error
         .get_ref()
         .and_then(|cause| cause.downcast_ref::<Error>())
@@ -246,14 +253,14 @@ pub(crate) fn explain(error: io::Error) -> io::Error {
             format!("the peer's certificate {}", describe(invalid))
         }
         Some(Error::AlertReceived(A::UnknownCA | A::DecryptError)) => {
-            refused("is not signed by a CA in the peer's ca.crt")
+            rejection("is not signed by a CA in the peer's ca.crt")
         }
         Some(Error::AlertReceived(A::CertificateExpired)) => {
-            refused("has expired or is not valid yet")
+            rejection("has expired or is not valid yet")
         }
-        Some(Error::AlertReceived(A::CertificateRevoked)) => refused("is revoked"),
+        Some(Error::AlertReceived(A::CertificateRevoked)) => rejection("is revoked"),
         Some(Error::AlertReceived(A::AccessDenied)) => {
-            refused("does not belong to a node of the peer's cluster")
+            rejection("does not belong to a node of the peer's cluster")
         }
         Some(Error::InvalidMessage(_)) => "the peer is not using TLS".to_owned(),
         _ => return error,
@@ -261,7 +268,7 @@ pub(crate) fn explain(error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("TLS: {why}"))
 }
 
-/// The same for both ends: signatures in the handshake.
+/// Implements the handshake signature checks, which are the same for clients and servers.
 macro_rules! verifies_signatures {
     () => {
         fn verify_tls12_signature(
@@ -291,16 +298,16 @@ macro_rules! verifies_signatures {
 }
 
 impl ServerCertVerifier for PeerVerifier {
-    /// Nodes know each other by the URI in their certificates, not by host names (SEC-10).
+    /// Nodes identify each other by the SPIFFE ID in their certificates, so the host name is ignored (SEC-10).
     fn verify_server_cert(
         &self,
-        own: &CertificateDer<'_>,
+        certificate: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         _host: &ServerName<'_>,
         _ocsp: &[u8],
-        _own_clock: UnixTime,
+        _local_time: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.check_node(own, intermediates)?;
+        self.check_node(certificate, intermediates)?;
         Ok(ServerCertVerified::assertion())
     }
 
@@ -318,15 +325,18 @@ impl ClientCertVerifier for PeerVerifier {
 
     fn verify_client_cert(
         &self,
-        own: &CertificateDer<'_>,
+        certificate: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        _own_clock: UnixTime,
+        _local_time: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let time = self.check(own, intermediates)?;
-        match self.check_web_chain(own, intermediates, time) {
+        let time = self.check(certificate, intermediates)?;
+        match self.check_web_chain(certificate, intermediates, time) {
             Ok(()) => {}
-            Err(_) if !self.wants_nodes => self.trusted.verify_client(own, intermediates, time)?,
-            Err(_) if self.trusted.contains(own) => {}
+            Err(_) if !self.wants_nodes => {
+                self.trusted
+                    .verify_client(certificate, intermediates, time)?
+            }
+            Err(_) if self.trusted.contains(certificate) => {}
             Err(error) => return Err(error),
         }
         Ok(ClientCertVerified::assertion())
