@@ -328,7 +328,7 @@ impl ReplicaFollower {
         let size = batches.iter().map(|batch| batch.size() as u64).sum();
         match log.append_range(message.from..message.to, &batches, cx.wall) {
             Ok(()) => self.unacknowledged += size,
-            Err(error @ (LogError::NotAtEnd { .. } | LogError::EpochFell { .. })) => {
+            Err(error @ (LogError::NotAtEnd { .. } | LogError::EpochDecreased { .. })) => {
                 warn!(%partition, %error, "the leader's batches do not continue the log; subscribing again");
                 self.back_off(timing, cx.now);
                 return MessageOutcome::Done;

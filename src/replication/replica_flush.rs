@@ -292,7 +292,7 @@ impl<D: Dir> Replica<D> {
     /// When the next checkpoint is due.
     pub(crate) fn next_checkpoint(&self) -> Option<Duration> {
         let since = self.checkpoint_lags_since?;
-        Some(if self.log.has_much_to_check() {
+        Some(if self.log.is_checkpoint_urgent() {
             since
         } else {
             since + self.timing.checkpoint_interval
