@@ -1,13 +1,11 @@
 //! Reads from a log, also from a damaged one.
 
-use std::fs;
-
 use quorate_record::{BatchBuilder, Compression};
 use quorate_types::{LeaderEpoch, Offset, Timestamp};
 use tempfile::TempDir;
 
 use crate::ReadError;
-use crate::test_log::{AFTER_KILL, append, batch, flip, open, save, segment, segment_bases};
+use crate::test_log::{AFTER_KILL, append, batch, flip, open, save, segment_bases};
 
 #[test]
 fn a_small_batch_does_not_keep_a_large_read_buffer() {
