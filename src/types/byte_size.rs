@@ -1,8 +1,8 @@
-//! Sizes for people.
+//! Human-readable byte sizes.
 
 use std::fmt;
 
-/// A number of bytes that is shown with three digits in units of thousands: `248 GB`, `5.91 TB`.
+/// A number of bytes that is displayed with three significant digits in decimal units: `248 GB`, `5.91 TB`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ByteSize(pub u64);
 
@@ -13,6 +13,7 @@ impl fmt::Display for ByteSize {
         if self.0 < 1_000 {
             return write!(f, "{} B", self.0);
         }
+
         let mut size = self.0 as f64 / 1_000.0;
         let mut units = UNITS.iter();
         let mut unit = units.next();
@@ -21,12 +22,13 @@ impl fmt::Display for ByteSize {
             size /= 1_000.0;
             unit = units.next();
         }
-        let digits = match size {
+
+        let decimals = match size {
             99.95.. => 0,
             9.995.. => 1,
             _ => 2,
         };
-        write!(f, "{size:.digits$} {}", unit.unwrap_or(&"EB"))
+        write!(f, "{size:.decimals$} {}", unit.unwrap_or(&"EB"))
     }
 }
 

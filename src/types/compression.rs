@@ -28,12 +28,12 @@ impl Compression {
     /// Every codec.
     pub const ALL: [Self; 5] = [Self::None, Self::Gzip, Self::Snappy, Self::Lz4, Self::Zstd];
 
-    /// The codec with this number.
+    /// Finds a codec by its id in the attributes of a batch.
     pub fn from_id(id: i16) -> Option<Self> {
         Self::ALL.into_iter().find(|codec| codec.id() == id)
     }
 
-    /// Its number in the attributes of a batch.
+    /// The codec's id in the attributes of a batch.
     pub const fn id(self) -> i16 {
         match self {
             Self::None => 0,
@@ -44,7 +44,7 @@ impl Compression {
         }
     }
 
-    /// Its name in settings.
+    /// The codec's name in settings.
     pub const fn name(self) -> &'static str {
         match self {
             Self::None => "none",

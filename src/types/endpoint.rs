@@ -1,33 +1,32 @@
-//! Parses addresses as people write them, `host:port`, and explains what is wrong with invalid
-//! ones.
+//! Parses `host:port` addresses from settings and flags, and explains what is wrong with invalid ones.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
-/// The address of a node's listener, as others reach it.
+/// The address at which clients or other nodes reach a listener.
 #[derive(
     Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
 )]
 pub struct Endpoint {
-    /// A host name or an address; IPv6 addresses without brackets.
+    /// A host name or an IP address. IPv6 addresses have no brackets.
     pub host: String,
     /// The TCP port.
     pub port: u16,
 }
 
-/// Why a text is not a valid `host:port`. Each message names the wrong part and the right form.
+/// Why a string is not a valid `host:port`. Each message names the invalid part and shows the correct form.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidEndpoint {
-    /// It contains several addresses.
+    /// The string contains whitespace, probably between several addresses.
     #[error("{0:?} contains a space; use host:port, and separate multiple addresses with commas")]
     Space(String),
-    /// It is a URL, or a listener in Kafka's form.
+    /// The string is a URL, or a listener in Kafka's notation.
     #[error("leave out {scheme:?} and use host:port, as in {address}")]
     Scheme {
         /// The part before the address.
         scheme: String,
-        /// The address without it.
+        /// The address without the scheme.
         address: String,
     },
     /// The port is missing.
@@ -36,7 +35,7 @@ pub enum InvalidEndpoint {
     /// The port is not a number from 1 to 65535.
     #[error("{0:?} is not a port; use a number from 1 to 65535")]
     Port(String),
-    /// It is an IPv6 address without brackets, whose last part could be a port.
+    /// The string is an IPv6 address without brackets, so its last group could be mistaken for a port.
     #[error("an IPv6 address needs brackets, as in [::1]:7070")]
     Brackets,
     /// The host is neither a name nor an address.
@@ -45,8 +44,8 @@ pub enum InvalidEndpoint {
 }
 
 impl Endpoint {
-    /// Whether this means all addresses of a machine (0.0.0.0 or [::]). A node can listen there,
-    /// but clients cannot connect to it.
+    /// Whether the host is a wildcard address (`0.0.0.0` or `[::]`). A node can listen on it, but clients cannot
+    /// connect to it.
     pub fn is_unspecified(&self) -> bool {
         let address = self.host.parse::<IpAddr>();
         address.is_ok_and(|ip| ip.to_canonical().is_unspecified())
@@ -77,14 +76,16 @@ impl FromStr for Endpoint {
                 address: rest.split('/').next().unwrap_or_default().to_owned(),
             });
         }
+
         let no_port = || InvalidEndpoint::NoPort(text.to_owned());
         let (name, port) = text.rsplit_once(':').ok_or_else(no_port)?;
         let host = match name.strip_prefix('[') {
             Some(rest) => {
                 // Without a port, the last colon is within the brackets.
                 let address = rest.strip_suffix(']').ok_or_else(no_port)?;
-                let parsed = address.parse::<Ipv6Addr>();
-                parsed.map_err(|_| InvalidEndpoint::Host(name.to_owned()))?;
+                if address.parse::<Ipv6Addr>().is_err() {
+                    return Err(InvalidEndpoint::Host(name.to_owned()));
+                }
                 address
             }
             None if name.contains(':') && text.parse::<Ipv6Addr>().is_ok() => {
@@ -93,6 +94,7 @@ impl FromStr for Endpoint {
             None if is_host(name) => name,
             None => return Err(InvalidEndpoint::Host(name.to_owned())),
         };
+
         match port.parse() {
             Ok(number) if number > 0 => Ok(Self {
                 host: host.to_owned(),
@@ -103,17 +105,18 @@ impl FromStr for Endpoint {
     }
 }
 
-/// Whether this is an IPv4 address or a name that DNS or a hosts file can hold. Underscores are not
-/// allowed in host names, but containers have them.
+/// Whether `text` is an IPv4 address or a valid host name. Underscores are accepted although the standard forbids
+/// them, because container names contain them.
 fn is_host(text: &str) -> bool {
     let labels = || text.strip_suffix('.').unwrap_or(text).split('.');
     // A name whose last label is a number would be read as an address.
     if labels().next_back().is_some_and(is_number) {
         return text.parse::<Ipv4Addr>().is_ok();
     }
+
     let is_label = |label: &str| {
-        let inner = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
-        (1..=63).contains(&label.len()) && label.chars().all(inner) && !label.starts_with('-')
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
+        (1..=63).contains(&label.len()) && label.chars().all(is_allowed) && !label.starts_with('-')
     };
     text.len() <= 254 && labels().all(is_label)
 }

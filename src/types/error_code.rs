@@ -38,9 +38,9 @@ macro_rules! error_codes {
 error_codes! {
     /// The node does not know the topic or partition. Its metadata may lag behind.
     UnknownTopicOrPartition = ("UNKNOWN_TOPIC_OR_PARTITION", 3), retriable: true;
-    /// No topic has this id, or no longer.
+    /// No topic has this id. The topic may have been deleted.
     UnknownTopicId = ("UNKNOWN_TOPIC_ID", 100), retriable: true;
-    /// The topic of this name has another id.
+    /// The topic with this name has a different id.
     InconsistentTopicId = ("INCONSISTENT_TOPIC_ID", 103), retriable: true;
     /// A topic of this name already exists.
     TopicAlreadyExists = ("TOPIC_ALREADY_EXISTS", 36), retriable: false;
@@ -56,15 +56,15 @@ error_codes! {
     InvalidRequest = ("INVALID_REQUEST", 42), retriable: false;
     /// Another node leads the partition.
     NotLeaderOrFollower = ("NOT_LEADER_OR_FOLLOWER", 6), retriable: true;
-    /// No replica can lead at present.
+    /// The partition currently has no leader.
     LeaderNotAvailable = ("LEADER_NOT_AVAILABLE", 5), retriable: true;
-    /// The first replica is not in sync or not up, and cannot be elected.
+    /// The preferred replica cannot be elected, because it is out of sync or offline.
     PreferredLeaderNotAvailable = ("PREFERRED_LEADER_NOT_AVAILABLE", 80), retriable: true;
-    /// No replica that may lead is up.
+    /// No replica that is eligible for leadership is online.
     EligibleLeadersNotAvailable = ("ELIGIBLE_LEADERS_NOT_AVAILABLE", 83), retriable: true;
-    /// The partition already has the leader that the election would bring.
+    /// The partition already has the leader that the election would choose.
     ElectionNotNeeded = ("ELECTION_NOT_NEEDED", 84), retriable: false;
-    /// The request's leader epoch has ended.
+    /// The request's leader epoch is older than the receiver's.
     FencedLeaderEpoch = ("FENCED_LEADER_EPOCH", 74), retriable: true;
     /// The request's leader epoch is newer than the receiver's.
     UnknownLeaderEpoch = ("UNKNOWN_LEADER_EPOCH", 75), retriable: true;
@@ -80,9 +80,9 @@ error_codes! {
     OffsetNotAvailable = ("OFFSET_NOT_AVAILABLE", 78), retriable: true;
     /// A batch is malformed or its CRC is wrong.
     CorruptMessage = ("CORRUPT_MESSAGE", 2), retriable: false;
-    /// A batch breaks a rule (offsets, counts, timestamps).
+    /// A batch has invalid offsets, counts or timestamps.
     InvalidRecord = ("INVALID_RECORD", 87), retriable: false;
-    /// A record's time is further ahead than `message.timestamp.after.max.ms` allows.
+    /// A record's timestamp is further in the future than `message.timestamp.after.max.ms` allows.
     InvalidTimestamp = ("INVALID_TIMESTAMP", 32), retriable: false;
     /// A batch is larger than `max.message.bytes`.
     MessageTooLarge = ("MESSAGE_TOO_LARGE", 10), retriable: false;
@@ -112,11 +112,11 @@ error_codes! {
     BrokerNotAvailable = ("BROKER_NOT_AVAILABLE", 8), retriable: true;
     /// The replica's disk failed or lost data.
     KafkaStorageError = ("KAFKA_STORAGE_ERROR", 56), retriable: true;
-    /// A replica is damaged and does not serve.
+    /// The replica is damaged and does not serve requests.
     ReplicaNotAvailable = ("REPLICA_NOT_AVAILABLE", 9), retriable: true;
-    /// A limit was reached. Slow down.
+    /// A quota or limit was reached, and the client should slow down.
     ThrottlingQuotaExceeded = ("THROTTLING_QUOTA_EXCEEDED", 89), retriable: true;
-    /// The feature level does not support this.
+    /// The node does not support this request, or this version of it.
     UnsupportedVersion = ("UNSUPPORTED_VERSION", 35), retriable: false;
     /// The node belongs to another cluster.
     InconsistentClusterId = ("INCONSISTENT_CLUSTER_ID", 104), retriable: false;
@@ -128,16 +128,16 @@ error_codes! {
     GroupIdNotFound = ("GROUP_ID_NOT_FOUND", 69), retriable: false;
     /// The group has members.
     NonEmptyGroup = ("NON_EMPTY_GROUP", 68), retriable: false;
-    /// Members of the group read the topic.
+    /// Members of the group are subscribed to the topic.
     GroupSubscribedToTopic = ("GROUP_SUBSCRIBED_TO_TOPIC", 86), retriable: false;
-    /// The group has as many members as allowed.
+    /// The group has reached its maximum number of members.
     GroupMaxSizeReached = ("GROUP_MAX_SIZE_REACHED", 81), retriable: false;
     /// The group does not have this member: it left, its session ended, or another member took its
     /// place.
     UnknownMemberId = ("UNKNOWN_MEMBER_ID", 25), retriable: false;
     /// The member's epoch is newer than the group's.
     FencedMemberEpoch = ("FENCED_MEMBER_EPOCH", 110), retriable: false;
-    /// The partition was assigned to the member at a newer epoch, or the request's epoch has ended.
+    /// The partition was assigned to the member at a newer epoch, or the request's epoch is out of date.
     StaleMemberEpoch = ("STALE_MEMBER_EPOCH", 113), retriable: true;
     /// Another member with the same instance id took over.
     FencedInstanceId = ("FENCED_INSTANCE_ID", 82), retriable: false;
@@ -147,45 +147,45 @@ error_codes! {
     UnsupportedAssignor = ("UNSUPPORTED_ASSIGNOR", 112), retriable: false;
     /// Another node coordinates the group.
     NotCoordinator = ("NOT_COORDINATOR", 16), retriable: true;
-    /// No node coordinates the group at present.
+    /// The group currently has no coordinator.
     CoordinatorNotAvailable = ("COORDINATOR_NOT_AVAILABLE", 15), retriable: true;
-    /// The node cannot tell a group's state at present.
+    /// The coordinator cannot determine the group's state yet.
     CoordinatorLoadInProgress = ("COORDINATOR_LOAD_IN_PROGRESS", 14), retriable: true;
     /// The member does not own the partition.
     PartitionNotOwned = ("PARTITION_NOT_OWNED", -1), retriable: false;
     /// The metadata of a committed offset is too long.
     OffsetMetadataTooLarge = ("OFFSET_METADATA_TOO_LARGE", 12), retriable: false;
-    /// The group changed in the meantime.
+    /// The group has changed since the caller read it.
     StaleGroupEpoch = ("STALE_GROUP_EPOCH", -1), retriable: true;
     /// `acks` is not -1, 0 or 1.
     InvalidRequiredAcks = ("INVALID_REQUIRED_ACKS", 21), retriable: false;
-    /// The group has another generation.
+    /// The request's generation is not the group's current one.
     IllegalGeneration = ("ILLEGAL_GENERATION", 22), retriable: false;
     /// The members of the group must join again.
     RebalanceInProgress = ("REBALANCE_IN_PROGRESS", 27), retriable: false;
-    /// A new member has to join again with the id that it got.
+    /// A new member must join again, with the member id from the response.
     MemberIdRequired = ("MEMBER_ID_REQUIRED", 79), retriable: false;
     /// A session timeout is out of range.
     InvalidSessionTimeout = ("INVALID_SESSION_TIMEOUT", 26), retriable: false;
-    /// The group has another type, or its members have no protocol in common.
+    /// The group has a different protocol type, or its members have no protocol in common.
     InconsistentGroupProtocol = ("INCONSISTENT_GROUP_PROTOCOL", 23), retriable: false;
-    /// A setting does not allow it.
+    /// The request violates a configured limit or policy.
     PolicyViolation = ("POLICY_VIOLATION", 44), retriable: false;
-    /// These brokers cannot be the replicas of the partitions.
+    /// The requested brokers are not a valid set of replicas for the partition.
     InvalidReplicaAssignment = ("INVALID_REPLICA_ASSIGNMENT", 39), retriable: false;
-    /// The partition does not move, so there is nothing to cancel.
+    /// The partition is not being reassigned, so there is nothing to cancel.
     NoReassignmentInProgress = ("NO_REASSIGNMENT_IN_PROGRESS", 85), retriable: false;
     /// No ACL allows the caller this operation on the transactional id.
     TransactionalIdAuthorizationFailed = ("TRANSACTIONAL_ID_AUTHORIZATION_FAILED", 53), retriable: false;
     /// A newer instance of the producer has taken over, or the cluster has aborted the transaction.
     ProducerFenced = ("PRODUCER_FENCED", 90), retriable: false;
-    /// The producer id is not that of the transactional id, which may have expired.
+    /// The producer id does not belong to the transactional id, which may have expired.
     InvalidProducerIdMapping = ("INVALID_PRODUCER_ID_MAPPING", 49), retriable: false;
-    /// The node cannot yet tell which transaction the request belongs to. Send it again.
+    /// The node cannot yet determine which transaction the request belongs to. The client should retry.
     ConcurrentTransactions = ("CONCURRENT_TRANSACTIONS", 51), retriable: true;
     /// An open transaction has an offset for the partition (KIP-447).
     UnstableOffsetCommit = ("UNSTABLE_OFFSET_COMMIT", 88), retriable: true;
-    /// The transaction has not begun, or has ended with the other outcome.
+    /// The transaction has not begun, or has already ended with the opposite outcome.
     InvalidTxnState = ("INVALID_TXN_STATE", 48), retriable: false;
     /// The transaction timeout is out of range.
     InvalidTransactionTimeout = ("INVALID_TRANSACTION_TIMEOUT", 50), retriable: false;
@@ -199,7 +199,7 @@ error_codes! {
     OperationNotAttempted = ("OPERATION_NOT_ATTEMPTED", 55), retriable: false;
     /// The node does not know this fetch session.
     FetchSessionIdNotFound = ("FETCH_SESSION_ID_NOT_FOUND", 70), retriable: true;
-    /// The leader has no listener of the name that the client uses.
+    /// The leader has no listener with the name of the one that the client connected to.
     ListenerNotFound = ("LISTENER_NOT_FOUND", 72), retriable: true;
     /// Security is off, and the caller has not logged in.
     SecurityDisabled = ("SECURITY_DISABLED", 54), retriable: false;
@@ -207,17 +207,17 @@ error_codes! {
     TopicAuthorizationFailed = ("TOPIC_AUTHORIZATION_FAILED", 29), retriable: false;
     /// No ACL allows the caller this operation on the group.
     GroupAuthorizationFailed = ("GROUP_AUTHORIZATION_FAILED", 30), retriable: false;
-    /// No ACL allows the caller this operation on the cluster, or it needs a super user.
+    /// No ACL allows the caller this operation on the cluster, or the operation requires a super user.
     ClusterAuthorizationFailed = ("CLUSTER_AUTHORIZATION_FAILED", 31), retriable: false;
-    /// The login is wrong or has ended, or the cluster does not serve such a connection.
+    /// The credentials are wrong or no longer valid, or the cluster does not accept this kind of connection.
     SaslAuthenticationFailed = ("SASL_AUTHENTICATION_FAILED", 58), retriable: false;
     /// A SASL message came out of order.
     IllegalSaslState = ("ILLEGAL_SASL_STATE", 34), retriable: false;
-    /// The resource, for example a user, exists or is named twice.
+    /// The resource, such as a user, already exists or appears twice in the request.
     DuplicateResource = ("DUPLICATE_RESOURCE", 92), retriable: false;
     /// A user's name, salt or number of iterations is not allowed.
     UnacceptableCredential = ("UNACCEPTABLE_CREDENTIAL", 93), retriable: false;
-    /// The cluster does not know this way to authenticate.
+    /// The cluster does not support this SASL mechanism.
     UnsupportedSaslMechanism = ("UNSUPPORTED_SASL_MECHANISM", 33), retriable: false;
     /// There is no such resource, for example no such user.
     ResourceNotFound = ("RESOURCE_NOT_FOUND", 91), retriable: false;
@@ -226,7 +226,7 @@ error_codes! {
 }
 
 impl ErrorCode {
-    /// Whether the caller was refused for who it is.
+    /// Whether this is an authentication or authorization failure.
     pub const fn is_access_refused(self) -> bool {
         matches!(
             self,

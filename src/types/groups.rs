@@ -1,4 +1,4 @@
-//! Names of consumer groups, their members and transactional producers, and assignors.
+//! The validated ids of consumer groups, their members and transactional producers, and the partition assignors.
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,17 +16,17 @@ pub enum InvalidName {
         length: usize,
         max_len: usize,
     },
-    /// It contains a control character, which would be invisible or break a line.
+    /// The name contains a control character, which would be invisible or break a line of output.
     #[error("a {what} must not contain {character:?}")]
     Control { what: &'static str, character: char },
 }
 
-/// The longest name, in bytes of UTF-8.
+/// The maximum length of a name, in bytes of UTF-8.
 const MAX_LEN: usize = 249;
-/// The longest group id, in bytes. Every commit carries it through the metadata log.
+/// The maximum length of a group id, in bytes. Every offset commit writes the id to the metadata log.
 const MAX_GROUP_ID_LEN: usize = 4_096;
 
-/// Declares a name. `$load` is the constructor for names that were stored.
+/// Declares a validated name type. `$load` is the constructor that deserialization uses.
 macro_rules! name {
     ($(#[$doc:meta])* $name:ident, $what:literal) => {
         name!($(#[$doc])* $name, $what, MAX_LEN, new);
@@ -40,7 +40,7 @@ macro_rules! name {
         pub struct $name(Arc<str>);
 
         impl $name {
-            /// Checks a name.
+            /// Validates a name.
             ///
             /// # Errors
             /// [`InvalidName`] says which rule the name breaks.
@@ -48,7 +48,7 @@ macro_rules! name {
                 check($what, name, $max_len).map(|()| Self(name.into()))
             }
 
-            /// The name as text.
+            /// Returns the name as a string slice.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -129,6 +129,7 @@ fn check(what: &'static str, name: &str, max_len: usize) -> Result<(), InvalidNa
             max_len,
         });
     }
+
     match name.chars().find(|c| c.is_control()) {
         Some(character) => Err(InvalidName::Control { what, character }),
         None => Ok(()),
@@ -150,13 +151,13 @@ fn check(what: &'static str, name: &str, max_len: usize) -> Result<(), InvalidNa
     serde::Deserialize,
 )]
 pub enum Assignor {
-    /// Evenly over all topics. A member keeps its partitions unless balance requires a move
+    /// Spreads the partitions of all topics evenly. A member keeps its partitions unless balance requires a move
     /// (KIP-848).
     #[default]
     #[serde(rename = "uniform")]
     Uniform,
-    /// Adjacent partitions of each topic. A member gets the same numbers of topics with equal
-    /// partition counts and members.
+    /// Gives each member a contiguous range of each topic's partitions. If topics have the same partition count and
+    /// the same subscribers, a member gets the same partition numbers of each.
     #[serde(rename = "range")]
     Range,
 }
@@ -165,7 +166,7 @@ impl Assignor {
     /// Every assignor.
     pub const ALL: [Self; 2] = [Self::Uniform, Self::Range];
 
-    /// Its name in Kafka's `group.consumer.assignors`.
+    /// The assignor's name in Kafka's `group.consumer.assignors`.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Uniform => "uniform",

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use uuid::Uuid;
 
-/// A node's number: 1 or more, chosen by the operator and unique in the cluster.
+/// A node's id: a number of 1 or more that the operator chooses and that is unique in the cluster.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
 )]
@@ -13,12 +13,12 @@ use uuid::Uuid;
 pub struct NodeId(u32);
 
 impl NodeId {
-    /// Makes a node id from its number.
+    /// Creates a node id from its number.
     pub const fn new(id: u32) -> Self {
         Self(id)
     }
 
-    /// The number.
+    /// Returns the raw number.
     pub const fn get(self) -> u32 {
         self.0
     }
@@ -46,17 +46,17 @@ macro_rules! uuid_id {
         pub struct $name(Uuid);
 
         impl $name {
-            /// Makes an id from 16 bytes.
+            /// Creates an id from 16 bytes.
             pub const fn from_bytes(bytes: [u8; 16]) -> Self {
                 Self(Uuid::from_bytes(bytes))
             }
 
-            /// Reads an id of 16 bytes; `None` for any other length.
+            /// Creates an id from a slice, or returns `None` unless the slice has 16 bytes.
             pub fn from_slice(bytes: &[u8]) -> Option<Self> {
                 Uuid::from_slice(bytes).ok().map(Self)
             }
 
-            /// The 16 bytes.
+            /// Returns the id's 16 bytes.
             pub const fn as_bytes(&self) -> &[u8; 16] {
                 self.0.as_bytes()
             }
@@ -104,18 +104,17 @@ uuid_id!(
     TopicId
 );
 uuid_id!(
-    /// The id of one boot of a machine's kernel. If it differs, the page cache is gone (R9).
+    /// Identifies one boot of the machine. If it has changed, the page cache has been lost (R9).
     BootId
 );
 
-/// One run of a node's process. It consists of a start counter that is synced to disk, and a random
-/// part. The random part tells two processes apart that have read the same counter, for example
-/// from a restored backup.
+/// One run of a node's process. It consists of a start counter that is synced to disk, and a random part. The random
+/// part distinguishes two processes that have read the same counter, for example from a restored backup.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
 )]
 pub struct Incarnation {
-    /// How often a node was started on this directory.
+    /// The number of times that a node has been started on this data directory.
     pub start: u64,
     /// Chosen at random at each start.
     pub random: u64,

@@ -1,4 +1,4 @@
-//! The basic types of all crates: offsets, epochs, identifiers, names and error codes.
+//! The basic types that all crates share: offsets, epochs, identifiers, names and error codes.
 //!
 //! Invariant: every value of these types is valid by construction. There is no arithmetic between
 //! different types, and no sentinel value such as `-1` for "unknown". Offsets are exclusive ends
@@ -35,8 +35,7 @@ pub use numbers::{
 pub use request_error::{CurrentLeader, LostRange, RequestError};
 pub use transactions::{Isolation, ProducerOwner, TransactionKey};
 
-/// A partition of a topic, by the topic's id. A topic that is deleted and created again has another
-/// id.
+/// A partition of a topic, identified by the topic's id. A topic that is deleted and created again has a different id.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
 )]
@@ -48,7 +47,7 @@ pub struct TopicPartition {
 }
 
 impl TopicPartition {
-    /// The partition with this number of the topic with this id.
+    /// Creates the identifier of a topic's partition.
     pub const fn new(topic_id: TopicId, partition: PartitionId) -> Self {
         Self {
             topic_id,

@@ -1,4 +1,4 @@
-//! Options of producers and topics.
+//! The acknowledgment, durability and timestamp modes of producers and topics.
 
 /// When a produce request is acknowledged (R3).
 #[derive(
@@ -10,11 +10,11 @@ pub enum Acks {
     All,
     /// When the leader has appended the batch.
     Leader,
-    /// As soon as the leader has received it. The answer has no offset.
+    /// As soon as the leader has received the batch. The response has no offset.
     None,
 }
 
-/// When a replica counts as having a record for the high watermark.
+/// Determines when a replica's copy of a record counts toward the high watermark.
 #[derive(
     Debug,
     Clone,
@@ -29,10 +29,10 @@ pub enum Acks {
     serde::Deserialize,
 )]
 pub enum Durability {
-    /// When the record is synced to its disk: its flushed log end offset counts.
+    /// Once the record is flushed to disk. The high watermark follows the replicas' flushed offsets.
     #[default]
     Fsync,
-    /// When the record is in its page cache: its log end offset counts, as in Kafka.
+    /// Once the record is in the page cache. The high watermark follows the replicas' log end offsets, as in Kafka.
     PageCache,
 }
 

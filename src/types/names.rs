@@ -1,4 +1,4 @@
-//! Topic names and their rules.
+//! Validated topic names.
 
 use std::fmt;
 use std::sync::Arc;
@@ -28,10 +28,10 @@ pub enum InvalidTopicName {
 }
 
 impl TopicName {
-    /// The longest valid name, in characters (as in Kafka).
+    /// The maximum length of a name, in characters, as in Kafka.
     pub const MAX_LEN: usize = 249;
 
-    /// Checks a name.
+    /// Validates a name.
     ///
     /// # Errors
     /// [`InvalidTopicName`] says which rule the name breaks.
@@ -42,7 +42,8 @@ impl TopicName {
         if name == "." || name == ".." {
             return Err(InvalidTopicName::Dots);
         }
-        // A request may have a long name checked once for each of its partitions.
+
+        // The scan is bounded, because a request can have one long name validated once for each of its partitions.
         if let Some(illegal) = name
             .chars()
             .take(Self::MAX_LEN)
@@ -53,10 +54,11 @@ impl TopicName {
         if name.len() > Self::MAX_LEN {
             return Err(InvalidTopicName::TooLong { length: name.len() });
         }
+
         Ok(Self(name.into()))
     }
 
-    /// The name as text.
+    /// Returns the name as a string slice.
     pub fn as_str(&self) -> &str {
         &self.0
     }

@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-/// A received number is negative although it must not be.
+/// A number from a request or a file is negative, which its type does not allow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{what} must not be negative, got {value}")]
 pub struct NegativeNumber {
@@ -24,23 +24,23 @@ macro_rules! number {
             /// The smallest value.
             pub const ZERO: Self = Self(0);
 
-            /// Makes it from a plain number.
+            /// Wraps a raw number.
             pub const fn new(value: $raw) -> Self {
                 Self(value)
             }
 
-            /// The plain number.
+            /// Returns the raw number.
             pub const fn get(self) -> $raw {
                 self.0
             }
 
-            /// The next value. Panics at the end of the number space.
+            /// Returns the next value. Panics on overflow.
             #[must_use]
             pub const fn next(self) -> Self {
                 Self(self.0.checked_add(1).expect(concat!($what, " space is not exhausted")))
             }
 
-            /// The next value; `None` at the end of the number space.
+            /// Returns the next value, or `None` on overflow.
             pub const fn checked_next(self) -> Option<Self> {
                 match self.0.checked_add(1) {
                     Some(next) => Some(Self(next)),
@@ -53,7 +53,7 @@ macro_rules! number {
                 self.0 as $signed
             }
 
-            /// Reads the signed form.
+            /// Converts from the signed form that Kafka's formats and protobuf carry.
             ///
             /// # Errors
             /// [`NegativeNumber`] for a negative value.
@@ -78,15 +78,15 @@ number!(
     Offset, u64, i64, "offset"
 );
 number!(
-    /// Counts the leaders of a partition. It rises with every leader change (KIP-101).
+    /// The epoch of a partition's leader. It increases with every leader change (KIP-101).
     LeaderEpoch, u32, i32, "leader epoch"
 );
 number!(
-    /// Counts the changes of a partition's metadata. Updates name it for a compare-and-set.
+    /// The version of a partition's metadata. An update carries it as the expected value of a compare-and-set.
     PartitionEpoch, u32, i32, "partition epoch"
 );
 number!(
-    /// A broker's registration: the metadata log index of its `RegisterBroker` (KIP-903).
+    /// Identifies one registration of a broker. It is the metadata log index of the `RegisterBroker` (KIP-903).
     BrokerEpoch, u64, i64, "broker epoch"
 );
 number!(
@@ -118,26 +118,25 @@ number!(
     SubscriptionId, u64, i64, "subscription id"
 );
 number!(
-    /// A share of the consumer groups: those whose ids hash to it have the same coordinator.
+    /// A shard of the consumer groups. All groups whose ids hash to the same shard have the same coordinator.
     GroupShard, u32, i32, "group shard"
 );
 number!(
-    /// Counts the coordinators of a group shard. It rises whenever the coordinator changes or goes
-    /// away.
+    /// The epoch of a group shard's coordinator. It increases whenever the coordinator changes or becomes unavailable.
     CoordinatorEpoch, u32, i32, "coordinator epoch"
 );
 number!(
-    /// Counts the changes of a group's members and assignments. A member's epoch is the group's
-    /// epoch at the last change that affected it (KIP-848).
+    /// The version of a group's members and assignments. A member's epoch is the group's epoch at the last change
+    /// that affected the member (KIP-848).
     GroupEpoch, u32, i32, "group epoch"
 );
 number!(
-    /// Numbers the commits of one member, to order them.
+    /// The sequence number that orders the offset commits of one group member.
     CommitSeq, u64, i64, "commit sequence"
 );
 
 impl PartitionId {
-    /// The error text for a topic that does not have this partition, but `count` others.
+    /// Formats the error message for a topic that has `count` partitions and therefore lacks this one.
     pub fn missing_message(self, topic: &str, count: impl fmt::Display) -> String {
         format!("topic {topic} has no partition {self}: its partition count is {count}")
     }
@@ -154,7 +153,7 @@ impl Offset {
         )
     }
 
-    /// The number of offsets from `earlier` to this one; 0 if `earlier` is not earlier.
+    /// The number of offsets from `earlier` to this one, or 0 if `earlier` is greater.
     pub const fn since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
@@ -191,15 +190,15 @@ impl Sequence {
 pub struct Timestamp(i64);
 
 impl Timestamp {
-    /// Makes a timestamp from milliseconds since 1970-01-01 UTC.
+    /// Creates a timestamp from milliseconds since 1970-01-01 UTC.
     pub const fn from_millis(millis: i64) -> Self {
         Self(millis)
     }
 
     /// The time on this machine's wall clock.
     pub fn now() -> Self {
-        let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-        let millis = since.unwrap_or_default().as_millis();
+        let since_epoch = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+        let millis = since_epoch.unwrap_or_default().as_millis();
         Self(i64::try_from(millis).unwrap_or(i64::MAX))
     }
 

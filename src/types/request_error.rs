@@ -1,4 +1,4 @@
-//! Why a client's request was refused or failed. Every edge tells it in the form of its protocol.
+//! The protocol-independent error of a client request. Each frontend converts it to the form of its own protocol.
 
 use std::ops::Range;
 
@@ -10,15 +10,15 @@ use crate::{Endpoint, ErrorCode, LeaderEpoch, NodeId, Offset};
 pub struct RequestError {
     /// The error code.
     pub code: ErrorCode,
-    /// The message for people.
+    /// The human-readable message.
     pub message: String,
-    /// The partition's present leader, if the request belongs there and this node knows it.
+    /// The partition's current leader, if the request should be sent there and this node knows it.
     pub leader: Option<Box<CurrentLeader>>,
-    /// The group's present coordinator, if the request belongs there and this node knows it.
+    /// The group's current coordinator, if the request should be sent there and this node knows it.
     pub coordinator: Option<Box<(NodeId, Endpoint)>>,
-    /// Records that an unclean election has lost (R7).
+    /// The records that were lost in an unclean election (R7).
     pub lost: Option<LostRange>,
-    /// The offsets that can be read, if the requested one cannot.
+    /// The range of readable offsets, if the requested offset is outside it.
     pub log: Option<Box<Range<Offset>>>,
     /// The size of a batch that is too large, in bytes.
     pub batch_bytes: Option<usize>,
@@ -27,27 +27,27 @@ pub struct RequestError {
 /// The leader of a partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CurrentLeader {
-    /// The node.
+    /// The leader's node id.
     pub node: NodeId,
-    /// Its address for gRPC clients.
+    /// The leader's address for gRPC clients.
     pub address: Endpoint,
-    /// Its leader epoch.
+    /// The leader epoch.
     pub epoch: LeaderEpoch,
 }
 
-/// Offsets whose records an unclean election has lost.
+/// A range of offsets whose records were lost in an unclean election.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LostRange {
     /// The leader epoch of the election.
     pub epoch: LeaderEpoch,
-    /// The first offset.
+    /// The first lost offset.
     pub from: Offset,
-    /// The offset after the last one, as far as it is known.
+    /// The offset after the last one that is known to be lost.
     pub to: Offset,
 }
 
 impl RequestError {
-    /// An error without further fields.
+    /// Creates an error without any of the optional details.
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         Self {
             code,

@@ -1,4 +1,4 @@
-//! How transactions are numbered, and what readers see of them.
+//! The layout of producer ids, the keys that identify transactions, and the isolation levels of consumers.
 
 use std::fmt;
 
@@ -8,9 +8,10 @@ use crate::numbers::{ProducerEpoch, ProducerId};
 
 /// Set in every id of a transactional producer.
 const TRANSACTIONAL_BIT: u64 = 1 << 62;
-/// The lowest bits of such an id count how often the producer has used up its epochs.
+/// The number of low bits in a transactional producer's id that count how often the producer has exhausted its epochs.
 const ROUND_BITS: u32 = 22;
-/// The lowest bits of an idempotent producer's id are its serial number. The 21 bits above them identify its owner (SEC-38).
+/// The number of low bits in an idempotent producer's id that hold its serial number. The 21 bits above them identify
+/// its owner (SEC-38).
 const SERIAL_BITS: u32 = 41;
 
 /// Identifies the principal that an idempotent producer's id belongs to (SEC-38).
@@ -23,14 +24,14 @@ impl ProducerOwner {
     pub const NOBODY: Self = Self(0);
     const MAX: u32 = (TRANSACTIONAL_BIT >> SERIAL_BITS) as u32 - 1;
 
-    /// The owner for a hash of a principal's name. It is never [`Self::NOBODY`].
+    /// Derives the owner from a hash of the principal's name. The result is never [`Self::NOBODY`].
     pub const fn from_hash(hash: u64) -> Self {
         Self((hash % Self::MAX as u64) as u32 + 1)
     }
 }
 
 impl ProducerId {
-    /// The id of an idempotent producer. Only the lowest 41 bits of `serial` count.
+    /// Builds the id of an idempotent producer. Only the lowest 41 bits of `serial` are used.
     pub const fn idempotent(owner: ProducerOwner, serial: u64) -> Self {
         Self::new((owner.0 as u64) << SERIAL_BITS | Self::new(serial).serial())
     }
@@ -43,12 +44,12 @@ impl ProducerId {
         Some(ProducerOwner((self.get() >> SERIAL_BITS) as u32))
     }
 
-    /// The number that the quorum has allocated for an idempotent producer's id.
+    /// The serial number in an idempotent producer's id, which the metadata quorum allocated.
     pub const fn serial(self) -> u64 {
         self.get() & ((1 << SERIAL_BITS) - 1)
     }
 
-    /// The first id of the transactional producer with this number, which is below 2⁴⁰.
+    /// Builds the first id of a transactional producer. `number` must be below 2⁴⁰.
     pub const fn transactional(number: u64) -> Self {
         Self::new(TRANSACTIONAL_BIT | number << ROUND_BITS)
     }
@@ -71,7 +72,8 @@ impl ProducerId {
     }
 }
 
-/// Names one transaction: each has its own producer id and epoch (TX-1, KIP-890). The keys of one producer rise.
+/// Identifies one transaction. Every transaction has its own pair of producer id and epoch (TX-1, KIP-890), and the
+/// keys of a producer's successive transactions increase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TransactionKey {
@@ -82,7 +84,7 @@ pub struct TransactionKey {
 }
 
 impl TransactionKey {
-    /// The key with this id and epoch.
+    /// Creates a key from a producer id and epoch.
     pub const fn new(id: ProducerId, epoch: ProducerEpoch) -> Self {
         Self { id, epoch }
     }
@@ -92,7 +94,7 @@ impl TransactionKey {
         self.id.first()
     }
 
-    /// The key of the producer's next transaction. After epoch 32,766 it has the next id, as in Kafka.
+    /// The key of the producer's next transaction. After epoch 32,766 the producer moves to the next id, as in Kafka.
     #[must_use]
     pub const fn next(self) -> Self {
         if self.epoch.get() + 1 < ProducerEpoch::LAST.get() {
@@ -109,13 +111,13 @@ impl fmt::Display for TransactionKey {
     }
 }
 
-/// Which records of transactions a reader gets (Kafka's `isolation.level`).
+/// Determines which transactional records a consumer receives (Kafka's `isolation.level`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Isolation {
-    /// Only those of committed transactions. Reads end at the last stable offset.
+    /// Only the records of committed transactions. Reads end at the last stable offset.
     #[default]
     Committed,
-    /// Also those of open and aborted transactions. Reads end at the high watermark.
+    /// The records of open and aborted transactions as well. Reads end at the high watermark.
     Uncommitted,
 }
 

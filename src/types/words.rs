@@ -1,21 +1,21 @@
-//! Texts for people.
+//! Formats numbers, lists, durations and sentences for messages that users read.
 
 use std::time::Duration;
 
 use crate::{NodeId, TopicName};
 
-/// `1 partition`, `2,000 partitions`.
-pub fn counted(count: u64, one: &str, many: &str) -> String {
-    let noun = if count == 1 { one } else { many };
+/// Formats a count with its noun: `1 partition`, `2,000 partitions`.
+pub fn counted(count: u64, singular: &str, plural: &str) -> String {
+    let noun = if count == 1 { singular } else { plural };
     format!("{} {noun}", grouped(count))
 }
 
-/// A number with a comma between each three digits.
+/// Formats a number with commas as thousands separators.
 pub fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::with_capacity(digits.len() + digits.len() / 3);
-    for (at, digit) in digits.chars().enumerate() {
-        if at > 0 && (digits.len() - at).is_multiple_of(3) {
+    for (index, digit) in digits.chars().enumerate() {
+        if index > 0 && (digits.len() - index).is_multiple_of(3) {
             text.push(',');
         }
         text.push(digit);
@@ -23,44 +23,50 @@ pub fn grouped(number: u64) -> String {
     text
 }
 
-/// A whole sentence: with a full stop, and with a capital letter unless it begins with a name such as `retention.ms`.
-/// Empty if the text is. A text must not begin with a name that a user has chosen, which this would change.
+/// Turns `text` into a sentence: adds a period, and capitalizes the first word unless it looks like an identifier such
+/// as `retention.ms`. Empty text stays empty.
+///
+/// The text must not begin with a name that a user has chosen, because capitalization could change that name.
 pub fn sentence(text: &str) -> String {
     let mut chars = text.chars();
     let Some(first) = chars.next() else {
         return String::new();
     };
+
     let end = if text.ends_with('.') { "" } else { "." };
-    let (word, _) = text.split_once(' ').unwrap_or((text, ""));
-    if word.trim_end_matches('.').contains(['.', '-', '_', '=']) {
+    let (first_word, _) = text.split_once(' ').unwrap_or((text, ""));
+    if first_word
+        .trim_end_matches('.')
+        .contains(['.', '-', '_', '='])
+    {
         return format!("{text}{end}");
     }
     format!("{}{}{end}", first.to_uppercase(), chars.as_str())
 }
 
-/// `node 1`, `nodes 1 and 2`, `nodes 1, 2 and 3`; with `and` for the last word before the end.
-pub fn nodes(nodes: impl IntoIterator<Item = NodeId>, and: &str) -> String {
+/// Formats nodes as `node 1`, `nodes 1 and 2` or `nodes 1, 2 and 3`. `conjunction` precedes the last of several.
+pub fn nodes(nodes: impl IntoIterator<Item = NodeId>, conjunction: &str) -> String {
     let names = nodes.into_iter().map(|node| node.to_string());
-    listed(("node", "nodes"), names.collect(), and)
+    enumerate("node", "nodes", names.collect(), conjunction)
 }
 
-/// `one a`, `many a, b and c`.
-/// `1,2,3`.
+/// Formats node ids as a compact list: `1,2,3`.
 pub fn node_list<'a>(nodes: impl IntoIterator<Item = &'a NodeId>) -> String {
     let names: Vec<String> = nodes.into_iter().map(ToString::to_string).collect();
     names.join(",")
 }
 
-fn listed((one, many): (&str, &str), names: Vec<String>, and: &str) -> String {
+/// Formats names after their noun: `topic a`, `topics a, b and c`.
+fn enumerate(singular: &str, plural: &str, names: Vec<String>, conjunction: &str) -> String {
     match names.split_last() {
         Some((last, rest)) if !rest.is_empty() => {
-            format!("{many} {} {and} {last}", rest.join(", "))
+            format!("{plural} {} {conjunction} {last}", rest.join(", "))
         }
-        _ => format!("{one} {}", names.concat()),
+        _ => format!("{singular} {}", names.concat()),
     }
 }
 
-/// `topic a`, `topics a and b`, `topics a, b, c and 2 more`.
+/// Formats topics as `topic a`, `topics a and b` or `topics a, b, c and 2 more`.
 pub fn topics<'a>(topics: impl Iterator<Item = &'a TopicName>) -> String {
     const NAMED: usize = 3;
     let mut names: Vec<String> = topics.map(ToString::to_string).collect();
@@ -69,19 +75,20 @@ pub fn topics<'a>(topics: impl Iterator<Item = &'a TopicName>) -> String {
         names.truncate(NAMED);
         names.push(more);
     }
-    listed(("topic", "topics"), names, "and")
+    enumerate("topic", "topics", names, "and")
 }
 
-/// A duration with its two largest units: `3 min 58 s`.
+/// Formats a duration with its two largest units: `3 min 58 s`.
 pub fn duration(duration: Duration) -> String {
     const UNITS: [(u64, &str); 4] = [(86_400, "d"), (3_600, "h"), (60, "min"), (1, "s")];
     let seconds = duration.as_secs();
-    let Some(at) = UNITS.iter().position(|(unit, _)| seconds >= *unit) else {
+    let Some(index) = UNITS.iter().position(|(unit, _)| seconds >= *unit) else {
         return "< 1 s".to_owned();
     };
-    let (unit, name) = UNITS[at];
+
+    let (unit, name) = UNITS[index];
     let first = format!("{} {name}", seconds / unit);
-    match UNITS.get(at + 1) {
+    match UNITS.get(index + 1) {
         Some((next, name)) if seconds % unit >= *next => {
             format!("{first} {} {name}", seconds % unit / next)
         }
