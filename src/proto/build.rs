@@ -1,4 +1,4 @@
-//! Compiles `proto/` with protox, a protoc in Rust: a machine needs only cargo.
+//! Compiles `proto/` with protox, a protobuf compiler written in Rust, so that building does not require `protoc`.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use prost::Message;
 use protox::prost_reflect::{DescriptorPool, Kind};
 
-/// What clients speak; told to them by server reflection.
+/// The public API, which server reflection exposes to clients.
 const PUBLIC: [&str; 9] = [
     "quorate/v1/common.proto",
     "quorate/v1/producer.proto",
@@ -31,12 +31,15 @@ fn main() -> Result<(), Box<dyn Error>> {
     let root = Path::new("../../proto");
     println!("cargo:rerun-if-changed={}", root.display());
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
+
     let public = protox::compile(PUBLIC, [root])?;
     std::fs::write(out.join("quorate.v1.bin"), public.encode_to_vec())?;
     let all = protox::compile(PUBLIC.iter().chain(&INTERNAL), [root])?;
     std::fs::write(out.join("all.bin"), all.encode_to_vec())?;
+
     let pool = DescriptorPool::from_file_descriptor_set(all.clone())?;
     std::fs::write(out.join("shapes.rs"), shapes(&pool)?)?;
+
     tonic_prost_build::configure()
         .bytes(".")
         .codec_path("crate::codec::CountingCodec")
@@ -44,7 +47,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// The tables by which `codec.rs` counts the items of requests.
+/// Generates the tables with which `codec.rs` counts the items of requests.
 fn shapes(pool: &DescriptorPool) -> Result<String, Box<dyn Error>> {
     let indexes: BTreeMap<String, usize> = pool
         .all_messages()

@@ -1,7 +1,7 @@
-//! The codec of all generated services. It counts the items of a client's request before any of them is built (SEC-34).
+//! The codec of all generated services. It counts the items in a client's request before it decodes them (SEC-34).
 //!
-//! An empty item has 2 bytes in a message and up to 200 in memory, and a request is decoded before it is authorized. The
-//! build derives the tables from the protocol files, so a new method or field needs no change here.
+//! An empty item takes 2 bytes on the wire and up to 200 in memory, and a request is decoded before it is authorized. The
+//! build script derives the tables from the protobuf files, so a new method or field needs no change here.
 
 use std::marker::PhantomData;
 
@@ -12,15 +12,15 @@ use tonic::Status;
 use tonic::codec::{Codec, DecodeBuf, Decoder};
 use tonic_prost::{ProstDecoder, ProstEncoder};
 
-/// Items that a request of any size may have, as on the Kafka port. An item is an entry of a map, or an element of a list of
-/// messages, strings or bytes. Numbers do not count, because they grow by a factor of eight at most.
+/// The number of items that a request of any size may have, as on the Kafka port. An item is a map entry, or an element
+/// of a repeated message, string or bytes field. Numbers are not counted, because they grow at most eightfold in memory.
 const BASE_ITEMS: usize = 200_000;
-/// A request may have one more item for this many of its bytes.
+/// The number of request bytes that allow one additional item.
 const BYTES_PER_ITEM: usize = 64;
-/// The deepest nesting of messages, as in prost.
+/// The maximum nesting depth of messages, as in prost.
 const MAX_DEPTH: usize = 100;
 
-/// A field that is an item or can contain some.
+/// A field that is an item or can contain items.
 struct Field {
     number: u32,
     is_repeated: bool,
@@ -28,7 +28,7 @@ struct Field {
     shape: Option<usize>,
 }
 
-/// A request or a response of some method.
+/// The request or response type of a gRPC method.
 pub(crate) trait Counted {
     /// The index of its fields in `SHAPES`. `None` for responses and for the messages between nodes, which are not counted.
     const SHAPE: Option<usize>;
@@ -72,7 +72,7 @@ impl<U: Message + Counted + Default> Decoder for CountingDecoder<U> {
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
         if let Some(shape) = U::SHAPE {
-            // tonic collects a message in one buffer, so the chunk is all of it.
+            // tonic collects a message in one contiguous buffer, so the first chunk is the whole message.
             debug_assert_eq!(buffer.chunk().len(), buffer.remaining());
             check_items(buffer.chunk(), shape)?;
         }
@@ -88,7 +88,7 @@ fn check_items(message: &[u8], shape: usize) -> Result<(), Status> {
 
     let limit = BASE_ITEMS + message.len() / BYTES_PER_ITEM;
     let mut items = 0;
-    // A malformed message must not reach prost, which would build all items before the damage.
+    // A malformed message must not reach prost, which would allocate all items that precede the error.
     if count_items(message, shape, 0, limit, &mut items).is_some() {
         Ok(())
     } else if items > limit {
@@ -101,7 +101,7 @@ fn check_items(message: &[u8], shape: usize) -> Result<(), Status> {
     }
 }
 
-/// Adds the items of a message to `items`. `None` if they exceed `limit` or the message is malformed.
+/// Adds the number of items in a message to `items`. Returns `None` if the total exceeds `limit` or the message is malformed.
 fn count_items(
     mut message: &[u8],
     shape: usize,

@@ -3,19 +3,19 @@
 
 mod codec;
 
-/// What clients speak: `proto/quorate/v1`.
+/// The public API for clients, from `proto/quorate/v1`.
 pub mod v1 {
     tonic::include_proto!("quorate.v1");
 
-    /// The files as a `google.protobuf.FileDescriptorSet`, for server reflection.
+    /// The public files as a `google.protobuf.FileDescriptorSet`, for server reflection.
     pub const FILE_DESCRIPTOR_SET: &[u8] =
         include_bytes!(concat!(env!("OUT_DIR"), "/quorate.v1.bin"));
 }
 
-/// What nodes speak to each other: `proto/quorate/internal/v1`.
+/// The internal API between nodes, from `proto/quorate/internal/v1`.
 pub mod internal {
     tonic::include_proto!("quorate.internal.v1");
 
-    /// All files, also those of clients, as a `google.protobuf.FileDescriptorSet`.
+    /// The internal and the public files as a `google.protobuf.FileDescriptorSet`.
     pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/all.bin"));
 }

@@ -1,4 +1,4 @@
-//! Reads and writes single fields of protocol messages.
+//! Converts individual fields of protobuf messages.
 
 use quorate_proto::v1;
 use quorate_types::{
@@ -57,7 +57,7 @@ pub fn acks(number: i32) -> Result<Acks, WireError> {
     }
 }
 
-/// The protocol's number for `acks`.
+/// Converts `acks` to its protobuf enum value.
 pub fn acks_to_proto(acks: Acks) -> i32 {
     match acks {
         Acks::All => v1::Acks::All,
@@ -67,7 +67,7 @@ pub fn acks_to_proto(acks: Acks) -> i32 {
     .into()
 }
 
-/// The protocol's form of an endpoint.
+/// Converts an endpoint to its protobuf message.
 pub fn endpoint_to_proto(endpoint: &Endpoint) -> v1::Endpoint {
     v1::Endpoint {
         host: endpoint.host.clone(),
@@ -75,7 +75,7 @@ pub fn endpoint_to_proto(endpoint: &Endpoint) -> v1::Endpoint {
     }
 }
 
-/// The transaction with this producer id and epoch.
+/// Reads a transaction key from a producer id and epoch.
 ///
 /// # Errors
 /// [`WireError::Range`].
@@ -84,6 +84,8 @@ pub fn transaction_key(id: i64, epoch: i32) -> Result<TransactionKey, WireError>
     Ok(TransactionKey::new(producer, producer_epoch(epoch)?))
 }
 
+/// Reads an isolation level.
+///
 /// # Errors
 /// [`WireError::Range`] for an unknown level.
 pub fn isolation(number: i32) -> Result<Isolation, WireError> {
@@ -94,7 +96,7 @@ pub fn isolation(number: i32) -> Result<Isolation, WireError> {
     }
 }
 
-/// The number of an isolation level in a request.
+/// Converts an isolation level to its protobuf enum value.
 pub fn isolation_to_proto(isolation: Isolation) -> i32 {
     match isolation {
         Isolation::Committed => v1::Isolation::Committed.into(),

@@ -1,5 +1,5 @@
-//! Errors in gRPC form. The gRPC code says whether a retry makes sense, and the reason of an
-//! `ErrorInfo` is the error code by Kafka's name.
+//! The gRPC representation of errors. The gRPC status code tells a client whether a retry makes sense, and the `reason`
+//! of the attached `google.rpc.ErrorInfo` is the Kafka name of the error code.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -11,7 +11,7 @@ use quorate_types::{
 /// The domain in every `google.rpc.ErrorInfo`.
 pub const DOMAIN: &str = "quorate";
 
-/// The gRPC codes in use, with their numbers.
+/// The gRPC status codes that Quorate uses, with their numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(i32)]
 pub enum GrpcCode {
@@ -23,7 +23,7 @@ pub enum GrpcCode {
     NotFound = 5,
     /// The object already exists.
     AlreadyExists = 6,
-    /// The caller lacks a right.
+    /// The caller lacks a permission.
     PermissionDenied = 7,
     /// A limit was reached.
     ResourceExhausted = 8,
@@ -33,17 +33,18 @@ pub enum GrpcCode {
     OutOfRange = 11,
     /// An internal error of the server.
     Internal = 13,
-    /// Retry, perhaps at another node.
+    /// The call can be retried, possibly on another node.
     Unavailable = 14,
     /// Stored data is damaged or lost.
     DataLoss = 15,
-    /// The login is missing, wrong, or has ended.
+    /// The credentials are missing, wrong or no longer valid.
     Unauthenticated = 16,
 }
 
-/// The gRPC code of an error code.
+/// Maps an error code to its gRPC status code.
 pub fn grpc_code(code: ErrorCode) -> GrpcCode {
     use ErrorCode as E;
+
     match code {
         E::UnknownTopicOrPartition | E::UnknownTopicId => GrpcCode::NotFound,
         E::TopicAlreadyExists | E::DuplicateResource => GrpcCode::AlreadyExists,
@@ -80,16 +81,19 @@ pub fn grpc_code(code: ErrorCode) -> GrpcCode {
 pub struct ErrorInfo {
     /// The error code.
     pub code: ErrorCode,
-    /// The message for people.
+    /// The human-readable message.
     pub message: String,
-    /// Further fields: `leader_id`, `leader_host`, `leader_port`, `leader_epoch`; `coordinator_id`,
-    /// `coordinator_host`, `coordinator_port`; `lost_from`, `lost_to`; for an offset outside of the log, `log_start`
-    /// and `log_end`; for a batch that is too large, `batch_bytes`.
+    /// Optional details:
+    /// - the current leader: `leader_id`, `leader_host`, `leader_port` and `leader_epoch`
+    /// - the current coordinator: `coordinator_id`, `coordinator_host` and `coordinator_port`
+    /// - records lost in an unclean election: `lost_from` and `lost_to`
+    /// - for an offset outside the log: `log_start` and `log_end`
+    /// - for a batch that is too large: `batch_bytes`
     pub metadata: BTreeMap<String, String>,
 }
 
 impl ErrorInfo {
-    /// An error without metadata.
+    /// Creates an error without details.
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         Self {
             code,
@@ -103,110 +107,95 @@ impl ErrorInfo {
         Some(Offset::new(number))
     }
 
-    /// The offsets that can be read, if the requested one cannot.
+    /// The range of readable offsets, if the requested offset is outside it.
     pub fn log(&self) -> Option<Range<Offset>> {
         Some(self.offset("log_start")?..self.offset("log_end")?)
     }
 
-    /// Where to read on after this error at offset `at`, without skipping a record that is still there. `None` if the error
-    /// does not tell.
-    pub fn resume_offset(&self, at: Offset) -> Option<Offset> {
+    /// The offset at which a consumer that got this error at `position` can resume without skipping a record that still
+    /// exists. Returns `None` if the error does not say.
+    pub fn resume_offset(&self, position: Offset) -> Option<Offset> {
         let diverging = match self.code {
-            // The log differs from what was read (KIP-320).
+            // The log has diverged from what the consumer has read (KIP-320).
             ErrorCode::OffsetOutOfRange => self.offset("diverging_offset"),
             ErrorCode::DataLoss => self.offset("lost_from"),
             _ => return None,
         };
-        // The records up to the log's start were deleted.
-        let start = self.log().map(|log| log.start).filter(|start| *start > at);
-        diverging.map(|offset| offset.min(at)).or(start)
+
+        // If the log starts after the position, the records in between have been deleted.
+        let log_start = self
+            .log()
+            .map(|log| log.start)
+            .filter(|start| *start > position);
+        diverging.map(|offset| offset.min(position)).or(log_start)
     }
 
-    /// Adds the present leader.
-    #[must_use]
-    fn with_leader(mut self, leader: NodeId, at: &Endpoint, epoch: LeaderEpoch) -> Self {
-        self.metadata.insert("leader_id".into(), leader.to_string());
-        self.metadata.insert("leader_host".into(), at.host.clone());
-        self.metadata
-            .insert("leader_port".into(), at.port.to_string());
-        self.metadata
-            .insert("leader_epoch".into(), epoch.to_string());
-        self
-    }
-
-    /// The present leader, if the error names it.
+    /// The partition's current leader, if the error names it.
     pub fn leader(&self) -> Option<(NodeId, Endpoint)> {
         self.node("leader")
     }
 
-    /// Adds the group's present coordinator.
-    #[must_use]
-    fn with_coordinator(mut self, coordinator: NodeId, at: &Endpoint) -> Self {
-        for (what, value) in [
-            ("id", coordinator.to_string()),
-            ("host", at.host.clone()),
-            ("port", at.port.to_string()),
-        ] {
-            self.metadata.insert(format!("coordinator_{what}"), value);
-        }
-        self
-    }
-
-    /// The group's present coordinator, if the error names it.
+    /// The group's current coordinator, if the error names it.
     pub fn coordinator(&self) -> Option<(NodeId, Endpoint)> {
         self.node("coordinator")
     }
 
-    fn node(&self, what: &str) -> Option<(NodeId, Endpoint)> {
-        let field = |name: &str| self.metadata.get(&format!("{what}_{name}"));
+    fn node(&self, role: &str) -> Option<(NodeId, Endpoint)> {
+        let field = |name: &str| self.metadata.get(&format!("{role}_{name}"));
         let id = field("id")?.parse().ok()?;
         let host = field("host")?.clone();
         let port = field("port")?.parse().ok()?;
         Some((id, Endpoint { host, port }))
+    }
+
+    fn set(&mut self, key: &str, value: impl ToString) {
+        self.metadata.insert(key.to_owned(), value.to_string());
+    }
+
+    fn set_node(&mut self, role: &str, node: NodeId, address: &Endpoint) {
+        self.set(&format!("{role}_id"), node);
+        self.set(&format!("{role}_host"), &address.host);
+        self.set(&format!("{role}_port"), address.port);
     }
 }
 
 impl From<RequestError> for ErrorInfo {
     fn from(error: RequestError) -> Self {
         let mut info = Self::new(error.code, error.message);
+
         if let Some(leader) = error.leader {
-            info = info.with_leader(leader.node, &leader.address, leader.epoch);
+            info.set_node("leader", leader.node, &leader.address);
+            info.set("leader_epoch", leader.epoch);
         }
-        if let Some(coordinator) = error.coordinator {
-            info = info.with_coordinator(coordinator.0, &coordinator.1);
+        if let Some((node, address)) = error.coordinator.as_deref() {
+            info.set_node("coordinator", *node, address);
         }
-        let lost = error.lost.map(|lost| {
-            [
-                ("lost_from", lost.from.to_string()),
-                ("lost_to", lost.to.to_string()),
-                ("leader_epoch", lost.epoch.to_string()),
-            ]
-        });
-        let log = error.log.map(|log| {
-            [
-                ("log_start", log.start.to_string()),
-                ("log_end", log.end.to_string()),
-            ]
-        });
-        let size = error
-            .batch_bytes
-            .map(|size| ("batch_bytes", size.to_string()));
-        let offsets = lost.into_iter().flatten();
-        let more = offsets.chain(log.into_iter().flatten()).chain(size);
-        info.metadata
-            .extend(more.map(|(key, value)| (key.to_owned(), value)));
+        if let Some(lost) = error.lost {
+            info.set("lost_from", lost.from);
+            info.set("lost_to", lost.to);
+            info.set("leader_epoch", lost.epoch);
+        }
+        if let Some(log) = error.log {
+            info.set("log_start", log.start);
+            info.set("log_end", log.end);
+        }
+        if let Some(bytes) = error.batch_bytes {
+            info.set("batch_bytes", bytes);
+        }
+
         info
     }
 }
 
 impl From<ErrorInfo> for RequestError {
-    /// Reads the fields that [`ErrorInfo::from`] writes. Others, and malformed ones, are left out.
+    /// Reads the details that [`ErrorInfo::from`] writes. Unknown and malformed details are ignored.
     fn from(info: ErrorInfo) -> Self {
         let number = |key: &str| info.metadata.get(key)?.parse::<u64>().ok();
-        let unsigned = number("leader_epoch").and_then(|epoch| u32::try_from(epoch).ok());
-        let epoch = unsigned.map(LeaderEpoch::new);
+        let epoch = number("leader_epoch").and_then(|epoch| u32::try_from(epoch).ok());
+        let epoch = epoch.map(LeaderEpoch::new);
         let leader = info.leader().zip(epoch);
         let lost = number("lost_from").zip(number("lost_to")).zip(epoch);
+
         Self {
             leader: leader.map(|((node, address), epoch)| {
                 Box::new(CurrentLeader {

@@ -1,4 +1,4 @@
-//! Reads and writes the fields of consumer groups.
+//! Validates and converts the fields of consumer group requests.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use crate::error::ErrorInfo;
 
 /// The maximum number of topics in a subscription.
 pub const SUBSCRIPTION_TOPICS: usize = 1_000;
-/// The maximum size of their names, in bytes. Every node keeps them in memory.
+/// The maximum total size of a subscription's topic names, in bytes. Every node keeps them in memory.
 const SUBSCRIPTION_BYTES: usize = 64 << 10;
 /// The maximum size of a client id, in bytes.
 const CLIENT_ID_BYTES: usize = 249;
@@ -23,10 +23,7 @@ fn invalid(message: impl ToString) -> ErrorInfo {
 /// # Errors
 /// `INVALID_GROUP_ID` with the reason.
 pub fn group_id(name: &str) -> Result<GroupId, ErrorInfo> {
-    let illegal = |error: quorate_types::InvalidName| {
-        ErrorInfo::new(ErrorCode::InvalidGroupId, error.to_string())
-    };
-    GroupId::new(name).map_err(illegal)
+    GroupId::new(name).map_err(|error| ErrorInfo::new(ErrorCode::InvalidGroupId, error.to_string()))
 }
 
 /// Reads a member id.
@@ -45,7 +42,7 @@ pub fn instance_id(name: Option<&str>) -> Result<Option<InstanceId>, ErrorInfo> 
     name.map(InstanceId::new).transpose().map_err(invalid)
 }
 
-/// Reads a client id, the name that a program gives itself.
+/// Reads a client id, which is the name that an application gives itself.
 ///
 /// # Errors
 /// `INVALID_REQUEST` if it is too long or has control characters, because it is shown on terminals.
@@ -78,7 +75,7 @@ pub fn assignor(number: i32) -> Result<Assignor, ErrorInfo> {
     }
 }
 
-/// The protocol's value for an assignor.
+/// Converts an assignor to its protobuf enum value.
 pub fn assignor_to_proto(assignor: Assignor) -> v1::Assignor {
     match assignor {
         Assignor::Uniform => v1::Assignor::Uniform,
@@ -86,7 +83,7 @@ pub fn assignor_to_proto(assignor: Assignor) -> v1::Assignor {
     }
 }
 
-/// Reads the topics of a subscription. They need not exist.
+/// Reads the topics of a subscription. The topics do not have to exist.
 ///
 /// # Errors
 /// `INVALID_REQUEST` if there are none, more than [`SUBSCRIPTION_TOPICS`], or more than 64 KiB of
@@ -103,19 +100,19 @@ pub fn subscription(names: &[String]) -> Result<BTreeSet<TopicName>, ErrorInfo> 
             names.len()
         )));
     }
+
     let bytes: usize = names.iter().map(String::len).sum();
     if bytes > SUBSCRIPTION_BYTES {
         return Err(invalid(format!(
             "the topic names of the subscription take {bytes} bytes, but may take {SUBSCRIPTION_BYTES} at most"
         )));
     }
-    let name = |name: &String| {
-        let illegal = |error: quorate_types::InvalidTopicName| {
-            ErrorInfo::new(ErrorCode::InvalidTopic, error.to_string())
-        };
-        TopicName::new(name).map_err(illegal)
-    };
-    names.iter().map(name).collect()
+
+    names
+        .iter()
+        .map(|name| TopicName::new(name))
+        .collect::<Result<_, _>>()
+        .map_err(|error| ErrorInfo::new(ErrorCode::InvalidTopic, error.to_string()))
 }
 
 #[cfg(test)]

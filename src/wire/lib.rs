@@ -1,5 +1,5 @@
-//! Converts between the crates' own types and those of the protocol files, and maps error codes to
-//! gRPC statuses. Pure.
+//! Converts between the workspace's own types and the protobuf messages, and maps error codes to gRPC statuses.
+//! This crate performs no I/O.
 
 mod convert;
 mod error;
@@ -23,17 +23,17 @@ pub use security::{
 };
 pub use unsent::was_not_sent;
 
-/// The gRPC metadata key of requests that must not be forwarded. A client sets it to learn which node
-/// leads.
+/// The gRPC metadata key that marks a request which must not be forwarded. A client sets it to learn which node is the
+/// leader.
 pub const NO_FORWARD: &str = "quorate-no-forward";
 
-/// The gRPC metadata key of requests that a node has forwarded. Counts only on the port for nodes.
+/// The gRPC metadata key that marks a request which a node has forwarded. It is honored only on the internal port.
 pub const FORWARDED: &str = "quorate-forwarded";
 
-/// The gRPC metadata key with the login of the client that a node calls for, as JSON (SEC-25). Counts only on the port for
-/// nodes.
+/// The gRPC metadata key for the login, as JSON, of the client on whose behalf a node makes a call (SEC-25). It is
+/// accepted only on the internal port.
 pub const FORWARDED_LOGIN: &str = "quorate-forwarded-bin";
 
-/// The gRPC metadata key with the tenant that is charged for a call which a node makes with its own login, as JSON (SEC-25).
-/// Counts only on the port for nodes.
+/// The gRPC metadata key for the tenant, as JSON, that is charged for a call which a node makes with its own login
+/// (SEC-25). It is accepted only on the internal port.
 pub const FORWARDED_TENANT: &str = "quorate-tenant-bin";

@@ -1,4 +1,4 @@
-//! Users, rights and quotas in the protocol's form, and back.
+//! Converts users, ACLs, quotas and security reports to and from their protobuf messages.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
@@ -21,8 +21,10 @@ fn required<T>(value: Option<T>, field: &str) -> Result<T, RequestError> {
     })
 }
 
+/// Reads a security policy.
+///
 /// # Errors
-/// `INVALID_REQUEST` without a mode.
+/// `INVALID_REQUEST` if the mode is missing.
 pub fn policy(policy: &v1::SecurityPolicy) -> Result<Policy, RequestError> {
     let mode = match policy.mode() {
         v1::SecurityMode::Unspecified => None,
@@ -37,7 +39,7 @@ pub fn policy(policy: &v1::SecurityPolicy) -> Result<Policy, RequestError> {
     })
 }
 
-/// The reverse of [`policy`].
+/// Converts a security policy to its protobuf message.
 pub fn policy_to_proto(policy: Policy) -> v1::SecurityPolicy {
     let mode = match policy.mode {
         Mode::Off => v1::SecurityMode::Off,
@@ -51,6 +53,8 @@ pub fn policy_to_proto(policy: Policy) -> v1::SecurityPolicy {
     }
 }
 
+/// Reads an ACL.
+///
 /// # Errors
 /// `INVALID_REQUEST` for a field that is missing or not valid.
 pub fn acl(acl: &v1::Acl) -> Result<Acl, RequestError> {
@@ -66,7 +70,7 @@ pub fn acl(acl: &v1::Acl) -> Result<Acl, RequestError> {
     })
 }
 
-/// The reverse of [`acl`].
+/// Converts an ACL to its protobuf message.
 pub fn acl_to_proto(acl: &Acl) -> v1::Acl {
     v1::Acl {
         principal: acl.principal.to_string(),
@@ -93,7 +97,7 @@ fn keys(user: &v1::UserPassword) -> Result<Vec<ScramKeys>, RequestError> {
     user.keys.iter().map(parse).collect()
 }
 
-/// The keys of a password, for a request.
+/// Converts the SCRAM keys of a password to their protobuf message.
 pub fn keys_to_proto(keys: &ScramKeys) -> v1::ScramKeys {
     v1::ScramKeys {
         mechanism: keys.mechanism as i32,
@@ -104,7 +108,7 @@ pub fn keys_to_proto(keys: &ScramKeys) -> v1::ScramKeys {
     }
 }
 
-/// Those whom a quota limits.
+/// Reads the entity to which a quota applies.
 pub fn quota_entity(quota: &v1::Quota) -> QuotaEntity {
     let [user, client_id, ip] =
         [&quota.user, &quota.client_id, &quota.ip].map(|name| match name.as_deref() {
@@ -135,21 +139,32 @@ fn quota_to_proto(entity: &QuotaEntity, kind: QuotaKind, rate: Rate) -> v1::Quot
     }
 }
 
+/// Reads a change to the security settings.
+///
 /// # Errors
 /// `INVALID_REQUEST` for a field that is missing or not valid; `UNSUPPORTED_SASL_MECHANISM`.
 pub fn security_change(change: v1::SecurityChange) -> Result<SecurityChange, RequestError> {
     use v1::security_change::Change;
-    let user = |name: &str, what| Principal::new(name).map(|it| SecurityChange::User(it, what));
+
+    let user = |name: &str, change| {
+        Principal::new(name).map(|principal| SecurityChange::User(principal, change))
+    };
+
     Ok(match required(change.change, "change")? {
-        Change::SetPolicy(new) => SecurityChange::SetPolicy(policy(&new)?),
-        Change::CreateUser(new) => {
-            let (keys, is_super) = (keys(&new)?, new.is_super);
-            user(&new.name, UserChange::Create { keys, is_super })?
+        Change::SetPolicy(new_policy) => SecurityChange::SetPolicy(policy(&new_policy)?),
+        Change::CreateUser(request) => {
+            let change = UserChange::Create {
+                keys: keys(&request)?,
+                is_super: request.is_super,
+            };
+            user(&request.name, change)?
         }
-        Change::SetPassword(new) => user(&new.name, UserChange::SetPassword(keys(&new)?))?,
+        Change::SetPassword(request) => {
+            user(&request.name, UserChange::SetPassword(keys(&request)?))?
+        }
         Change::DeleteUser(name) => user(&name, UserChange::Delete)?,
         Change::AddAcl(rule) => {
-            // Unlike Kafka's API, this one also refuses a mistyped grant (SEC-21).
+            // Unlike the Kafka API, the gRPC API also rejects an ACL that can never match, which is a typo (SEC-21).
             let acl = acl(&rule)?;
             acl.check_can_match()?;
             SecurityChange::AddAcl(acl)
@@ -174,7 +189,7 @@ pub fn security_change(change: v1::SecurityChange) -> Result<SecurityChange, Req
     })
 }
 
-/// What the cluster stores, without any key.
+/// Converts the cluster's security settings to a response. Secret keys are omitted.
 pub fn security_to_proto(security: &Security) -> v1::DescribeSecurityResponse {
     let users = security.users.iter().map(|(name, user)| v1::User {
         name: name.to_string(),
@@ -195,6 +210,7 @@ pub fn security_to_proto(security: &Security) -> v1::DescribeSecurityResponse {
             name: name.clone(),
         });
     let issuer = security.issuer.clone();
+
     v1::DescribeSecurityResponse {
         policy: Some(policy_to_proto(security.policy)),
         users: users.collect(),
@@ -211,29 +227,30 @@ pub fn security_to_proto(security: &Security) -> v1::DescribeSecurityResponse {
     }
 }
 
-/// What a node reports of its security.
+/// Converts a node's security report to its protobuf message.
 pub fn security_report_to_proto(node: NodeId, report: SecurityReport) -> v1::NodeSecurity {
-    let clients = report.clients.into_iter().map(|it| v1::SeenClient {
-        principal: it.principal,
-        host: it.host,
-        method: it.method,
-        tls: it.is_encrypted,
-        last_ms: it.last.millis(),
+    let clients = report.clients.into_iter().map(|client| v1::SeenClient {
+        principal: client.principal,
+        host: client.host,
+        method: client.method,
+        tls: client.is_encrypted,
+        last_ms: client.last.millis(),
     });
-    let refusals = report.refusals.into_iter().map(|it| v1::SeenRefusal {
-        principal: it.principal,
-        host: it.host,
-        why: it.why,
-        trial: it.is_trial,
-        count: it.count,
-        last_ms: it.last.millis(),
+    let refusals = report.refusals.into_iter().map(|refusal| v1::SeenRefusal {
+        principal: refusal.principal,
+        host: refusal.host,
+        why: refusal.why,
+        trial: refusal.is_trial,
+        count: refusal.count,
+        last_ms: refusal.last.millis(),
     });
+
     v1::NodeSecurity {
         node_id: node.get(),
-        certificate: report.certificate.map(|it| v1::NodeCertificate {
-            name: it.name,
-            ends_ms: it.ends.millis(),
-            fingerprint: it.fingerprint,
+        certificate: report.certificate.map(|certificate| v1::NodeCertificate {
+            name: certificate.name,
+            ends_ms: certificate.ends.millis(),
+            fingerprint: certificate.fingerprint,
         }),
         problems: report.problems,
         unreached: report
@@ -246,22 +263,22 @@ pub fn security_report_to_proto(node: NodeId, report: SecurityReport) -> v1::Nod
     }
 }
 
-/// The reverse of [`security_report_to_proto`].
+/// Reads a node's security report.
 pub fn security_report(report: v1::NodeSecurity) -> SecurityReport {
-    let clients = report.clients.into_iter().map(|it| SeenClient {
-        principal: it.principal,
-        host: it.host,
-        method: it.method,
-        is_encrypted: it.tls,
-        last: Timestamp::from_millis(it.last_ms),
+    let clients = report.clients.into_iter().map(|client| SeenClient {
+        principal: client.principal,
+        host: client.host,
+        method: client.method,
+        is_encrypted: client.tls,
+        last: Timestamp::from_millis(client.last_ms),
     });
-    let refusals = report.refusals.into_iter().map(|it| SeenRefusal {
-        principal: it.principal,
-        host: it.host,
-        why: it.why,
-        is_trial: it.trial,
-        count: it.count,
-        last: Timestamp::from_millis(it.last_ms),
+    let refusals = report.refusals.into_iter().map(|refusal| SeenRefusal {
+        principal: refusal.principal,
+        host: refusal.host,
+        why: refusal.why,
+        is_trial: refusal.trial,
+        count: refusal.count,
+        last: Timestamp::from_millis(refusal.last_ms),
     });
     let mut unreached: Vec<_> = report
         .unreached
@@ -269,11 +286,12 @@ pub fn security_report(report: v1::NodeSecurity) -> SecurityReport {
         .map(|(other, why)| (NodeId::new(other), why))
         .collect();
     unreached.sort();
+
     SecurityReport {
-        certificate: report.certificate.map(|it| CertificateReport {
-            name: it.name,
-            ends: Timestamp::from_millis(it.ends_ms),
-            fingerprint: it.fingerprint,
+        certificate: report.certificate.map(|certificate| CertificateReport {
+            name: certificate.name,
+            ends: Timestamp::from_millis(certificate.ends_ms),
+            fingerprint: certificate.fingerprint,
         }),
         problems: report.problems,
         unreached,
@@ -282,13 +300,13 @@ pub fn security_report(report: v1::NodeSecurity) -> SecurityReport {
     }
 }
 
-/// A login as the value of [`FORWARDED_LOGIN`](crate::FORWARDED_LOGIN).
+/// Encodes a login as the value of [`FORWARDED_LOGIN`](crate::FORWARDED_LOGIN).
 pub fn forwarded_login(login: &Login) -> BinaryMetadataValue {
-    // Without its login a call is refused.
+    // If serialization failed, the value would be empty and the receiver would reject the call.
     BinaryMetadataValue::from_bytes(&serde_json::to_vec(login).unwrap_or_default())
 }
 
-/// The reverse of [`forwarded_login`], from the value of the HTTP header.
+/// Decodes the HTTP header that [`forwarded_login`] produces.
 ///
 /// # Errors
 /// `INVALID_REQUEST`.
@@ -297,13 +315,13 @@ pub fn parse_forwarded_login(header: &[u8]) -> Result<Login, RequestError> {
     required(serde_json::from_slice(&json).ok(), crate::FORWARDED_LOGIN)
 }
 
-/// A tenant as the value of [`FORWARDED_TENANT`](crate::FORWARDED_TENANT).
+/// Encodes a tenant as the value of [`FORWARDED_TENANT`](crate::FORWARDED_TENANT).
 pub fn forwarded_tenant(tenant: &Tenant) -> BinaryMetadataValue {
-    // A call with an empty value is refused.
+    // If serialization failed, the value would be empty and the receiver would reject the call.
     BinaryMetadataValue::from_bytes(&serde_json::to_vec(tenant).unwrap_or_default())
 }
 
-/// The reverse of [`forwarded_tenant`], from the value of the HTTP header.
+/// Decodes the HTTP header that [`forwarded_tenant`] produces.
 ///
 /// # Errors
 /// `INVALID_REQUEST`.
