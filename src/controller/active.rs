@@ -1,4 +1,5 @@
-//! The controller's loop: waits until this node leads the quorum, then runs `liveness` as long as it does.
+//! The controller's main loop. It waits until this node leads the metadata quorum, and then feeds heartbeats, pulses and
+//! probe results to `liveness` and executes its actions, until the node loses the leadership.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,35 +19,36 @@ use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, debug, error, info, info_span, warn};
 
-use crate::agreement::{Agreement, Difference, Verdict};
-use crate::handle::{ControllerHandle, HeartbeatReply, Mail};
+use crate::agreement::{Difference, ImageChecker, Verdict};
+use crate::handle::{ControllerHandle, HeartbeatReply, Message};
 
-/// How often deadlines are checked while a broker is in doubt. Otherwise they are checked as often as pulses are sent.
-const TICK: Duration = Duration::from_millis(10);
-/// How long one of the controller's proposals is tried.
+/// The interval between deadline checks while a broker is suspected of having failed. At other times, deadlines are
+/// checked at the pulse interval.
+const FAST_TICK: Duration = Duration::from_millis(10);
+/// The timeout of the controller's proposals.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Checks which process, if any, answers at an address.
 #[async_trait]
 pub trait Prober: Send + Sync + 'static {
-    /// Probes an address. Must end within some seconds.
+    /// Probes an address. Implementations must return within a few seconds.
     async fn probe(&self, to: &Endpoint) -> ProbeResult;
 }
 
-/// The result of a task that the loop has started. The number of tasks is bounded by that of the brokers.
+/// The result of a task that the loop has spawned. The number of tasks is bounded by the number of brokers.
 enum TaskResult {
     Proposed(Option<NodeId>),
     Probed(Probe, ProbeResult),
 }
 
-struct Active {
+struct Controller {
     quorum: QuorumHandle,
     prober: Arc<dyn Prober>,
     timing: LivenessTiming,
     start: Instant,
     results: mpsc::UnboundedSender<TaskResult>,
-    /// The last proposal failed, and the log says so. Without a quorum many fail: only the first one is logged
-    /// as a warning.
+    /// Whether the last proposal failed. Without a quorum, many proposals fail in a row, and only the first failure is
+    /// logged as a warning.
     is_failing: Arc<AtomicBool>,
 }
 
@@ -58,8 +60,8 @@ pub fn start(
     cancel: CancellationToken,
 ) -> (ControllerHandle, JoinHandle<()>) {
     let (handle, inbox) = ControllerHandle::new(quorum.clone());
-    let (results, finished) = mpsc::unbounded_channel();
-    let active = Active {
+    let (results, task_results) = mpsc::unbounded_channel();
+    let controller = Controller {
         start: quorum.started(),
         quorum,
         prober,
@@ -67,9 +69,10 @@ pub fn start(
         results,
         is_failing: Arc::default(),
     };
+
     let run = async move {
         cancel
-            .run_until_cancelled(active.run(inbox, finished))
+            .run_until_cancelled(controller.run(inbox, task_results))
             .await;
     };
     (
@@ -78,26 +81,26 @@ pub fn start(
     )
 }
 
-impl Active {
+impl Controller {
     async fn run(
         self,
-        mut inbox: mpsc::Receiver<Mail>,
-        mut finished: mpsc::UnboundedReceiver<TaskResult>,
+        mut inbox: mpsc::Receiver<Message>,
+        mut task_results: mpsc::UnboundedReceiver<TaskResult>,
     ) {
         let mut leadership = self.quorum.leadership();
         loop {
-            let now = *leadership.borrow_and_update();
-            if now.is_self {
-                info!(term = %now.term, "this node is the active controller");
-                self.lead(now.term, &mut leadership, &mut inbox, &mut finished)
+            let current = *leadership.borrow_and_update();
+            if current.is_self {
+                info!(term = %current.term, "this node is the active controller");
+                self.lead(current.term, &mut leadership, &mut inbox, &mut task_results)
                     .await;
-                info!(term = %now.term, "this node is no longer the active controller");
+                info!(term = %current.term, "this node is no longer the active controller");
             } else {
                 tokio::select! {
                     changed = leadership.changed() => if changed.is_err() { return },
-                    received = inbox.recv() => match received {
-                        // Dropping the sender of the answer tells the caller that this node is not active.
-                        Some(mail) => drop(mail),
+                    message = inbox.recv() => match message {
+                        // Dropping the reply channel tells the caller that this node is not the active controller.
+                        Some(message) => drop(message),
                         None => return,
                     },
                 }
@@ -110,45 +113,51 @@ impl Active {
         &self,
         term: Term,
         leadership: &mut watch::Receiver<Leadership>,
-        inbox: &mut mpsc::Receiver<Mail>,
-        finished: &mut mpsc::UnboundedReceiver<TaskResult>,
+        inbox: &mut mpsc::Receiver<Message>,
+        task_results: &mut mpsc::UnboundedReceiver<TaskResult>,
     ) {
         let mut images = self.quorum.images();
-        let first = images.borrow_and_update().clone();
-        let mut agreement = Agreement::new(self.quorum.node());
-        let mut liveness = Liveness::new(self.timing, first, self.start.elapsed());
-        // Results of an earlier term's tasks mean nothing in this one.
-        while finished.try_recv().is_ok() {}
-        let mut tick = interval(TICK);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut calm_tick =
+        let image = images.borrow_and_update().clone();
+        let mut checker = ImageChecker::new(self.quorum.node());
+        let mut liveness = Liveness::new(self.timing, image, self.start.elapsed());
+
+        // Discard the results of tasks from an earlier term.
+        while task_results.try_recv().is_ok() {}
+
+        let mut fast_tick = interval(FAST_TICK);
+        fast_tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut slow_tick =
             aligned_interval(PulseTiming::new(self.timing.session_timeout).interval);
+
         let mut actions = Vec::new();
-        // The previous leader was found gone a moment ago, or soon will be: another voter may have noticed first.
+        // The death of the previous leader may already have been detected, so examine the current value too. If another
+        // voter noticed it first, this node detects it shortly.
         let mut dead_leader = self.quorum.dead_leader();
         dead_leader.mark_changed();
+
         loop {
             let is_in_doubt = self
                 .quorum
                 .with_pulses(|pulses, now| liveness.is_in_doubt(pulses, now));
             let ticks = if is_in_doubt {
-                &mut tick
+                &mut fast_tick
             } else {
-                &mut calm_tick
+                &mut slow_tick
             };
+
             tokio::select! {
                 biased;
                 changed = leadership.changed() => {
-                    let now = *leadership.borrow_and_update();
-                    if changed.is_err() || !now.is_self || now.term != term {
+                    let current = *leadership.borrow_and_update();
+                    if changed.is_err() || !current.is_self || current.term != term {
                         return;
                     }
                 }
                 Ok(()) = dead_leader.changed() => {
-                    let found = *dead_leader.borrow_and_update();
-                    self.on_dead_leader(found, &mut liveness, &mut actions);
+                    let leader = *dead_leader.borrow_and_update();
+                    self.on_dead_leader(leader, &mut liveness, &mut actions);
                 }
-                Some(ended) = finished.recv() => match ended {
+                Some(result) = task_results.recv() => match result {
                     TaskResult::Proposed(node) => liveness.on_proposal_done(node),
                     TaskResult::Probed(probe, result) => {
                         let now = self.start.elapsed();
@@ -166,78 +175,84 @@ impl Active {
                     self.quorum.with_pulses(|pulses, now| liveness.check_pulses(pulses, now, &mut actions));
                     liveness.tick(self.start.elapsed(), &mut actions);
                 }
-                received = inbox.recv() => match received {
-                    Some(mail) => self.on_mail(mail, &mut liveness, &mut agreement, &mut actions),
+                message = inbox.recv() => match message {
+                    Some(message) => self.on_message(message, &mut liveness, &mut checker, &mut actions),
                     None => return,
                 },
             }
+
             for action in actions.drain(..) {
-                self.carry_out(term, action);
+                self.execute(term, action);
             }
         }
     }
 
-    /// Fences the former leader's broker. A new probe might not confirm that its process is gone: if its container's network
-    /// has gone, too, nothing refuses the connection.
+    /// Fences the broker of the former quorum leader. A new probe might fail to confirm that its process is gone: if its
+    /// container's network has been removed too, nothing is there to refuse the connection.
     fn on_dead_leader(
         &self,
-        found: Option<DeadLeader>,
+        dead_leader: Option<DeadLeader>,
         liveness: &mut Liveness,
         actions: &mut Vec<Action>,
     ) {
         let is_recent = |leader: &DeadLeader| leader.at.elapsed() < self.timing.session_timeout;
-        if let Some(gone) = found.filter(is_recent) {
+        if let Some(leader) = dead_leader.filter(is_recent) {
             let now = self.start.elapsed();
-            liveness.on_process_gone(gone.node, gone.broker_epoch, now, actions);
+            liveness.on_process_gone(leader.node, leader.broker_epoch, now, actions);
         }
     }
 
-    fn on_mail(
+    fn on_message(
         &self,
-        mail: Mail,
+        message: Message,
         liveness: &mut Liveness,
-        agreement: &mut Agreement,
+        checker: &mut ImageChecker,
         actions: &mut Vec<Action>,
     ) {
         let now = self.start.elapsed();
-        match mail {
-            Mail::ConnectionEnded { connection, reset } => {
+        match message {
+            Message::ConnectionEnded { connection, reset } => {
                 liveness.connection_ended(connection, reset, now);
             }
-            Mail::Heartbeat {
+            Message::Heartbeat {
                 connection,
-                beat,
+                heartbeat,
                 hash,
-                answer,
+                reply_to,
             } => {
                 let reply = HeartbeatReply {
-                    answer: liveness.heartbeat(connection, &beat, now, actions),
+                    answer: liveness.heartbeat(connection, &heartbeat, now, actions),
                     applied: self.quorum.image().applied().index,
-                    image_differs: self.compare(agreement, &beat, hash),
+                    image_differs: self.compare(checker, &heartbeat, hash),
                 };
-                let _gone = answer.send(reply);
+                let _ = reply_to.send(reply);
             }
         }
     }
 
-    /// Compares a broker's image with this node's, if this node still knows its own hash as of the same entry.
+    /// Compares a broker's image hash with this node's, if this node still has its own hash for the same log index.
     fn compare(
         &self,
-        agreement: &mut Agreement,
-        beat: &Heartbeat,
+        checker: &mut ImageChecker,
+        heartbeat: &Heartbeat,
         hash: Option<u64>,
     ) -> Option<Difference> {
-        let (index, theirs) = (beat.applied, hash?);
+        let index = heartbeat.applied;
+        let theirs = hash?;
         let ours = self.quorum.hash_at(index)?;
         let image = self.quorum.image();
-        // A heartbeat from an earlier process of the node, or from another cluster, does not count.
-        let broker = image.broker(beat.node)?;
-        if beat.broker_epoch != Some(broker.epoch) || beat.incarnation != broker.incarnation {
+
+        // Ignore a heartbeat from an earlier process of the node, or from another cluster.
+        let broker = image.broker(heartbeat.node)?;
+        if heartbeat.broker_epoch != Some(broker.epoch)
+            || heartbeat.incarnation != broker.incarnation
+        {
             return None;
         }
+
         let brokers = image.brokers().values().filter(|broker| !broker.is_gone());
-        let living: Vec<NodeId> = brokers.map(|broker| broker.node).collect();
-        match agreement.compare(beat.node, index, theirs == ours, &living) {
+        let live_nodes: Vec<NodeId> = brokers.map(|broker| broker.node).collect();
+        match checker.compare(heartbeat.node, index, theirs == ours, &live_nodes) {
             Verdict::None => None,
             Verdict::BrokerIsWrong => {
                 let difference = Difference {
@@ -246,7 +261,7 @@ impl Active {
                     broker: theirs,
                 };
                 error!(
-                    node = %beat.node, ?difference,
+                    node = %heartbeat.node, ?difference,
                     "a node's metadata differs from the controller's, so that node must stop"
                 );
                 Some(difference)
@@ -259,30 +274,31 @@ impl Active {
                      snapshot and log. If it stops again, this is a bug, so keep a copy of the data directory \
                      for the report. Then, while the other controllers have a quorum, empty the directory so \
                      that the node joins as a new member",
-                    beat.node
+                    heartbeat.node
                 ));
                 None
             }
         }
     }
 
-    /// Starts a task for the action. The task ends within its timeout and sends back its result.
-    fn carry_out(&self, term: Term, action: Action) {
+    /// Spawns a task that executes the action. The task ends within its timeout and sends back its result.
+    fn execute(&self, term: Term, action: Action) {
         let results = self.results.clone();
         match action {
             Action::Probe(probe) => {
                 let prober = Arc::clone(&self.prober);
                 tokio::spawn(async move {
                     let result = prober.probe(&probe.endpoint).await;
-                    let _gone = results.send(TaskResult::Probed(probe, result));
+                    let _ = results.send(TaskResult::Probed(probe, result));
                 });
             }
-            // M33: a cluster that was founded by accident stays new, and so keeps refusing writes.
+            // A cluster that was created by accident must not accumulate uptime, so that it continues to count as new
+            // and to reject writes (M33).
             Action::Propose {
                 node,
                 command: Command::CountUptime,
             } if self.quorum.accidental_cluster().is_some() => {
-                let _gone = results.send(TaskResult::Proposed(node));
+                let _ = results.send(TaskResult::Proposed(node));
             }
             Action::Propose { node, command } => {
                 let quorum = self.quorum.clone();
@@ -291,18 +307,20 @@ impl Active {
                     let outcome = quorum
                         .propose_in_term(term, vec![command], PROPOSE_TIMEOUT)
                         .await;
-                    // `NotLeader` is no failure: the controller on the new leader takes over.
-                    let failed =
+
+                    // `NotLeader` is not a failure, because the controller on the new leader takes over.
+                    let has_failed =
                         matches!(&outcome, Err(error) if *error != ProposeError::NotLeader);
-                    let failed_before = is_failing.swap(failed, Ordering::Relaxed);
+                    let was_failing = is_failing.swap(has_failed, Ordering::Relaxed);
                     match outcome {
-                        Err(error) if failed && !failed_before => {
+                        Err(error) if has_failed && !was_failing => {
                             warn!(%error, "the metadata quorum did not commit a proposal from the controller");
                         }
                         Err(error) => debug!(%error, "the quorum did not decide a proposal"),
                         Ok(_) => {}
                     }
-                    let _gone = results.send(TaskResult::Proposed(node));
+
+                    let _ = results.send(TaskResult::Proposed(node));
                 });
             }
         }

@@ -1,8 +1,8 @@
-//! Checks that all nodes have built the same metadata image from the same log. Nodes compare rolling hashes
-//! as of the same entry. Hashes that differ once differ for good.
+//! Checks that all nodes have built the same metadata image from the same log, by comparing their rolling hashes at the
+//! same log index. Once two hashes differ, they differ at every later index.
 //!
-//! A node that differs from the active controller must stop. If most nodes differ from it, the controller
-//! itself must stop: one wrong node must not take down all the others. So no node is told to stop before a
+//! A node that differs from the active controller must stop. If most nodes differ from the controller, the controller
+//! itself must stop, so that one faulty node cannot take down all the others. Therefore no node is told to stop until a
 //! majority of the live nodes is on one side, or all of them have been compared.
 
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use quorate_types::{NodeId, RaftIndex};
 /// Two rolling hashes that should be equal and are not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Difference {
-    /// The entry of the metadata log as of which they were compared.
+    /// The index in the metadata log at which the hashes were compared.
     pub index: RaftIndex,
     /// Hash of the controller's image.
     pub controller: u64,
@@ -23,16 +23,16 @@ pub struct Difference {
 /// The node that must stop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// None, as far as known.
+    /// No node is known to be wrong.
     None,
     /// The broker that was just compared.
     BrokerIsWrong,
     ControllerIsWrong,
 }
 
-/// The comparisons of one leadership, at most one per broker that was ever registered.
+/// The comparisons made during one leadership term, at most one for each broker that was ever registered.
 #[derive(Debug)]
-pub(crate) struct Agreement {
+pub(crate) struct ImageChecker {
     me: NodeId,
     comparisons: BTreeMap<NodeId, Comparison>,
 }
@@ -40,13 +40,13 @@ pub(crate) struct Agreement {
 /// The last comparison with a node.
 #[derive(Debug, Clone, Copy)]
 enum Comparison {
-    /// Equal as of this entry. Later entries are not compared yet.
+    /// The hashes were equal at this index. Later entries have not been compared yet.
     Same(RaftIndex),
-    /// Different, and for good. This is the first entry at which that was seen.
+    /// The hashes differ. This is the lowest index at which the difference was observed.
     Differs(RaftIndex),
 }
 
-impl Agreement {
+impl ImageChecker {
     /// Starts without comparisons. `me` is the controller's own node.
     pub(crate) fn new(me: NodeId) -> Self {
         Self {
@@ -55,19 +55,20 @@ impl Agreement {
         }
     }
 
-    /// Adds the result of a comparison as of `index`, and decides whether a node must stop. `living` are the
-    /// brokers that are not gone, including those that are starting.
+    /// Records the result of a comparison at `index`, and decides whether a node must stop. `live_nodes` are the brokers
+    /// that are not gone, including those that are starting.
     pub(crate) fn compare(
         &mut self,
         node: NodeId,
         index: RaftIndex,
         agrees: bool,
-        living: &[NodeId],
+        live_nodes: &[NodeId],
     ) -> Verdict {
-        // A node that differed still counts after it has gone.
-        self.comparisons.retain(|known, comparison| {
-            living.contains(known) || matches!(comparison, Comparison::Differs(_))
+        // A node that differed still counts after it is gone.
+        self.comparisons.retain(|node, comparison| {
+            live_nodes.contains(node) || matches!(comparison, Comparison::Differs(_))
         });
+
         let comparison = match self.comparisons.get(&node) {
             _ if agrees => Comparison::Same(index),
             Some(Comparison::Differs(first)) => Comparison::Differs(index.min(*first)),
@@ -78,22 +79,28 @@ impl Agreement {
         if agrees {
             return Verdict::None;
         }
-        let comparisons = self.comparisons.values();
-        let differing = comparisons.filter_map(|comparison| match comparison {
-            Comparison::Differs(first) => Some(*first),
-            Comparison::Same(_) => None,
-        });
-        let (differ, first) = (differing.clone().count(), differing.min().unwrap_or(index));
-        // A node that agreed before the images diverged may be on either side now.
-        let same =
-            |comparison: &&Comparison| matches!(comparison, Comparison::Same(at) if *at >= first);
-        let agree = 1 + self.comparisons.values().filter(same).count();
+
+        let differing = self
+            .comparisons
+            .values()
+            .filter_map(|comparison| match comparison {
+                Comparison::Differs(first) => Some(*first),
+                Comparison::Same(_) => None,
+            });
+        let differing_count = differing.clone().count();
+        let diverged_at = differing.min().unwrap_or(index);
+
+        // A node that agreed only before the images diverged may be on either side now, so it counts for neither.
+        let still_agrees = |comparison: &&Comparison| matches!(comparison, Comparison::Same(index) if *index >= diverged_at);
+        let agreeing_count = 1 + self.comparisons.values().filter(still_agrees).count();
+
         let not_compared =
             |node: &&NodeId| **node != self.me && !self.comparisons.contains_key(*node);
-        let all = 1 + self.comparisons.len() + living.iter().filter(not_compared).count();
-        if differ * 2 > all {
+        let total = 1 + self.comparisons.len() + live_nodes.iter().filter(not_compared).count();
+
+        if differing_count * 2 > total {
             Verdict::ControllerIsWrong
-        } else if agree * 2 > all || agree + differ == all {
+        } else if agreeing_count * 2 > total || agreeing_count + differing_count == total {
             Verdict::BrokerIsWrong
         } else {
             Verdict::None
@@ -116,7 +123,7 @@ mod tests {
 
     #[test]
     fn a_comparison_from_before_the_images_diverged_counts_for_neither_side() {
-        let mut agreement = Agreement::new(ONE);
+        let mut agreement = ImageChecker::new(ONE);
         for index in [990, 995, 998] {
             for node in ALL {
                 let verdict = agreement.compare(node, at(index), true, &ALL);
@@ -131,7 +138,7 @@ mod tests {
             assert_eq!(verdict, Verdict::ControllerIsWrong, "{living:?}");
         }
         // Node 3 has applied the entry at which node 2 differs, and agrees with the controller.
-        let mut agreement = Agreement::new(ONE);
+        let mut agreement = ImageChecker::new(ONE);
         agreement.compare(THREE, at(998), true, &ALL);
         agreement.compare(TWO, at(1_000), false, &ALL);
         agreement.compare(THREE, at(1_000), true, &ALL);
@@ -141,7 +148,7 @@ mod tests {
 
     #[test]
     fn one_broker_of_three_that_differs_stops() {
-        let mut agreement = Agreement::new(ONE);
+        let mut agreement = ImageChecker::new(ONE);
         assert_eq!(agreement.compare(THREE, at(9), false, &ALL), Verdict::None);
         assert_eq!(agreement.compare(TWO, at(9), true, &ALL), Verdict::None);
         let verdict = agreement.compare(THREE, at(9), false, &ALL);
@@ -154,7 +161,7 @@ mod tests {
 
     #[test]
     fn a_controller_that_differs_from_most_nodes_stops_and_they_go_on() {
-        let mut agreement = Agreement::new(ONE);
+        let mut agreement = ImageChecker::new(ONE);
         assert_eq!(agreement.compare(TWO, at(9), false, &ALL), Verdict::None);
         let verdict = agreement.compare(THREE, at(9), false, &ALL);
         assert_eq!(verdict, Verdict::ControllerIsWrong);
@@ -164,12 +171,12 @@ mod tests {
     fn the_first_comparison_never_stops_the_controller() {
         // The controller's own broker, and others, may be gone or not registered yet.
         for living in [&[THREE][..], &[TWO, THREE], &[ONE, TWO, THREE]] {
-            let mut agreement = Agreement::new(ONE);
+            let mut agreement = ImageChecker::new(ONE);
             let verdict = agreement.compare(THREE, at(9), false, living);
             assert_ne!(verdict, Verdict::ControllerIsWrong, "{living:?}");
         }
         // The verdict waits for a silent node until it is gone.
-        let mut agreement = Agreement::new(ONE);
+        let mut agreement = ImageChecker::new(ONE);
         assert_eq!(agreement.compare(THREE, at(9), false, &ALL), Verdict::None);
         let verdict = agreement.compare(THREE, at(9), false, &[ONE, THREE]);
         assert_eq!(verdict, Verdict::BrokerIsWrong);
@@ -177,7 +184,7 @@ mod tests {
 
     #[test]
     fn with_two_nodes_the_broker_stops() {
-        let mut agreement = Agreement::new(ONE);
+        let mut agreement = ImageChecker::new(ONE);
         let verdict = agreement.compare(TWO, at(9), false, &[ONE, TWO]);
         assert_eq!(verdict, Verdict::BrokerIsWrong);
     }

@@ -12,16 +12,16 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::agreement::Difference;
 
-/// Heartbeats and ended connections that may wait for the controller.
+/// The maximum number of messages that wait for the controller.
 const CAPACITY: usize = 1_024;
-/// How long the quorum may take to confirm the leadership: two round trips, and nodes may be far apart.
+/// The timeout for the quorum to confirm the leadership. That takes two round trips, and nodes may be far apart.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// This node is not the active controller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("this node is not the active controller")]
 pub struct NotActive {
-    /// The node that may be, if known.
+    /// The node that is probably the active controller, if known.
     pub leader: Option<NodeId>,
 }
 
@@ -30,19 +30,20 @@ pub struct NotActive {
 pub struct HeartbeatReply {
     /// The part that `liveness` decides.
     pub answer: HeartbeatAnswer,
-    /// Last entry that the controller had applied. The reply counts as contact only once the broker has
-    /// applied it, too: a broker that was frozen may have been replaced meanwhile, and then sees it (R6).
+    /// The last log entry that the controller had applied. The reply counts as contact with the controller only once the
+    /// broker has applied this entry too, so that a broker that was replaced while it was frozen finds out first (R6).
     pub applied: RaftIndex,
-    /// Set if the broker's metadata image differs from the controller's: the broker must stop.
+    /// Set if the broker's metadata image differs from the controller's, in which case the broker must stop.
     pub image_differs: Option<Difference>,
 }
 
-pub(crate) enum Mail {
+/// A message from a [`ControllerHandle`] to the controller's loop.
+pub(crate) enum Message {
     Heartbeat {
         connection: ConnectionId,
-        beat: Heartbeat,
+        heartbeat: Heartbeat,
         hash: Option<u64>,
-        answer: oneshot::Sender<HeartbeatReply>,
+        reply_to: oneshot::Sender<HeartbeatReply>,
     },
     ConnectionEnded {
         connection: ConnectionId,
@@ -53,17 +54,17 @@ pub(crate) enum Mail {
 /// Passes heartbeats to this node's controller. Cheap to clone.
 #[derive(Clone)]
 pub struct ControllerHandle {
-    mail: mpsc::Sender<Mail>,
+    sender: mpsc::Sender<Message>,
     quorum: QuorumHandle,
     connections: Arc<AtomicU64>,
 }
 
 impl ControllerHandle {
-    pub(crate) fn new(quorum: QuorumHandle) -> (Self, mpsc::Receiver<Mail>) {
-        let (mail, inbox) = mpsc::channel(CAPACITY);
+    pub(crate) fn new(quorum: QuorumHandle) -> (Self, mpsc::Receiver<Message>) {
+        let (sender, inbox) = mpsc::channel(CAPACITY);
         (
             Self {
-                mail,
+                sender,
                 quorum,
                 connections: Arc::new(AtomicU64::new(1)),
             },
@@ -76,10 +77,11 @@ impl ControllerHandle {
         ConnectionId(self.connections.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Passes a heartbeat to the controller. `hash` is the rolling hash of the broker's image as of
-    /// `beat.applied`. A reply proves that this node was the active controller after the heartbeat was sent.
-    /// `None` if the quorum does not confirm that: a controller that was frozen must not tell its broker that
-    /// all is well (R6). `None` also while the broker's fencing is undecided (M16).
+    /// Passes a heartbeat to the controller. `hash` is the rolling hash of the broker's image at `heartbeat.applied`.
+    ///
+    /// A reply proves that this node was the active controller after the heartbeat was sent. Returns `None` if the quorum
+    /// does not confirm that, because a controller that was frozen must not tell its broker that all is well (R6). Also
+    /// returns `None` while a proposal to fence the broker is pending (M16).
     ///
     /// # Errors
     /// [`NotActive`] if this node does not lead the quorum.
@@ -87,42 +89,43 @@ impl ControllerHandle {
     pub async fn heartbeat(
         &self,
         connection: ConnectionId,
-        beat: Heartbeat,
+        heartbeat: Heartbeat,
         hash: Option<u64>,
     ) -> Result<Option<HeartbeatReply>, NotActive> {
-        let (answer, answered) = oneshot::channel();
-        let sent = self
-            .mail
-            .send(Mail::Heartbeat {
-                connection,
-                beat,
-                hash,
-                answer,
-            })
-            .await;
-        if sent.is_ok()
-            && let Ok(reply) = answered.await
+        let (reply_to, reply) = oneshot::channel();
+        let message = Message::Heartbeat {
+            connection,
+            heartbeat,
+            hash,
+            reply_to,
+        };
+
+        if self.sender.send(message).await.is_ok()
+            && let Ok(reply) = reply.await
         {
             if reply.answer.is_withheld {
                 return Ok(None);
             }
-            let confirmed = self.quorum.confirm_leadership(CONFIRM_TIMEOUT).await;
-            return Ok(confirmed.map(|committed| HeartbeatReply {
-                applied: reply.applied.max(committed),
+            let commit_index = self.quorum.confirm_leadership(CONFIRM_TIMEOUT).await;
+            return Ok(commit_index.map(|commit_index| HeartbeatReply {
+                applied: reply.applied.max(commit_index),
                 ..reply
             }));
         }
-        let leadership = self.quorum.leadership();
-        let known = leadership.borrow();
-        Err(NotActive {
-            leader: known.leader.filter(|_| !known.is_self),
-        })
+
+        let leadership = *self.quorum.leadership().borrow();
+        let leader = if leadership.is_self {
+            None
+        } else {
+            leadership.leader
+        };
+        Err(NotActive { leader })
     }
 
-    /// Reports that a connection has ended. `reset`: it broke, and was not closed in order.
+    /// Reports that a connection has ended. `reset` is true if it broke instead of being closed cleanly.
     #[boxed]
     pub async fn session_ended(&self, connection: ConnectionId, reset: bool) {
-        let mail = Mail::ConnectionEnded { connection, reset };
-        let _stopped = self.mail.send(mail).await;
+        let message = Message::ConnectionEnded { connection, reset };
+        let _ = self.sender.send(message).await;
     }
 }

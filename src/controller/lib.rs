@@ -1,5 +1,6 @@
-//! The active controller: runs `liveness` and the planner on the node that leads the metadata quorum. Its proposals name
-//! its Raft term, so a controller that was replaced without noticing changes nothing.
+//! The active controller, which runs `liveness` and the replica planner on the node that leads the metadata quorum.
+//!
+//! Its proposals carry its Raft term, so a controller that has been replaced without noticing cannot change anything.
 
 mod active;
 mod agreement;

@@ -1,4 +1,4 @@
-//! Runs the planner on the active controller, and asks the brokers for their loads (OPS-4, OPS-15).
+//! Runs the replica planner on the active controller, and collects the brokers' load reports for it (OPS-4, OPS-15).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,76 +14,86 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
-/// How often the planner looks whether it has to run.
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+/// The interval between checks of whether the planner needs to run.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a broker may take to report its load.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(2);
-/// Brokers that are asked at a time.
-const MAX_ASKED: usize = 64;
+/// The maximum number of brokers whose load is requested at a time.
+const MAX_CONCURRENT_REQUESTS: usize = 64;
 
-/// Asks brokers for their loads.
+/// Requests load reports from brokers.
 #[async_trait]
 pub trait LoadSource: Send + Sync {
-    /// Asks the broker at this internal address. `None` if it does not answer.
-    async fn load(&self, at: &Endpoint) -> Option<BrokerLoad>;
+    /// Requests the report of the broker at this internal address. Returns `None` if it does not respond.
+    async fn load(&self, address: &Endpoint) -> Option<BrokerLoad>;
 }
 
-/// The planner's last run, while this node is the active controller.
+/// Publishes the planner's latest plan, or `None` unless this node is the active controller.
 pub type LastPlan = watch::Sender<Option<Arc<Plan>>>;
 
-/// Adds the reports of these brokers to `loads`, as of `now`. Leaves out those that are gone, or take longer than `patience`.
+/// Requests the load reports of `nodes` and adds them to `loads` with the time `now`. Skips brokers that are gone or do
+/// not respond within `request_timeout`.
 #[boxed]
 pub async fn gather_loads(
     source: &dyn LoadSource,
     image: &MetadataImage,
     nodes: Vec<NodeId>,
-    patience: Duration,
-    (loads, now): (&mut Loads, Duration),
+    request_timeout: Duration,
+    loads: &mut Loads,
+    now: Duration,
 ) {
-    let ask = |node| async move {
-        let broker = image.broker(node).filter(|known| !known.is_gone())?;
-        Some((
-            node,
-            timeout(patience, source.load(&broker.internal))
-                .await
-                .ok()??,
-        ))
+    let request = |node| async move {
+        let broker = image.broker(node).filter(|broker| !broker.is_gone())?;
+        let response = timeout(request_timeout, source.load(&broker.internal)).await;
+        Some((node, response.ok()??))
     };
-    let mut answers = stream::iter(nodes).map(ask).buffer_unordered(MAX_ASKED);
-    while let Some(answer) = answers.next().await {
-        if let Some((node, load)) = answer {
+
+    let mut reports = stream::iter(nodes)
+        .map(request)
+        .buffer_unordered(MAX_CONCURRENT_REQUESTS);
+    while let Some(report) = reports.next().await {
+        if let Some((node, load)) = report {
             loads.add(node, load, now);
         }
     }
 }
 
-/// Plans whenever this node leads the quorum. Never returns.
+/// Runs the planner whenever this node leads the quorum. Never returns.
 #[boxed]
-pub async fn run_planner(quorum: QuorumHandle, source: Arc<dyn LoadSource>, last: LastPlan) {
+pub async fn run_planner(quorum: QuorumHandle, source: Arc<dyn LoadSource>, last_plan: LastPlan) {
     let mut leadership = quorum.leadership();
     loop {
-        let elected = leadership
-            .wait_for(|now| now.is_self)
+        let term = leadership
+            .wait_for(|current| current.is_self)
             .await
-            .map(|now| now.term);
-        let Ok(term) = elected else {
+            .map(|current| current.term);
+        let Ok(term) = term else {
             return std::future::pending().await;
         };
+
         tokio::select! {
-            _ = leadership.wait_for(|now| !now.is_self || now.term != term) => {}
-            () = plan_in_term(&quorum, &*source, &last, term) => {}
+            _ = leadership.wait_for(|current| !current.is_self || current.term != term) => {}
+            () = plan_in_term(&quorum, &*source, &last_plan, term) => {}
         }
-        last.send_replace(None);
+        last_plan.send_replace(None);
     }
 }
 
 /// Whether a move has ended, or a broker or a setting has changed.
-fn calls_for_a_run(old: &MetadataImage, new: &MetadataImage) -> bool {
+fn needs_replanning(old: &MetadataImage, new: &MetadataImage) -> bool {
     let states = |image: &MetadataImage| {
         let brokers = image.brokers().values();
         brokers
-            .map(|it| (it.node, it.epoch, it.state, it.mark, it.disk))
+            .map(|broker| {
+                (
+                    broker.node,
+                    broker.epoch,
+                    broker.state,
+                    broker.mark,
+                    broker.disk,
+                )
+            })
             .collect::<Vec<_>>()
     };
     old.settings() != new.settings()
@@ -91,45 +101,67 @@ fn calls_for_a_run(old: &MetadataImage, new: &MetadataImage) -> bool {
         || !old.brokers().ptr_eq(new.brokers()) && states(old) != states(new)
 }
 
-async fn plan_in_term(quorum: &QuorumHandle, source: &dyn LoadSource, last: &LastPlan, term: Term) {
-    let (timing, start) = (BalanceTiming::default(), Instant::now());
+async fn plan_in_term(
+    quorum: &QuorumHandle,
+    source: &dyn LoadSource,
+    last_plan: &LastPlan,
+    term: Term,
+) {
+    let timing = BalanceTiming::default();
+    let start = Instant::now();
     let mut planner = Planner::new(timing);
-    let (mut seen, mut runs_at, mut asks_at) = (quorum.image(), start, start);
+    let mut last_image = quorum.image();
+    let mut next_run = start;
+    let mut next_load_refresh = start;
+
     loop {
-        // Also at first: a failover needs the processor.
-        sleep(LOOK_INTERVAL).await;
-        let newest = quorum.image();
-        let is_due = calls_for_a_run(&seen, &newest) || runs_at <= Instant::now();
-        seen = newest;
+        // Sleep before the first run too, to leave the CPU to the failover that made this node the controller.
+        sleep(POLL_INTERVAL).await;
+
+        let image = quorum.image();
+        let is_due = needs_replanning(&last_image, &image) || next_run <= Instant::now();
+        last_image = image;
         if !is_due {
             continue;
         }
-        runs_at = Instant::now() + timing.interval.min(seen.settings().replace_after / 4);
-        let asks_all = asks_at <= Instant::now();
-        if asks_all {
-            asks_at = Instant::now() + timing.load_interval;
+        next_run = Instant::now() + timing.interval.min(last_image.settings().replace_after / 4);
+
+        // Between full refreshes, request only the loads that are still missing.
+        let refresh_all = next_load_refresh <= Instant::now();
+        if refresh_all {
+            next_load_refresh = Instant::now() + timing.load_interval;
         }
-        let brokers = seen.brokers().keys().copied();
+        let brokers = last_image.brokers().keys().copied();
         let nodes = brokers
-            .filter(|node| asks_all || planner.loads.of(*node).is_none())
+            .filter(|node| refresh_all || planner.loads.of(*node).is_none())
             .collect();
-        let into = (&mut planner.loads, start.elapsed());
-        gather_loads(source, &seen, nodes, LOAD_TIMEOUT, into).await;
+        let now = start.elapsed();
+        gather_loads(
+            source,
+            &last_image,
+            nodes,
+            LOAD_TIMEOUT,
+            &mut planner.loads,
+            now,
+        )
+        .await;
+
         let image = quorum.image();
-        let run = tokio::task::spawn_blocking(move || {
+        let task = tokio::task::spawn_blocking(move || {
             let plan = planner.plan(&image, start.elapsed(), Timestamp::now());
             (planner, plan)
         });
-        let Ok((returned, plan)) = run.await else {
+        let Ok((updated_planner, plan)) = task.await else {
             return;
         };
-        planner = returned;
+        planner = updated_planner;
+
         propose(quorum, term, &plan).await;
         if !plan.changes.is_empty() {
-            // Short moves begin and end between two looks.
-            runs_at = runs_at.min(Instant::now() + LOOK_INTERVAL);
+            // A short move can begin and end between two polls, where `needs_replanning` would not notice it.
+            next_run = next_run.min(Instant::now() + POLL_INTERVAL);
         }
-        last.send_replace(Some(Arc::new(plan)));
+        last_plan.send_replace(Some(Arc::new(plan)));
     }
 }
 
@@ -144,8 +176,9 @@ async fn propose(quorum: &QuorumHandle, term: Term, plan: &Plan) {
         let changes = plan.changes.clone();
         commands.push(Command::AlterReplicas { changes });
     }
+
     for command in commands {
-        // The next run finds what is still to do.
+        // A failed proposal is not retried here, because the next run plans the change again.
         if let Err(error) = quorum
             .propose_in_term(term, vec![command], PROPOSE_TIMEOUT)
             .await

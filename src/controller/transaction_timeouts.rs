@@ -1,7 +1,7 @@
 //! Aborts the transactions that the image shows as ongoing for longer than their timeout (TX-9).
 //!
-//! Partition leaders time out the transactions that have records. This covers those without any, whose staged offsets would
-//! otherwise keep the next owner of their partitions waiting.
+//! Partition leaders time out the transactions that have records. This module covers transactions without any records,
+//! whose staged offsets would otherwise block the next owner of their partitions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,12 +16,12 @@ use tracing::{debug, info};
 /// The interval between two checks. A transaction is aborted up to twice this long after its timeout.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The most aborts in one entry of the metadata log. The next check proposes the others.
+/// The maximum number of aborts in one metadata log entry. The next check proposes the rest.
 const MAX_ABORTS: usize = 1_000;
 
 /// Checks the timeouts whenever this node leads the quorum. Never returns.
 ///
-/// A timeout counts from when this node first sees the transaction as the active controller, by its monotonic clock.
+/// A timeout starts when this node, as the active controller, first sees the transaction. It uses the monotonic clock.
 #[boxed]
 pub async fn run_transaction_timeouts(quorum: QuorumHandle) {
     let mut leadership = quorum.leadership();

@@ -92,8 +92,15 @@ impl<'a> Replicas<'a> {
 
     async fn loads(self, image: &MetadataImage) -> Loads {
         let (mut loads, nodes) = (Loads::default(), image.brokers().keys().copied().collect());
-        let into = (&mut loads, Duration::ZERO);
-        gather_loads(self.gateway.forward(), image, nodes, LOAD_TIMEOUT, into).await;
+        gather_loads(
+            self.gateway.forward(),
+            image,
+            nodes,
+            LOAD_TIMEOUT,
+            &mut loads,
+            Duration::ZERO,
+        )
+        .await;
         loads
     }
 

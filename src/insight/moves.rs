@@ -230,13 +230,13 @@ impl Insight {
             .chain(image.brokers().keys().copied().filter(|_| of_all))
             .collect();
         let mut loads = Loads::default();
-        let into = (&mut loads, Duration::ZERO);
         gather_loads(
             &*self.state.others,
             image,
             nodes.into_iter().collect(),
             PATIENCE,
-            into,
+            &mut loads,
+            Duration::ZERO,
         )
         .await;
         Arc::clone(
