@@ -1,8 +1,8 @@
-//! Addresses that others connect to.
+//! Validates advertised addresses.
 
 use quorate_types::Endpoint;
 
-/// Parses an address that clients or other nodes connect to. It must name one host.
+/// Parses an address that clients or other nodes connect to. Wildcard addresses are rejected.
 pub(crate) fn parse_advertised(text: &str) -> Result<Endpoint, String> {
     let endpoint: Endpoint = text.parse().map_err(|why| format!("{why}"))?;
     if endpoint.is_unspecified() {

@@ -1,4 +1,4 @@
-//! The settings of the whole cluster. They are part of the metadata, and apply while the nodes run (OPS-29).
+//! Cluster-wide settings. They are stored in the metadata, and changes take effect without a restart (OPS-29).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,14 +7,14 @@ use crate::throttles::Throttle;
 use crate::topic_setting::InvalidSetting;
 use crate::units::{format_bytes, format_duration, parse_bytes, parse_duration};
 
-/// Which moves the planner begins (OPS-18).
+/// Determines which replica moves the planner starts (OPS-18).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BalanceMode {
-    /// All of them.
+    /// All moves.
     On,
-    /// Only those off brokers that are dead, drain or leave.
+    /// Only moves away from brokers that are dead, draining or leaving.
     Repair,
-    /// None.
+    /// No moves.
     Off,
 }
 
@@ -27,13 +27,13 @@ const MODES: [(&str, BalanceMode); 3] = [
 /// The settings of the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClusterSettings {
-    /// Bytes a second that moves copy into one node, at least 1.
+    /// The maximum bytes per second that replica moves copy to one node. At least 1.
     pub move_bytes: u64,
-    /// How long a broker must be gone before others get its replicas, at least a second.
+    /// How long a broker must be down before its replicas move to other brokers. At least one second.
     pub replace_after: Duration,
-    /// Which moves the planner begins.
+    /// Which replica moves the planner starts.
     pub balance: BalanceMode,
-    /// The most partitions of all topics together, at least 1. Tenants share them (SEC-31).
+    /// The maximum number of partitions in the cluster, which all tenants share (SEC-31). At least 1.
     pub max_partitions: u64,
 }
 
@@ -52,13 +52,13 @@ impl ClusterSettings {
     /// The name of [`Self::move_bytes`].
     const MOVE_BYTES: &str = "move-bytes";
 
-    /// The defaults with these values. The rates of a [`Throttle`] are only checked.
+    /// Applies `config` on top of the defaults. The rates of a [`Throttle`] are validated, but not included.
     ///
     /// # Errors
     /// [`InvalidSetting`] for an unknown name, or a value out of range.
-    pub fn parse(given: &BTreeMap<String, String>) -> Result<Self, InvalidSetting> {
+    pub fn parse(config: &BTreeMap<String, String>) -> Result<Self, InvalidSetting> {
         let mut settings = Self::default();
-        for (key, value) in given {
+        for (key, value) in config {
             settings
                 .set(key, value)
                 .map_err(|reason| InvalidSetting::new(key, value, reason))?;
@@ -75,19 +75,23 @@ impl ClusterSettings {
         if names.contains(&key) || Throttle::from_key(key).is_some() {
             return Ok(());
         }
-        let known = names.join(", ");
-        Err(format!("unknown cluster setting: choose one of {known}"))
+        let names = names.join(", ");
+        Err(format!("unknown cluster setting: choose one of {names}"))
     }
 
     fn set(&mut self, key: &str, value: &str) -> Result<(), String> {
         match key {
             Self::MOVE_BYTES => {
-                let bytes = Some(parse_bytes(value)?).filter(|bytes| *bytes > 0);
-                self.move_bytes = bytes.ok_or("must be at least 1")?;
+                self.move_bytes = parse_bytes(value)?;
+                if self.move_bytes == 0 {
+                    return Err("must be at least 1".to_owned());
+                }
             }
             "replace-after" => {
-                let time = Some(parse_duration(value)?).filter(|time| time.as_secs() > 0);
-                self.replace_after = time.ok_or("must be at least 1s")?;
+                self.replace_after = parse_duration(value)?;
+                if self.replace_after < Duration::from_secs(1) {
+                    return Err("must be at least 1s".to_owned());
+                }
             }
             "max-partitions" => {
                 let count = value.parse().ok().filter(|count| *count > 0);
@@ -103,7 +107,7 @@ impl ClusterSettings {
         Ok(())
     }
 
-    /// The name, the value and the meaning of each setting.
+    /// Returns the name, the value and the help text of each setting.
     pub fn describe(&self) -> [(&'static str, String, &'static str); 4] {
         let mode = MODES.iter().filter(|(_, mode)| *mode == self.balance);
         [

@@ -1,81 +1,95 @@
-//! Settings that follow from others, unless they are given.
+//! Node settings whose defaults are derived from other settings.
 
 use std::collections::BTreeMap;
 
 use crate::key::{Key, Setting, SettingKind};
 use crate::units::{parse_bytes, parse_duration};
 
-/// A setting that is a part of another one.
+/// A setting whose default is a fraction of another setting.
 struct Derived {
     name: &'static str,
-    from: &'static str,
-    /// Numerator and denominator.
-    part: (u64, u64),
-    /// It is never less, and never more. Durations are in milliseconds.
-    least: u64,
-    most: u64,
+    /// The setting from which the default is derived.
+    base: &'static str,
+    numerator: u64,
+    denominator: u64,
+    /// The bounds of the derived value. Durations are in milliseconds.
+    min: u64,
+    max: u64,
 }
 
-const fn part(name: &'static str, from: &'static str, part: (u64, u64)) -> Derived {
+const fn fraction(
+    name: &'static str,
+    base: &'static str,
+    numerator: u64,
+    denominator: u64,
+) -> Derived {
     Derived {
         name,
-        from,
-        part,
-        least: 0,
-        most: u64::MAX,
+        base,
+        numerator,
+        denominator,
+        min: 0,
+        max: u64::MAX,
     }
 }
 
-const fn at_least(least: u64, derived: Derived) -> Derived {
-    Derived { least, ..derived }
+const fn at_least(min: u64, derived: Derived) -> Derived {
+    Derived { min, ..derived }
 }
 
 const MEMORY: &str = "memory";
 const CONNECTIONS: &str = "max-connections";
 
-/// The settings that follow from others. A test shows their values.
+/// All derived settings. The test below shows their default values.
 static DERIVED: [Derived; 7] = [
-    // Requests are received on three ports, and produced records count twice (`NodeSettings::buffer_bound`). So the
-    // parts make up the whole: 2 × 1 + 3 × 2 + 2 + 1 = 11.
-    part("produce-bytes", MEMORY, (1, 11)),
-    part("request-bytes", MEMORY, (2, 11)),
-    part("fetch-bytes", MEMORY, (2, 11)),
-    part("tail-cache-bytes", MEMORY, (1, 11)),
-    // One connection may have many calls, so few connections do not mean few calls.
-    at_least(16_384, part("max-requests", CONNECTIONS, (4, 3))),
-    at_least(4_096, part("max-streams", CONNECTIONS, (1, 3))),
+    // Requests are received on three ports, and produced records count twice (`NodeSettings::buffer_bound`), so the
+    // fractions add up to the whole: 2 × 1 + 3 × 2 + 2 + 1 = 11.
+    fraction("produce-bytes", MEMORY, 1, 11),
+    fraction("request-bytes", MEMORY, 2, 11),
+    fraction("fetch-bytes", MEMORY, 2, 11),
+    fraction("tail-cache-bytes", MEMORY, 1, 11),
+    // One connection can carry many calls, so these limits stay high even if few connections are allowed.
+    at_least(16_384, fraction("max-requests", CONNECTIONS, 4, 3)),
+    at_least(4_096, fraction("max-streams", CONNECTIONS, 1, 3)),
     Derived {
-        most: 5_000,
-        ..part("group-heartbeat-interval", "group-session-timeout", (1, 9))
+        max: 5_000,
+        ..fraction("group-heartbeat-interval", "group-session-timeout", 1, 9)
     },
 ];
 
 impl Derived {
-    fn value(&self, kind: &SettingKind, from: &str) -> Option<String> {
+    fn value(&self, kind: &SettingKind, base_value: &str) -> Option<String> {
         let whole = match kind {
-            SettingKind::Duration(_) => parse_duration(from).ok()?.as_millis().try_into().ok()?,
-            SettingKind::Bytes(_) => parse_bytes(from).ok()?,
-            _ => from.parse::<u64>().ok()?,
+            SettingKind::Duration(_) => parse_duration(base_value)
+                .ok()?
+                .as_millis()
+                .try_into()
+                .ok()?,
+            SettingKind::Bytes(_) => parse_bytes(base_value).ok()?,
+            _ => base_value.parse::<u64>().ok()?,
         };
-        let part = whole.saturating_mul(self.part.0) / self.part.1;
+
+        let number = whole.saturating_mul(self.numerator) / self.denominator;
+        let number = number.clamp(self.min, self.max);
         let range = kind.range()?;
-        let number = part.clamp(self.least, self.most);
-        Some(kind.show(number.clamp(*range.start(), *range.end())))
+        Some(kind.format(number.clamp(*range.start(), *range.end())))
     }
 }
 
-/// The setting from which another one follows.
-pub(crate) fn origin(name: &str) -> Option<&'static str> {
-    let found = DERIVED.iter().find(|derived| derived.name == name);
-    found.map(|derived| derived.from)
+/// Returns the setting from which the default of `name` is derived, if there is one.
+pub(crate) fn base_setting(name: &str) -> Option<&'static str> {
+    DERIVED
+        .iter()
+        .find(|derived| derived.name == name)
+        .map(|derived| derived.base)
 }
 
-/// Adds those that are not given.
+/// Adds the default of each derived setting that is not set explicitly.
 pub(crate) fn derive(settings: &mut BTreeMap<&'static str, Setting>) {
     for derived in &DERIVED {
         let default = Key::find(derived.name)
-            .zip(settings.get(derived.from))
-            .and_then(|(key, from)| derived.value(&key.kind, &from.value));
+            .zip(settings.get(derived.base))
+            .and_then(|(key, base)| derived.value(&key.kind, &base.value));
         if let Some(value) = default {
             settings.entry(derived.name).or_insert_with(|| Setting {
                 value,

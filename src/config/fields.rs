@@ -1,4 +1,4 @@
-//! How settings are declared, and what their texts mean.
+//! The macro that declares settings, and the conversion of their string values to typed fields.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -10,8 +10,8 @@ use crate::kafka_listener::KafkaListener;
 use crate::key::parse_controllers;
 use crate::units::{parse_bytes, parse_duration};
 
-/// Declares a table of settings, and a struct with a field for each. The comment of a field is the setting's help text.
-/// Fields in the braces after the struct's name are no settings, and begin empty.
+/// Declares a table of settings, and a struct with a field for each. The doc comment of a field is the setting's help
+/// text. The fields in the braces after the struct's name are not settings, and start with their default values.
 macro_rules! settings {
     (
         $(#[$attribute:meta])* $settings:ident { $($(#[$comment:meta])* $other:ident: $other_type:ty,)* }
@@ -30,14 +30,14 @@ macro_rules! settings {
         }
 
         impl $settings {
-            /// Reads valid texts.
+            /// Converts values that have already been validated.
             ///
             /// # Errors
-            /// The name of a setting that must be given.
-            pub(crate) fn read(texts: &$crate::fields::Texts<'_>) -> Result<Self, &'static str> {
+            /// The name of a required setting that is missing.
+            pub(crate) fn read(values: &$crate::fields::RawValues<'_>) -> Result<Self, &'static str> {
                 Ok(Self {
                     $($other: Default::default(),)*
-                    $($field: $crate::fields::Field::read(texts, $name).ok_or($name)?,)+
+                    $($field: $crate::fields::Field::read(values, $name).ok_or($name)?,)+
                 })
             }
         }
@@ -45,29 +45,29 @@ macro_rules! settings {
 }
 pub(crate) use settings;
 
-/// Valid texts of settings, by name.
-pub(crate) type Texts<'a> = BTreeMap<&'a str, &'a str>;
+/// The validated string values of settings, by name.
+pub(crate) type RawValues<'a> = BTreeMap<&'a str, &'a str>;
 
-/// Stands in [`Texts`] for the machine's name, at which others reach a node that listens on all addresses.
-pub(crate) const MACHINE: &str = "machine";
+/// The key in [`RawValues`] of the machine's host name, which a node that listens on a wildcard address advertises.
+pub(crate) const HOST_NAME: &str = "machine";
 
-/// What people may do in the web console.
+/// Determines what users may do in the web console.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConsoleMode {
-    /// Look and change.
+    /// Users can view and change the cluster.
     On,
-    /// Only look.
+    /// Users can only view the cluster.
     ReadOnly,
-    /// There is no console.
+    /// The console is disabled.
     Off,
 }
 
 /// What happens to the old records of a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CleanupPolicy {
-    /// Records are deleted by their age and the partition's size.
+    /// Whether records are deleted according to their age and the partition's size.
     pub deletes: bool,
-    /// Of all records with a key only the last one stays.
+    /// Whether only the latest record of each key is retained.
     pub compacts: bool,
 }
 
@@ -75,18 +75,18 @@ pub struct CleanupPolicy {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Millionths(pub u64);
 
-/// A type of the fields that settings have.
+/// A type that a field of the settings can have.
 pub(crate) trait Field: Sized {
-    /// Reads a setting; `None` if it has no value.
-    fn read(texts: &Texts<'_>, name: &str) -> Option<Self>;
+    /// Reads the setting `name`, or returns `None` if it has no value.
+    fn read(values: &RawValues<'_>, name: &str) -> Option<Self>;
 }
 
-/// Implements [`Field`] for types whose values follow from `text` alone.
+/// Implements [`Field`] for types that can be parsed from their own value, `text`, without any other setting.
 macro_rules! fields {
     ($text:ident; $($value:expr => $($type:ty),+;)+) => {
         $($(impl Field for $type {
-            fn read(texts: &Texts<'_>, name: &str) -> Option<Self> {
-                let $text: &str = texts.get(name)?;
+            fn read(values: &RawValues<'_>, name: &str) -> Option<Self> {
+                let $text: &str = values.get(name)?;
                 $value
             }
         })+)+
@@ -111,42 +111,43 @@ fields! { text;
     if text == "uncompressed" { Some(Self::None) } else { text.parse().ok() } => Compression;
 }
 
-/// `None` also stands for the words and numbers that mean no value, such as -1 for no limit.
+/// An optional setting. Values that mean "no value", such as -1 for no limit, also become `None`.
 impl<T: Field> Field for Option<T> {
-    fn read(texts: &Texts<'_>, name: &str) -> Option<Self> {
-        Some(T::read(texts, name))
+    fn read(values: &RawValues<'_>, name: &str) -> Option<Self> {
+        Some(T::read(values, name))
     }
 }
 
-/// The parts between commas, in lower case.
+/// A comma-separated list, converted to lowercase.
 impl Field for Vec<String> {
-    fn read(texts: &Texts<'_>, name: &str) -> Option<Self> {
-        let items = texts.get(name).copied().unwrap_or_default().split(',');
+    fn read(values: &RawValues<'_>, name: &str) -> Option<Self> {
+        let items = values.get(name).copied().unwrap_or_default().split(',');
         let parts = items.map(|item| item.trim().to_ascii_lowercase());
         Some(parts.filter(|part| !part.is_empty()).collect())
     }
 }
 
-/// `advertise` follows from `listen`, and `internal-advertise` from `internal-listen`.
+/// An advertised address. `advertise` defaults to `listen`, and `internal-advertise` to `internal-listen`.
 impl Field for Endpoint {
-    fn read(texts: &Texts<'_>, name: &str) -> Option<Self> {
-        if let Some(given) = texts.get(name) {
-            return given.parse().ok();
+    fn read(values: &RawValues<'_>, name: &str) -> Option<Self> {
+        if let Some(value) = values.get(name) {
+            return value.parse().ok();
         }
+
         let listener = name.replace("advertise", "listen");
-        let mut address: Self = texts.get(&*listener)?.parse().ok()?;
+        let mut address: Self = values.get(&*listener)?.parse().ok()?;
         if address.is_unspecified() {
-            address.host = (*texts.get(MACHINE)?).to_owned();
+            address.host = (*values.get(HOST_NAME)?).to_owned();
         }
         Some(address)
     }
 }
 
 impl Field for Vec<KafkaListener> {
-    fn read(texts: &Texts<'_>, name: &str) -> Option<Self> {
-        let listen = texts.get("listen")?.parse().ok()?;
-        let advertise = Endpoint::read(texts, "advertise")?;
-        let given = texts.get(name).copied();
-        Some(KafkaListener::of(given, &listen, &advertise))
+    fn read(values: &RawValues<'_>, name: &str) -> Option<Self> {
+        let listen = values.get("listen")?.parse().ok()?;
+        let advertise = Endpoint::read(values, "advertise")?;
+        let value = values.get(name).copied();
+        Some(KafkaListener::resolve(value, &listen, &advertise))
     }
 }

@@ -1,45 +1,46 @@
-//! Listeners for Kafka clients, as `[NAME=]BIND[@ADVERTISED],…`.
+//! Parses the `kafka-listen` setting, a list of listeners in the form `[NAME=]BIND[@ADVERTISED],…`.
 
 use quorate_types::Endpoint;
 
 use crate::address::parse_advertised;
 
 /// The port that Kafka clients expect.
-const PORT: u16 = 9092;
-/// The name of a listener that has none.
-const NAME: &str = "kafka";
-/// Switches the listeners off.
+const DEFAULT_PORT: u16 = 9092;
+/// The name of a listener that is not named explicitly.
+const DEFAULT_NAME: &str = "kafka";
+/// The value that disables all Kafka listeners.
 pub(crate) const NO_LISTENER: &str = "none";
 
 /// A listener for Kafka clients. Its clients get the addresses that brokers advertise for the listener of the same
 /// name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KafkaListener {
-    /// Its name.
+    /// The listener's name.
     pub name: String,
     /// `address:port` to listen on.
     pub listen: Endpoint,
-    /// Where its clients reach this node.
+    /// The address that is advertised to the listener's clients.
     pub advertise: Endpoint,
 }
 
-/// A listener as it is written.
-struct Written<'a> {
+/// A listener as the setting specifies it, before its advertised address gets a default.
+struct ListenerSpec<'a> {
     name: &'a str,
     listen: Endpoint,
     advertise: Option<Endpoint>,
 }
 
-fn parse(text: &str) -> Result<Vec<Written<'_>>, String> {
-    let mut listeners: Vec<Written<'_>> = Vec::new();
+fn parse(text: &str) -> Result<Vec<ListenerSpec<'_>>, String> {
+    let mut listeners: Vec<ListenerSpec<'_>> = Vec::new();
     for part in text.split(',').map(str::trim) {
-        let (name, addresses) = part.split_once('=').unwrap_or((NAME, part));
+        let (name, addresses) = part.split_once('=').unwrap_or((DEFAULT_NAME, part));
         let (listen, advertise) = match addresses.split_once('@') {
             Some((listen, advertise)) => (listen, Some(parse_advertised(advertise)?)),
             None => (addresses, None),
         };
-        let is_name = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
-        if name.is_empty() || !name.chars().all(is_name) {
+
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
+        if name.is_empty() || !name.chars().all(is_allowed) {
             return Err(format!(
                 "{name:?} is not a valid listener name; use only letters, digits, - and _"
             ));
@@ -50,7 +51,8 @@ fn parse(text: &str) -> Result<Vec<Written<'_>>, String> {
                  host=0.0.0.0:9092@127.0.0.1:9092,containers=0.0.0.0:19092@quorate-1:19092"
             ));
         }
-        listeners.push(Written {
+
+        listeners.push(ListenerSpec {
             name,
             listen: listen.parse().map_err(|why| format!("{why}"))?,
             advertise,
@@ -59,36 +61,41 @@ fn parse(text: &str) -> Result<Vec<Written<'_>>, String> {
     Ok(listeners)
 }
 
-/// Checks a list of listeners and returns it in its usual form.
+/// Validates a list of listeners and returns it in canonical form.
 pub(crate) fn check(text: &str) -> Result<String, String> {
     if text == NO_LISTENER {
         return Ok(text.to_owned());
     }
-    let shown = parse(text)?.into_iter().map(|listener| {
-        let advertise = listener.advertise.map(|at| format!("@{at}"));
-        let (name, listen) = (listener.name, listener.listen);
-        format!("{name}={listen}{}", advertise.unwrap_or_default())
+
+    let items = parse(text)?.into_iter().map(|spec| match spec.advertise {
+        Some(advertise) => format!("{}={}@{advertise}", spec.name, spec.listen),
+        None => format!("{}={}", spec.name, spec.listen),
     });
-    Ok(shown.collect::<Vec<_>>().join(","))
+    Ok(items.collect::<Vec<_>>().join(","))
 }
 
 impl KafkaListener {
-    /// The listeners of a node: those in `setting`, or one on Kafka's usual port. They listen and are reached on the
-    /// hosts of the port for gRPC clients, unless they have their own.
-    pub(crate) fn of(setting: Option<&str>, listen: &Endpoint, advertise: &Endpoint) -> Vec<Self> {
-        let written = match setting {
+    /// Returns the listeners in `setting`, or a single listener on Kafka's usual port if there is no setting. `listen` and
+    /// `advertise` are the addresses for gRPC clients, which supply the hosts that a listener does not specify.
+    pub(crate) fn resolve(
+        setting: Option<&str>,
+        listen: &Endpoint,
+        advertise: &Endpoint,
+    ) -> Vec<Self> {
+        let specs = match setting {
             Some(NO_LISTENER) => return Vec::new(),
             Some(text) => parse(text).unwrap_or_default(),
-            None => vec![Written {
-                name: NAME,
+            None => vec![ListenerSpec {
+                name: DEFAULT_NAME,
                 listen: Endpoint {
                     host: listen.host.clone(),
-                    port: PORT,
+                    port: DEFAULT_PORT,
                 },
                 advertise: None,
             }],
         };
-        let with_address = |listener: Written<'_>| {
+
+        let with_address = |listener: ListenerSpec<'_>| {
             let port = listener.listen.port;
             let host = if listener.listen.is_unspecified() {
                 advertise.host.clone()
@@ -101,7 +108,7 @@ impl KafkaListener {
                 listen: listener.listen,
             }
         };
-        written.into_iter().map(with_address).collect()
+        specs.into_iter().map(with_address).collect()
     }
 }
 
@@ -113,7 +120,7 @@ mod tests {
     fn a_listener_advertises_an_address_that_clients_can_reach() {
         let parsed = |written: Option<&str>| {
             let (listen, advertise) = ("0.0.0.0:7070", "node-1:7070");
-            let listeners = KafkaListener::of(
+            let listeners = KafkaListener::resolve(
                 written,
                 &listen.parse().unwrap(),
                 &advertise.parse().unwrap(),

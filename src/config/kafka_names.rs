@@ -1,6 +1,6 @@
-//! Kafka's names for settings, for people who try them.
+//! Maps Kafka's broker settings to their Quorate equivalents, so that the error for a Kafka name can suggest ours.
 
-/// Kafka's names, and ours.
+/// Pairs of a Kafka setting and its Quorate equivalent.
 const NAMES: [(&str, &str); 43] = [
     ("advertised.listeners", "kafka-listen"),
     ("auto.create.topics.enable", "auto-create-topics"),
@@ -56,11 +56,13 @@ const NAMES: [(&str, &str); 43] = [
     ("zookeeper.session.timeout.ms", "broker-session-timeout"),
 ];
 
-/// Our name for a setting of Kafka, which may be written with any separators.
-pub(crate) fn ours(name: &str) -> Option<&'static str> {
+/// Returns the Quorate equivalent of a Kafka setting, whose words may be separated by `.`, `-` or `_`.
+pub(crate) fn equivalent(name: &str) -> Option<&'static str> {
     let normalized = name.to_lowercase().replace(['-', '_'], ".");
-    let found = NAMES.iter().find(|(kafkas, _)| *kafkas == normalized);
-    found.map(|(_, ours)| *ours)
+    NAMES
+        .iter()
+        .find(|(kafka_name, _)| *kafka_name == normalized)
+        .map(|(_, quorate_name)| *quorate_name)
 }
 
 #[cfg(test)]
@@ -77,6 +79,6 @@ mod tests {
                 "{kafkas}: {ours}"
             );
         }
-        assert_eq!(ours("LOG_DIRS"), Some("data-dir"));
+        assert_eq!(equivalent("LOG_DIRS"), Some("data-dir"));
     }
 }

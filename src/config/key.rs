@@ -1,4 +1,5 @@
-//! The settings of a node. Each has one name for the file, the environment and the command line.
+//! The definition of a node setting and the validation of its value. One name serves for the file, the environment
+//! and the command line.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -23,11 +24,11 @@ pub enum SettingKind {
     Endpoint,
     /// Listeners for Kafka clients: `[name=]host:port[@host:port],…`, or `none`.
     KafkaListeners,
-    /// The voters: `node@host:port,…`.
+    /// The voters of the metadata quorum: `node@host:port,…`.
     Controllers,
     /// Any text.
     Text,
-    /// Log levels: one for everything, and any number for single modules.
+    /// A default log level, optionally followed by levels for individual modules.
     Levels,
     /// One of these words.
     Word(&'static [&'static str]),
@@ -39,40 +40,40 @@ pub enum SettingKind {
     Count(RangeInclusive<u64>),
 }
 
-/// One setting of a node.
+/// The definition of a node setting.
 #[derive(Debug, Clone)]
 pub struct Key {
-    /// The name in the file and of the flag. The environment has another form ([`Self::variable`]).
+    /// The name in the config file and on the command line. [`Self::variable`] gives the environment variable.
     pub name: &'static str,
     /// The type and range of its value.
     pub kind: SettingKind,
-    /// The default, written as in a file.
+    /// The default value, in the notation of the config file.
     pub default: Option<&'static str>,
     /// Its description in `quorate server --help`.
     pub help: &'static str,
-    /// Not shown in the help.
+    /// Whether the help omits the setting.
     pub hidden: bool,
 }
 
 /// The effective value of a setting.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Setting {
-    /// The value, written as in a file.
+    /// The value, in the notation of the config file.
     pub value: String,
     /// Its source: `default`, a file and line, a variable or a flag.
     pub source: String,
 }
 
 impl Key {
-    /// Its name in the environment: `QUORATE_DATA_DIR` for `data-dir`.
+    /// Returns the name of the environment variable: `QUORATE_DATA_DIR` for `data-dir`.
     pub fn variable(&self) -> String {
         format!("QUORATE_{}", self.name.to_uppercase().replace('-', "_"))
     }
 
-    /// Checks a value and returns it in its usual form.
+    /// Validates a value and returns it in canonical form.
     ///
     /// # Errors
-    /// Says which values are valid.
+    /// A message that says which values are valid.
     pub fn check(&self, value: &str) -> Result<String, String> {
         self.kind.check(value)
     }
@@ -82,11 +83,12 @@ impl SettingKind {
     fn check(&self, value: &str) -> Result<String, String> {
         let within = |range: &RangeInclusive<u64>, number: u64| {
             if range.contains(&number) {
-                return Ok(self.show(number));
+                Ok(self.format(number))
+            } else {
+                Err(format!("must be from {self}"))
             }
-            let (low, high) = (self.show(*range.start()), self.show(*range.end()));
-            Err(format!("must be from {low} to {high}"))
         };
+
         match self {
             Self::Node => match value.parse::<NodeId>() {
                 Ok(node) if node.get() > 0 => Ok(node.to_string()),
@@ -100,8 +102,10 @@ impl SettingKind {
             Self::KafkaListeners => kafka_listener::check(value),
             Self::Controllers => {
                 let controllers = parse_controllers(value)?;
-                let shown = controllers.iter().map(|(node, at)| format!("{node}@{at}"));
-                Ok(shown.collect::<Vec<_>>().join(","))
+                let items = controllers
+                    .iter()
+                    .map(|(node, endpoint)| format!("{node}@{endpoint}"));
+                Ok(items.collect::<Vec<_>>().join(","))
             }
             Self::Path | Self::Text if value.is_empty() => Err("must not be empty".to_owned()),
             Self::Path | Self::Text => Ok(value.to_owned()),
@@ -116,14 +120,13 @@ impl SettingKind {
             Self::Bytes(range) => within(range, parse_bytes(value)?),
             Self::Count(range) => match value.parse() {
                 Ok(number) => within(range, number),
-                Err(_) => within(range, u64::MAX)
-                    .map_err(|reason| format!("must be a whole number, {}", &reason[8..])),
+                Err(_) => Err(format!("must be a whole number, from {self}")),
             },
         }
     }
 
-    /// A number as it is written: milliseconds as a duration, bytes as a size.
-    pub(crate) fn show(&self, number: u64) -> String {
+    /// Formats a number with its unit: milliseconds as a duration, and bytes as a size.
+    pub(crate) fn format(&self, number: u64) -> String {
         match self {
             Self::Duration(_) => format_duration(Duration::from_millis(number)),
             Self::Bytes(_) => format_bytes(number),
@@ -131,7 +134,7 @@ impl SettingKind {
         }
     }
 
-    /// The range of a number.
+    /// The valid range, if the value is numeric.
     pub(crate) fn range(&self) -> Option<&RangeInclusive<u64>> {
         match self {
             Self::Duration(range) | Self::Bytes(range) | Self::Count(range) => Some(range),
@@ -157,11 +160,12 @@ impl SettingKind {
     }
 }
 
-/// The range in words; empty if there is none.
+/// Describes the valid range or words. Empty for all other kinds.
 impl fmt::Display for SettingKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(range) = self.range() {
-            let (low, high) = (self.show(*range.start()), self.show(*range.end()));
+            let low = self.format(*range.start());
+            let high = self.format(*range.end());
             return write!(f, "{low} to {high}");
         }
         match self {
@@ -171,17 +175,17 @@ impl fmt::Display for SettingKind {
     }
 }
 
-/// Accepts `info` and `info,quorate_broker=debug`. Refuses a misspelt level, which the log filter
-/// would take for the name of a module.
+/// Accepts `info` and `info,quorate_broker=debug`. Rejects a misspelled level, which the log filter would mistake for
+/// the name of a module.
 fn check_levels(text: &str) -> Result<(), String> {
     const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
     for part in text.split(',') {
         let (name, level) = part.split_once('=').unwrap_or(("all", part));
-        let named = !name.is_empty()
+        let is_valid_name = !name.is_empty()
             && name
                 .chars()
                 .all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | ':'));
-        if !named || !LEVELS.contains(&level) {
+        if !is_valid_name || !LEVELS.contains(&level) {
             return Err(format!(
                 "{part:?} is not a log level; use {}, or module=level as in quorate_broker=debug",
                 LEVELS.join(", ")
@@ -194,19 +198,20 @@ fn check_levels(text: &str) -> Result<(), String> {
 /// Parses `1@host:port,2@host:port,…`.
 ///
 /// # Errors
-/// Says what is wrong with the list.
+/// A message that says what is wrong with the list.
 pub fn parse_controllers(text: &str) -> Result<Vec<(NodeId, Endpoint)>, String> {
     let mut controllers: Vec<(NodeId, Endpoint)> = Vec::new();
     for part in text.split(',').map(str::trim) {
-        let wrong =
+        let malformed =
             || format!("{part:?} must have the form node@host:port, such as 1@127.0.0.1:7071");
-        let (id, address) = part.split_once('@').ok_or_else(wrong)?;
-        let parsed = id.parse().ok().filter(|node: &NodeId| node.get() > 0);
-        let node = parsed.ok_or_else(wrong)?;
+        let (id, address) = part.split_once('@').ok_or_else(malformed)?;
+        let node = id.parse().ok().filter(|node: &NodeId| node.get() > 0);
+        let node = node.ok_or_else(malformed)?;
         let endpoint = parse_advertised(address).map_err(|why| format!("node {node}: {why}"))?;
+
         if controllers
             .iter()
-            .any(|(other, at)| *other == node || *at == endpoint)
+            .any(|(other_node, other_endpoint)| *other_node == node || *other_endpoint == endpoint)
         {
             return Err(format!(
                 "{part:?}: this node ID or address appears in the list twice"
@@ -214,6 +219,7 @@ pub fn parse_controllers(text: &str) -> Result<Vec<(NodeId, Endpoint)>, String> 
         }
         controllers.push((node, endpoint));
     }
+
     if ![1, 3, 5].contains(&controllers.len()) {
         let count = controllers.len();
         return Err(format!(

@@ -1,4 +1,4 @@
-//! All settings of a node.
+//! The table of all node settings. The doc comment of each setting is its text in `quorate server --help`.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -25,8 +25,8 @@ const fn key(
     }
 }
 
-/// A setting that hardly anybody needs: it follows from another one (`derived`), its default suits everybody, or it is
-/// for tests. It works all the same, also in files that were written when the help still showed it.
+/// Declares a setting that works like any other but is omitted from the help, because it is derived from another setting,
+/// rarely needs to be changed, or exists for tests.
 const fn hidden(
     name: &'static str,
     help: &'static str,
@@ -51,8 +51,8 @@ pub const MAX_GROUP_BYTES: u64 = 8 * MIB;
 settings! {
     /// The settings of one node.
     NodeSettings {
-        /// The settings that were given, also those for new topics, by name. All others have their defaults.
-        given: BTreeMap<String, Setting>,
+        /// The node settings and topic defaults that were set explicitly, by name. All others have their default values.
+        explicit: BTreeMap<String, Setting>,
         /// Defaults for topics that are created through this node.
         topic_defaults: BTreeMap<String, String>,
     }
@@ -135,7 +135,7 @@ settings! {
     log_level: String = key("log-level", Kind::Levels, Some("info,openraft=error,sled=warn"));
     /// Format of the log output
     log_format: String = key("log-format", Kind::Word(&["text", "json"]), Some("text"));
-    // Those below are hidden.
+    // The remaining settings, except `max-streams`, are omitted from the help.
     /// Maximum transaction timeout that a producer may request. An open transaction blocks
     /// read-committed consumers
     transaction_timeout_max: Duration = hidden("transaction-timeout-max", Kind::Duration(SECOND..=24 * HOUR), Some("15m"));

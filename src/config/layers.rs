@@ -15,8 +15,7 @@ use crate::topic::TopicSettings;
 use crate::{derived, kafka_names};
 
 const PREFIX: &str = "QUORATE_";
-/// Variables with the prefix that are not a node's settings: other commands or the compose file use
-/// them.
+/// Environment variables that have the prefix but are not node settings. Other commands or the compose file use them.
 const OTHER_VARIABLES: [&str; 12] = [
     "QUORATE_BOOTSTRAP",
     "QUORATE_OUTPUT",
@@ -32,11 +31,11 @@ const OTHER_VARIABLES: [&str; 12] = [
     "QUORATE_KAFKA_PORT_3",
 ];
 
-/// A setting that keeps the node from starting.
+/// An invalid setting, which prevents the node from starting.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{place}: {what}")]
 pub struct ConfigError {
-    /// The source: a file and line, a variable or a flag; the setting's name if it has no source.
+    /// Where the setting came from: a file and line, a variable or a flag. For a missing setting, its name.
     pub place: String,
     /// The setting and why it is wrong.
     pub what: String,
@@ -54,17 +53,17 @@ impl ConfigError {
     }
 
     fn unknown(place: impl Into<String>, name: &str) -> Self {
-        let unknown = Self::new(place, format!("{name}: unknown setting"));
-        unknown.hint(match kafka_names::ours(name) {
-            Some(ours) if is_topic_setting(ours) => {
+        let hint = match kafka_names::equivalent(name) {
+            Some(equivalent) if is_topic_setting(equivalent) => {
                 format!(
-                    "use \"{ours}\" instead, including the quotes; it can be set only in the \
+                    "use \"{equivalent}\" instead, including the quotes; it can be set only in the \
                      --config file"
                 )
             }
-            Some(ours) => format!("the equivalent Quorate setting is {ours}"),
-            None => nearest(name),
-        })
+            Some(equivalent) => format!("the equivalent Quorate setting is {equivalent}"),
+            None => suggest_similar(name),
+        };
+        Self::new(place, format!("{name}: unknown setting")).hint(hint)
     }
 
     fn hint(mut self, hint: impl Into<String>) -> Self {
@@ -72,21 +71,24 @@ impl ConfigError {
         self
     }
 
-    /// The setting `name` has an invalid value.
+    /// Creates the error for an invalid value of the setting `name`.
     pub(crate) fn value(place: &str, name: &str, value: &str, why: &str) -> Self {
-        let found = Key::find(name);
-        let default = match (found.and_then(|key| key.default), derived::origin(name)) {
-            (Some(default), _) => Some(format!("omit the setting to use the default, {default}")),
-            (None, Some(from)) => Some(format!("omit the setting to derive it from {from}")),
-            (None, None) => None,
-        };
-        let text = "see `quorate server --help` for a description of the setting";
-        let help = found.filter(|key| !key.hidden).map(|_| text.to_owned());
-        let hint: Vec<String> = default.into_iter().chain(help).collect();
+        let key = Key::find(name);
+
+        let mut hints = Vec::new();
+        if let Some(default) = key.and_then(|key| key.default) {
+            hints.push(format!("omit the setting to use the default, {default}"));
+        } else if let Some(base) = derived::base_setting(name) {
+            hints.push(format!("omit the setting to derive it from {base}"));
+        }
+        if key.is_some_and(|key| !key.hidden) {
+            hints.push("see `quorate server --help` for a description of the setting".to_owned());
+        }
+
         Self {
             place: place.to_owned(),
             what: format!("{name} = {value:?}: {why}"),
-            hint: Some(hint.join("; ")),
+            hint: Some(hints.join("; ")),
         }
     }
 }
@@ -103,7 +105,7 @@ pub struct Layers {
 pub struct Resolved {
     /// A node's settings by name.
     pub node: BTreeMap<&'static str, Setting>,
-    /// Defaults for new topics from the file, by Kafka's names.
+    /// The defaults for new topics that the file sets, by their Kafka names.
     pub topic: BTreeMap<String, Setting>,
 }
 
@@ -138,6 +140,7 @@ impl Default for Layers {
                 });
             }
         }
+
         Self {
             figment,
             topic: BTreeMap::new(),
@@ -150,12 +153,13 @@ impl Layers {
         let Some(key) = Key::find(name) else {
             return Err(ConfigError::unknown(place, name));
         };
-        let checked = key
+        let value = key
             .check(value)
             .map_err(|why| ConfigError::value(&place, name, value, &why))?;
+
         self.figment = self.figment.merge(SingleSetting {
             name: name.to_owned(),
-            value: checked,
+            value,
             place,
         });
         Ok(self)
@@ -174,25 +178,27 @@ impl Layers {
 
     fn toml(mut self, file: &str, text: &str) -> Result<Self, ConfigError> {
         type Table = BTreeMap<Spanned<String>, Spanned<toml::Value>>;
-        let line = |at: usize| text[..at.min(text.len())].matches('\n').count() + 1;
+        let line = |position: usize| text[..position.min(text.len())].matches('\n').count() + 1;
         let table: Table = toml::from_str(text).map_err(|error| {
-            let at = error.span().map_or(1, |span| line(span.start));
-            ConfigError::new(format!("{file}:{at}"), error.message().to_owned())
+            let line_number = error.span().map_or(1, |span| line(span.start));
+            ConfigError::new(format!("{file}:{line_number}"), error.message().to_owned())
         })?;
+
         for (key, value) in table {
             let place = format!("{file}:{}", line(key.span().start));
             let name = key.into_inner();
             let text_value = flag_text(value.get_ref()).ok_or_else(|| {
-                if let Some(kafkas) = kafkas_name(&name, value.get_ref()) {
-                    return ConfigError::unknown(&place, &kafkas);
+                if let Some(kafka_name) = find_kafka_name(&name, value.get_ref()) {
+                    return ConfigError::unknown(&place, &kafka_name);
                 }
                 let what = format!("{name}: must be a string, a number or a list of strings");
                 let hint = "put the name of a topic setting in quotes: \"segment.bytes\" = 1048576";
                 ConfigError::new(&place, what).hint(hint)
             })?;
+
             if is_topic_setting(&name) {
-                let one = BTreeMap::from([(name.clone(), text_value.clone())]);
-                TopicSettings::parse(&one)
+                let config = BTreeMap::from([(name.clone(), text_value.clone())]);
+                TopicSettings::parse(&config)
                     .map_err(|invalid| ConfigError::new(&place, invalid.to_string()))?;
                 let setting = Setting {
                     value: text_value,
@@ -203,10 +209,11 @@ impl Layers {
                 self = self.set(&name, &text_value, place)?;
             }
         }
+
         Ok(self)
     }
 
-    /// Adds the variables of the environment that begin with `QUORATE_`.
+    /// Adds the environment variables that begin with `QUORATE_`.
     ///
     /// # Errors
     /// [`ConfigError`] names the variable with an unknown setting or an invalid value.
@@ -218,23 +225,27 @@ impl Layers {
             let Some(variable) = os_name.to_str().filter(|name| name.starts_with(PREFIX)) else {
                 continue;
             };
-            let rest = &variable[PREFIX.len()..];
-            if OTHER_VARIABLES.contains(&variable) || is_service_link(rest, &os_value) {
+
+            let suffix = &variable[PREFIX.len()..];
+            if OTHER_VARIABLES.contains(&variable) || is_service_link(suffix, &os_value) {
                 continue;
             }
-            let name = rest.to_lowercase().replace('_', "-");
+
+            let name = suffix.to_lowercase().replace('_', "-");
             let place = format!("environment, {variable}");
             let value = os_value.to_str().ok_or_else(|| {
                 ConfigError::new(&place, format!("{name}: the value is not UTF-8"))
             })?;
-            let topic = name.replace('-', ".");
-            if is_topic_setting(&topic) {
+
+            let topic_setting = name.replace('-', ".");
+            if is_topic_setting(&topic_setting) {
                 let what = format!(
-                    "{topic}: defaults for new topics can be set only in the --config file"
+                    "{topic_setting}: defaults for new topics can be set only in the --config file"
                 );
                 let hint = "for a single topic, use `quorate topic create NAME --config …`";
                 return Err(ConfigError::new(place, what).hint(hint));
             }
+
             self = self.set(&name, value, place)?;
         }
         Ok(self)
@@ -258,17 +269,18 @@ impl Layers {
     pub fn resolve(&self) -> Resolved {
         let mut node = BTreeMap::new();
         for key in &KEYS {
-            let Ok(found) = self.figment.find_value(key.name) else {
+            let Ok(value) = self.figment.find_value(key.name) else {
                 continue;
             };
-            let origin = self.figment.get_metadata(found.tag());
-            let source = match origin.and_then(|metadata| metadata.source.as_ref()) {
+            let metadata = self.figment.get_metadata(value.tag());
+            let source = match metadata.and_then(|metadata| metadata.source.as_ref()) {
                 Some(Source::Custom(place)) => place.clone(),
                 _ => "default".to_owned(),
             };
-            let value = found.into_string().unwrap_or_default();
+            let value = value.into_string().unwrap_or_default();
             node.insert(key.name, Setting { value, source });
         }
+
         derived::derive(&mut node);
         Resolved {
             node,
@@ -282,7 +294,7 @@ fn flag_text(value: &toml::Value) -> Option<String> {
     match value {
         toml::Value::String(text) => Some(text.clone()),
         toml::Value::Integer(number) => Some(number.to_string()),
-        toml::Value::Boolean(yes) => Some(yes.to_string()),
+        toml::Value::Boolean(flag) => Some(flag.to_string()),
         toml::Value::Array(items) => {
             let texts = items.iter().map(flag_text).collect::<Option<Vec<_>>>()?;
             Some(texts.join(","))
@@ -291,23 +303,23 @@ fn flag_text(value: &toml::Value) -> Option<String> {
     }
 }
 
-/// The first of Kafka's names in a table: `log.dirs = "/data"` without quotes is a table `log`.
-fn kafkas_name(name: &str, value: &toml::Value) -> Option<String> {
-    if kafka_names::ours(name).is_some() {
+/// Finds the first Kafka setting in a TOML value. Without quotes, `log.dirs = "/data"` is parsed as a table `log`.
+fn find_kafka_name(name: &str, value: &toml::Value) -> Option<String> {
+    if kafka_names::equivalent(name).is_some() {
         return Some(name.to_owned());
     }
     let mut parts = value.as_table()?.iter();
-    parts.find_map(|(part, value)| kafkas_name(&format!("{name}.{part}"), value))
+    parts.find_map(|(part, value)| find_kafka_name(&format!("{name}.{part}"), value))
 }
 
-/// Whether a variable is one that Kubernetes sets in every pod for a service of the namespace.
-/// Those of services named `quorate…` begin with our prefix; `rest` is what follows it.
-fn is_service_link(rest: &str, value: &OsStr) -> bool {
-    let words: Vec<&str> = rest.split('_').collect();
-    let is_link = |at: usize| match &words[at..] {
+/// Whether a variable is one that Kubernetes sets in every pod for each service in the namespace. For a service named
+/// `quorate…`, these begin with our prefix. `suffix` is the variable's name without the prefix.
+fn is_service_link(suffix: &str, value: &OsStr) -> bool {
+    let words: Vec<&str> = suffix.split('_').collect();
+    let is_link = |start: usize| match &words[start..] {
         ["SERVICE", "HOST"] | ["SERVICE", "PORT", ..] => true,
         ["PORT", port, "TCP" | "UDP" | "SCTP", ..] => port.parse::<u16>().is_ok(),
-        // A misspelt setting could have this name too; only the value shows the difference.
+        // A misspelled setting could have this name too, so the value decides.
         ["PORT"] => value.to_str().is_some_and(|text| text.contains("://")),
         _ => false,
     };
@@ -315,16 +327,18 @@ fn is_service_link(rest: &str, value: &OsStr) -> bool {
 }
 
 fn is_topic_setting(name: &str) -> bool {
-    TopicSettings::names().any(|known| known == name)
+    TopicSettings::names().any(|setting| setting == name)
 }
 
 /// Suggests the known setting whose name is most similar.
-fn nearest(name: &str) -> String {
-    let names = KEYS.iter().map(|key| key.name);
-    let known = names.chain(TopicSettings::names());
-    let like = |known: &&str| strsim::jaro_winkler(name, known);
-    match known.max_by(|a, b| like(a).total_cmp(&like(b))) {
-        Some(nearest) if like(&nearest) > 0.8 => format!("did you mean {nearest}?"),
+fn suggest_similar(name: &str) -> String {
+    let candidates = KEYS
+        .iter()
+        .map(|key| key.name)
+        .chain(TopicSettings::names());
+    let similarity = |candidate: &str| strsim::jaro_winkler(name, candidate);
+    match candidates.max_by(|a, b| similarity(a).total_cmp(&similarity(b))) {
+        Some(nearest) if similarity(nearest) > 0.8 => format!("did you mean {nearest}?"),
         _ => "see `quorate server --help` for the list of settings".to_owned(),
     }
 }

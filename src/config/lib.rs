@@ -1,5 +1,6 @@
-//! Settings of nodes, topics and the cluster. Each has a unit and a range. An error for an unknown name or a
-//! value out of range says where it was set.
+//! Defines, parses and validates the settings of nodes, topics and the cluster.
+//!
+//! Every setting has a unit and a range. The error for an unknown name or an invalid value says where it was set.
 
 mod address;
 mod cluster;

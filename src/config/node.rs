@@ -1,4 +1,4 @@
-//! Parses the settings of one node, and checks them against each other.
+//! Builds a node's settings from the merged layers, checks that they are consistent, and computes its memory bound.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_types::{Endpoint, NodeId};
 
-use crate::fields::{MACHINE, Texts};
+use crate::fields::{HOST_NAME, RawValues};
 use crate::kafka_listener::NO_LISTENER;
 use crate::key::{Key, Setting};
 use crate::keys::NodeSettings;
@@ -23,33 +23,37 @@ pub const OTHER_REQUEST_BYTES: usize = 16 << 20;
 /// The maximum size in bytes of all offset commits that wait for the metadata quorum.
 pub const COMMIT_BYTES: usize = 32 << 20;
 
-/// The HTTP/2 window in bytes of a client's connection when all larger windows are in use. The HTTP/2 library closes a
-/// connection that has more than one small unread frame for each 512 bytes of its window. This size allows one for each of the
-/// 1,024 calls on a connection.
+/// The HTTP/2 window of a client connection, in bytes, when the budget for larger windows is exhausted.
+///
+/// The HTTP/2 library closes a connection that has more than one small unread frame per 512 bytes of its window. This
+/// size allows one such frame for each of the 1,024 calls on a connection.
 pub const MIN_WINDOW_BYTES: u32 = 512 << 10;
 
-/// The ports for gRPC clients, for Kafka clients and for other nodes.
+/// The number of ports: one each for gRPC clients, Kafka clients and other nodes.
 const PORTS: u64 = 3;
 
-/// Memory in bytes of a node without clients, of a connection, and of a long-lived stream.
+/// Memory in bytes of a node without clients.
 const BASE: u64 = 128 << 20;
+/// Memory in bytes of one connection.
 const CONNECTION: u64 = 48 << 10;
+/// Memory in bytes of one long-lived stream.
 const STREAM: u64 = 320 << 10;
 /// Memory in bytes of the fetches that wait on `FetchStream` calls (`src/rpc/services.rs`).
 const WAITING_FETCHES: u64 = 96 << 20;
 
-/// Memory in bytes of a coordinator for joining and classic members (`src/group/timing.rs`).
+/// Memory in bytes that the group coordinator uses for joining and classic members (`src/group/timing.rs`).
 const COORDINATOR: u64 = 128 << 20;
-/// Memory in bytes of the changes of transactions that wait for the quorum (`src/broker/transaction_changes.rs`).
+/// Memory in bytes of the transaction changes that wait for the quorum (`src/broker/transaction_changes.rs`).
 const TRANSACTION_CHANGES: u64 = 16 << 20;
-/// Memory in bytes for the keys of four concurrent passes of compaction (`src/broker/disk_work.rs`).
+/// Memory in bytes of the key maps of four concurrent compaction passes (`src/broker/disk_work.rs`).
 const COMPACTION_KEYS: u64 = 4 * (36 << 20);
-/// Bytes of the one produce and the one other Kafka request that may exceed `request-bytes` (`src/kafka/frames.rs`).
+/// Memory in bytes of the two Kafka requests, one produce and one other, that may exceed `request-bytes`
+/// (`src/kafka/frames.rs`).
 const KAFKA_OVERDRAFT: u64 = (100 + 16) << 20;
 
 /// Bytes of the largest batch that a node decompresses into memory.
 const DECOMPRESSED_BATCH: u64 = 64 << 20;
-/// The buffers of that size that can exist at a time (SEC-35). A job that rewrites a batch needs two.
+/// The number of buffers of that size that can exist at a time (SEC-35). A job that rewrites a batch needs two.
 const DECOMPRESSED_BATCHES: u64 = {
     let recompressions = 4 * 2;
     let conversions = 4 * 2;
@@ -80,15 +84,19 @@ fn missing(name: &str) -> ConfigError {
 
 fn check_order(node: &BTreeMap<&'static str, Setting>) -> Result<(), ConfigError> {
     for (first, second) in ORDER {
-        let (Some(a), Some(b)) = (node.get(first), node.get(second)) else {
+        let (Some(first_setting), Some(second_setting)) = (node.get(first), node.get(second))
+        else {
             continue;
         };
-        if parse_duration(&a.value) >= parse_duration(&b.value) {
+        if parse_duration(&first_setting.value) >= parse_duration(&second_setting.value) {
             return Err(ConfigError {
-                place: format!("{first} ({}), {second} ({})", a.source, b.source),
+                place: format!(
+                    "{first} ({}), {second} ({})",
+                    first_setting.source, second_setting.source
+                ),
                 what: format!(
                     "{first} = {} must be less than {second} = {}",
-                    a.value, b.value
+                    first_setting.value, second_setting.value
                 ),
                 hint: None,
             });
@@ -98,7 +106,7 @@ fn check_order(node: &BTreeMap<&'static str, Setting>) -> Result<(), ConfigError
 }
 
 impl NodeSettings {
-    /// Settings with the defaults for everything that is not given here.
+    /// Creates settings with these values, no Kafka listener, and defaults for everything else.
     ///
     /// # Panics
     /// Never: the defaults are valid, which a test checks.
@@ -120,6 +128,7 @@ impl NodeSettings {
             .expect("the placeholders are valid")
             .resolve();
         let defaults = Self::from_resolved(&resolved, "localhost").expect("the defaults are valid");
+
         Self {
             node_id,
             data_dir,
@@ -128,7 +137,7 @@ impl NodeSettings {
             internal_listen: internal_listen.to_string(),
             advertise: listen,
             internal_advertise: internal_listen,
-            given: BTreeMap::new(),
+            explicit: BTreeMap::new(),
             ..defaults
         }
     }
@@ -138,8 +147,9 @@ impl NodeSettings {
         self.broker_session_timeout / 6
     }
 
-    /// The longest silence of the metadata leader before another voter stands for election: a third of
-    /// `broker-session-timeout`, but 1 to 3 s. Raft's timers are only the fallback if probes and pulses find nothing (M18).
+    /// The longest time that a voter waits for the metadata leader before it starts an election: a third of
+    /// `broker-session-timeout`, clamped to between 1 and 3 seconds. This timer is only the fallback for failures that
+    /// probes and pulses do not detect (M18).
     pub fn election_timeout(&self) -> Duration {
         (self.broker_session_timeout / 3).clamp(Duration::from_secs(1), Duration::from_secs(3))
     }
@@ -168,7 +178,7 @@ impl NodeSettings {
     /// measured and rounded up (`cluster-tests/tests/timing/overload.rs`). The figure for a stream covers
     /// its state and four responses of 64 KiB that a slow reader has not taken
     /// (`src/rpc/consume.rs`). `produce_bytes` counts twice: once for records that wait for their
-    /// acknowledgement, and once for requests that wait until there is room.
+    /// acknowledgment, and once for requests that wait for that budget.
     pub fn buffer_bound(&self) -> u64 {
         let bytes =
             2 * self.produce_bytes + self.fetch_bytes + self.tail_cache_bytes + COMMIT_BYTES;
@@ -180,28 +190,38 @@ impl NodeSettings {
             + 2 * self.max_streams as u64 * STREAM
     }
 
-    /// Parses merged settings. `machine` is the machine's name: a node that listens on all
-    /// addresses advertises it by default.
+    /// Parses the merged settings. `host_name` is the machine's name, which a node that listens on a wildcard address
+    /// advertises by default.
     ///
     /// # Errors
     /// [`ConfigError`] if a required setting is missing or two settings contradict each other.
-    pub fn from_resolved(resolved: &Resolved, machine: &str) -> Result<Self, ConfigError> {
-        let settings = resolved.node.iter();
-        let mut texts: Texts<'_> = settings
+    pub fn from_resolved(resolved: &Resolved, host_name: &str) -> Result<Self, ConfigError> {
+        let mut values: RawValues<'_> = resolved
+            .node
+            .iter()
             .map(|(name, setting)| (*name, &*setting.value))
             .collect();
-        texts.insert(MACHINE, machine);
-        let parsed = Self::read(&texts).map_err(missing)?;
+        values.insert(HOST_NAME, host_name);
+        let settings = Self::read(&values).map_err(missing)?;
         check_order(&resolved.node)?;
-        let node = resolved.node.iter();
-        let changed = node.filter(|(_, setting)| setting.source != "default");
-        let given = changed.map(|(name, setting)| ((*name).to_owned(), setting.clone()));
-        let topic = resolved.topic.iter();
-        let defaults = topic.map(|(name, setting)| (name.clone(), setting.value.clone()));
+
+        let explicit = resolved
+            .node
+            .iter()
+            .filter(|(_, setting)| setting.source != "default")
+            .map(|(name, setting)| ((*name).to_owned(), setting.clone()))
+            .chain(resolved.topic.clone())
+            .collect();
+        let topic_defaults = resolved
+            .topic
+            .iter()
+            .map(|(name, setting)| (name.clone(), setting.value.clone()))
+            .collect();
+
         Ok(Self {
-            given: given.chain(resolved.topic.clone()).collect(),
-            topic_defaults: defaults.collect(),
-            ..parsed
+            explicit,
+            topic_defaults,
+            ..settings
         })
     }
 }
@@ -257,7 +277,7 @@ mod tests {
     #[test]
     fn hidden_settings_that_were_given_are_shown() {
         let old = [&NEEDED[..], &[("delete-grace", "400ms")]].concat();
-        let given = settings(&old).unwrap().given;
+        let given = settings(&old).unwrap().explicit;
         let names: Vec<_> = given.keys().map(String::as_str).collect();
         assert_eq!(
             names,

@@ -1,6 +1,6 @@
-//! Kafka's topic settings for which `TopicSettings` has no field. Programs set them out of habit or copy them from
-//! other clusters, so a topic accepts every value that Kafka accepts, stores it and lists it. Most have no effect, and
-//! their help says so. Only [`check_supported`] refuses values that Kafka would accept.
+//! Kafka's topic settings for which `TopicSettings` has no field. Applications set them out of habit or copy them from
+//! other clusters, so a topic accepts, stores and lists every value that Kafka accepts. Most have no effect, and their
+//! help text says so. Only [`check_supported`] rejects values that Kafka would accept.
 
 use std::collections::BTreeMap;
 
@@ -8,9 +8,9 @@ use crate::throttles::Throttle;
 use crate::topic_setting::TopicValue::{Bool, Bytes, Count, Millis, Replicas, Signed, Text};
 use crate::topic_setting::{INT_MAX, LONG_MAX, NEVER, TopicSetting, TopicValue, key};
 
-/// Kafka 3's limit for timestamps in both directions.
+/// Kafka 3's single limit for timestamps in the past and in the future.
 pub(crate) const TIMESTAMP_DIFFERENCE: &str = "message.timestamp.difference.max.ms";
-/// The setting with which test suites get segments below Kafka's minimum of 1 MiB.
+/// The setting that test suites use to get segments below Kafka's minimum of 1 MiB.
 pub(crate) const INTERNAL_SEGMENT_BYTES: &str = "internal.segment.bytes";
 
 const FLUSH: &str =
@@ -52,7 +52,7 @@ pub(crate) static KAFKA_SETTINGS: [TopicSetting; 14] = [
     without_effect("segment.jitter.ms", "Has no effect: segments are closed at segment.ms", Millis(0..=LONG_MAX), "0"),
 ];
 
-/// Settings of other versions of Kafka, and its internal one. They are listed only for topics that set them.
+/// The settings of other Kafka versions, and one internal setting. They are listed only for topics that set them.
 #[rustfmt::skip]
 pub(crate) static OLDER_AND_NEWER_SETTINGS: [TopicSetting; 7] = [
     key(INTERNAL_SEGMENT_BYTES, "Overrides segment.bytes in tests; values below 1 KiB are raised to 1 KiB",
@@ -66,7 +66,7 @@ pub(crate) static OLDER_AND_NEWER_SETTINGS: [TopicSetting; 7] = [
     without_effect("remote.copy.lag.ms", TIERED, Signed(-1..=i64::MAX), "0"),
 ];
 
-/// Refuses a valid value of `config` on which its author would rely for the safety of records, although it has no effect.
+/// Rejects a value that has no effect here, although the user would rely on it to keep records safe.
 pub(crate) fn check_supported(
     config: &BTreeMap<String, String>,
     key: &str,

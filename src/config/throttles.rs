@@ -1,8 +1,8 @@
-//! Kafka's throttles of replication (KIP-73, OPS-30). A throttle applies to a replica if its topic lists the replica and
+//! Kafka's replication throttles (KIP-73, OPS-30). A throttle applies to a replica if its topic lists the replica and
 //! its broker has a rate.
 //!
-//! The lists are settings of topics. The rates are settings of the cluster: `broker.3.leader.replication.throttled.rate`
-//! is the rate of broker 3, and `leader.replication.throttled.rate` is the default for all brokers.
+//! The lists are topic settings, and the rates are cluster settings: `broker.3.leader.replication.throttled.rate` is the
+//! rate of broker 3, and `leader.replication.throttled.rate` is the default for all brokers.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ impl Throttle {
     /// All throttles.
     pub const ALL: [Self; 3] = [Self::Leader, Self::Follower, Self::LogDirs];
 
-    /// Kafka's name of the rate.
+    /// The name of the rate setting in Kafka.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Leader => "leader.replication.throttled.rate",
@@ -41,7 +41,7 @@ impl Throttle {
         }
     }
 
-    /// What the rate means.
+    /// The help text of the rate setting.
     pub const fn help(self) -> &'static str {
         match self {
             Self::Leader => {
@@ -56,14 +56,14 @@ impl Throttle {
         }
     }
 
-    /// Finds a throttle by Kafka's name of its rate.
+    /// Finds a throttle by the name of its rate setting in Kafka.
     pub fn find(name: &str) -> Option<Self> {
         Self::ALL
             .into_iter()
             .find(|throttle| throttle.name() == name)
     }
 
-    /// The name of the cluster setting with the rate of a broker, or with the default for `None`.
+    /// The name of the cluster setting that holds this rate for `broker`, or for all brokers if that is `None`.
     pub fn key(self, broker: Option<NodeId>) -> String {
         match broker {
             Some(node) => format!("broker.{node}.{}", self.name()),
@@ -80,21 +80,21 @@ impl Throttle {
         let throttle = Self::find(name)?;
         let broker = Some(node.parse().ok()?);
 
-        // Otherwise `broker.01.` would be stored and never read.
+        // Accept only the canonical spelling. A key such as `broker.01.…` would be stored but never read.
         (throttle.key(broker) == key).then_some((throttle, broker))
     }
 
     /// Checks a rate, and returns the reason if it is invalid.
     pub(crate) fn check_rate(value: &str) -> Result<(), String> {
         match value.parse::<i64>() {
-            // The text is stored, and could have any number of leading zeros.
+            // Limit the length, because the string is stored and could have any number of leading zeros.
             Ok(0..) if value.len() <= 20 => Ok(()),
             _ => Err("must be a number of bytes per second, 0 or more".to_owned()),
         }
     }
 
-    /// The bytes a second that this throttle allows all listed replicas on `node` together, at least 1. `None` if the
-    /// broker has no rate, or if the topic does not list this replica.
+    /// The bytes per second, at least 1, that all throttled replicas on `node` share. Returns `None` if the broker has no
+    /// rate, or if the topic does not list this replica.
     pub fn rate_for(
         self,
         cluster_config: &BTreeMap<String, String>,

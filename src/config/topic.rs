@@ -1,6 +1,6 @@
-//! The settings of a topic, by Kafka's names.
+//! The settings of a topic, which have the same names as in Kafka.
 //!
-//! [`TOPIC_SETTINGS`] has those that decide how a topic's logs behave. Kafka's other settings are in
+//! [`TOPIC_SETTINGS`] contains the settings that control a topic's logs. Kafka's remaining settings are in
 //! `other_settings.rs`: a topic stores them, but [`TopicSettings`] has no field for them.
 
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ use crate::topic_setting::{
 };
 
 const CODECS: [&str; 6] = ["producer", "uncompressed", "gzip", "snappy", "lz4", "zstd"];
-/// The largest batch that nodes pass on to each other, whatever `max.message.bytes` says.
+/// The largest batch that nodes replicate, regardless of `max.message.bytes`.
 const MAX_BATCH_BYTES: u32 = 64 << 20;
 /// The smallest `segment.bytes`.
 const MIN_SEGMENT_BYTES: u64 = 1 << 10;
@@ -25,7 +25,7 @@ const MIN_SEGMENT_BYTES: u64 = 1 << 10;
 settings! {
     /// The settings of one topic.
     TopicSettings {}
-    /// Every setting of topics.
+    /// The definitions of the topic settings that have a field in [`TopicSettings`].
     TOPIC_SETTINGS: TopicSetting;
 
     /// Minimum number of in-sync replicas for a write with acks=all, limited to the replication
@@ -78,7 +78,7 @@ settings! {
 }
 
 impl TopicSetting {
-    /// Finds a setting by its name, also one that has no effect.
+    /// Finds a setting by its name, including the settings that have no effect.
     pub fn find(name: &str) -> Option<&'static Self> {
         let mut settings = TOPIC_SETTINGS.iter().chain(other_settings());
         settings.find(|setting| setting.name == name)
@@ -90,7 +90,7 @@ fn other_settings() -> impl Iterator<Item = &'static TopicSetting> {
     KAFKA_SETTINGS.iter().chain(&OLDER_AND_NEWER_SETTINGS)
 }
 
-/// A value without spaces around it, and `true` and `false` in lower case. Kafka takes the others, too.
+/// Trims a value and lowercases `true` and `false`, because Kafka accepts these spellings too.
 fn normalized(text: &str) -> String {
     let value = text.trim();
     let mut words = ["true", "false"].into_iter();
@@ -105,7 +105,7 @@ impl Default for TopicSettings {
 }
 
 impl TopicSettings {
-    /// The level for the codec of `compression.type`; `None` for the codec's default.
+    /// The compression level for the codec in `compression.type`, or `None` for the codec's default.
     pub fn compression_level(&self) -> Option<i32> {
         let level = match self.compression? {
             Compression::Gzip => self.gzip_level,
@@ -121,8 +121,8 @@ impl TopicSettings {
         TOPIC_SETTINGS.iter().map(|setting| setting.name)
     }
 
-    /// The reason that is given when an unknown setting is rejected.
-    pub fn unknown() -> String {
+    /// The reason with which an unknown setting is rejected.
+    pub fn unknown_setting_reason() -> String {
         let names: Vec<_> = Self::names().collect();
         format!(
             "unknown setting; the supported settings are {}",
@@ -141,8 +141,8 @@ impl TopicSettings {
                 .map_err(|reason| InvalidSetting::new(key, value, reason))?;
         }
 
-        let in_force = Self::in_force(config);
-        let texts = in_force.map(|(setting, value, _)| (setting.name, value));
+        let effective = Self::effective(config);
+        let texts = effective.map(|(setting, value, _)| (setting.name, value));
         let mut settings =
             Self::read(&texts.collect()).expect("every setting of a topic has a value");
 
@@ -155,7 +155,7 @@ impl TopicSettings {
 
     /// Checks one setting of `config`, and returns the reason if it is invalid.
     fn check(config: &BTreeMap<String, String>, key: &str, value: &str) -> Result<(), String> {
-        let setting = TopicSetting::find(key).ok_or_else(Self::unknown)?;
+        let setting = TopicSetting::find(key).ok_or_else(Self::unknown_setting_reason)?;
         setting.kind.check(value)?;
         check_supported(config, key, value)
     }
@@ -165,7 +165,7 @@ impl TopicSettings {
     /// # Errors
     /// [`InvalidSetting`] for a value that is longer than Kafka allows (32,767 bytes). Everything else is checked when
     /// the change is applied.
-    pub fn requested(
+    pub fn normalize(
         mut config: BTreeMap<String, String>,
     ) -> Result<BTreeMap<String, String>, InvalidSetting> {
         for (key, value) in &mut config {
@@ -190,9 +190,9 @@ impl TopicSettings {
         Ok(config)
     }
 
-    /// The settings of a topic with this `config`, each with its value and whether the topic has set it:
-    /// all of [`TOPIC_SETTINGS`], followed by those of Kafka's other settings that are set.
-    pub fn in_force(
+    /// Lists the effective settings of a topic: all of [`TOPIC_SETTINGS`], followed by the other Kafka settings that
+    /// `config` contains. Each item is the setting, its value, and whether `config` sets it explicitly.
+    pub fn effective(
         config: &BTreeMap<String, String>,
     ) -> impl Iterator<Item = (&'static TopicSetting, &str, bool)> {
         let others = other_settings().filter(|setting| config.contains_key(setting.name));
@@ -211,7 +211,7 @@ impl TopicSettings {
         })
     }
 
-    /// [`Self::in_force`], followed by the defaults of the remaining settings that Kafka 4.3 lists for every topic.
+    /// [`Self::effective`], followed by the defaults of the remaining settings that Kafka 4.3 lists for every topic.
     pub fn listed_by_kafka(
         config: &BTreeMap<String, String>,
     ) -> impl Iterator<Item = (&'static TopicSetting, &str, bool)> {
@@ -219,6 +219,6 @@ impl TopicSettings {
             .iter()
             .filter(|setting| !config.contains_key(setting.name))
             .map(|setting| (setting, setting.default, false));
-        Self::in_force(config).chain(defaults)
+        Self::effective(config).chain(defaults)
     }
 }

@@ -1,6 +1,7 @@
-//! What a setting of topics is: its name, the type and range of its value, and its default.
+//! The definition of a topic setting: its name, the type and range of its value, and its default.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::ops::RangeInclusive;
 
 /// The largest value of Kafka's type `int`.
@@ -22,7 +23,7 @@ pub struct InvalidSetting {
 }
 
 impl InvalidSetting {
-    /// Shortens a long key or value: the message must fit into a string of Kafka's protocol.
+    /// Creates the error. A long key or value is truncated, because the message must fit into a Kafka protocol string.
     pub(crate) fn new(key: &str, value: &str, reason: String) -> Self {
         const MAX_CHARACTERS: usize = 200;
         let shortened = |text: &str| match text.char_indices().nth(MAX_CHARACTERS) {
@@ -57,28 +58,28 @@ pub enum TopicValue {
     Bool,
     /// A number from 0 to 1.
     Ratio,
-    /// How hard a codec compresses; -1 for the codec's default, which is in the range for others than gzip.
+    /// A compression level. -1 is always accepted, and selects the codec's default.
     Level(RangeInclusive<i32>),
     /// One of these words.
     Word(&'static [&'static str]),
     /// Any text.
     Text,
-    /// `*`, or a list of replicas such as `0:1,0:2`: each is a partition and a broker (KIP-73).
+    /// `*`, or a list of `partition:broker` pairs such as `0:1,0:2` (KIP-73).
     Replicas,
 }
 
-/// A setting of topics.
+/// The definition of a topic setting.
 #[derive(Debug, Clone)]
 pub struct TopicSetting {
-    /// The name, Kafka's if Kafka has the setting.
+    /// The setting's name, which is the same as in Kafka if Kafka has the setting.
     pub name: &'static str,
     /// The type and range of its value.
     pub kind: TopicValue,
-    /// The default.
+    /// The default value.
     pub default: &'static str,
-    /// What it means. Begins with "Has no effect" unless [`Self::has_effect`].
+    /// The help text. It begins with "Has no effect" unless [`Self::has_effect`] is set.
     pub help: &'static str,
-    /// False for a setting of Kafka that is only stored and listed.
+    /// False for a Kafka setting that is stored and listed, but otherwise ignored.
     pub has_effect: bool,
 }
 
@@ -98,20 +99,20 @@ pub(crate) const fn key(
     }
 }
 
-/// The items of a setting that is a list, each once and in their order.
+/// Splits a comma-separated value into its items, preserving their order and dropping duplicates and empty items.
 pub fn list_items(value: &str) -> Vec<&str> {
-    let mut seen = BTreeSet::new();
+    let mut unique_items = BTreeSet::new();
     let items = value.split(',').map(str::trim);
     items
-        .filter(|item| !item.is_empty() && seen.insert(*item))
+        .filter(|item| !item.is_empty() && unique_items.insert(*item))
         .collect()
 }
 
 impl TopicValue {
-    /// The longest value in bytes, as in Kafka.
+    /// The maximum length of a value in bytes, as in Kafka.
     pub(crate) const MAX_LEN: usize = i16::MAX as usize;
 
-    /// Whether the value is a list of items with commas between them.
+    /// Whether the value is a comma-separated list.
     pub fn is_list(&self) -> bool {
         match self {
             Self::Word(words) => words.iter().any(|word| word.contains(',')),
@@ -120,15 +121,14 @@ impl TopicValue {
         }
     }
 
+    /// Validates a value.
+    ///
     /// # Errors
-    /// Says which values are valid.
+    /// A message that says which values are valid.
     pub(crate) fn check(&self, value: &str) -> Result<(), String> {
         let within = |range: &RangeInclusive<u64>, unit: &str| match value.parse::<u64>() {
             Ok(number) if range.contains(&number) => Ok(()),
-            _ => {
-                let (low, high) = (range.start(), range.end());
-                Err(format!("must be a number{unit} from {low} to {high}"))
-            }
+            _ => Err(format!("must be a number{unit} {}", format_range(range))),
         };
         let within_or_no_limit = |unit: &str| {
             within(&(0..=LONG_MAX), unit).map_err(|why| format!("{why}, or -1 for no limit"))
@@ -144,10 +144,7 @@ impl TopicValue {
             Self::Millis(range) => within(range, " of milliseconds (1 hour is 3600000)"),
             Self::Signed(range) => match value.parse::<i64>() {
                 Ok(number) if range.contains(&number) => Ok(()),
-                _ => {
-                    let (low, high) = (range.start(), range.end());
-                    Err(format!("must be a number from {low} to {high}"))
-                }
+                _ => Err(format!("must be a number {}", format_range(range))),
             },
             Self::Ratio => match value.parse::<f64>() {
                 Ok(number) if (0.0..=1.0).contains(&number) => Ok(()),
@@ -155,10 +152,7 @@ impl TopicValue {
             },
             Self::Level(range) => match value.parse::<i32>() {
                 Ok(level) if level == -1 || range.contains(&level) => Ok(()),
-                _ => {
-                    let (low, high) = (range.start(), range.end());
-                    Err(format!("must be a level from {low} to {high}"))
-                }
+                _ => Err(format!("must be a level {}", format_range(range))),
             },
             Self::Bool if matches!(value, "true" | "false") => Ok(()),
             Self::Bool => Err("must be true or false".to_owned()),
@@ -170,13 +164,13 @@ impl TopicValue {
                     .copied()
                     .filter(|word| !word.is_empty())
                     .collect();
-                let more = match value {
+                let hint = match value {
                     "none" if words.contains(&"uncompressed") => {
                         "; to disable compression, use uncompressed"
                     }
                     _ => "",
                 };
-                Err(format!("must be {} or {last}{more}", others.join(", ")))
+                Err(format!("must be {} or {last}{hint}", others.join(", ")))
             }
             Self::Text => Ok(()),
             Self::Replicas if value == "*" || list_items(value).into_iter().all(is_replica) => {
@@ -187,6 +181,10 @@ impl TopicValue {
             }
         }
     }
+}
+
+fn format_range<T: Display>(range: &RangeInclusive<T>) -> String {
+    format!("from {} to {}", range.start(), range.end())
 }
 
 /// Whether an item of a list has the form `partition:broker`.

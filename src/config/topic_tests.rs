@@ -64,7 +64,7 @@ fn values_that_kafka_accepts_are_stored_and_listed_as_written() {
 
     for (key, values) in cases {
         for value in *values {
-            let stored = TopicSettings::requested(config(&[(key, value)])).unwrap();
+            let stored = TopicSettings::normalize(config(&[(key, value)])).unwrap();
             TopicSettings::parse(&stored).unwrap();
 
             let listed: Vec<_> = TopicSettings::listed_by_kafka(&stored)
@@ -122,7 +122,7 @@ fn unusual_values_of_kafka_have_their_meaning() {
 
 #[test]
 fn requested_values_get_their_usual_spelling() {
-    let requested = |key: &str, value: &str| TopicSettings::requested(config(&[(key, value)]));
+    let requested = |key: &str, value: &str| TopicSettings::normalize(config(&[(key, value)]));
     let too_long = requested("message.format.version", &"x".repeat(40_000)).unwrap_err();
     assert!(too_long.to_string().len() < 1_000);
     assert_eq!(
@@ -137,7 +137,7 @@ fn requested_values_get_their_usual_spelling() {
     assert_eq!(requested("segment.bytes", "x").unwrap().len(), 1);
     assert_eq!(requested("retention", "1").unwrap().len(), 1);
     let config = BTreeMap::from([("segment.ms".to_owned(), "5000".to_owned())]);
-    let in_force = TopicSettings::in_force(&config);
+    let in_force = TopicSettings::effective(&config);
     let set: Vec<_> = in_force.filter(|(_, _, is_set)| *is_set).collect();
     assert_eq!((set.len(), set[0].1), (1, "5000"));
 }

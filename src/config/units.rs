@@ -1,4 +1,4 @@
-//! Durations and sizes as people write them.
+//! Parses and formats durations and sizes with units, such as `500ms` and `64KiB`.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ const DURATIONS: [(&str, u64); 5] = [
     ("d", 86_400_000),
 ];
 
-/// The first three are those in which settings are shown. The others are the units of measured sizes.
+/// The units of sizes. All are accepted as input, but settings are formatted only with the first three.
 const SIZES: [(&str, u64); 7] = [
     ("KiB", 1 << 10),
     ("MiB", 1 << 20),
@@ -33,11 +33,11 @@ fn split(text: &str) -> Option<(u64, &str)> {
 /// # Errors
 /// A description of the valid forms.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    let parsed = split(text).and_then(|(number, unit)| {
-        let (_, millis) = DURATIONS.iter().find(|(name, _)| *name == unit)?;
-        number.checked_mul(*millis)
+    let millis = split(text).and_then(|(number, unit)| {
+        let (_, factor) = DURATIONS.iter().find(|(name, _)| *name == unit)?;
+        number.checked_mul(*factor)
     });
-    parsed
+    millis
         .map(Duration::from_millis)
         .ok_or_else(|| "must be a whole number with a unit: 500ms, 3s, 2m, 1h".to_owned())
 }
@@ -57,14 +57,14 @@ pub fn format_duration(duration: Duration) -> String {
 /// # Errors
 /// A description of the valid forms.
 pub fn parse_bytes(text: &str) -> Result<u64, String> {
-    let parsed = split(text).and_then(|(number, unit)| match unit {
+    let bytes = split(text).and_then(|(number, unit)| match unit {
         "" => Some(number),
         unit => {
             let (_, factor) = SIZES.iter().find(|(name, _)| *name == unit)?;
             number.checked_mul(*factor)
         }
     });
-    parsed.ok_or_else(|| "must be a number of bytes: 1048576, 64KiB, 128MiB, 1GiB".to_owned())
+    bytes.ok_or_else(|| "must be a number of bytes: 1048576, 64KiB, 128MiB, 1GiB".to_owned())
 }
 
 /// Formats a number of bytes in the largest unit that gives a whole number.

@@ -120,7 +120,7 @@ async fn produce(console: &Console, form: &PageAddress) -> Result<String, Refuse
 async fn alter_topic(console: &Console, form: &PageAddress) -> Result<String, Refused> {
     let topic = topic(console, form).await?;
     let name = form.get("setting").unwrap_or_default();
-    let mut settings = TopicSettings::in_force(&topic.config);
+    let mut settings = TopicSettings::effective(&topic.config);
     let now = settings
         .find(|(setting, ..)| setting.name == name)
         .map(|(_, value, _)| value);

@@ -67,7 +67,7 @@ fn requested_settings(
 
     let invalid =
         |why: InvalidSetting| RequestError::new(ErrorCode::InvalidConfig, why.to_string());
-    TopicSettings::requested(config).map_err(invalid)
+    TopicSettings::normalize(config).map_err(invalid)
 }
 
 impl Gateway {

@@ -287,7 +287,7 @@ impl PendingImage<'_> {
         let mut topic = old.clone();
         for key in &alter.unset {
             if TopicSetting::find(key).is_none() {
-                let message = format!("{key}: {}", TopicSettings::unknown());
+                let message = format!("{key}: {}", TopicSettings::unknown_setting_reason());
                 return Outcome::refused(ErrorCode::InvalidConfig, message);
             }
             if alter.set.contains_key(key) {

@@ -1,4 +1,4 @@
-//! What each part of a node gets from its settings.
+//! Builds the configuration of each component from the node's settings.
 
 use axum::Router;
 use quorate_broker::{BrokerConfig, LifecycleConfig, ScrubConfig};
@@ -13,11 +13,12 @@ use quorate_quorum::QuorumConfig;
 use quorate_replication::Timing;
 use quorate_rpc::{GrpcConfig, LogControl};
 
-/// The web console, unless it is off.
+/// Returns the routes of the web console, or an empty router if the console is disabled.
 pub(crate) fn console(gateway: &Gateway, insight: Insight, settings: &NodeSettings) -> Router {
     if settings.console == ConsoleMode::Off {
         return Router::new();
     }
+
     let config = ConsoleConfig {
         mode: settings.console,
         hosts: settings.console_hosts.clone(),
@@ -77,6 +78,7 @@ pub(crate) fn quorum_config(
 
 pub(crate) fn broker_config(settings: &NodeSettings) -> BrokerConfig {
     let groups = GroupTiming::default();
+
     BrokerConfig {
         node: settings.node_id,
         timing: Timing {

@@ -1,4 +1,4 @@
-//! Why a node did not start, or had to stop.
+//! The errors that prevent a node from starting or force it to stop.
 
 use std::io;
 
@@ -15,7 +15,7 @@ pub enum NodeError {
     /// A listener cannot be opened.
     #[error("cannot listen on {address} ({setting}): {source}; is the port in use?")]
     Listen {
-        /// The setting with the address.
+        /// The setting that specifies the address.
         setting: &'static str,
         /// The address.
         address: String,
@@ -28,20 +28,20 @@ pub enum NodeError {
     /// The logs could not be recovered.
     #[error(transparent)]
     Broker(#[from] BrokerError),
-    /// A part of the running node has failed.
+    /// A component of the running node has failed.
     #[error("{part} has stopped: {reason}")]
     Died {
-        /// The part.
+        /// The name of the component.
         part: &'static str,
-        /// The reason, as far as known.
+        /// The reason, or an empty string if it is unknown.
         reason: String,
     },
-    /// The node was told to stop, and a part did not close in time.
+    /// The node was asked to stop, and a component did not close in time.
     #[error("{part} could not be closed: {reason}. The logs will be checked at the next start")]
     NotClosed {
-        /// The part.
+        /// The name of the component.
         part: &'static str,
-        /// The reason, as far as known.
+        /// The reason why it did not close.
         reason: String,
     },
 }

@@ -1,4 +1,4 @@
-//! The metrics that are looked up for each request of `/metrics`, rather than counted: the state of the
+//! The metrics that are computed for each request to `/metrics` instead of being counted continuously: the state of the
 //! partitions, the quorum, the queues and the disk.
 //!
 //! The state of the cluster comes from [`Insight`], like that in `cluster status` and the console. The image alone is
@@ -17,7 +17,7 @@ use quorate_types::NodeId;
 /// A node that leads more partitions than this reports only their sums, not each partition.
 const MAX_PARTITION_LINES: usize = 2_000;
 
-/// The most lines of `quorate_group_lag`.
+/// The maximum number of `quorate_group_lag` series.
 const MAX_LAG_LINES: usize = 2_000;
 
 pub(crate) struct Gauges {
@@ -28,18 +28,18 @@ pub(crate) struct Gauges {
     insight: Insight,
 }
 
-/// Metrics in the text format of Prometheus.
+/// A page of metrics in the Prometheus text format.
 #[derive(Default)]
-struct Text(String);
+struct Exposition(String);
 
-impl Text {
-    /// Starts a gauge; its values follow.
+impl Exposition {
+    /// Writes the header of a gauge. Its values must follow.
     fn gauge(&mut self, name: &str, help: &str) {
-        self.head(name, "gauge", help);
+        self.header(name, "gauge", help);
     }
 
-    fn head(&mut self, name: &str, kind: &str, help: &str) {
-        // Writing to memory does not fail.
+    fn header(&mut self, name: &str, kind: &str, help: &str) {
+        // Writing to a `String` cannot fail.
         let _ = writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}");
     }
 
@@ -52,6 +52,7 @@ impl Text {
         let _ = writeln!(self.0, "{name}{braced} {value}");
     }
 
+    /// Writes a gauge that has one value and no labels.
     fn single(&mut self, name: &str, help: &str, value: impl std::fmt::Display) {
         self.gauge(name, help);
         self.value(name, "", value);
@@ -75,43 +76,47 @@ impl Gauges {
         }
     }
 
-    /// The current values.
+    /// Renders the current values.
     pub(crate) fn render(&self) -> String {
-        let mut text = Text::default();
+        let mut out = Exposition::default();
         let image = self.quorum.image();
-        text.gauge("quorate_build_info", "The running version");
+
+        out.gauge("quorate_build_info", "The running version");
         let version = concat!("version=\"", env!("CARGO_PKG_VERSION"), "\"");
-        text.value("quorate_build_info", version, 1);
+        out.value("quorate_build_info", version, 1);
+
         let ready = u8::from(self.broker.ready().is_ok());
-        text.single(
+        out.single(
             "quorate_ready",
             "1 if the node is ready to serve clients as a member of the cluster, otherwise 0",
             ready,
         );
-        self.partitions(&mut text, &image);
-        self.groups(&mut text, &image);
-        self.raft(&mut text, &image);
-        self.conflicts(&mut text);
-        self.queues(&mut text);
-        self.disk(&mut text);
-        text.0
+
+        self.partitions(&mut out, &image);
+        self.groups(&mut out, &image);
+        self.raft(&mut out, &image);
+        self.conflicts(&mut out);
+        self.queues(&mut out);
+        self.disk(&mut out);
+        out.0
     }
 
-    fn disk(&self, text: &mut Text) {
+    fn disk(&self, out: &mut Exposition) {
         let Some(space) = self.directory.space().measure() else {
             return;
         };
-        text.single(
+
+        out.single(
             "quorate_disk_size_bytes",
             "Size of the file system that holds the data directory",
             space.size,
         );
-        text.single(
+        out.single(
             "quorate_disk_free_bytes",
             "Free space on the file system that holds the data directory",
             space.free,
         );
-        text.single(
+        out.single(
             "quorate_disk_reserve_bytes",
             "Disk space reserved for metadata and deletions. The node rejects records when its free space \
              falls to this level",
@@ -119,35 +124,40 @@ impl Gauges {
         );
     }
 
-    fn partitions(&self, text: &mut Text, image: &MetadataImage) {
+    fn partitions(&self, out: &mut Exposition, image: &MetadataImage) {
         let hosted = self.broker.hosted();
-        let led: Vec<&HostedPartition> = hosted.iter().filter(|p| p.leading).collect();
-        text.single("quorate_partitions", "Replicas on this node", hosted.len());
-        text.single(
+        let led: Vec<&HostedPartition> = hosted
+            .iter()
+            .filter(|partition| partition.leading)
+            .collect();
+        out.single("quorate_partitions", "Replicas on this node", hosted.len());
+        out.single(
             "quorate_partitions_led",
             "Partitions that this node leads",
             led.len(),
         );
+
         let counts = self.insight.counts(image);
         let led_here = counts.node(self.me).led;
-        text.single(
+        out.single(
             "quorate_partitions_under_replicated",
             "Partitions led by this node that have a replica out of sync",
             led_here.under_replicated,
         );
-        text.single(
+        out.single(
             "quorate_partitions_under_min_isr",
             "Partitions led by this node that reject acks=all because too few replicas are in sync",
             led_here.below_min_isr,
         );
-        text.single(
+        out.single(
             "quorate_partitions_offline",
             "Partitions in the cluster that have no leader, as seen by this node",
             counts.all.offline,
         );
+
         let registrations = image.partitions().values();
         let unclean = registrations.filter(|registration| registration.unclean_epoch.is_some());
-        text.single(
+        out.single(
             "quorate_partitions_unclean",
             "Partitions in the cluster that have ever had an unclean election, as seen by this node",
             unclean.count(),
@@ -160,67 +170,75 @@ impl Gauges {
             let to = loss.to.unwrap_or(loss.from);
             to.get().saturating_sub(loss.from.get())
         });
-        text.single(
+        out.single(
             "quorate_offsets_lost",
             "Offsets whose records were lost by unclean elections, as reported by replicas",
             lost.fold(0, u64::saturating_add),
         );
+
         let lag = |partition: &HostedPartition| {
             partition.log_end.get() - partition.high_watermark.get().min(partition.log_end.get())
         };
-        text.single(
+        out.single(
             "quorate_high_watermark_lag_records",
             "Records above the high watermark in the partitions led by this node",
             led.iter().map(|partition| lag(partition)).sum::<u64>(),
         );
+
         if led.len() > MAX_PARTITION_LINES {
             return;
         }
+
         let label = |partition: &HostedPartition| {
             let topic = image.topic(partition.id.topic_id)?;
             let number = partition.id.partition;
             Some(format!("topic=\"{}\",partition=\"{number}\"", topic.name))
         };
-        let mut each = |name: &str, help: &str, value: &dyn Fn(&HostedPartition) -> u64| {
-            text.gauge(name, help);
-            for partition in &led {
-                if let Some(labels) = label(partition) {
-                    text.value(name, &labels, value(partition));
+        let mut per_partition =
+            |name: &str, help: &str, value: &dyn Fn(&HostedPartition) -> u64| {
+                out.gauge(name, help);
+                for partition in &led {
+                    if let Some(labels) = label(partition) {
+                        out.value(name, &labels, value(partition));
+                    }
                 }
-            }
-        };
-        each(
+            };
+
+        per_partition(
             "quorate_partition_high_watermark",
             "High watermark: records below this offset are committed",
             &|partition| partition.high_watermark.get(),
         );
-        each(
+        per_partition(
             "quorate_partition_log_end_offset",
             "Log end offset: the offset of the next record to be appended",
             &|partition| partition.log_end.get(),
         );
-        each(
+        per_partition(
             "quorate_partition_log_start_offset",
             "First offset of the log",
             &|partition| partition.log_start.get(),
         );
-        each(
+        per_partition(
             "quorate_partition_in_sync_replicas",
             "Replicas in the ISR",
             &|partition| {
-                let registered = image.partition(&partition.id);
-                registered.map_or(0, |r| self.insight.as_seen(r).isr.len() as u64)
+                let registration = image.partition(&partition.id);
+                registration.map_or(0, |registration| {
+                    self.insight.as_seen(registration).isr.len() as u64
+                })
             },
         );
     }
 
     /// Each leader reports the lag of its own partitions, so that each line comes from exactly one node.
-    fn groups(&self, text: &mut Text, image: &MetadataImage) {
-        text.gauge(
+    fn groups(&self, out: &mut Exposition, image: &MetadataImage) {
+        out.gauge(
             "quorate_group_lag",
             "Records between a group's committed offset and the end of the log. Each partition's leader \
              reports at most 2000 group-partition pairs, starting with groups that have members",
         );
+
         let logs = led_logs(&self.broker);
         let lags = lags(image, &logs).filter_map(|row| {
             let topic = &image.topic(row.partition.topic_id)?.name;
@@ -229,44 +247,49 @@ impl Gauges {
             let labels = format!("group=\"{group}\",topic=\"{topic}\",partition=\"{partition}\"");
             Some((labels, row.lag))
         });
+
         for (labels, lag) in lags.take(MAX_LAG_LINES) {
-            text.value("quorate_group_lag", &labels, lag);
+            out.value("quorate_group_lag", &labels, lag);
         }
     }
 
-    fn raft(&self, text: &mut Text, image: &MetadataImage) {
+    fn raft(&self, out: &mut Exposition, image: &MetadataImage) {
         let quorum = self.quorum.describe();
-        text.single("quorate_raft_term", "Raft term", quorum.term);
+        out.single("quorate_raft_term", "Raft term", quorum.term);
+
         let controller = self.insight.controller();
-        text.single(
+        out.single(
             "quorate_controller_active",
             "1 if this node is the active controller, otherwise 0",
             u8::from(controller == Some(self.me)),
         );
-        text.single(
+        out.single(
             "quorate_raft_leader_known",
             "1 if this node knows of a metadata leader that a majority follows, otherwise 0",
             u8::from(controller.is_some()),
         );
+
         let index = |index: Option<quorate_types::RaftIndex>| index.unwrap_or_default();
-        text.single(
+        out.single(
             "quorate_raft_last_log_index",
             "Index of the last entry in this node's metadata log",
             index(quorum.last_log),
         );
-        text.single(
+        out.single(
             "quorate_raft_applied_index",
             "Index of the last metadata log entry that this node has applied",
             image.applied().index,
         );
-        text.single(
+        out.single(
             "quorate_raft_snapshot_index",
             "Index of the last entry in this node's newest metadata snapshot",
             index(quorum.snapshot),
         );
-        self.pulses(text);
-        text.single("quorate_topics", "Topics", image.topics().len());
-        text.gauge("quorate_brokers", "Nodes in the cluster, by state");
+
+        self.pulses(out);
+
+        out.single("quorate_topics", "Topics", image.topics().len());
+        out.gauge("quorate_brokers", "Nodes in the cluster, by state");
         for (state, name) in [
             (BrokerState::Active, "active"),
             (BrokerState::Fenced, "fenced"),
@@ -276,29 +299,30 @@ impl Gauges {
             let count = brokers
                 .filter(|broker| self.insight.state_of(broker) == state)
                 .count();
-            text.value("quorate_brokers", &format!("state=\"{name}\""), count);
+            out.value("quorate_brokers", &format!("state=\"{name}\""), count);
         }
     }
 
-    fn conflicts(&self, text: &mut Text) {
+    fn conflicts(&self, out: &mut Exposition) {
         let name = "quorate_identity_conflicts";
-        text.gauge(
+        out.gauge(
             name,
             "Recent conflicts with a duplicate node id or with nodes of another cluster, by kind",
         );
+
         let conflicts = self.quorum.conflicts();
         for kind in ConflictKind::ALL {
             let count = conflicts
                 .iter()
                 .filter(|conflict| conflict.kind == kind)
                 .count();
-            text.value(name, &format!("kind=\"{}\"", kind.name()), count);
+            out.value(name, &format!("kind=\"{}\"", kind.name()), count);
         }
     }
 
-    fn pulses(&self, text: &mut Text) {
+    fn pulses(&self, out: &mut Exposition) {
         let name = "quorate_pulse_gap_max_seconds";
-        text.gauge(
+        out.gauge(
             name,
             "Longest gap between heartbeats from another node in the last five minutes",
         );
@@ -307,16 +331,18 @@ impl Gauges {
             .with_pulses(|pulses, now| pulses.report(now).peers);
         let label = |node| format!("node=\"{node}\"");
         for peer in &peers {
-            text.value(name, &label(peer.node), peer.longest_gap.as_secs_f64());
+            out.value(name, &label(peer.node), peer.longest_gap.as_secs_f64());
         }
+
         let limits = "quorate_silence_limit_seconds";
-        text.gauge(
+        out.gauge(
             limits,
             "Time without a heartbeat after which another node is considered unresponsive",
         );
         for peer in &peers {
-            text.value(limits, &label(peer.node), peer.limit.as_secs_f64());
+            out.value(limits, &label(peer.node), peer.limit.as_secs_f64());
         }
+
         let (vanished, false_alarms) = self.quorum.silence_counts();
         for (counter, help, count) in [
             (
@@ -330,25 +356,26 @@ impl Gauges {
                 false_alarms,
             ),
         ] {
-            text.head(counter, "counter", help);
-            text.value(counter, "", count);
+            out.header(counter, "counter", help);
+            out.value(counter, "", count);
         }
     }
 
-    fn queues(&self, text: &mut Text) {
+    fn queues(&self, out: &mut Exposition) {
         let queues = self.broker.queues();
-        text.gauge("quorate_queue_used", "Entries or bytes in a bounded queue");
+        out.gauge("quorate_queue_used", "Entries or bytes in a bounded queue");
         for queue in &queues {
             let label = format!("queue=\"{}\"", queue.name);
-            text.value("quorate_queue_used", &label, queue.used);
+            out.value("quorate_queue_used", &label, queue.used);
         }
-        text.gauge(
+
+        out.gauge(
             "quorate_queue_limit",
             "Capacity of a bounded queue, in entries or bytes",
         );
         for queue in &queues {
             let label = format!("queue=\"{}\"", queue.name);
-            text.value("quorate_queue_limit", &label, queue.limit);
+            out.value("quorate_queue_limit", &label, queue.limit);
         }
     }
 }

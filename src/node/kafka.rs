@@ -1,4 +1,4 @@
-//! The listeners and settings of the Kafka port.
+//! Sets up a node's Kafka server: its listeners, its configuration, and the broker settings that it reports.
 
 use quorate_broker::Broker;
 use quorate_config::{KafkaListener, NodeSettings, TopicSettings};
@@ -14,19 +14,21 @@ use tracing::warn;
 use crate::error::NodeError;
 use crate::listen::listen;
 
-/// Opens the listeners for Kafka clients. Returns the settings without those that are not open: if the default port
-/// is taken, perhaps by Apache Kafka, the node serves everybody else.
+/// Binds the listeners for Kafka clients, and removes from the settings any that could not be bound.
+///
+/// A listener that was configured explicitly must be bound. If only the default port is in use, perhaps by Apache Kafka,
+/// the node starts without it.
 pub(crate) async fn listen_for_clients(
     mut settings: NodeSettings,
 ) -> Result<(NodeSettings, Vec<Listener>), NodeError> {
-    let mut open = Vec::new();
+    let mut listeners = Vec::new();
     for listener in &settings.kafka_listeners {
         match listen("--kafka-listen", &listener.listen.to_string()).await {
-            Ok(socket) => open.push(Listener {
+            Ok(socket) => listeners.push(Listener {
                 name: listener.name.clone(),
                 socket,
             }),
-            Err(error) if settings.given.contains_key("kafka-listen") => return Err(error),
+            Err(error) if settings.explicit.contains_key("kafka-listen") => return Err(error),
             Err(error) => warn!(
                 %error,
                 "cannot open the port for Kafka clients; free the port, or set `kafka-listen` to another \
@@ -34,14 +36,15 @@ pub(crate) async fn listen_for_clients(
             ),
         }
     }
-    let is_open = |name: &str| open.iter().any(|listener| listener.name == name);
+
+    let is_open = |name: &str| listeners.iter().any(|listener| listener.name == name);
     settings
         .kafka_listeners
         .retain(|listener| is_open(&listener.name));
-    Ok((settings, open))
+    Ok((settings, listeners))
 }
 
-/// The server for Kafka clients, and where it takes connections from the port of all other clients.
+/// Creates the Kafka server, and the channel through which the shared client port hands Kafka connections to it.
 pub(crate) fn server(
     gateway: Gateway,
     settings: &NodeSettings,
@@ -54,13 +57,18 @@ pub(crate) fn server(
         auto_create_topics: settings.auto_create_topics,
         broker_settings: broker_settings(settings),
     };
-    let (sender, others) = mpsc::channel(1);
-    (KafkaServer::new(gateway, config, listeners, others), sender)
+    let (sender, receiver) = mpsc::channel(1);
+    (
+        KafkaServer::new(gateway, config, listeners, receiver),
+        sender,
+    )
 }
 
-/// Returns when this process is registered as the broker of node `me`, with its listeners if it `has_listeners`.
-pub(crate) async fn registered(
-    (me, broker, quorum): (NodeId, Broker, QuorumHandle),
+/// Waits until the image shows this process as the broker of node `me`, including its listeners if `has_listeners` is set.
+pub(crate) async fn wait_until_registered(
+    me: NodeId,
+    broker: Broker,
+    quorum: QuorumHandle,
     has_listeners: bool,
 ) {
     broker.registered().await;
@@ -74,15 +82,15 @@ pub(crate) async fn registered(
     };
     let mut images = quorum.images();
     if images.wait_for(|image| is_registered(image)).await.is_err() {
-        // The quorum has stopped, and so does this node.
+        // The quorum has stopped, so the node is about to stop too.
         std::future::pending::<()>().await;
     }
 }
 
-/// A setting by Kafka's name, how to read it, and what it means.
+/// A broker setting: its Kafka name, a function that returns its value, and its help text.
 type NamedSetting = (&'static str, fn(&NodeSettings) -> String, &'static str);
 
-/// What pages and tools ask a broker for.
+/// The broker settings that Kafka UIs and tools read with DescribeConfigs.
 const BROKER_SETTINGS: [NamedSetting; 22] = [
     (
         "advertised.listeners",
@@ -198,14 +206,15 @@ const BROKER_SETTINGS: [NamedSetting; 22] = [
 
 fn listeners(settings: &NodeSettings, address: impl Fn(&KafkaListener) -> &Endpoint) -> String {
     let listeners = settings.kafka_listeners.iter();
-    let shown = listeners.map(|it| format!("{}://{}", it.name.to_uppercase(), address(it)));
-    shown.collect::<Vec<_>>().join(",")
+    let urls = listeners
+        .map(|listener| format!("{}://{}", listener.name.to_uppercase(), address(listener)));
+    urls.collect::<Vec<_>>().join(",")
 }
 
 fn topic_default(settings: &NodeSettings, name: &str) -> String {
-    let mut in_force = TopicSettings::in_force(&settings.topic_defaults);
-    let found = in_force.find(|(setting, _, _)| setting.name == name);
-    found.map_or_else(String::new, |(_, value, _)| value.to_owned())
+    TopicSettings::effective(&settings.topic_defaults)
+        .find(|(setting, _, _)| setting.name == name)
+        .map_or_else(String::new, |(_, value, _)| value.to_owned())
 }
 
 fn broker_settings(settings: &NodeSettings) -> Vec<BrokerSetting> {
@@ -216,11 +225,12 @@ fn broker_settings(settings: &NodeSettings) -> Vec<BrokerSetting> {
         settings.advertise.clone(),
         settings.internal_advertise.clone(),
     );
-    let described = BROKER_SETTINGS.map(|(name, read, help)| BrokerSetting {
+
+    let broker_settings = BROKER_SETTINGS.map(|(name, read, help)| BrokerSetting {
         name,
         value: read(settings),
         is_set: read(settings) != read(&defaults),
         help,
     });
-    described.into()
+    broker_settings.into()
 }

@@ -1,9 +1,10 @@
-//! Starts and stops a node: the one place that knows all its parts.
+//! Starts and stops a node. This is the only crate that knows all of a node's components.
 //!
-//! A node starts in this order: all listeners, the data directory and its lock, the metadata quorum, the
-//! controller, the broker, the services. The broker registers when its logs are recovered. To stop, the node
-//! gives away its partition leaderships and the metadata leadership, disconnects clients, closes the logs and
-//! writes the clean-shutdown mark.
+//! A node starts its components in this order: the listeners, the data directory and its lock, the metadata quorum, the
+//! controller, the broker, and the services. The broker registers once its logs are recovered.
+//!
+//! To stop, the node hands over the leadership of its partitions and of the metadata quorum, disconnects its clients,
+//! closes the logs and writes the clean-shutdown marker.
 
 #[cfg(test)]
 mod client_group_tests;

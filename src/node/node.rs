@@ -1,4 +1,4 @@
-//! A running node: its start, its shutdown, and what makes it stop by itself.
+//! Wires the components of a node together, watches them for failures, and shuts them down in order.
 
 use std::fs::Permissions;
 use std::net::SocketAddr;
@@ -35,26 +35,26 @@ use crate::error::NodeError;
 use crate::gauges::Gauges;
 use crate::kafka;
 use crate::listen::listen;
-use crate::tls::TlsKeeper;
+use crate::tls::TlsManager;
 
 /// How long open calls may take to end when a server stops.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// Closing the metadata may take this long, even if the shutdown is late already.
+/// The minimum time allowed for closing the metadata log, even if the shutdown deadline has passed.
 const METADATA_CLOSE_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// A node that restarts under a new directory id must close its logs first. Their recovery may still be
-/// running and take long.
+/// The time allowed for closing the logs before a restart under a new directory id. It is long because their recovery may
+/// still be running.
 const MAX_RECOVERY_TIME: Duration = Duration::from_secs(3600);
 
-/// Facilities of the process that the node uses if they are set.
+/// Optional process-wide facilities that the node uses.
 #[derive(Clone, Default)]
 pub struct NodeTools {
     /// Shows and changes the log level.
     pub log_level: Option<LogControl>,
     /// The recorder of the process's metrics.
     pub metrics: Option<Metrics>,
-    /// Replaces the pause between confirmations of refusals (SEC-18), for a test that causes thousands of them.
+    /// Overrides the interval between confirmations of denied requests (SEC-18), for a test that causes thousands of them.
     pub confirm_interval: Option<Duration>,
 }
 
@@ -71,29 +71,29 @@ pub struct Node {
     kafka: ServerTask,
     internal: ServerTask,
     controller: JoinHandle<()>,
-    helpers: JoinSet<()>,
+    background_tasks: JoinSet<()>,
     cancel: CancellationToken,
 }
 
 /// Why a node stops.
 enum StopReason {
     Requested,
-    /// The data directory is an older copy of itself. The quorum has admitted the node under this new
-    /// directory id.
+    /// The data directory has been restored from an older copy. The quorum has admitted the node under this new directory
+    /// id.
     OlderCopy(DirectoryId),
-    /// The cluster has forgotten this node (OPS-43).
+    /// The node has been removed from the cluster (OPS-43).
     Removed(String),
     Failed(NodeError),
 }
 
-/// A server's task, and how to stop it.
+/// A server's task, with the token that stops it.
 struct ServerTask {
     task: JoinHandle<Result<(), tonic::transport::Error>>,
     cancel: CancellationToken,
 }
 
 impl ServerTask {
-    /// Spawns a server that ends when its token is cancelled.
+    /// Spawns a server that ends when its token is canceled.
     fn spawn<F>(serve: impl FnOnce(CancellationToken) -> F) -> Self
     where
         F: Future<Output = Result<(), tonic::transport::Error>> + Send + 'static,
@@ -103,12 +103,12 @@ impl ServerTask {
         Self { task, cancel }
     }
 
-    /// Accepts no more calls. Open calls may take [`GRACE_PERIOD`], but not beyond `deadline`; then they are
-    /// cut.
+    /// Stops accepting calls. Open calls get [`GRACE_PERIOD`] to finish, but no longer than until `deadline`, and are
+    /// then aborted.
     async fn stop(mut self, deadline: Instant) {
         self.cancel.cancel();
-        let cut_at = deadline.min(Instant::now() + GRACE_PERIOD);
-        if timeout_at(cut_at, &mut self.task).await.is_err() {
+        let abort_at = deadline.min(Instant::now() + GRACE_PERIOD);
+        if timeout_at(abort_at, &mut self.task).await.is_err() {
             self.task.abort();
             // The port is free only when the task has ended.
             let _aborted = self.task.await;
@@ -133,12 +133,12 @@ fn computed_metrics(
     Arc::new(move || gauges.render())
 }
 
-/// The two sides that every frontend uses: one serves clients, the other explains the cluster to people.
+/// Creates the gateway and the insight service, which all frontends use, and the connections to peers that they share.
 fn gateway_and_insight(
     settings: &NodeSettings,
     broker: &Broker,
     quorum: &QuorumHandle,
-    tls: &TlsKeeper,
+    tls: &TlsManager,
     tools: &NodeTools,
 ) -> (Gateway, Insight, Arc<Peers>) {
     let me = settings.node_id;
@@ -149,15 +149,20 @@ fn gateway_and_insight(
 
     let peers = Arc::new(Peers::new(quorum.clone(), &tls.tls));
     let gateway = Gateway::new(me, broker.clone(), quorum.clone(), peers.clone(), config);
-    let sources = (tls.clone(), gateway.clone(), quorum.clone());
-    let security = move || sources.0.report(&sources.1, &sources.2.image());
+
+    let security_report = {
+        let tls = tls.clone();
+        let gateway = gateway.clone();
+        let quorum = quorum.clone();
+        move || tls.report(&gateway, &quorum.image())
+    };
     let insight = Insight::new(
         me,
         broker.clone(),
         quorum.clone(),
         peers.clone(),
-        settings.given.clone(),
-        security,
+        settings.explicit.clone(),
+        security_report,
     );
     (gateway, insight, peers)
 }
@@ -168,33 +173,38 @@ impl Node {
     /// # Errors
     /// [`NodeError`], with the setting or directory that cannot be used.
     pub fn start(
-        requested: NodeSettings,
+        settings: NodeSettings,
         tools: NodeTools,
     ) -> BoxFuture<'static, Result<Self, NodeError>> {
-        // In a box: otherwise each crate that waits for it compiles the whole node again.
-        Box::pin(Self::assemble(requested, tools))
+        // The future is boxed, because otherwise every crate that awaits it would compile the whole node again.
+        Box::pin(Self::assemble(settings, tools))
     }
 
-    async fn assemble(requested: NodeSettings, tools: NodeTools) -> Result<Self, NodeError> {
+    async fn assemble(settings: NodeSettings, tools: NodeTools) -> Result<Self, NodeError> {
         if tools.metrics.is_some() {
             describe_metrics();
         }
-        // The listeners come first: if a port is taken, the start fails without touching the directory.
-        let listener = listen("--listen", &requested.listen).await?;
-        let nodes = listen("--internal-listen", &requested.internal_listen).await?;
-        let (settings, kafka) = kafka::listen_for_clients(requested).await?;
+
+        // Bind the ports first, so that a port in use fails the start before the data directory is touched.
+        let client_listener = listen("--listen", &settings.listen).await?;
+        let internal_listener = listen("--internal-listen", &settings.internal_listen).await?;
+        let (settings, kafka_listeners) = kafka::listen_for_clients(settings).await?;
         let directory = Arc::new(open_directory(&settings).await?);
-        let client_address = address_of(&listener, &settings)?;
-        let keeper = TlsKeeper::start(&settings).await;
-        let (tls, cancel) = (&keeper.tls, CancellationToken::new());
+        let client_address = address_of(&client_listener, &settings)?;
+        let tls_manager = TlsManager::start(&settings).await;
+        let tls = &tls_manager.tls;
+
+        let cancel = CancellationToken::new();
         let config = quorum_config(&settings, &directory, tls);
         let quorum = Quorum::start(config, cancel.child_token()).await?;
         let handle = quorum.handle.clone();
-        keeper.apply(&handle.image());
+        tls_manager.apply(&handle.image());
+
         let timing = LivenessTiming::new(settings.broker_session_timeout);
         let prober = Arc::new(TcpProber::new(tls));
         let (controller, controller_task) =
             quorate_controller::start(handle.clone(), prober, timing, cancel.child_token());
+
         let me = Identity {
             node: settings.node_id,
             incarnation: directory.incarnation(),
@@ -207,10 +217,11 @@ impl Node {
             Arc::new(ControlLink::new(handle.clone(), tls)),
         )?;
         tls.set_clock(broker.cluster_clock());
+
         let (gateway, insight, peers) =
-            gateway_and_insight(&settings, &broker, &handle, &keeper, &tools);
-        let limits = grpc_config(&settings, tools.log_level.clone());
-        let grpc = GrpcServices::new(gateway.clone(), insight.clone(), peers.clone(), limits);
+            gateway_and_insight(&settings, &broker, &handle, &tls_manager, &tools);
+        let config = grpc_config(&settings, tools.log_level.clone());
+        let grpc = GrpcServices::new(gateway.clone(), insight.clone(), peers.clone(), config);
         let services = NodeServices {
             quorum: handle.clone(),
             raft: quorum.service.clone(),
@@ -219,47 +230,37 @@ impl Node {
             grpc: grpc.clone(),
         };
         let internal = ServerTask::spawn(|cancel| {
-            serve_nodes(nodes, settings.clone(), services, cancel).map(Ok)
+            serve_nodes(internal_listener, settings.clone(), services, cancel).map(Ok)
         });
+
         let readiness = readiness_of(broker.clone());
-        let mut helpers = JoinSet::new();
-        let planner = run_planner(handle.clone(), peers, grpc.last_plan().clone());
-        spawn_until_cancelled(&mut helpers, &cancel, planner);
-        let timeouts = run_transaction_timeouts(handle.clone());
-        spawn_until_cancelled(&mut helpers, &cancel, timeouts);
         let metrics = tools.metrics.clone().map(|metrics| {
-            spawn_until_cancelled(&mut helpers, &cancel, metrics.clone().upkeep());
-            spawn_until_cancelled(&mut helpers, &cancel, count_events(handle.clone()));
-            (
-                metrics,
-                computed_metrics(&settings, &directory, &broker, &handle, &insight),
-            )
+            let computed = computed_metrics(&settings, &directory, &broker, &handle, &insight);
+            (metrics, computed)
         });
         let endpoints = quorate_console::router(gateway.clone(), readiness.clone(), metrics);
         let console = endpoints.merge(console(&gateway, insight.clone(), &settings));
-        spawn_until_cancelled(&mut helpers, &cancel, insight.record_history());
-        let renewals = keeper.clone().run(handle.clone(), gateway.clone());
-        spawn_until_cancelled(&mut helpers, &cancel, renewals);
-        spawn_until_cancelled(&mut helpers, &cancel, sweep_logins(gateway.clone()));
-        let process = (settings.node_id, broker.clone(), handle.clone());
-        let registered = kafka::registered(process, !kafka.is_empty()).boxed();
-        let (server, of_kafka) = kafka::server(gateway, &settings, kafka);
+
+        let has_listeners = !kafka_listeners.is_empty();
+        let registration =
+            kafka::wait_until_registered(me.node, broker.clone(), handle, has_listeners).boxed();
+        let (server, kafka_connections) =
+            kafka::server(gateway.clone(), &settings, kafka_listeners);
         let services = ClientServices {
             grpc: grpc.clone(),
             console,
-            kafka: of_kafka,
+            kafka: kafka_connections,
             is_ready: Box::new(move || readiness().is_ok()),
         };
-        let clients =
-            ServerTask::spawn(|cancel| serve_clients(listener, settings.clone(), services, cancel));
-        let kafka = ServerTask::spawn(|cancel| server.serve(registered, cancel).map(Ok));
+        let clients = ServerTask::spawn(|cancel| {
+            serve_clients(client_listener, settings.clone(), services, cancel)
+        });
+        let kafka = ServerTask::spawn(|cancel| server.serve(registration, cancel).map(Ok));
+
         let console = quorate_net::web_address(&settings.advertise, tls.has_certificate()) + "/";
         info!(node = %settings.node_id, clients = %client_address, console, "node started");
-        let warnings = warn_of_shared_addresses(handle.clone(), settings.node_id);
-        spawn_until_cancelled(&mut helpers, &cancel, warnings);
-        let keeping = keep_cluster_id(handle, directory.clone(), cancel.child_token());
-        helpers.spawn(keeping);
-        Ok(Self {
+
+        let mut node = Self {
             settings,
             tools,
             directory,
@@ -271,9 +272,47 @@ impl Node {
             kafka,
             internal,
             controller: controller_task,
-            helpers,
+            background_tasks: JoinSet::new(),
             cancel,
-        })
+        };
+        node.spawn_background_tasks(gateway, insight, peers, tls_manager);
+        Ok(node)
+    }
+
+    /// Spawns the tasks that run beside the servers until the node stops.
+    fn spawn_background_tasks(
+        &mut self,
+        gateway: Gateway,
+        insight: Insight,
+        peers: Arc<Peers>,
+        tls_manager: TlsManager,
+    ) {
+        let tasks = &mut self.background_tasks;
+        let cancel = &self.cancel;
+        let quorum = &self.quorum.handle;
+
+        let planner = run_planner(quorum.clone(), peers, self.grpc.last_plan().clone());
+        spawn_until_cancelled(tasks, cancel, planner);
+        spawn_until_cancelled(tasks, cancel, run_transaction_timeouts(quorum.clone()));
+
+        if let Some(metrics) = &self.tools.metrics {
+            spawn_until_cancelled(tasks, cancel, metrics.clone().upkeep());
+            spawn_until_cancelled(tasks, cancel, count_events(quorum.clone()));
+        }
+        spawn_until_cancelled(tasks, cancel, insight.record_history());
+
+        let renewals = tls_manager.run(quorum.clone(), gateway.clone());
+        spawn_until_cancelled(tasks, cancel, renewals);
+        spawn_until_cancelled(tasks, cancel, sweep_logins(gateway));
+
+        let warnings = warn_of_shared_addresses(quorum.clone(), self.settings.node_id);
+        spawn_until_cancelled(tasks, cancel, warnings);
+        let directory = Arc::clone(&self.directory);
+        tasks.spawn(persist_cluster_id(
+            quorum.clone(),
+            directory,
+            cancel.child_token(),
+        ));
     }
 
     /// The address on which this node listens for clients.
@@ -281,37 +320,37 @@ impl Node {
         self.client_address
     }
 
-    /// Whether this node serves as a member of the cluster.
+    /// Checks whether this node is ready to serve clients as a member of the cluster.
     ///
     /// # Errors
-    /// The reason why it does not.
+    /// The reason why it is not ready.
     pub fn ready(&self) -> Result<(), String> {
         self.broker.ready()
     }
 
-    /// Runs until `stop`, then shuts down in order. Returns early, with an error, if a part of the node
-    /// fails.
+    /// Runs until `stop` is canceled, and then shuts down cleanly. Returns early if a component fails.
     ///
     /// # Errors
-    /// [`NodeError::Died`]; [`NodeError::NotClosed`] if something hangs during the shutdown; any other if the
-    /// node had to restart under a new directory id and could not.
+    /// [`NodeError::Died`] if a component fails, and [`NodeError::NotClosed`] if one hangs during the shutdown. Any other
+    /// error means that the node had to restart under a new directory id and could not.
     pub fn run(self, stop: CancellationToken) -> BoxFuture<'static, Result<(), NodeError>> {
         Box::pin(self.run_until(stop))
     }
 
     async fn run_until(mut self, stop: CancellationToken) -> Result<(), NodeError> {
         loop {
-            let mut successor = self.quorum.handle.new_directory_id();
+            let mut new_directory_id = self.quorum.handle.new_directory_id();
             let mut removal = self.quorum.handle.removal();
             let reason = tokio::select! {
                 () = stop.cancelled() => StopReason::Requested,
                 Ok(why) = removal.wait_for(Option::is_some) => StopReason::Removed(why.clone().unwrap_or_default()),
-                next = successor.wait_for(Option::is_some) => match next.ok().and_then(|id| *id) {
+                next = new_directory_id.wait_for(Option::is_some) => match next.ok().and_then(|id| *id) {
                     Some(id) => StopReason::OlderCopy(id),
                     None => StopReason::Requested,
                 },
                 error = self.wait_for_failure() => StopReason::Failed(error),
             };
+
             match reason {
                 StopReason::Requested => return self.shut_down().await,
                 StopReason::OlderCopy(id) => {
@@ -324,12 +363,12 @@ impl Node {
                         }
                     }
                 }
-                // It has no replicas to hand over. This is no failure, so that a supervisor does not start it again.
+                // The node has no replicas to hand over. Exit successfully, so that a supervisor does not restart it.
                 StopReason::Removed(why) => {
                     warn!("{why}");
                     return Ok(());
                 }
-                // No orderly shutdown: the broken part might hang. The next start recovers the logs.
+                // Skip the clean shutdown, because the failed component might hang. The next start recovers the logs.
                 StopReason::Failed(error) => {
                     error!(%error, "the node is stopping");
                     return Err(error);
@@ -338,38 +377,44 @@ impl Node {
         }
     }
 
-    /// Restarts the node under a new directory id, like a new disk that already has records (R9).
-    async fn restart_as(self, directory: DirectoryId) -> Result<Self, NodeError> {
-        warn!(%directory, "the data directory is an older copy of itself; restarting with a new directory id");
-        let (settings, tools) = (self.settings.clone(), self.tools.clone());
-        let closed = Arc::clone(&self.directory);
+    /// Restarts the node under a new directory id, so that the cluster treats it like a new disk that already has records
+    /// (R9).
+    async fn restart_as(self, id: DirectoryId) -> Result<Self, NodeError> {
+        warn!(directory = %id, "the data directory is an older copy of itself; restarting with a new directory id");
+        let settings = self.settings.clone();
+        let tools = self.tools.clone();
+        let directory = Arc::clone(&self.directory);
+
         self.close(Instant::now() + MAX_RECOVERY_TIME).await?;
-        closed.change_id(directory)?;
-        // Clients may keep connections open, and those keep the directory locked.
-        closed.release();
+        directory.change_id(id)?;
+        // Release the lock explicitly, because open client connections can keep the directory alive.
+        directory.release();
+
         Self::start(settings, tools).await
     }
 
-    /// Returns when an essential part has ended unexpectedly.
+    /// Waits until an essential component ends unexpectedly.
     async fn wait_for_failure(&mut self) -> NodeError {
         let mut failure = self.quorum.handle.failure();
         let died = |part, reason: String| NodeError::Died { part, reason };
-        let why = |result: Result<Result<(), tonic::transport::Error>, tokio::task::JoinError>| {
-            match result {
-                Ok(Ok(())) => "it exited unexpectedly".to_owned(),
-                Ok(Err(error)) => error.to_string(),
-                Err(panicked) => panicked.to_string(),
-            }
-        };
+        let exit_reason =
+            |result: Result<Result<(), tonic::transport::Error>, tokio::task::JoinError>| {
+                match result {
+                    Ok(Ok(())) => "it exited unexpectedly".to_owned(),
+                    Ok(Err(error)) => error.to_string(),
+                    Err(error) => error.to_string(),
+                }
+            };
+
         tokio::select! {
             changed = failure.wait_for(Option::is_some) => {
-                let reason = changed.ok().and_then(|failed| failed.clone());
+                let reason = changed.ok().and_then(|failure| failure.clone());
                 died("the metadata quorum", reason.unwrap_or_default())
             }
             reason = self.broker.wait_for_failure() => died("the partition service", reason),
-            result = &mut self.clients.task => died("the server for clients", why(result)),
-            result = &mut self.kafka.task => died("the server for Kafka clients", why(result)),
-            result = &mut self.internal.task => died("the server for nodes", why(result)),
+            result = &mut self.clients.task => died("the server for clients", exit_reason(result)),
+            result = &mut self.kafka.task => died("the server for Kafka clients", exit_reason(result)),
+            result = &mut self.internal.task => died("the server for nodes", exit_reason(result)),
             result = &mut self.controller => {
                 died("the controller", result.err().map_or_else(String::new, |e| e.to_string()))
             }
@@ -378,14 +423,15 @@ impl Node {
 
     async fn shut_down(self) -> Result<(), NodeError> {
         // A node that is not registered leads nothing and has appended nothing.
-        let registered = self.broker.wait_registered(GRACE_PERIOD).await;
-        let shutdown_timeout = if registered {
+        let is_registered = self.broker.wait_registered(GRACE_PERIOD).await;
+        let shutdown_timeout = if is_registered {
             self.settings.shutdown_timeout
         } else {
             Duration::ZERO
         };
-        // One deadline for all waits on other nodes: without a quorum, every one of them would time out.
+        // All waits for other nodes share one deadline, because without a quorum each of them would time out in turn.
         let deadline = Instant::now() + shutdown_timeout + GRACE_PERIOD;
+
         info!(
             "shutting down; waiting for the controller to move partition leadership to other nodes"
         );
@@ -401,12 +447,14 @@ impl Node {
                 );
             }
         }
+
         if timeout_at(deadline, self.quorum.handle.transfer_leadership())
             .await
             .is_err()
         {
             warn!("no other node took over the metadata leadership in time");
         }
+
         let members_deadline = deadline.min(Instant::now() + GRACE_PERIOD);
         if timeout_at(members_deadline, self.grpc.end_subscriptions())
             .await
@@ -414,56 +462,64 @@ impl Node {
         {
             warn!("some group members connected to this node could not leave their groups in time");
         }
+
         self.close(deadline).await?;
         info!("stopped");
         Ok(())
     }
 
-    /// Stops all parts in order. None of them may take longer than until `deadline`.
+    /// Stops all components in order, and gives up on any that is still running at `deadline`.
     async fn close(self, deadline: Instant) -> Result<(), NodeError> {
         tokio::join!(self.clients.stop(deadline), self.kafka.stop(deadline));
+
         let time_left = deadline.saturating_duration_since(Instant::now());
         let not_closed = |part, reason| NodeError::NotClosed { part, reason };
-        let closed = self.broker.stop(time_left).await;
-        let clean = closed.map_err(|why| not_closed("the partitions' logs", why))?;
+        let result = self.broker.stop(time_left).await;
+        let clean_epoch = result.map_err(|why| not_closed("the partitions' logs", why))?;
+
         let directory = self.directory;
-        let mark = tokio::task::spawn_blocking(move || {
-            // This comes after the last flush, so the next start finds every record on the disk.
-            if let Some(epoch) = clean
+        let write_marker = tokio::task::spawn_blocking(move || {
+            // The marker is written after the last flush, so it proves to the next start that every record is on disk.
+            if let Some(epoch) = clean_epoch
                 && let Err(error) = directory.write_clean(epoch)
             {
                 error!(%error, "could not write the clean-shutdown marker, so the logs will be checked at the next start");
             }
         });
+
         self.cancel.cancel();
-        let metadata = async {
-            let _died = mark.await;
-            let _ended = self.helpers.join_all().await;
+        let close_metadata = async {
+            let _died = write_marker.await;
+            let _ended = self.background_tasks.join_all().await;
             self.quorum.shutdown().await;
         };
-        let extended = deadline.max(Instant::now() + METADATA_CLOSE_TIMEOUT);
-        timeout_at(extended, metadata).await.map_err(|_elapsed| {
-            let reason = "closing it timed out; check whether the disk is hanging";
-            not_closed("the metadata log", reason.to_owned())
-        })?;
-        self.internal.stop(extended).await;
+        let deadline = deadline.max(Instant::now() + METADATA_CLOSE_TIMEOUT);
+        timeout_at(deadline, close_metadata)
+            .await
+            .map_err(|_elapsed| {
+                let reason = "closing it timed out; check whether the disk is hanging";
+                not_closed("the metadata log", reason.to_owned())
+            })?;
+
+        self.internal.stop(deadline).await;
         Ok(())
     }
 }
 
 async fn open_directory(settings: &NodeSettings) -> Result<DataDirectory, NodeError> {
-    let (root, node, delay) = (
-        settings.data_dir.clone(),
-        settings.node_id,
-        Duration::from_millis(settings.test_fsync_delay_ms),
-    );
-    let opening = tokio::task::spawn_blocking(move || DataDirectory::open(&root, node, delay));
-    let directory = opening.await.map_err(|panicked| NodeError::Died {
+    let root = settings.data_dir.clone();
+    let node = settings.node_id;
+    let delay = Duration::from_millis(settings.test_fsync_delay_ms);
+    let task = tokio::task::spawn_blocking(move || DataDirectory::open(&root, node, delay));
+    let directory = task.await.map_err(|error| NodeError::Died {
         part: "opening the data directory",
-        reason: panicked.to_string(),
+        reason: error.to_string(),
     })??;
-    // The metadata has the keys of users (SEC-29). A volume may belong to somebody else, who decides then.
-    let _not_ours = std::fs::set_permissions(&settings.data_dir, Permissions::from_mode(0o700));
+
+    // The metadata contains the users' keys (SEC-29). A failure is ignored, because the directory may be a volume that
+    // belongs to another user, who then decides on its permissions.
+    let _ = std::fs::set_permissions(&settings.data_dir, Permissions::from_mode(0o700));
+
     directory.space().set_reserve(settings.disk_reserve);
     directory.remove_deleted_after(settings.delete_grace);
     Ok(directory)
@@ -474,9 +530,9 @@ fn spawn_until_cancelled(
     cancel: &CancellationToken,
     task: impl Future<Output = ()> + Send + 'static,
 ) {
-    let until = cancel.child_token();
+    let cancel = cancel.child_token();
     tasks.spawn(async move {
-        until.run_until_cancelled(task).await;
+        cancel.run_until_cancelled(task).await;
     });
 }
 
@@ -515,7 +571,7 @@ async fn count_events(quorum: QuorumHandle) {
     }
 }
 
-/// Warns once this node is active if it shares an address for clients with another one.
+/// Waits until this node is active, and then warns if another node advertises the same client address.
 async fn warn_of_shared_addresses(quorum: QuorumHandle, me: NodeId) {
     let mut images = quorum.images();
     let is_active = |image: &Arc<MetadataImage>| {
@@ -526,6 +582,7 @@ async fn warn_of_shared_addresses(quorum: QuorumHandle, me: NodeId) {
     let Ok(image) = images.wait_for(is_active).await else {
         return;
     };
+
     for shared in image.shared_addresses() {
         if shared.nodes.contains(&me) {
             warn!("{shared}");
@@ -533,8 +590,8 @@ async fn warn_of_shared_addresses(quorum: QuorumHandle, me: NodeId) {
     }
 }
 
-/// Writes the cluster's id into the data directory once the metadata has it.
-async fn keep_cluster_id(
+/// Writes the cluster id to the data directory as soon as the metadata contains it.
+async fn persist_cluster_id(
     quorum: QuorumHandle,
     directory: Arc<DataDirectory>,
     cancel: CancellationToken,
@@ -542,20 +599,21 @@ async fn keep_cluster_id(
     let mut images = quorum.images();
     let cluster_id = async {
         let image = images.wait_for(|image| image.cluster_id().is_some()).await;
-        image.ok().and_then(|known| known.cluster_id())
+        image.ok().and_then(|image| image.cluster_id())
     };
     let Some(Some(id)) = cancel.run_until_cancelled(cluster_id).await else {
         return;
     };
-    let written = tokio::task::spawn_blocking(move || directory.set_cluster_id(id)).await;
-    match written {
+
+    let result = tokio::task::spawn_blocking(move || directory.set_cluster_id(id)).await;
+    match result {
         Ok(Ok(())) => info!(cluster = %id, "member of the cluster"),
         Ok(Err(error)) => error!(%error, "could not write the cluster's id to the data directory"),
         Err(error) => error!(%error, "writing the cluster's id to the data directory panicked"),
     }
 }
 
-/// The address at which clients are served, with the port that the system has chosen if the setting has 0.
+/// Returns the bound address for clients. If the setting has port 0, this has the port that the kernel chose.
 fn address_of(
     listener: &tokio::net::TcpListener,
     settings: &NodeSettings,

@@ -1,4 +1,5 @@
-//! Keeps a node's TLS up to date: with its folder, with the metadata, and with the certificates of the other nodes.
+//! Keeps a node's TLS state up to date. It reloads the credentials directory, applies the security policy from the
+//! metadata, and probes which other nodes accept TLS.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -17,31 +18,32 @@ use quorate_types::{NodeId, Timestamp};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-/// How often the folder is compared, and nodes are probed that were not reached. Notifications of the file system would
-/// miss changes of mounted secrets (SEC-8).
+/// The interval at which the credentials directory is reloaded and unreachable nodes are probed again. The directory is
+/// polled because file system notifications miss changes to mounted secrets (SEC-8).
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How often all nodes are probed, and a node that waits for its certificate says so.
+/// The interval at which reachable nodes are probed again, and at which a node that is waiting for its certificate
+/// repeats the warning.
 const LONG_INTERVAL: Duration = Duration::from_secs(10);
 const HOUR_MS: i64 = 3_600_000;
 
-/// A node's certificates, and what it has found out with them. Cheap to clone.
+/// A node's certificates, and the results of probing other nodes with them. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct TlsKeeper {
+pub(crate) struct TlsManager {
     pub(crate) tls: NodeTls,
     me: NodeId,
     folder: PathBuf,
-    /// The names and addresses that clients are told.
+    /// The host names and IP addresses that are advertised to clients.
     advertised: Vec<String>,
     /// The last probe of each node.
-    probes: Arc<Mutex<BTreeMap<NodeId, Probed>>>,
+    probes: Arc<Mutex<BTreeMap<NodeId, ProbeOutcome>>>,
 }
 
 /// When a node was probed, and why TLS to it failed if it did.
-type Probed = (Instant, Result<(), String>);
+type ProbeOutcome = (Instant, Result<(), String>);
 
-impl TlsKeeper {
-    /// Reads the node's folder. If `tls-dir` is set, or the default folder has files, it waits until they are usable: a
-    /// node never falls back to plaintext (SEC-8).
+impl TlsManager {
+    /// Loads the node's credentials. If `tls-dir` is set, or the default directory contains files, this waits until the
+    /// credentials are usable, because a node must never fall back to plaintext (SEC-8).
     pub(crate) async fn start(settings: &NodeSettings) -> Self {
         let folder = settings
             .tls_dir
@@ -53,30 +55,33 @@ impl TlsKeeper {
             .map(|listener| &listener.advertise);
         let mut advertised: Vec<String> = listeners
             .chain([&settings.advertise])
-            .map(|it| it.host.clone())
+            .map(|endpoint| endpoint.host.clone())
             .collect();
         advertised.sort();
         advertised.dedup();
-        let keeper = Self {
+
+        let manager = Self {
             tls: NodeTls::new(&folder),
             me: settings.node_id,
             folder,
             advertised,
             probes: Arc::default(),
         };
-        let mut told: Option<Instant> = None;
+
+        let mut last_warning: Option<Instant> = None;
         loop {
-            keeper.reload().await;
-            let why = match keeper.tls.problem() {
-                Some(problem) => keeper.with_remedy(problem),
-                None if keeper.tls.has_certificate() || settings.tls_dir.is_none() => {
-                    return keeper;
+            manager.reload().await;
+            let why = match manager.tls.problem() {
+                Some(problem) => manager.with_remedy(problem),
+                None if manager.tls.has_certificate() || settings.tls_dir.is_none() => {
+                    return manager;
                 }
-                None => keeper.with_remedy(format!("{} has no tls.crt", keeper.folder.display())),
+                None => manager.with_remedy(format!("{} has no tls.crt", manager.folder.display())),
             };
-            if told.is_none_or(|at| at.elapsed() >= LONG_INTERVAL) {
+
+            if last_warning.is_none_or(|time| time.elapsed() >= LONG_INTERVAL) {
                 warn!("the node is waiting for its certificate: {why}");
-                told = Some(Instant::now());
+                last_warning = Some(Instant::now());
             }
             sleep(CHECK_INTERVAL / 4).await;
         }
@@ -91,16 +96,22 @@ impl TlsKeeper {
     }
 
     async fn reload(&self) {
-        let (tls, before) = (self.tls.clone(), self.tls.problem());
+        let tls = self.tls.clone();
+        let previous_problem = self.tls.problem();
+
         match tokio::task::spawn_blocking(move || tls.reload()).await {
             Ok(Ok(true)) => {
                 self.probes.lock().clear();
-                if let Some([own, _]) = self.tls.certificates() {
-                    info!(name = own.name, fingerprint = %own.fingerprint, folder = %self.folder.display(), "using a certificate");
+                if let Some([certificate, _]) = self.tls.certificates() {
+                    info!(name = certificate.name, fingerprint = %certificate.fingerprint, folder = %self.folder.display(), "using a certificate");
                 }
-                self.missing_names().inspect(|why| warn!("{why}"));
+                if let Some(why) = self.missing_names() {
+                    warn!("{why}");
+                }
             }
-            Ok(Err(problem)) if self.tls.has_certificate() && before.as_ref() != Some(&problem) => {
+            Ok(Err(problem))
+                if self.tls.has_certificate() && previous_problem.as_ref() != Some(&problem) =>
+            {
                 warn!(
                     "the node continues to use its previous certificate: {}",
                     self.with_remedy(problem)
@@ -110,16 +121,20 @@ impl TlsKeeper {
         }
     }
 
+    /// Describes the problem if the certificate for clients lacks one of the advertised names.
     fn missing_names(&self) -> Option<String> {
-        let [_, shown] = self.tls.certificates()?;
-        let missing = self.advertised.iter().find(|host| !shown.is_for(host))?;
+        let [_, client_facing] = self.tls.certificates()?;
+        let missing = self
+            .advertised
+            .iter()
+            .find(|host| !client_facing.is_for(host))?;
         Some(self.with_remedy(format!(
             "clients will reject the certificate in {} because it lacks the advertised name {missing}",
             self.folder.display()
         )))
     }
 
-    /// Makes connections obey the image.
+    /// Applies the image's security mode and revoked certificates to all connections.
     pub(crate) fn apply(&self, image: &MetadataImage) {
         let security = image.security();
         self.tls.set_policy(TlsPolicy {
@@ -130,14 +145,15 @@ impl TlsKeeper {
 
     async fn follow_policy(&self, quorum: &QuorumHandle) {
         let mut images = quorum.images();
-        let mut known = None;
+        let mut applied_version = None;
         loop {
             let image = Arc::clone(&images.borrow_and_update());
             let security = image.security();
             let version = (image.cluster_id(), security.policy, security.revoked.len());
-            if known.replace(version) != Some(version) {
+            if applied_version.replace(version) != Some(version) {
                 self.apply(&image);
             }
+
             drop(image);
             if images.changed().await.is_err() {
                 return;
@@ -145,7 +161,7 @@ impl TlsKeeper {
         }
     }
 
-    /// Finds out which nodes this one reaches by TLS. Its connections to them then change to TLS (SEC-10).
+    /// Probes which other nodes accept TLS. This node's connections to those nodes then switch to TLS (SEC-10).
     async fn probe(&self, image: &MetadataImage) {
         let others = image
             .brokers()
@@ -155,10 +171,11 @@ impl TlsKeeper {
             self.probes
                 .lock()
                 .get(node)
-                .is_some_and(|(at, outcome)| outcome.is_ok() && at.elapsed() < LONG_INTERVAL)
+                .is_some_and(|(time, outcome)| outcome.is_ok() && time.elapsed() < LONG_INTERVAL)
         };
-        let due = others.filter(|broker| !is_fresh(&broker.node));
-        join_all(due.map(async |broker| {
+
+        let targets = others.filter(|broker| !is_fresh(&broker.node));
+        join_all(targets.map(async |broker| {
             let outcome = self
                 .tls
                 .probe(&broker.internal)
@@ -171,7 +188,7 @@ impl TlsKeeper {
         .await;
     }
 
-    /// Runs until it is dropped.
+    /// Keeps the policy, the credentials and the token issuer's keys up to date, until the future is dropped.
     pub(crate) async fn run(self, quorum: QuorumHandle, gateway: Gateway) {
         let files = async {
             loop {
@@ -188,31 +205,36 @@ impl TlsKeeper {
                 sleep(CHECK_INTERVAL).await;
             }
         };
+
         tokio::join!(self.follow_policy(&quorum), files, issuer);
     }
 
-    /// What this node tells `quorate security`.
+    /// Builds this node's report for `quorate security`.
     pub(crate) fn report(&self, gateway: &Gateway, image: &MetadataImage) -> SecurityReport {
         let mut report = gateway.security_report();
         report.problems.extend(
             self.tls
                 .problem()
-                .map(|it| self.with_remedy(it))
+                .map(|problem| self.with_remedy(problem))
                 .into_iter()
                 .chain(self.missing_names()),
         );
-        let failed = self.tls.failed_handshakes().into_iter();
-        let recent =
-            failed.filter(|(_, it)| Timestamp::now().millis() - it.last.millis() < HOUR_MS);
-        report.refusals.extend(recent.map(|(host, it)| SeenRefusal {
-            principal: String::new(),
-            host: host.to_string(),
-            why: it.why,
-            is_trial: false,
-            count: it.count,
-            last: it.last,
-        }));
-        if let Some([own, shown]) = self.tls.certificates() {
+
+        let failures = self.tls.failed_handshakes().into_iter();
+        let recent = failures
+            .filter(|(_, failure)| Timestamp::now().millis() - failure.last.millis() < HOUR_MS);
+        report
+            .refusals
+            .extend(recent.map(|(host, failure)| SeenRefusal {
+                principal: String::new(),
+                host: host.to_string(),
+                why: failure.why,
+                is_trial: false,
+                count: failure.count,
+                last: failure.last,
+            }));
+
+        if let Some([certificate, client_facing]) = self.tls.certificates() {
             let probes = self.probes.lock();
             let others = image.brokers().keys().filter(|node| **node != self.me);
             let failure = |node: &NodeId| match probes.get(node) {
@@ -221,11 +243,12 @@ impl TlsKeeper {
             };
             report.unreached = others.filter_map(failure).collect();
             report.certificate = Some(CertificateReport {
-                ends: own.ends.min(shown.ends),
-                fingerprint: own.fingerprint.to_string(),
-                name: own.name,
+                ends: certificate.ends.min(client_facing.ends),
+                fingerprint: certificate.fingerprint.to_string(),
+                name: certificate.name,
             });
         }
+
         report
     }
 }

@@ -51,7 +51,7 @@ pub(crate) fn topic(caller: &Caller, image: &MetadataImage, topic: &Topic) -> v1
             .filter(|(name, _)| is_shown(name))
             .map(|(name, value)| (name.clone(), value.clone()))
             .collect(),
-        settings: TopicSettings::in_force(&topic.config)
+        settings: TopicSettings::effective(&topic.config)
             .filter(|(setting, ..)| is_shown(setting.name))
             .map(|(setting, value, is_set)| v1::TopicSetting {
                 name: setting.name.to_owned(),

@@ -311,7 +311,7 @@ impl TopicView<'_> {
 
     /// The settings in force: those that somebody has set, and the usual ones.
     fn settings(&self) -> Markup {
-        let mut settings: Vec<_> = TopicSettings::in_force(&self.topic.config).collect();
+        let mut settings: Vec<_> = TopicSettings::effective(&self.topic.config).collect();
         let all = settings.len();
         settings.retain(|(setting, _, is_set)| *is_set || USUAL.contains(&setting.name));
         settings.sort_by_key(|(_, _, is_set)| !is_set);

@@ -29,7 +29,7 @@ pub(super) fn page(
     form: &Form,
 ) -> Result<Page, Missing> {
     let topic = find(console, name)?;
-    let in_force: Vec<_> = TopicSettings::in_force(&topic.config).collect();
+    let in_force: Vec<_> = TopicSettings::effective(&topic.config).collect();
     let chosen = in_force
         .iter()
         .find(|(setting, ..)| address.get("change") == Some(setting.name));
