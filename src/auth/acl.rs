@@ -1,4 +1,4 @@
-//! One access control rule, with Kafka's operations and resources (SEC-21).
+//! A single ACL, with Kafka's operations and resource types (SEC-21).
 
 use std::fmt;
 
@@ -10,16 +10,16 @@ use crate::principal::{Principal, invalid};
 
 /// The name that Kafka gives the only resource of the type `Cluster`.
 const CLUSTER: &str = "kafka-cluster";
-/// As a literal name: every resource of a type.
+/// The literal name that matches every resource of a type.
 pub(crate) const ANY_NAME: &str = "*";
-/// Bytes of the longest name of a resource.
+/// The maximum length of a resource name, in bytes.
 const MAX_NAME: usize = 1_024;
-/// Bytes of the longest type of a principal.
+/// The maximum length of a principal type, in bytes.
 const MAX_TYPE: usize = 64;
 /// The type of every caller's principal.
 const USER_TYPE: &str = "User";
 
-/// Declares an enum whose variants have a number in Kafka's protocol, and a word for people.
+/// Declares an enum whose variants each have a code in Kafka's protocol and a display name.
 macro_rules! kafka_enum {
     ($(#[$doc:meta])* $name:ident { $($variant:ident = $code:literal $word:literal,)* }) => {
         $(#[$doc])*
@@ -32,7 +32,7 @@ macro_rules! kafka_enum {
             /// Every variant.
             pub const ALL: &[Self] = &[$(Self::$variant,)*];
 
-            /// Finds a variant by its number in Kafka's protocol, which gRPC uses, too.
+            /// Finds a variant by its code in Kafka's protocol. The gRPC API uses the same codes.
             pub fn from_code(code: impl Into<i32>) -> Option<Self> {
                 match code.into() { $($code => Some(Self::$variant),)* _ => None }
             }
@@ -47,8 +47,8 @@ macro_rules! kafka_enum {
 }
 
 kafka_enum! {
-    /// What a caller does to a resource. Only ACLs have `All`. Nothing needs `ClusterAction` or the last three, but
-    /// tools grant them.
+    /// An operation on a resource. `All` appears only in ACLs. No request needs `ClusterAction` or the last three
+    /// operations, but Kafka's tools grant them.
     Operation {
         All = 2 "all",
         Read = 3 "read",
@@ -68,7 +68,8 @@ kafka_enum! {
 }
 
 kafka_enum! {
-    /// The kinds of things that ACLs protect. ACLs for the last two are only stored: there are no delegation tokens.
+    /// The type of resource that an ACL protects. ACLs for the last two types are stored but have no effect, because
+    /// delegation tokens are not supported.
     ResourceType {
         Topic = 2 "topic",
         Group = 3 "group",
@@ -80,7 +81,7 @@ kafka_enum! {
 }
 
 kafka_enum! {
-    /// Whether an ACL names one resource, or all whose names begin alike (KIP-290).
+    /// Whether an ACL matches one resource name, or all names with a prefix (KIP-290).
     Pattern {
         Literal = 3 "literal",
         Prefixed = 4 "prefixed",
@@ -88,17 +89,17 @@ kafka_enum! {
 }
 
 kafka_enum! {
-    /// Whether an ACL grants a right or takes it away.
+    /// Whether an ACL allows or denies its operation.
     Permission {
         Deny = 2 "deny",
         Allow = 3 "allow",
     }
 }
 
-/// A topic, a group or the cluster, by its name. It need not exist.
+/// A resource that a request refers to, such as a topic, a group or the cluster. It need not exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Resource<'a> {
-    /// What it is.
+    /// The type of the resource.
     pub kind: ResourceType,
     /// The name that the caller used.
     pub name: &'a str,
@@ -131,7 +132,7 @@ impl<'a> Resource<'a> {
 }
 
 impl ResourceType {
-    /// The operations that a caller can do to such a resource.
+    /// The operations that apply to resources of this type.
     pub fn operations(self) -> &'static [Operation] {
         use Operation as O;
         match self {
@@ -171,22 +172,22 @@ impl ResourceType {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Acl {
-    /// The caller, `ANONYMOUS`, or `*` for everybody.
+    /// The principal to which the ACL applies. It may be `ANONYMOUS`, or `*` for all callers.
     pub principal: Principal,
-    /// The type of the principal, unless it is `User`. Such a rule applies to no caller, as with Kafka's own authorizer.
+    /// The principal type, unless it is `User`. As with Kafka's own authorizer, other types match no caller.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub principal_type: Option<String>,
-    /// The kind of the resources.
+    /// The type of the resources.
     pub resource_type: ResourceType,
     /// How `name` is compared.
     pub pattern: Pattern,
-    /// The name of a resource, the beginning of names, or a literal `*` for all.
+    /// A resource name, a prefix, or a literal `*` for all resources of the type.
     pub name: String,
-    /// Where the caller calls from.
+    /// The client addresses to which the ACL applies.
     pub hosts: Hosts,
-    /// What the caller does.
+    /// The operation that is allowed or denied.
     pub operation: Operation,
-    /// The verdict.
+    /// Whether the operation is allowed or denied.
     pub permission: Permission,
 }
 
@@ -208,7 +209,7 @@ impl Acl {
     /// Splits Kafka's `TYPE:NAME` into the fields `principal_type` and `principal`.
     ///
     /// # Errors
-    /// `INVALID_REQUEST` without a colon; those of [`Principal::in_acl`].
+    /// `INVALID_REQUEST` if there is no colon, and the errors of [`Principal::in_acl`].
     pub fn parse_principal(text: &str) -> Result<(Option<String>, Principal), RequestError> {
         let Some((kind, name)) = text.split_once(':') else {
             return Err(invalid(format!(
@@ -229,7 +230,7 @@ impl Acl {
         format!("{}:{}", self.kafka_principal_type(), self.principal)
     }
 
-    /// The principal for people: without the type if that is `User`.
+    /// The principal for display. The type is omitted if it is `User`.
     pub fn shown_principal(&self) -> String {
         match self.principal_type {
             Some(_) => self.kafka_principal(),
@@ -237,7 +238,7 @@ impl Acl {
         }
     }
 
-    /// Whether the rule is about a resource of this name, if it has the right type.
+    /// Whether the ACL matches this resource name. Does not check the resource type.
     pub fn matches_name(&self, name: &str) -> bool {
         match self.pattern {
             Pattern::Literal => self.name == name || self.name == ANY_NAME,
@@ -245,19 +246,20 @@ impl Acl {
         }
     }
 
-    /// Whether the rule decides about an operation. An allowed operation includes describing; a denied one does not.
-    pub(crate) fn covers(&self, wanted: Operation) -> bool {
+    /// Whether the ACL applies to an operation. Allowing an operation also allows the matching describe operation, but
+    /// denying it does not deny that.
+    pub(crate) fn covers(&self, operation: Operation) -> bool {
         use Operation as O;
-        let is_included = matches!(
-            (self.operation, wanted),
+        let is_implied = matches!(
+            (self.operation, operation),
             (O::Read | O::Write | O::Delete | O::Alter, O::Describe)
                 | (O::AlterConfigs, O::DescribeConfigs)
         );
-        [wanted, O::All].contains(&self.operation)
-            || is_included && self.permission == Permission::Allow
+        [operation, O::All].contains(&self.operation)
+            || is_implied && self.permission == Permission::Allow
     }
 
-    /// Refuses a malformed rule, and a denial that would not have the effect that its author expects (SEC-21).
+    /// Rejects a malformed ACL, and a denial that would not have the effect that its author expects (SEC-21).
     pub(crate) fn check(&self) -> Result<(), RequestError> {
         let is_valid = |text: &str, limit| {
             (1..=limit).contains(&text.len()) && !text.contains(char::is_control)
@@ -322,7 +324,9 @@ impl Acl {
 
 impl fmt::Display for Acl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (kind, name) = (self.resource_type, &self.name);
+        let kind = self.resource_type;
+        let name = &self.name;
+
         write!(
             f,
             "{} {} {} on ",
@@ -336,6 +340,7 @@ impl fmt::Display for Acl {
             Pattern::Literal => write!(f, "{kind} {name}"),
             Pattern::Prefixed => write!(f, "every {kind} that begins with {name}"),
         }?;
+
         if !self.hosts.is_all() {
             write!(f, " from {}", self.hosts)?;
         }

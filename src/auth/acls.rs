@@ -1,4 +1,4 @@
-//! All ACLs of a cluster. A decision takes a few lookups, however many rules there are.
+//! The index of a cluster's ACLs. An authorization decision takes a few lookups, regardless of the number of ACLs.
 
 use std::borrow::Cow;
 use std::ops::Bound;
@@ -10,19 +10,19 @@ use crate::acl::{ANY_NAME, Acl, Operation, Pattern, Permission, Resource, Resour
 use crate::login::Login;
 use crate::principal::Principal;
 
-/// The rules of one principal, resource type and pattern, by the name in them. Each list is sorted.
+/// The ACLs of one principal, resource type and pattern, keyed by resource name. Each list is sorted.
 type ByName = OrdMap<String, Vec<Acl>>;
 
 /// A set of ACLs. Cheap to clone.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Vec<Acl>", into = "Vec<Acl>")]
 pub struct Acls {
-    /// By the normal form of the principal, so that a certificate finds every spelling of its subject.
+    /// Keyed by the normalized principal, so that a certificate matches every spelling of its subject.
     by_principal: OrdMap<Principal, OrdMap<(ResourceType, Pattern), ByName>>,
     count: usize,
 }
 
-/// The rules whose names are a beginning of `name`, the longest first.
+/// The ACLs whose resource names are prefixes of `name`, longest first.
 fn with_prefix_of<'a>(rules: &'a ByName, name: &'a str) -> impl Iterator<Item = &'a Acl> {
     let mut upper = Bound::Included(name);
     let lists = std::iter::from_fn(move || {
@@ -33,14 +33,17 @@ fn with_prefix_of<'a>(rules: &'a ByName, name: &'a str) -> impl Iterator<Item = 
                 upper = Bound::Excluded(&name[..prefix.len()]);
                 return Some(list);
             }
-            let same = name.chars().zip(prefix.chars()).take_while(|(a, b)| a == b);
-            upper = Bound::Included(&name[..same.map(|(a, _)| a.len_utf8()).sum()]);
+
+            // Any remaining match is a prefix of the part that both names have in common.
+            let common = name.chars().zip(prefix.chars()).take_while(|(a, b)| a == b);
+            upper = Bound::Included(&name[..common.map(|(a, _)| a.len_utf8()).sum()]);
         }
     });
     lists.flatten()
 }
 
-/// Whether a rule that the index has found is for a caller. Only certificates match other spellings of their names.
+/// Whether an ACL that was found in the index applies to a caller. Only a caller with a certificate matches other
+/// spellings of its name.
 fn applies(acl: &Acl, login: &Login) -> bool {
     let is_named = !login.certificate_names.is_empty()
         || acl.principal == login.principal
@@ -49,17 +52,17 @@ fn applies(acl: &Acl, login: &Login) -> bool {
 }
 
 impl Acls {
-    /// The number of rules.
+    /// The number of ACLs.
     pub fn len(&self) -> usize {
         self.count
     }
 
-    /// Whether there are no rules.
+    /// Whether there are no ACLs.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// All rules, in order.
+    /// All ACLs, in sorted order.
     pub fn iter(&self) -> impl Iterator<Item = &Acl> {
         let by_name = self.by_principal.values().flat_map(OrdMap::values);
         by_name.flat_map(OrdMap::values).flatten()
@@ -67,29 +70,31 @@ impl Acls {
 
     pub(crate) fn contains(&self, acl: &Acl) -> bool {
         let kinds = self.by_principal.get(&*acl.principal.normalized());
-        let names = kinds.and_then(|it| it.get(&(acl.resource_type, acl.pattern)));
-        let list = names.and_then(|it| it.get(&acl.name));
-        list.is_some_and(|it| it.binary_search(acl).is_ok())
+        let names = kinds.and_then(|kinds| kinds.get(&(acl.resource_type, acl.pattern)));
+        let list = names.and_then(|names| names.get(&acl.name));
+        list.is_some_and(|list| list.binary_search(acl).is_ok())
     }
 
-    /// Adds a rule, or removes it.
+    /// Adds an ACL if `is_present` is true, and removes it otherwise.
     pub(crate) fn set(&mut self, acl: &Acl, is_present: bool) {
         let kind = (acl.resource_type, acl.pattern);
         let principal = acl.principal.normalized().into_owned();
         let kinds = self.by_principal.entry(principal.clone()).or_default();
         let names = kinds.entry(kind).or_default();
         let list = names.entry(acl.name.clone()).or_default();
+
         match list.binary_search(acl) {
-            Err(place) if is_present => {
-                list.insert(place, acl.clone());
+            Err(index) if is_present => {
+                list.insert(index, acl.clone());
                 self.count += 1;
             }
-            Ok(place) if !is_present => {
-                list.remove(place);
+            Ok(index) if !is_present => {
+                list.remove(index);
                 self.count -= 1;
             }
             _ => {}
         }
+
         if list.is_empty() {
             names.remove(&acl.name);
         }
@@ -101,12 +106,12 @@ impl Acls {
         }
     }
 
-    /// The rules that may be for a caller: those for its names, and those for everybody. [`applies`] has the last word.
+    /// The ACLs for the caller's names and for `*`. They must still be filtered with [`applies`].
     fn candidates(
         &self,
         login: &Login,
     ) -> impl Iterator<Item = &OrdMap<(ResourceType, Pattern), ByName>> {
-        // The names of a certificate already include the normal form of its subject.
+        // A certificate's names already include its normalized subject.
         let keys = login.names().iter().map(|name| {
             if login.certificate_names.is_empty() {
                 name.normalized()
@@ -114,11 +119,12 @@ impl Acls {
                 Cow::Borrowed(name)
             }
         });
+
         let keys = keys.chain([Cow::Borrowed(Principal::everybody())]);
         keys.filter_map(|key| self.by_principal.get(&*key))
     }
 
-    /// What the rules say: a denial wins. `None` if no rule applies.
+    /// Evaluates the ACLs for an operation. A denial takes precedence. Returns `None` if no ACL applies.
     pub(crate) fn decide(
         &self,
         login: &Login,
@@ -127,16 +133,18 @@ impl Acls {
     ) -> Option<Permission> {
         let rules = self.candidates(login).flat_map(|kinds| {
             let literal = kinds.get(&(resource.kind, Pattern::Literal)).into_iter();
-            let named = literal.flat_map(|it| [it.get(resource.name), it.get(ANY_NAME)]);
+            let literal = literal.flat_map(|names| [names.get(resource.name), names.get(ANY_NAME)]);
             let prefixed = kinds.get(&(resource.kind, Pattern::Prefixed)).into_iter();
-            let begun = prefixed.flat_map(|it| with_prefix_of(it, resource.name));
-            named.flatten().flatten().chain(begun)
+            let prefixed = prefixed.flat_map(|names| with_prefix_of(names, resource.name));
+            literal.flatten().flatten().chain(prefixed)
         });
-        let deciding = rules.filter(|acl| acl.covers(operation) && applies(acl, login));
-        deciding.map(|acl| acl.permission).min()
+        rules
+            .filter(|acl| acl.covers(operation) && applies(acl, login))
+            .map(|acl| acl.permission)
+            .min()
     }
 
-    /// The rules that allow a caller something. Denials may cancel them.
+    /// The ACLs that grant something to a caller. Denials may override them.
     pub(crate) fn granted_to<'a>(&'a self, login: &'a Login) -> impl Iterator<Item = &'a Acl> {
         let by_name = self.candidates(login).flat_map(OrdMap::values);
         let rules = by_name.flat_map(OrdMap::values).flatten();
@@ -222,14 +230,14 @@ mod tests {
         ) {
             let mut acls = Acls::from([&rules[..], &removed].concat());
             removed.iter().for_each(|acl| acls.set(acl, false));
-            let kept: Vec<Acl> = rules.into_iter().filter(|acl| !removed.contains(acl)).collect();
-            prop_assert_eq!(&acls, &Acls::from(kept.clone()));
+            let remaining: Vec<Acl> = rules.into_iter().filter(|acl| !removed.contains(acl)).collect();
+            prop_assert_eq!(&acls, &Acls::from(remaining.clone()));
             prop_assert_eq!(acls.len(), acls.iter().count());
             let connection = Login::anonymous([10, 0, 0, 1].into(), true, true);
             let alice = connection.named(Principal::new("alice").unwrap(), LoginMethod::None, None);
             for operation in ResourceType::Topic.operations() {
                 let verdict = acls.decide(&alice, *operation, Resource::topic(&topic));
-                prop_assert_eq!(verdict == Some(Permission::Allow), model(&kept, *operation, &topic));
+                prop_assert_eq!(verdict == Some(Permission::Allow), model(&remaining, *operation, &topic));
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Changes of a cluster's security settings. The names of types and fields are part of the metadata log's format.
+//! Changes to a cluster's security settings. The names of types and fields are part of the metadata log's format.
 
 use std::fmt;
 
@@ -15,12 +15,12 @@ use crate::security::{Policy, Security, User};
 use crate::token::TokenIssuer;
 
 const MAX_ACLS: usize = 20_000;
-/// The same for users, for those whom quotas limit, and for revoked certificates.
+/// The maximum number of users, of quota entities, and of revoked certificates.
 const MAX_OTHERS: usize = 10_000;
-/// Bytes of a name in a revocation.
+/// The maximum length, in characters, of the name that is stored with a revocation.
 const MAX_NAME: usize = 255;
 
-/// What happens to a user.
+/// A change to one user.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub enum UserChange {
@@ -31,23 +31,24 @@ pub enum UserChange {
         /// Whether the user may do everything.
         is_super: bool,
     },
-    /// Replaces all keys of a user that exists, and ends its logins.
+    /// Replaces all keys of an existing user, and ends its logins.
     SetPassword(Vec<ScramKeys>),
-    /// Sets the keys of one mechanism, and creates the user if necessary (KIP-554). Logins continue.
+    /// Sets the keys of one mechanism, and creates the user if necessary (KIP-554). Existing logins stay valid.
     SetKeys(ScramKeys),
-    /// Deletes the keys of one mechanism, and the user with the last ones (KIP-554). Logins end only with the user.
+    /// Deletes the keys of one mechanism (KIP-554). If they were the user's last keys, this deletes the user and ends
+    /// its logins.
     DeleteKeys(ScramMechanism),
-    /// Deletes the user. ACLs with the name stay.
+    /// Deletes the user. ACLs that name it are kept.
     Delete,
 }
 
-/// One change. Each is judged by itself.
+/// One change to the security settings. Each change is validated and applied independently of the others.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub enum SecurityChange {
-    /// Sets the cluster's key unless it has one. The proposer draws it.
+    /// Sets the cluster's key unless it already has one. The proposer generates the key.
     InitKey(Secret),
-    /// Sets the mode. Nodes then forget which clients they have seen.
+    /// Sets the security mode. Nodes then clear their lists of recently seen clients.
     SetPolicy(Policy),
     /// Creates, changes or deletes a user.
     User(Principal, UserChange),
@@ -57,15 +58,15 @@ pub enum SecurityChange {
     RemoveAcl(Acl),
     /// Sets or removes a quota.
     SetQuota(QuotaEntity, QuotaKind, Option<Rate>),
-    /// Sets or removes the issuer of tokens.
+    /// Sets or removes the token issuer.
     SetIssuer(Option<TokenIssuer>),
     /// Revokes all certificates whose key has this fingerprint. The name is only for display.
     Revoke(Fingerprint, String),
-    /// Ends all sessions of a user in the console, if the user exists. Other logins continue.
+    /// Ends all console sessions of a user, if the user exists. Its other logins stay valid.
     LogOut(Principal),
 }
 
-fn check_room(count: usize, limit: usize, what: &str) -> Result<(), RequestError> {
+fn check_capacity(count: usize, limit: usize, what: &str) -> Result<(), RequestError> {
     if count < limit {
         return Ok(());
     }
@@ -73,10 +74,11 @@ fn check_room(count: usize, limit: usize, what: &str) -> Result<(), RequestError
     Err(RequestError::new(ErrorCode::PolicyViolation, why))
 }
 
-/// Checks the keys of a user, and puts them in order.
+/// Validates a user's keys, and sorts them by mechanism.
 fn checked_keys(mut keys: Vec<ScramKeys>) -> Result<Vec<ScramKeys>, RequestError> {
     keys.iter().try_for_each(ScramKeys::check)?;
-    keys.sort_by_key(|it| it.mechanism);
+
+    keys.sort_by_key(|keys| keys.mechanism);
     if keys.is_empty()
         || keys
             .windows(2)
@@ -86,6 +88,7 @@ fn checked_keys(mut keys: Vec<ScramKeys>) -> Result<Vec<ScramKeys>, RequestError
             "a user must have at least one credential, and at most one per mechanism",
         ));
     }
+
     Ok(keys)
 }
 
@@ -102,22 +105,25 @@ impl Security {
         }
     }
 
-    /// Makes a change as entry `at` of the metadata log.
+    /// Applies a change. `at` is the index of its entry in the metadata log.
     ///
     /// # Errors
-    /// `INVALID_REQUEST`, `UNACCEPTABLE_CREDENTIAL`, `DUPLICATE_RESOURCE`, `RESOURCE_NOT_FOUND`; `POLICY_VIOLATION` beyond
-    /// 20,000 ACLs, or 10,000 users, quotas or revocations. Nothing is changed then.
+    /// `INVALID_REQUEST`, `UNACCEPTABLE_CREDENTIAL`, `DUPLICATE_RESOURCE` or `RESOURCE_NOT_FOUND`, and
+    /// `POLICY_VIOLATION` beyond 20,000 ACLs, or 10,000 users, quotas or revocations. An error changes nothing.
     pub fn apply(&mut self, change: &SecurityChange, at: RaftIndex) -> Result<(), RequestError> {
         match change {
             SecurityChange::InitKey(key) => {
                 self.key.get_or_insert_with(|| key.clone());
             }
-            SecurityChange::SetPolicy(policy) => (self.policy, self.policy_version) = (*policy, at),
-            SecurityChange::User(name, what) => self.change_user(name, what, at)?,
+            SecurityChange::SetPolicy(policy) => {
+                self.policy = *policy;
+                self.policy_version = at;
+            }
+            SecurityChange::User(name, change) => self.change_user(name, change, at)?,
             SecurityChange::AddAcl(acl) => {
                 acl.check()?;
                 if !self.acls.contains(acl) {
-                    check_room(self.acls.len(), MAX_ACLS, "ACLs")?;
+                    check_capacity(self.acls.len(), MAX_ACLS, "ACLs")?;
                 }
                 self.acls.set(acl, true);
             }
@@ -128,23 +134,23 @@ impl Security {
                     entity.check_kind(*kind)?;
                 }
                 if rate.is_some() && !self.quotas.all().contains_key(entity) {
-                    check_room(self.quotas.all().len(), MAX_OTHERS, "quotas")?;
+                    check_capacity(self.quotas.all().len(), MAX_OTHERS, "quotas")?;
                 }
                 self.quotas.set(entity, *kind, *rate);
             }
             SecurityChange::SetIssuer(issuer) => {
                 issuer.as_ref().map(TokenIssuer::check).transpose()?;
-                if issuer.as_ref() != self.issuer.as_ref().map(|(known, _)| known) {
-                    self.issuer = issuer.clone().map(|new| (new, at));
+                if issuer.as_ref() != self.issuer.as_ref().map(|(current, _)| current) {
+                    self.issuer = issuer.clone().map(|issuer| (issuer, at));
                 }
             }
             SecurityChange::Revoke(fingerprint, name) => {
-                check_room(self.revoked.len(), MAX_OTHERS, "revoked certificates")?;
-                let shown = name
+                check_capacity(self.revoked.len(), MAX_OTHERS, "revoked certificates")?;
+                let name = name
                     .chars()
-                    .filter(|letter| !letter.is_control())
+                    .filter(|character| !character.is_control())
                     .take(MAX_NAME);
-                self.revoked.insert(fingerprint.clone(), shown.collect());
+                self.revoked.insert(fingerprint.clone(), name.collect());
             }
             SecurityChange::LogOut(name) => {
                 if let Some(user) = self.users.get_mut(name) {
@@ -152,6 +158,7 @@ impl Security {
                 }
             }
         }
+
         Ok(())
     }
 
@@ -161,21 +168,22 @@ impl Security {
         change: &UserChange,
         at: RaftIndex,
     ) -> Result<(), RequestError> {
-        let before = self.users.get(name);
+        let existing = self.users.get(name);
         let missing = |what: &str| {
             RequestError::new(
                 ErrorCode::ResourceNotFound,
                 format!("there is no user {name}{what}"),
             )
         };
-        let keys_before = before.map_or(&[][..], |user| &user.keys);
+        let old_keys = existing.map_or(&[][..], |user| &user.keys);
         let without = |mechanism| {
-            let others = keys_before.iter().filter(|it| it.mechanism != mechanism);
+            let others = old_keys.iter().filter(|keys| keys.mechanism != mechanism);
             others.cloned().collect::<Vec<_>>()
         };
-        let mut is_super = before.is_some_and(|user| user.is_super);
+
+        let mut is_super = existing.is_some_and(|user| user.is_super);
         let keys = match change {
-            UserChange::Create { .. } if before.is_some() => {
+            UserChange::Create { .. } if existing.is_some() => {
                 let word = shell_word(name.as_str());
                 let why = format!(
                     "user {name} already exists; to change the password, run `quorate user password {word}`"
@@ -184,32 +192,34 @@ impl Security {
             }
             UserChange::Create {
                 keys,
-                is_super: marked,
+                is_super: is_new_super,
             } => {
-                is_super = *marked;
+                is_super = *is_new_super;
                 checked_keys(keys.clone())?
             }
             UserChange::SetKeys(keys) => {
                 checked_keys([without(keys.mechanism), vec![keys.clone()]].concat())?
             }
-            _ if before.is_none() => return Err(missing("")),
+            _ if existing.is_none() => return Err(missing("")),
             UserChange::SetPassword(keys) => checked_keys(keys.clone())?,
-            UserChange::DeleteKeys(mechanism) if without(*mechanism) == keys_before => {
+            UserChange::DeleteKeys(mechanism) if without(*mechanism) == old_keys => {
                 return Err(missing(&format!(" with {mechanism}")));
             }
             UserChange::DeleteKeys(mechanism) => without(*mechanism),
             UserChange::Delete => Vec::new(),
         };
-        if before.is_none() {
-            check_room(self.users.len(), MAX_OTHERS, "users")?;
+
+        if existing.is_none() {
+            check_capacity(self.users.len(), MAX_OTHERS, "users")?;
         }
 
-        // A node cannot tell a new password from the old one with a new salt, which operators set again and again (SEC-19).
-        let version = match (before, change) {
+        // Operators often set the same password again, and a node cannot tell that from a new password because the salt
+        // differs. Changes through Kafka's API therefore do not end logins (SEC-19).
+        let version = match (existing, change) {
             (Some(user), UserChange::SetKeys(_) | UserChange::DeleteKeys(_)) => user.version,
             _ => at,
         };
-        let keys_version = match before {
+        let keys_version = match existing {
             Some(user) if user.keys.iter().all(|old| keys.contains(old)) => user.keys_version,
             _ => at,
         };
@@ -231,7 +241,7 @@ impl Security {
     }
 }
 
-/// The change as a sentence of an event.
+/// Describes the change for a cluster event.
 impl fmt::Display for SecurityChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

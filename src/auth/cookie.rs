@@ -1,6 +1,8 @@
-//! Sessions of the web console (SEC-16). A cookie names the user, the user's versions and its own end, under a MAC with the
-//! cluster's key. So every node accepts it, and none stores it. Logging out raises a version, which ends all
-//! sessions of the user.
+//! Sessions of the web console (SEC-16).
+//!
+//! A cookie contains the user's name, the user's versions and an expiration time, and is signed with the cluster's key.
+//! Every node can therefore verify it, and none has to store it. Logging out raises the user's `keys_version`, which
+//! ends all of that user's sessions.
 
 use std::time::Duration;
 
@@ -13,19 +15,21 @@ use crate::principal::Principal;
 use crate::secret::Secret;
 use crate::security::Security;
 
-/// How long a session of the console lasts.
+/// The lifetime of a console session.
 pub const COOKIE_LIFETIME: Duration = Duration::from_secs(12 * 3_600);
 const PURPOSE: &str = "console";
 
 impl Security {
-    /// The cookie for a caller that has shown a password. `None` for other callers.
+    /// Creates a cookie for a caller that has authenticated with a password. Returns `None` for other callers.
     pub fn cookie_for(&self, login: &Login, now: Timestamp) -> Option<String> {
         let LoginMethod::Password(version) = login.method else {
             return None;
         };
+
         let ends = now.millis() + COOKIE_LIFETIME.as_millis() as i64;
         let keys_version = self.users.get(&login.principal)?.keys_version;
         let content = serde_json::to_vec(&(&login.principal, version, keys_version, ends)).ok()?;
+
         let mac = self.key.as_ref()?.sign(PURPOSE, &content);
         Some(
             [&content[..], mac.expose()]
@@ -34,17 +38,19 @@ impl Security {
         )
     }
 
-    /// The login in a cookie that a node of this cluster has made, unless the user has newer keys or has logged out. It
-    /// may have ended for other reasons: see [`Self::admit`].
+    /// Returns the login in a cookie that was issued by this cluster, unless the user has since logged out or received
+    /// new keys. The login may have ended for other reasons, which [`Self::admit`] checks.
     pub fn read_cookie(&self, connection: &Login, cookie: &str) -> Option<Login> {
-        let (first, second) = cookie.split_once('.')?;
-        let [content, mac] = [first, second].map(|part| URL_SAFE_NO_PAD.decode(part).ok());
-        let signed = content?;
-        if self.key.as_ref()?.sign(PURPOSE, &signed) != Secret::new(mac?) {
+        let (content, mac) = cookie.split_once('.')?;
+        let [content, mac] = [content, mac].map(|part| URL_SAFE_NO_PAD.decode(part).ok());
+
+        let content = content?;
+        if self.key.as_ref()?.sign(PURPOSE, &content) != Secret::new(mac?) {
             return None;
         }
+
         let (name, version, keys_version, ends): (Principal, RaftIndex, RaftIndex, i64) =
-            serde_json::from_slice(&signed).ok()?;
+            serde_json::from_slice(&content).ok()?;
 
         let ends = Some(Timestamp::from_millis(ends));
         let login = Login {

@@ -1,6 +1,6 @@
-//! A strict reader of DER (ITU-T X.690), for the parts of a certificate whose exact bytes matter.
+//! A strict DER parser (ITU-T X.690), for the parts of a certificate whose exact bytes matter.
 
-/// One encoded value with a tag of one byte.
+/// One encoded value with a single-byte tag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DerElement<'a> {
     /// The identifier byte, such as 0x30 for a sequence.

@@ -1,9 +1,11 @@
-//! Slows down the guessing of passwords (SEC-20).
+//! Limits the rate of password guessing (SEC-20).
 //!
-//! A node cannot tell a right password from a guess before it checks it, and a guesser need not wait for a refusal: no
-//! answer is answer enough. So the only real bound is the rate of checks, and right passwords share it. Two things keep
-//! programs with an outdated password from using it up. Their refusals are delayed, which slows their retries, and a wrong
-//! password that has been checked before is not checked again.
+//! A node cannot tell a correct password from a guess before it has checked it. Delaying rejections does not stop an
+//! attacker, who can treat the lack of a quick response as a rejection. The only effective limit is therefore the rate
+//! of checks, and correct passwords are subject to it too.
+//!
+//! Two measures keep clients with an outdated password from exhausting that budget. Their rejections are delayed, which
+//! slows down their retries, and a password that is already known to be wrong is not checked again.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -15,18 +17,18 @@ use crate::network::network_of;
 use crate::principal::Principal;
 use crate::secret::Secret;
 
-/// Wrong passwords are checked ten times a second, after a burst of 30.
+/// Together with [`CHECK_BURST`], allows ten wrong passwords per second after a burst of 30.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const CHECK_BURST: Duration = Duration::from_secs(3);
-/// Failures that are refused without a delay.
+/// The number of failures that are rejected without a delay.
 const FREE_FAILURES: u32 = 5;
-/// The time between further refusals.
+/// The minimum time between later rejections.
 const REFUSAL_INTERVAL: Duration = Duration::from_secs(1);
 /// Failures are forgotten after this long without another one.
 const WINDOW: Duration = Duration::from_secs(60);
-/// Pairs of user and network that are remembered.
+/// The maximum number of (user, network) pairs that are tracked.
 const MAX_PAIRS: usize = 10_000;
-/// Wrong passwords that are remembered for each pair.
+/// The maximum number of wrong passwords that are remembered for each pair.
 const MAX_WRONG: usize = 4;
 
 /// The recent failed logins, by user and network.
@@ -38,7 +40,7 @@ pub struct Guesses(BTreeMap<(Principal, IpNet), Failures>);
 pub struct Failures {
     count: u32,
     last_refusal: Instant,
-    /// The budget of checks, as the time at which it is full again.
+    /// The remaining budget of checks, represented as the time at which it will be full again.
     budget_full_at: Instant,
     /// Keyed hashes of wrong passwords, the newest first.
     wrong: VecDeque<Secret>,
@@ -49,7 +51,7 @@ impl Guesses {
     pub fn failures(&mut self, user: &Principal, host: IpAddr, now: Instant) -> &mut Failures {
         let key = (user.clone(), network_of(host));
         if self.0.len() >= MAX_PAIRS && !self.0.contains_key(&key) {
-            // Failures under many other names must not make room for more guesses under one.
+            // Evict limited entries last, so that failures under many other names cannot reset one user's budget.
             self.0.retain(|_, failures| failures.is_limited(now));
             while self.0.len() > MAX_PAIRS / 2 {
                 self.0.pop_last();
@@ -70,7 +72,7 @@ impl Failures {
         self.delays_refusals(now) || self.budget_full_at > now + CHECK_INTERVAL
     }
 
-    /// Whether there were five failures, without a pause of a minute since.
+    /// Whether rejections are delayed: there have been five failures, and no pause of a minute since.
     pub fn delays_refusals(&self, now: Instant) -> bool {
         self.count >= FREE_FAILURES && now < self.last_refusal + WINDOW
     }
@@ -85,7 +87,7 @@ impl Failures {
         true
     }
 
-    /// Returns a check to the budget, because the password was right.
+    /// Returns a check to the budget, because the password was correct.
     pub fn refund_check(&mut self) {
         if let Some(full_at) = self.budget_full_at.checked_sub(CHECK_INTERVAL) {
             self.budget_full_at = full_at;
@@ -97,7 +99,7 @@ impl Failures {
         self.wrong.contains(hash)
     }
 
-    /// Remembers a wrong password. The hash must also cover the user's keys, because a new password can make it right.
+    /// Remembers a wrong password. The hash must also cover the user's keys, because a password change can make it correct.
     pub fn remember_wrong(&mut self, hash: Secret) {
         if !self.is_known_wrong(&hash) {
             self.wrong.truncate(MAX_WRONG - 1);
@@ -105,23 +107,23 @@ impl Failures {
         }
     }
 
-    /// Counts a failure, and returns when it may be refused. Returns `None` if all turns until `deadline` are taken.
+    /// Counts a failure, and returns when it may be rejected. Returns `None` if every slot until `deadline` is taken.
     pub fn schedule_refusal(&mut self, now: Instant, deadline: Instant) -> Option<Instant> {
         if now >= self.last_refusal + WINDOW {
             self.count = 0;
         }
 
-        let mut turn = now;
+        let mut refuse_at = now;
         if self.delays_refusals(now) {
-            turn = now.max(self.last_refusal + REFUSAL_INTERVAL);
-            if turn > deadline {
+            refuse_at = now.max(self.last_refusal + REFUSAL_INTERVAL);
+            if refuse_at > deadline {
                 return None;
             }
         }
 
         self.count = self.count.saturating_add(1);
-        self.last_refusal = turn;
-        Some(turn)
+        self.last_refusal = refuse_at;
+        Some(refuse_at)
     }
 }
 

@@ -1,8 +1,8 @@
-//! Logins and rights: users, SCRAM, tokens, ACLs and quotas. The rules (SEC) are in README.md beside this
-//! file.
+//! Authentication and authorization: users, SCRAM, tokens, ACLs and quotas. The rules (SEC) are specified in this
+//! crate's README.md.
 //!
-//! This crate is pure: its callers pass in the time and random bytes. `quorate-metadata` stores a [`Security`], and
-//! `quorate-gateway` asks it.
+//! This crate performs no I/O: its callers pass in the time and random bytes. `quorate-metadata` stores a [`Security`]
+//! in the metadata image, and `quorate-gateway` consults it for every request.
 
 mod acl;
 mod acls;

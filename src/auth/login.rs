@@ -11,14 +11,14 @@ use serde::{Deserialize, Serialize};
 use crate::principal::Principal;
 use crate::subject::Subject;
 
-/// Identifies the public key of a certificate: its SHA-256, in hexadecimal digits (SEC-11). A hash of the whole certificate would
-/// not do, because anybody can replace an ECDSA signature with another valid one.
+/// The SHA-256 hash of a certificate's public key, in hexadecimal (SEC-11). A hash of the whole certificate would not
+/// be enough for revocation, because anyone can replace an ECDSA signature with another valid one.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Fingerprint(Arc<str>);
 
 impl Fingerprint {
-    /// The fingerprint of a public key. The caller chooses bytes that are the same in every encoding of the key.
+    /// Computes the fingerprint of a public key. `key` must be bytes that are the same in every encoding of that key.
     pub fn of(key: &[u8]) -> Self {
         let hash = digest(&SHA256, key);
         let digits = hash.as_ref().iter().map(|byte| format!("{byte:02x}"));
@@ -38,30 +38,30 @@ impl fmt::Display for Fingerprint {
     }
 }
 
-/// What a certificate makes its holder in a cluster (SEC-10).
+/// The role that a certificate gives its holder in the cluster (SEC-10).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CertificateRole {
     /// A node, which is also a super user.
     Node,
     /// A super user.
     Admin,
-    /// A caller with the rights that ACLs give its name.
+    /// An ordinary client, which has the permissions that ACLs grant to its name.
     Client,
 }
 
-/// How a caller has shown who it is.
+/// How a caller has authenticated.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum LoginMethod {
-    /// It has not.
+    /// The caller has not authenticated.
     None,
     /// With a user's password. The index is the [`User::version`](crate::User::version).
     Password(RaftIndex),
-    /// With a token. The index is the entry that set the issuer.
+    /// With a token. The index is the metadata entry that set the issuer.
     Token(RaftIndex),
     /// With a client certificate.
     Certificate(Fingerprint),
-    /// It is this node, or has called the port for nodes.
+    /// The caller is this node, or has connected to the port between nodes.
     Node,
 }
 
@@ -77,34 +77,34 @@ impl fmt::Display for LoginMethod {
     }
 }
 
-/// A caller. It holds no secret, and nodes pass it on as JSON (SEC-25).
+/// A caller's identity. It contains no secret, and nodes forward it to each other as JSON (SEC-25).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Login {
     /// The caller's name.
     pub principal: Principal,
-    /// The names by which ACLs and quotas find a caller with a certificate, the most specific first. `principal` is one of
+    /// The names by which ACLs and quotas match a caller with a certificate, most specific first. `principal` is one of
     /// them. Empty for other callers.
     pub certificate_names: Arc<[Principal]>,
-    /// How it has shown its name.
+    /// How the caller has authenticated.
     pub method: LoginMethod,
-    /// Whether its certificate makes it a super user. For a password, the user's present mark counts.
+    /// Whether the caller's certificate makes it a super user. For a password, the user's current `is_super` applies.
     pub has_super_certificate: bool,
-    /// The end of its token, certificate or session.
+    /// When the token, certificate or console session expires.
     pub ends: Option<Timestamp>,
-    /// For a session of the console, the [`User::keys_version`](crate::User::keys_version) in its cookie.
+    /// For a console session, the [`User::keys_version`](crate::User::keys_version) in its cookie.
     pub cookie_version: Option<RaftIndex>,
-    /// Its address.
+    /// The caller's address.
     pub host: IpAddr,
-    /// Whether it uses TLS.
+    /// Whether the connection uses TLS.
     pub is_encrypted: bool,
-    /// Whether an open cluster serves its address (SEC-5).
+    /// Whether the address is one that an unsecured cluster serves (SEC-5).
     pub is_nearby: bool,
-    /// The name that the program gives itself. Nothing proves it.
+    /// The client id. The client chooses it, and it is not authenticated.
     pub client_id: Arc<str>,
 }
 
 impl Login {
-    /// A caller that has not shown who it is.
+    /// An unauthenticated caller.
     pub fn anonymous(host: IpAddr, is_encrypted: bool, is_nearby: bool) -> Self {
         Self {
             principal: Principal::anonymous(),
@@ -120,13 +120,13 @@ impl Login {
         }
     }
 
-    /// A node that acts for itself.
+    /// A node that acts on its own behalf.
     pub fn node() -> Self {
         let local = Self::anonymous(Ipv4Addr::LOCALHOST.into(), true, true);
         local.named(Principal::node(), LoginMethod::Node, None)
     }
 
-    /// The same connection after it has shown a name. What a certificate gave it before is gone.
+    /// The same connection after it has authenticated as `principal`. It loses any names and privileges from a certificate.
     #[must_use]
     pub fn named(
         &self,
@@ -145,8 +145,8 @@ impl Login {
         }
     }
 
-    /// The same connection after it has shown a verified certificate (SEC-13). `short_name` is the last common name, or else
-    /// the first alternative name. Returns `None` if the certificate has no valid name.
+    /// The same connection after it has presented a verified certificate (SEC-13). `short_name` is the last common name, or
+    /// else the first alternative name. Returns `None` if the certificate has no valid name.
     pub fn certified(
         &self,
         subject: &Subject,
@@ -159,6 +159,7 @@ impl Login {
             Some(_) => None,
             None => Principal::new(short_name).ok(),
         };
+
         let spellings = [subject.to_string(), subject.normalized()];
         let subjects = spellings
             .iter()
@@ -166,7 +167,7 @@ impl Login {
         let mut names: Vec<_> = subjects.chain(short_name).collect();
         names.dedup();
 
-        // The principal is the shortest name that tells this certificate's holder from others.
+        // The principal is the shortest name that distinguishes this certificate's holder from others.
         let needs_subject = subject.common_name().is_some() && subject.has_several_attributes();
         let principal = if needs_subject {
             names.first()

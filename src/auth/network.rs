@@ -1,4 +1,4 @@
-//! Addresses and networks of callers.
+//! Client addresses: the hosts in ACLs, and the networks that an unsecured cluster serves.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::principal::invalid;
 
 const EVERY_HOST: &str = "*";
-/// Bytes of the longest host in an ACL.
+/// The maximum length of a host in an ACL, in bytes.
 const MAX_HOST: usize = 255;
 
 /// The callers to which an ACL applies: an address, a network (KIP-1276), or `*` for all, which is the default.
@@ -100,8 +100,8 @@ pub fn network_of(address: IpAddr) -> IpNet {
     IpNet::new_assert(address, if address.is_ipv4() { 24 } else { 64 }).trunc()
 }
 
-/// Whether a caller has a loopback, private or link-local address, or is in the network of the `local` address that it
-/// called (SEC-5).
+/// Whether a caller has a loopback, private or link-local address, or is in the same network as the `local` address to
+/// which it connected (SEC-5).
 pub fn is_nearby(caller: IpAddr, local: IpAddr) -> bool {
     let is_private = match caller {
         // Carriers, Kubernetes and VPNs use 100.64.0.0/10 (RFC 6598).

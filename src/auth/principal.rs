@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::subject::Subject;
 
-/// Bytes of the longest name. The subject of a certificate must fit.
+/// The maximum length of a name, in bytes. It must be large enough for a certificate's subject.
 pub(crate) const MAX_BYTES: usize = 1_024;
 const ANONYMOUS: &str = "ANONYMOUS";
 const EVERYBODY: &str = "*";
@@ -36,7 +36,7 @@ impl Principal {
         }
     }
 
-    /// The same in an ACL or a quota, which may also name `ANONYMOUS` and `*`.
+    /// Like [`Self::new`], but also accepts `ANONYMOUS` and `*`, which ACLs and quotas may contain.
     ///
     /// # Errors
     /// `INVALID_REQUEST` for a name that is empty or too long, or has a control character.
@@ -49,8 +49,7 @@ impl Principal {
         Ok(Self(name.into()))
     }
 
-    /// The name under which ACLs are indexed: the normal form if this is the subject of a certificate, or else the name
-    /// itself.
+    /// The name under which ACLs are indexed. A certificate subject is normalized, and any other name is unchanged.
     pub(crate) fn normalized(&self) -> Cow<'_, Self> {
         match Subject::parse(&self.0) {
             Some(subject) => Cow::Owned(Self(subject.normalized().into())),
@@ -58,24 +57,24 @@ impl Principal {
         }
     }
 
-    /// A caller without a login.
+    /// The principal of unauthenticated callers.
     pub fn anonymous() -> Self {
         static NAME: LazyLock<Principal> = LazyLock::new(|| Principal(ANONYMOUS.into()));
         NAME.clone()
     }
 
-    /// The nodes of the cluster, when they act for themselves.
+    /// The principal of the cluster's nodes when they act on their own behalf.
     pub(crate) fn node() -> Self {
         Self("node".into())
     }
 
-    /// In an ACL, every caller, also those without a login.
+    /// The ACL wildcard, which matches every caller, including unauthenticated ones.
     pub(crate) fn everybody() -> &'static Self {
         static NAME: LazyLock<Principal> = LazyLock::new(|| Principal(EVERYBODY.into()));
         &NAME
     }
 
-    /// Whether this stands for callers without a login.
+    /// Whether this is the principal of unauthenticated callers.
     pub fn is_anonymous(&self) -> bool {
         &*self.0 == ANONYMOUS
     }
@@ -92,7 +91,7 @@ impl fmt::Display for Principal {
     }
 }
 
-/// A name as one word of a shell command.
+/// Quotes a name, if necessary, so that it is a single word in a shell command.
 pub(crate) fn shell_word(name: &str) -> String {
     let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "._-@".contains(letter);
     if name.chars().all(is_plain) {

@@ -1,4 +1,4 @@
-//! Limits on what a client may take of one node, with Kafka's names and order (SEC-30).
+//! Per-node client quotas, with Kafka's names and order of precedence (SEC-30).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::login::Login;
 use crate::principal::{MAX_BYTES, invalid};
 
-/// What a client that was quiet may take at once, in the time that its rate needs for it.
+/// The capacity of a bucket: an idle client may use this much time's worth of its rate at once.
 const BURST: Duration = Duration::from_secs(1);
 /// Debt beyond this is forgiven.
 const MAX_DEBT: Duration = Duration::from_secs(24 * 60 * 60);
@@ -23,15 +23,15 @@ const MAX_DEBT: Duration = Duration::from_secs(24 * 60 * 60);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum QuotaKind {
-    /// Bytes a second that are produced.
+    /// Produced bytes per second.
     ProducerByteRate,
-    /// Bytes a second that are fetched.
+    /// Fetched bytes per second.
     ConsumerByteRate,
     /// The share of one thread's time that requests take, in percent.
     RequestPercentage,
-    /// Partitions a second that are created or deleted (KIP-599).
+    /// Created or deleted partitions per second (KIP-599).
     ControllerMutationRate,
-    /// Connections a second that an address opens to the Kafka port (KIP-612).
+    /// New connections per second from one address to the Kafka port (KIP-612).
     ConnectionCreationRate,
 }
 
@@ -45,7 +45,7 @@ impl QuotaKind {
         Self::ConnectionCreationRate,
     ];
 
-    /// Kafka's name.
+    /// The name of the quota in Kafka.
     pub fn name(self) -> &'static str {
         match self {
             Self::ProducerByteRate => "producer_byte_rate",
@@ -61,23 +61,23 @@ impl FromStr for QuotaKind {
     type Err = RequestError;
 
     fn from_str(name: &str) -> Result<Self, Self::Err> {
-        let found = Self::ALL.into_iter().find(|kind| kind.name() == name);
-        found.ok_or_else(|| {
-            let known = Self::ALL.map(Self::name).join(", ");
+        let kind = Self::ALL.into_iter().find(|kind| kind.name() == name);
+        kind.ok_or_else(|| {
+            let names = Self::ALL.map(Self::name).join(", ");
             invalid(format!(
-                "unknown quota {name:?}; the supported quotas are {known}"
+                "unknown quota {name:?}; the supported quotas are {names}"
             ))
         })
     }
 }
 
-/// The value of a quota: a finite number above 0. It is stored as text, because a number in JSON may be read back with
-/// another last digit.
+/// The value of a quota: a finite number above 0. It is stored as a string, because a JSON number may be parsed back
+/// with a different last digit.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Rate(f64);
 
-// It is never NaN.
+// A rate is never NaN.
 impl Eq for Rate {}
 
 impl Rate {
@@ -112,32 +112,32 @@ impl From<Rate> for String {
     }
 }
 
-/// A user, a client id or an address in a quota.
+/// One component of a [`QuotaEntity`]: a user, a client id or an address.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum QuotaName {
-    /// The quota does not tell them apart: all share it.
+    /// The quota does not distinguish callers by this component, so they all share it.
     Absent,
-    /// Each has such a quota, unless one names it.
+    /// Each user, client id or address gets its own quota of this size, unless it has a named one.
     Default,
-    /// The user, client id or address of this name.
+    /// The user, client id or address with this name.
     Named(Arc<str>),
 }
 
-/// The callers that a quota limits.
+/// The callers to which a quota applies.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct QuotaEntity {
-    /// Their principal.
+    /// The principal.
     pub user: QuotaName,
-    /// The name that their programs give themselves.
+    /// The client id, which clients choose themselves.
     pub client_id: QuotaName,
-    /// Their IP address. It cannot be combined with the other two.
+    /// The IP address. It cannot be combined with a user or a client id.
     pub ip: QuotaName,
 }
 
 impl QuotaEntity {
-    /// The callers with a user, a client id, or both.
+    /// An entity that consists of a user, a client id, or both.
     pub fn client(user: QuotaName, client_id: QuotaName) -> Self {
         Self {
             user,
@@ -146,7 +146,7 @@ impl QuotaEntity {
         }
     }
 
-    /// The callers with an address.
+    /// An entity that consists of an address.
     pub fn address(ip: QuotaName) -> Self {
         Self {
             ip,
@@ -154,7 +154,7 @@ impl QuotaEntity {
         }
     }
 
-    /// Checks the combination of parts, and their names.
+    /// Checks that the components can be combined, and that their names are valid.
     ///
     /// # Errors
     /// `INVALID_REQUEST`.
@@ -202,12 +202,12 @@ impl fmt::Display for QuotaEntity {
             ("client id", &self.client_id),
             ("address", &self.ip),
         ];
-        let named = parts.into_iter().filter_map(|(kind, name)| match name {
+        let descriptions = parts.into_iter().filter_map(|(kind, name)| match name {
             QuotaName::Absent => None,
             QuotaName::Default => Some(format!("each {kind}")),
             QuotaName::Named(text) => Some(format!("{kind} {}", text.escape_debug())),
         });
-        f.write_str(&named.collect::<Vec<_>>().join(" with "))
+        f.write_str(&descriptions.collect::<Vec<_>>().join(" with "))
     }
 }
 
@@ -231,7 +231,7 @@ impl From<Quotas> for StoredQuotas {
 }
 
 impl Quotas {
-    /// The quotas by those whom they limit.
+    /// All quotas, by entity.
     pub fn all(&self) -> &OrdMap<QuotaEntity, BTreeMap<QuotaKind, Rate>> {
         &self.0
     }
@@ -245,7 +245,7 @@ impl Quotas {
         }
     }
 
-    /// The most specific quota of a caller, and the callers that share it.
+    /// Finds the most specific quota for a caller. The returned entity identifies the callers that share its bucket.
     pub fn find(&self, login: &Login, kind: QuotaKind) -> Option<(QuotaEntity, Rate)> {
         use QuotaName::{Absent, Default, Named};
         if self.0.is_empty() {
@@ -264,7 +264,7 @@ impl Quotas {
                     continue;
                 };
 
-                // A default gives each user or client id a quota of its own.
+                // A default quota gives each user or client id its own bucket.
                 if entity.user == Default {
                     entity.user = Named(login.principal.as_str().into());
                 }
@@ -278,16 +278,19 @@ impl Quotas {
     }
 
     fn find_for_address(&self, host: IpAddr) -> Option<(QuotaEntity, Rate)> {
-        let named = |text: String| QuotaName::Named(text.into());
+        let to_name = |text: String| QuotaName::Named(text.into());
 
         // Java writes IPv6 addresses without `::`.
         let long_form = match host {
             IpAddr::V4(_) => host.to_string(),
-            IpAddr::V6(host) => host.segments().map(|it| format!("{it:x}")).join(":"),
+            IpAddr::V6(host) => host
+                .segments()
+                .map(|segment| format!("{segment:x}"))
+                .join(":"),
         };
         let names = [
-            named(host.to_string()),
-            named(long_form),
+            to_name(host.to_string()),
+            to_name(long_form),
             QuotaName::Default,
         ];
         let rate = names.into_iter().find_map(|name| {
@@ -296,7 +299,7 @@ impl Quotas {
                 QuotaKind::ConnectionCreationRate,
             )
         })?;
-        Some((QuotaEntity::address(named(host.to_string())), rate))
+        Some((QuotaEntity::address(to_name(host.to_string())), rate))
     }
 
     fn rate(&self, entity: &QuotaEntity, kind: QuotaKind) -> Option<Rate> {
@@ -304,7 +307,7 @@ impl Quotas {
     }
 }
 
-/// A token bucket that may become negative, kept as the time at which it is full again.
+/// A token bucket that can go into debt. It is represented as the time at which it will be full again.
 #[derive(Debug, Clone, Copy)]
 pub struct Bucket {
     full_at: Instant,
@@ -317,23 +320,23 @@ impl Bucket {
         Self { full_at: now, rate }
     }
 
-    /// Changes the rate. What is owed is paid off at the new rate, so raising a quota takes effect at once.
+    /// Changes the rate. Any debt is paid off at the new rate, so raising a quota takes effect immediately.
     pub fn set_rate(&mut self, rate: Rate, now: Instant) {
         if rate != self.rate {
             let missing = self.full_at.saturating_duration_since(now);
-            let owed = missing.as_secs_f64() * self.rate.get();
+            let used = missing.as_secs_f64() * self.rate.get();
 
             *self = Self::new(rate, now);
-            self.charge(owed, now);
+            self.charge(used, now);
         }
     }
 
-    /// Takes an amount in the unit of the rate: bytes, percent of a second, partitions or connections.
+    /// Charges an amount in the unit of the rate: bytes, percent of a second, partitions or connections.
     pub fn charge(&mut self, amount: f64, now: Instant) {
         self.full_at = (self.full_at.max(now) + self.time_for(amount)).min(now + MAX_DEBT);
     }
 
-    /// Gives back an amount that was charged.
+    /// Refunds an amount that was charged.
     pub fn refund(&mut self, amount: f64, now: Instant) {
         let missing = self.full_at.saturating_duration_since(now);
         self.full_at = now + missing.saturating_sub(self.time_for(amount));
@@ -344,12 +347,12 @@ impl Bucket {
         time.unwrap_or(MAX_DEBT).min(MAX_DEBT)
     }
 
-    /// How long the bucket stays negative: less than a day.
+    /// The time until the bucket is out of debt, which is always less than a day.
     pub fn debt(self, now: Instant) -> Duration {
         self.full_at.saturating_duration_since(now + BURST)
     }
 
-    /// Whether it is as good as a new one.
+    /// Whether the bucket is full, and thus equivalent to a new one.
     pub fn is_full(self, now: Instant) -> bool {
         self.full_at <= now
     }
@@ -363,12 +366,15 @@ mod tests {
     #[test]
     fn the_most_specific_quota_counts_and_a_users_quota_covers_all_client_ids() {
         use QuotaName::{Absent, Default, Named};
-        let (alice, app) = (|| Named("alice".into()), || Named("app".into()));
+        let alice = || Named("alice".into());
+        let app = || Named("app".into());
         let mut login =
             Login::node().named(Principal::new("alice").unwrap(), LoginMethod::None, None);
         login.client_id = "app".into();
-        let (kind, mut quotas) = (QuotaKind::ProducerByteRate, Quotas::default());
-        // Kafka's order, from the last to the first, with those who share each quota.
+        let kind = QuotaKind::ProducerByteRate;
+        let mut quotas = Quotas::default();
+
+        // Kafka's order of precedence, lowest first, each with the entity that shares the bucket.
         for (value, ((user, client_id), shared)) in (1..).zip([
             ((Absent, Default), (Absent, app())),
             ((Absent, app()), (Absent, app())),
@@ -381,8 +387,8 @@ mod tests {
         ]) {
             let rate = Rate::new(f64::from(value)).unwrap();
             quotas.set(&QuotaEntity::client(user, client_id), kind, Some(rate));
-            let (sharing, found) = quotas.find(&login, kind).unwrap();
-            assert_eq!(((sharing.user, sharing.client_id), found), (shared, rate));
+            let (sharing, actual) = quotas.find(&login, kind).unwrap();
+            assert_eq!(((sharing.user, sharing.client_id), actual), (shared, rate));
         }
         assert_eq!(quotas.find(&login, QuotaKind::ConsumerByteRate), None);
     }
@@ -442,7 +448,7 @@ mod tests {
         assert!(
             [0.0, -1.0, f64::NAN]
                 .iter()
-                .all(|it| Rate::new(*it).is_err())
+                .all(|value| Rate::new(*value).is_err())
         );
     }
 }

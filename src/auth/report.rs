@@ -1,43 +1,43 @@
-//! What only a node itself knows about security: its certificate, and its callers.
+//! A node's report of its local security state: its certificate, its recent clients, and its recent rejections.
 
 use quorate_types::{NodeId, Timestamp};
 
 /// The certificate that a node uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertificateReport {
-    /// Its common name.
+    /// The common name.
     pub name: String,
-    /// When it expires. If clients get a public certificate, the earlier of both ends.
+    /// The expiration time. If the node also has a public certificate for clients, this is the earlier of the two.
     pub ends: Timestamp,
-    /// Its SHA-256.
+    /// The SHA-256 fingerprint.
     pub fingerprint: String,
 }
 
-/// A caller of the last hour.
+/// A client that was seen within the last hour.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SeenClient {
-    /// Its name.
+    /// The client's principal.
     pub principal: String,
-    /// Its address.
+    /// The client's address.
     pub host: String,
-    /// How it logged in.
+    /// The authentication method.
     pub method: String,
-    /// Whether it used TLS.
+    /// Whether the client used TLS.
     pub is_encrypted: bool,
-    /// When it last called.
+    /// The time of its last request.
     pub last: Timestamp,
 }
 
-/// Something that a node refused in the last hour, or that it would refuse if security were on.
+/// A request that a node rejected within the last hour, or would have rejected if security were on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SeenRefusal {
-    /// The caller's name; empty if it did not get that far.
+    /// The caller's principal. Empty if the caller was rejected before it was identified.
     pub principal: String,
     /// The caller's address.
     pub host: String,
     /// The reason, with the remedy.
     pub why: String,
-    /// Whether the node served the caller all the same.
+    /// Whether the node served the request anyway, because the mode is `trial`.
     pub is_trial: bool,
     /// How often it happened.
     pub count: u64,
@@ -45,17 +45,17 @@ pub struct SeenRefusal {
     pub last: Timestamp,
 }
 
-/// A node about its security.
+/// The security state of one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SecurityReport {
-    /// `None` if the node has none.
+    /// The node's certificate, if it has one.
     pub certificate: Option<CertificateReport>,
-    /// Problems with its folder or with the issuer of tokens, each with the remedy.
+    /// Problems with the node's credentials or with the token issuer, each with its remedy.
     pub problems: Vec<String>,
-    /// The nodes that it has not reached by TLS, each with the reason. Empty without a certificate.
+    /// The nodes that this node could not reach over TLS, each with the reason. Empty if it has no certificate.
     pub unreached: Vec<(NodeId, String)>,
-    /// Its callers since the mode was last set.
+    /// The clients that were seen since the mode was last set.
     pub clients: Vec<SeenClient>,
-    /// Its refusals since then.
+    /// The rejections since the mode was last set.
     pub refusals: Vec<SeenRefusal>,
 }

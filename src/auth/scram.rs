@@ -1,4 +1,4 @@
-//! What the cluster keeps of a password: the keys of SCRAM (RFC 5802, RFC 7677; SEC-14).
+//! The SCRAM keys that the cluster stores instead of passwords (RFC 5802, RFC 7677; SEC-14).
 
 use std::fmt;
 use std::num::NonZeroU32;
@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::secret::Secret;
 
-/// The iterations that Kafka accepts.
+/// The iteration counts that Kafka accepts.
 const ITERATIONS: RangeInclusive<u32> = 4_096..=16_384;
-/// Bytes of a salt.
+/// The allowed length of a salt, in bytes.
 const SALT: RangeInclusive<usize> = 1..=256;
 
 /// A hash function for SCRAM.
@@ -29,20 +29,21 @@ impl ScramMechanism {
     /// Both mechanisms.
     pub const ALL: [Self; 2] = [Self::Sha256, Self::Sha512];
 
-    /// Finds a mechanism by its number in Kafka's protocol, which gRPC uses, too.
+    /// Finds a mechanism by its code in Kafka's protocol. The gRPC API uses the same codes.
     ///
     /// # Errors
     /// `UNSUPPORTED_SASL_MECHANISM`.
     pub fn from_code(code: impl Into<i32>) -> Result<Self, RequestError> {
-        let number = code.into();
-        let found = Self::ALL.into_iter().find(|it| *it as i32 == number);
-        found.ok_or_else(|| {
+        let code = code.into();
+        let mut mechanisms = Self::ALL.into_iter();
+        let mechanism = mechanisms.find(|mechanism| *mechanism as i32 == code);
+        mechanism.ok_or_else(|| {
             let why = "the mechanism must be SCRAM-SHA-256 or SCRAM-SHA-512";
             RequestError::new(ErrorCode::UnsupportedSaslMechanism, why)
         })
     }
 
-    /// Its name in SASL.
+    /// The SASL name of the mechanism.
     pub fn name(self) -> &'static str {
         match self {
             Self::Sha256 => "SCRAM-SHA-256",
@@ -72,13 +73,14 @@ impl ScramMechanism {
         Secret::new(digest::digest(self.algorithm().digest_algorithm(), bytes))
     }
 
-    /// SaltedPassword. It takes some milliseconds.
+    /// Computes the RFC's SaltedPassword, which takes several milliseconds.
     pub(crate) fn salted(self, password: &[u8], salt: &[u8], iterations: u32) -> Secret {
         let algorithm = match self {
             Self::Sha256 => pbkdf2::PBKDF2_HMAC_SHA256,
             Self::Sha512 => pbkdf2::PBKDF2_HMAC_SHA512,
         };
         let rounds = NonZeroU32::new(iterations).unwrap_or(NonZeroU32::MIN);
+
         let mut salted = vec![0; self.length()];
         pbkdf2::derive(algorithm, rounds, salt, password, &mut salted);
         Secret::new(salted)
@@ -91,33 +93,33 @@ impl fmt::Display for ScramMechanism {
     }
 }
 
-/// What a node needs to check a password. The password cannot be read from it.
+/// The keys with which a node verifies a password. The password cannot be recovered from them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ScramKeys {
     /// The hash function.
     pub mechanism: ScramMechanism,
-    /// 4,096 to 16,384.
+    /// The iteration count, from 4,096 to 16,384.
     pub iterations: u32,
     /// 1 to 256 random bytes.
     pub salt: Secret,
-    /// StoredKey, which checks the client's proof.
+    /// The RFC's StoredKey, which verifies the client's proof.
     pub stored_key: Secret,
-    /// ServerKey, which proves the node to the client.
+    /// The RFC's ServerKey, with which the node authenticates itself to the client.
     pub server_key: Secret,
 }
 
 impl ScramKeys {
-    /// The iterations of the keys that [`Self::derive`] makes.
+    /// The iteration count that [`Self::derive`] uses.
     const ITERATIONS: u32 = 8_192;
 
-    /// Derives the keys of a password. It takes some milliseconds.
+    /// Derives the keys from a password, which takes several milliseconds.
     pub fn derive(mechanism: ScramMechanism, password: &Secret, salt: [u8; 32]) -> Self {
         let salted = mechanism.salted(password.expose(), &salt, Self::ITERATIONS);
         Self::from_salted(mechanism, &salted, Secret::new(salt), Self::ITERATIONS)
     }
 
-    /// The keys of a SaltedPassword, which Kafka's tools send (KIP-554).
+    /// Derives the keys from a SaltedPassword, which is what Kafka's tools send (KIP-554).
     pub fn from_salted(
         mechanism: ScramMechanism,
         salted: &Secret,
@@ -133,10 +135,11 @@ impl ScramKeys {
         }
     }
 
-    /// Keys that no password fits, for a user that does not exist (SEC-20). They have the iterations of `model`, and a salt
-    /// of the same length and alphabet that follows from `seed`. Without a model they look like those of [`Self::derive`].
+    /// Creates keys that match no password, for a user that does not exist (SEC-20). They have the iteration count of
+    /// `model`, and a salt of the same length and alphabet that is derived from `seed`. Without a model, they look like
+    /// the result of [`Self::derive`].
     pub(crate) fn fake(mechanism: ScramMechanism, seed: &Secret, model: Option<&Self>) -> Self {
-        // Kafka's tools write a random number in base 36.
+        // Kafka's tools use a random number in base 36 as the salt.
         const DIGITS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
 
         let iterations = model.map_or(Self::ITERATIONS, |model| model.iterations);
@@ -144,7 +147,7 @@ impl ScramKeys {
         let is_text =
             model.is_some_and(|model| model.salt.expose().iter().all(|byte| DIGITS.contains(byte)));
 
-        // A real salt changes whenever its form does.
+        // Derive the salt from its format too, because a real salt changes completely whenever its format does.
         let mut salt = Vec::new();
         while salt.len() < length {
             let position = format!("{iterations} {length} {is_text} {}", salt.len());
@@ -166,15 +169,17 @@ impl ScramKeys {
         }
     }
 
-    /// Whether these are the keys of a password. It takes some milliseconds.
+    /// Whether these keys belong to `password`. This takes several milliseconds.
     pub fn accepts(&self, password: &Secret) -> bool {
-        let (mechanism, salt) = (self.mechanism, &self.salt);
+        let mechanism = self.mechanism;
+        let salt = &self.salt;
         let salted = mechanism.salted(password.expose(), salt.expose(), self.iterations);
         *self == Self::from_salted(mechanism, &salted, salt.clone(), self.iterations)
     }
 
     pub(crate) fn check(&self) -> Result<(), RequestError> {
         let lengths = [&self.stored_key, &self.server_key].map(|key| key.expose().len());
+
         let why = if !ITERATIONS.contains(&self.iterations) {
             format!(
                 "iterations must be from {} to {}",
@@ -196,7 +201,7 @@ impl ScramKeys {
     }
 }
 
-/// Makes a password of 140 bits from random bytes. It needs no quotes in any file or shell.
+/// Generates a 140-bit password from random bytes. It needs no quoting in any file or shell.
 pub fn draw_password(random: [u8; 28]) -> String {
     const LETTERS: &[u8; 32] = b"abcdefghijkmnpqrstuvwxyz23456789";
     let letter = |byte: u8| char::from(LETTERS[usize::from(byte) % LETTERS.len()]);

@@ -1,4 +1,4 @@
-//! The server's side of a SCRAM login (RFC 5802; SEC-15). There is no channel binding, as in Kafka.
+//! The server side of a SCRAM exchange (RFC 5802; SEC-15). As in Kafka, there is no channel binding.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -23,9 +23,9 @@ pub struct ScramRequest {
 #[derive(Debug)]
 pub struct ScramChallenge {
     keys: ScramKeys,
-    /// The client's last message without the proof, as it must be.
+    /// The expected final message of the client, without the proof.
     expected: String,
-    /// The first messages of both sides, as the proof covers them.
+    /// The first messages of both sides, which the proof covers.
     transcript: String,
 }
 
@@ -37,27 +37,30 @@ impl ScramRequest {
     /// Parses `client-first-message`.
     ///
     /// # Errors
-    /// The reason, for the client.
+    /// Returns the error message for the client.
     pub fn parse(message: &[u8]) -> Result<Self, &'static str> {
         let text = str::from_utf8(message).map_err(|_| MALFORMED)?;
-        let [binding @ ("n" | "y"), acts_as, bare] = text.splitn(3, ',').collect::<Vec<_>>()[..]
+        let [binding @ ("n" | "y"), authorization_id, bare] =
+            text.splitn(3, ',').collect::<Vec<_>>()[..]
         else {
             return Err(MALFORMED);
         };
+
         let mut fields = bare.split(',');
         let mut field = |name| {
             fields
                 .next()?
                 .strip_prefix(name)
-                .filter(|it| !it.is_empty())
+                .filter(|value| !value.is_empty())
         };
         let (user, nonce) = field("n=").zip(field("r=")).ok_or(MALFORMED)?;
-        if !acts_as.is_empty() && acts_as.strip_prefix("a=") != Some(user) {
+        if !authorization_id.is_empty() && authorization_id.strip_prefix("a=") != Some(user) {
             return Err("the authorization id must be empty or the user's name");
         }
+
         Ok(Self {
             user: unescape(user),
-            header: format!("{binding},{acts_as},"),
+            header: format!("{binding},{authorization_id},"),
             bare: bare.to_owned(),
             nonce: nonce.to_owned(),
         })
@@ -65,8 +68,10 @@ impl ScramRequest {
 
     /// Returns `server-first-message`. `server_nonce` must be random, printable, and without commas.
     pub fn challenge(&self, keys: ScramKeys, server_nonce: &str) -> (ScramChallenge, String) {
-        let (nonce, salt) = (&self.nonce, STANDARD.encode(keys.salt.expose()));
+        let nonce = &self.nonce;
+        let salt = STANDARD.encode(keys.salt.expose());
         let message = format!("r={nonce}{server_nonce},s={salt},i={}", keys.iterations);
+
         let challenge = ScramChallenge {
             keys,
             expected: format!(
@@ -80,25 +85,32 @@ impl ScramRequest {
 }
 
 impl ScramChallenge {
-    /// Checks `client-final-message`. Returns `server-final-message` if the proof is right.
+    /// Checks `client-final-message`. Returns `server-final-message` if the proof is valid.
     pub fn verify(&self, message: &[u8]) -> Option<String> {
-        let (without_proof, encoded) = str::from_utf8(message).ok()?.rsplit_once(",p=")?;
+        let (without_proof, proof) = str::from_utf8(message).ok()?.rsplit_once(",p=")?;
         let (binding, nonce) = without_proof.split_once(",r=")?;
-        let (sent_binding, sent_nonce) = self.expected.split_once(",r=")?;
+        let (expected_binding, expected_nonce) = self.expected.split_once(",r=")?;
         // librdkafka before 2.6.1 writes its own nonce twice. Kafka accepts that, too.
-        if binding != sent_binding || !nonce.split(',').next()?.ends_with(sent_nonce) {
+        if binding != expected_binding || !nonce.split(',').next()?.ends_with(expected_nonce) {
             return None;
         }
-        let (keys, proof) = (&self.keys, STANDARD.decode(encoded).ok()?);
-        let signed = format!("{},{without_proof}", self.transcript);
-        let signature = keys.mechanism.mac(&keys.stored_key, signed.as_bytes());
+
+        let keys = &self.keys;
+        let proof = STANDARD.decode(proof).ok()?;
+        let auth_message = format!("{},{without_proof}", self.transcript);
+        let signature = keys
+            .mechanism
+            .mac(&keys.stored_key, auth_message.as_bytes());
         let pairs = proof.iter().zip(signature.expose());
         let client_key: Vec<u8> = pairs.map(|(a, b)| a ^ b).collect();
         if proof.len() != client_key.len() || keys.mechanism.hash(&client_key) != keys.stored_key {
             return None;
         }
-        let own = keys.mechanism.mac(&keys.server_key, signed.as_bytes());
-        Some(format!("v={}", STANDARD.encode(own.expose())))
+
+        let server_signature = keys
+            .mechanism
+            .mac(&keys.server_key, auth_message.as_bytes());
+        Some(format!("v={}", STANDARD.encode(server_signature.expose())))
     }
 }
 
@@ -113,10 +125,8 @@ mod tests {
 
     /// The example of RFC 7677, section 3.
     fn example(password: &str, server_nonce: &str) -> (ScramChallenge, String) {
-        let (mechanism, salt) = (
-            ScramMechanism::Sha256,
-            STANDARD.decode("W22ZaJ0SNY7soEsUEjb6gQ==").unwrap(),
-        );
+        let mechanism = ScramMechanism::Sha256;
+        let salt = STANDARD.decode("W22ZaJ0SNY7soEsUEjb6gQ==").unwrap();
         let salted = mechanism.salted(password.as_bytes(), &salt, 4_096);
         let keys = ScramKeys::from_salted(mechanism, &salted, Secret::new(salt), 4_096);
         assert!(keys.accepts(&Secret::new(password)) && !keys.accepts(&Secret::new("other")));
@@ -151,7 +161,11 @@ mod tests {
 
     #[test]
     fn nobody_acts_for_somebody_else() {
-        let user = |text: &str| ScramRequest::parse(text.as_bytes()).map(|it| it.user).ok();
+        let user = |text: &str| {
+            ScramRequest::parse(text.as_bytes())
+                .map(|request| request.user)
+                .ok()
+        };
         assert_eq!(user("n,a=a=2Cb,n=a=2Cb,r=x,more=1").as_deref(), Some("a,b"));
         for wrong in [
             "n,a=root,n=alice,r=x",

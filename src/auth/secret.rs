@@ -13,11 +13,11 @@ use serde_json::Value;
 /// The text that is shown in place of a secret.
 const HIDDEN: &str = "(set)";
 
-/// A password or a key. `Debug` does not show it, and comparisons take the same time wherever two differ.
+/// A password or a key. `Debug` does not show it, and comparisons take constant time.
 #[derive(Clone, Eq)]
 pub struct Secret(Arc<[u8]>);
 
-/// A secret in JSON. [`Secret::hide_all`] finds it by the name of the field.
+/// The JSON form of a secret. [`Secret::hide_all`] recognizes it by its field name.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct StoredSecret {
@@ -30,12 +30,12 @@ impl Secret {
         Self(bytes.as_ref().into())
     }
 
-    /// The bytes, for those who must store or send them.
+    /// The secret bytes. Use this only to store or send them.
     pub fn expose(&self) -> &[u8] {
         &self.0
     }
 
-    /// The HMAC-SHA-256 of a message. MACs of different purposes never stand in for each other.
+    /// Computes the HMAC-SHA-256 of a message. `purpose` is included, so a MAC is never valid for a different purpose.
     pub fn sign(&self, purpose: &str, message: &[u8]) -> Self {
         let mut mac = hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, &self.0));
         for part in [purpose.as_bytes(), b"\0", message] {
@@ -76,15 +76,15 @@ impl fmt::Debug for Secret {
 }
 
 impl Serialize for Secret {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let secret = STANDARD.encode(&self.0);
-        StoredSecret { secret }.serialize(to)
+        StoredSecret { secret }.serialize(serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for Secret {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        let decoded = STANDARD.decode(StoredSecret::deserialize(from)?.secret);
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let decoded = STANDARD.decode(StoredSecret::deserialize(deserializer)?.secret);
         decoded.map(Self::new).map_err(D::Error::custom)
     }
 }

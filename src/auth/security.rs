@@ -1,4 +1,4 @@
-//! The users and rights of a cluster, and the decisions that follow from them.
+//! A cluster's security settings, and the admission and authorization decisions that are based on them.
 
 use std::fmt;
 
@@ -15,20 +15,20 @@ use crate::scram::{ScramKeys, ScramMechanism};
 use crate::secret::Secret;
 use crate::token::TokenIssuer;
 
-/// Characters of a resource's name in an error.
+/// The maximum number of characters of a resource name in an error message.
 const SHOWN_NAME: usize = 255;
-/// Users whose keys the fake keys of unknown users may imitate. It bounds the work for a login.
+/// The number of real users whose keys may be imitated for unknown users. This bounds the work for a login.
 const MAX_MODELS: usize = 1_000;
 
 /// Whether the cluster enforces TLS and ACLs (SEC-3).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Mode {
-    /// Everybody may do everything.
+    /// Every caller may do everything.
     Off,
-    /// The same, and nodes note what `On` would refuse.
+    /// Like `Off`, but nodes record what `On` would reject.
     Trial,
-    /// Only what an ACL allows, and only over TLS.
+    /// Callers must use TLS, and may do only what an ACL allows.
     On,
 }
 
@@ -46,11 +46,11 @@ impl fmt::Display for Mode {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Policy {
-    /// The mode and its options.
+    /// The security mode.
     pub mode: Mode,
-    /// TLS ends in front of the nodes, so clients may come without it.
+    /// Allows plaintext clients in mode `On`, for deployments that terminate TLS in front of the nodes.
     pub is_tls_optional: bool,
-    /// While everybody may do everything, callers from every address are served (SEC-5).
+    /// Serves clients from public addresses even if the mode is not `On` (SEC-5).
     pub is_public: bool,
 }
 
@@ -66,7 +66,7 @@ impl Policy {
 }
 
 impl Default for Policy {
-    /// That of a cluster from before there was security.
+    /// The policy that applies until one is set.
     fn default() -> Self {
         Self {
             is_public: true,
@@ -88,24 +88,24 @@ impl fmt::Display for Policy {
     }
 }
 
-/// A caller with a password (SEC-14).
+/// A user that authenticates with a password (SEC-14).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct User {
-    /// The entry of the metadata log that created the user or last ended its logins. Logins of another version have ended.
+    /// The metadata entry that created the user or last ended its logins. Logins with another version are invalid.
     pub version: RaftIndex,
-    /// The entry that last replaced or deleted keys, or logged the user out. Older cookies of the console have ended.
+    /// The metadata entry that last replaced or deleted keys, or logged the user out. Older console cookies are invalid.
     pub keys_version: RaftIndex,
     /// Whether the user may do everything.
     pub is_super: bool,
-    /// The keys of one mechanism or of both, in their order.
+    /// The keys of one or both mechanisms, sorted by mechanism.
     pub keys: Vec<ScramKeys>,
 }
 
-/// Why a caller is refused.
+/// Why a caller is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Denial {
-    /// The cluster is open, and the caller's address is public (SEC-5).
+    /// The mode is not `On`, and the caller has a public address (SEC-5).
     TooFar,
     /// The caller does not use TLS.
     Unencrypted,
@@ -113,7 +113,7 @@ pub enum Denial {
     Ended(&'static str),
     /// No ACL allows the operation.
     NotAllowed,
-    /// An ACL denies it.
+    /// An ACL denies the operation.
     Denied,
 }
 
@@ -126,22 +126,22 @@ pub struct Security {
     pub policy: Policy,
     /// The entry of the metadata log that set the policy.
     pub policy_version: RaftIndex,
-    /// The key of the console's cookies and of fake salts.
+    /// The cluster's secret key, from which console cookies, fake salts and producer id owners are derived.
     pub(crate) key: Option<Secret>,
     /// The users by name.
     pub users: OrdMap<Principal, User>,
-    /// The rights.
+    /// The ACLs.
     pub acls: Acls,
-    /// The limits of clients.
+    /// The client quotas.
     pub quotas: Quotas,
-    /// The issuer of tokens, with the entry that set it.
+    /// The token issuer, and the metadata entry that set it.
     pub issuer: Option<(TokenIssuer, RaftIndex)>,
-    /// The keys whose certificates nodes refuse, each with the name of one such certificate.
+    /// The revoked public keys, each with the name of one certificate that uses it.
     pub revoked: OrdMap<Fingerprint, String>,
 }
 
 impl Security {
-    /// Whether the first change has brought the cluster's key.
+    /// Whether the cluster's key has been set, which happens with the first change.
     pub fn has_key(&self) -> bool {
         self.key.is_some()
     }
@@ -159,8 +159,8 @@ impl Security {
         }
     }
 
-    /// The keys that check a user's password, and the user's version. A user that is unknown or lacks the mechanism gets
-    /// keys that nothing fits, with the same salt on every node (SEC-20).
+    /// Returns the keys against which a user's password is checked, and the user's version. If the user is unknown or
+    /// lacks the mechanism, returns fake keys that match no password and have the same salt on every node (SEC-20).
     pub fn keys_of(&self, name: &Principal, mechanism: ScramMechanism) -> (ScramKeys, RaftIndex) {
         if let Some(user) = self.users.get(name)
             && let Some(keys) = user.keys.iter().find(|keys| keys.mechanism == mechanism)
@@ -174,8 +174,8 @@ impl Security {
         (ScramKeys::fake(mechanism, &seed, model), RaftIndex::ZERO)
     }
 
-    /// The real keys that fake ones imitate. Each tool has its own iterations and kind of salt, so fake keys must show the
-    /// same mix as real ones. Rendezvous hashing keeps the choice for most seeds when users come and go.
+    /// Chooses the real keys that fake ones imitate. Each tool uses its own iteration count and salt format, so fake keys
+    /// must have the same mix as real ones. Rendezvous hashing keeps most choices stable when users are added or deleted.
     fn model_keys(&self, mechanism: ScramMechanism, seed: u64) -> Option<&ScramKeys> {
         const MIXER: u64 = 0x9e37_79b9_7f4a_7c15;
 
@@ -186,8 +186,8 @@ impl Security {
         keys.max_by_key(|keys| (keys.stored_key.to_number() ^ seed).wrapping_mul(MIXER))
     }
 
-    /// The mark of a principal in its producer ids (SEC-38). It depends on the cluster's key, so that nobody can search for a
-    /// name with the mark of another. `None` until the cluster has a key.
+    /// The hash that identifies a principal in its producer ids (SEC-38). It is keyed with the cluster's key, so that an
+    /// attacker cannot search for a name with the same hash. Returns `None` until the cluster has a key.
     pub fn producer_owner(&self, principal: &Principal) -> Option<ProducerOwner> {
         let hash = self
             .key
@@ -196,7 +196,7 @@ impl Security {
         Some(ProducerOwner::from_hash(hash.to_number()))
     }
 
-    /// Checks that a caller is served at all in a mode. `now` is asked only for logins that end.
+    /// Checks whether a caller is served at all in the given mode. Calls `now` only for logins that expire.
     ///
     /// # Errors
     /// [`Denial::TooFar`], [`Denial::Unencrypted`], [`Denial::Ended`].
@@ -206,17 +206,19 @@ impl Security {
         login: &Login,
         now: impl FnOnce() -> Timestamp,
     ) -> Result<(), Denial> {
-        let (policy, is_on) = (self.policy, mode == Mode::On);
+        let policy = self.policy;
+        let is_on = mode == Mode::On;
         let user_version = || self.users.get(&login.principal).map(|user| user.version);
         let issuer_version = self.issuer.as_ref().map(|(_, version)| *version);
-        let ended = match &login.method {
+
+        let reason = match &login.method {
             LoginMethod::Password(version) if user_version() != Some(*version) => {
                 "the user was deleted or the password was changed"
             }
             LoginMethod::Token(version) if issuer_version != Some(*version) => {
                 "the cluster's token issuer was changed"
             }
-            LoginMethod::Certificate(print) if self.revoked.contains_key(print) => {
+            LoginMethod::Certificate(fingerprint) if self.revoked.contains_key(fingerprint) => {
                 "the certificate is revoked"
             }
             _ if self.has_outdated_cookie(login) => "the user has logged out or has a new password",
@@ -229,10 +231,10 @@ impl Security {
             }
             _ => return Ok(()),
         };
-        Err(Denial::Ended(ended))
+        Err(Denial::Ended(reason))
     }
 
-    /// What the ACLs say about an operation, whatever the mode.
+    /// Checks an operation against the ACLs, regardless of the mode.
     ///
     /// # Errors
     /// [`Denial::NotAllowed`], [`Denial::Denied`].
@@ -252,19 +254,19 @@ impl Security {
         }
     }
 
-    /// Whether some ACL allows a caller something, or it is a super user.
+    /// Whether the caller is a super user, or at least one ACL grants it something.
     pub fn has_rights(&self, login: &Login) -> bool {
         self.is_super(login) || self.acls.granted_to(login).next().is_some()
     }
 
-    /// The name of some topic that a caller may write to (KIP-679). It need not exist.
+    /// The name of any topic to which a caller may write (KIP-679). The topic need not exist.
     pub fn writable_topic(&self, login: &Login) -> Option<String> {
-        let granted = self.acls.granted_to(login);
-        let writing = granted
+        let grants = self.acls.granted_to(login);
+        let write_grants = grants
             .filter(|acl| acl.resource_type == ResourceType::Topic && acl.covers(Operation::Write));
-        let mut names = writing.map(|acl| match acl.pattern {
+        let mut names = write_grants.map(|acl| match acl.pattern {
             Pattern::Literal => acl.name.clone(),
-            // This stands for all topics with the prefix: no ACL can name it, so only a prefix or `*` can deny it.
+            // This name represents all topics with the prefix. No ACL can contain it, so only a prefix or `*` can deny it.
             Pattern::Prefixed => format!("{}\0", acl.name),
         });
         names.find(|name| {
@@ -275,42 +277,43 @@ impl Security {
 }
 
 impl Denial {
-    /// The error for the caller, with the remedy (SEC-26). It is the same whether the resource exists or not.
+    /// Builds the error for the caller, including the remedy (SEC-26). It does not reveal whether the resource exists.
     pub fn explain(
         self,
         login: &Login,
         operation: Operation,
         resource: Resource<'_>,
     ) -> RequestError {
-        let refused = |why: String| RequestError::new(ErrorCode::SaslAuthenticationFailed, why);
+        let rejection = |why: String| RequestError::new(ErrorCode::SaslAuthenticationFailed, why);
         match self {
-            Self::TooFar => refused(format!(
+            Self::TooFar => rejection(format!(
                 "security is off, so this cluster accepts clients only from private networks and not from {}. \
                  Secure it with `quorate security on`, or open it to all addresses with `quorate security off \
                  --public`",
                 login.host
             )),
-            Self::Unencrypted => refused(
+            Self::Unencrypted => rejection(
                 "this cluster requires TLS; set --tls-dir (QUORATE_TLS_DIR) to a directory that contains its \
                  ca.crt, or set security.protocol to SSL or SASL_SSL"
                     .to_owned(),
             ),
-            Self::Ended(why) => refused(format!("the session of {} has ended because {why}", login.principal)),
-            Self::NotAllowed | Self::Denied => self.missing_right(login, operation, resource),
+            Self::Ended(why) => rejection(format!("the session of {} has ended because {why}", login.principal)),
+            Self::NotAllowed | Self::Denied => self.missing_permission(login, operation, resource),
         }
     }
 
-    fn missing_right(
+    fn missing_permission(
         self,
         login: &Login,
         operation: Operation,
         resource: Resource<'_>,
     ) -> RequestError {
-        // Escaping makes a character up to ten times as long, so it comes before the cut.
+        // Escaping can make a character ten times as long, so escape before truncating.
         let name: String = resource.name.escape_debug().take(SHOWN_NAME).collect();
         let kind = resource.kind;
-        let who = &login.principal;
-        let (what, flag) = match kind {
+        let principal = &login.principal;
+
+        let (target, flag) = match kind {
             ResourceType::Cluster => ("the cluster".to_owned(), "--cluster".to_owned()),
             _ => (
                 format!("{kind} {name}"),
@@ -325,23 +328,26 @@ impl Denial {
             Operation::IdempotentWrite => "write to any topic of".to_owned(),
             other => other.to_string(),
         };
-        let user = shell_word(who.as_str());
+
+        let user = shell_word(principal.as_str());
+
         let remedy = match (self, operation) {
             (Self::Denied, _) => format!("an ACL denies it (see `quorate acl list {user}`)"),
-            _ if who.is_anonymous() => {
+            _ if principal.is_anonymous() => {
                 "authenticate with --tls-dir (QUORATE_TLS_DIR), SASL or a client certificate"
                     .to_owned()
             }
             (_, Operation::IdempotentWrite) => {
                 format!("to allow it, run `quorate acl allow {user} --write --topic TOPIC`")
             }
-            // Producers and consumers describe their topic first.
+            // Producers and consumers describe their topic first, so they probably need more than Describe.
             (_, Operation::Describe) if kind == ResourceType::Topic => format!(
                 "to allow it, run `quorate acl allow {user} --describe {flag}` (use --write instead for a \
                  producer, or --read for a consumer)"
             ),
             _ => format!("to allow it, run `quorate acl allow {user} --{operation} {flag}`"),
         };
+
         let code = match kind {
             ResourceType::Topic => ErrorCode::TopicAuthorizationFailed,
             ResourceType::Group => ErrorCode::GroupAuthorizationFailed,
@@ -350,6 +356,10 @@ impl Denial {
             }
             ResourceType::TransactionalId => ErrorCode::TransactionalIdAuthorizationFailed,
         };
-        RequestError::new(code, format!("{who} may not {verb} {what}; {remedy}"))
+
+        RequestError::new(
+            code,
+            format!("{principal} may not {verb} {target}; {remedy}"),
+        )
     }
 }

@@ -1,4 +1,4 @@
-//! The subjects of certificates, as principals (SEC-13).
+//! Converts certificate subjects to principals (SEC-13).
 //!
 //! A subject has two text forms. `Display` writes RFC 2253 as Java does, which is the principal in Kafka.
 //! [`Subject::normalized`] is the same for every way of writing one subject, so that an ACL matches whether its principal
@@ -107,7 +107,10 @@ impl Subject {
     /// their case.
     pub fn normalized(&self) -> String {
         let names = self.0.iter().map(|name| {
-            let mut attributes: Vec<_> = name.iter().map(|it| it.format(true)).collect();
+            let mut attributes: Vec<_> = name
+                .iter()
+                .map(|attribute| attribute.format(true))
+                .collect();
             attributes.sort();
             attributes.join("+")
         });
@@ -118,7 +121,10 @@ impl Subject {
 impl fmt::Display for Subject {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let names = self.0.iter().map(|name| {
-            let attributes: Vec<_> = name.iter().map(|it| it.format(it.der.is_empty())).collect();
+            let attributes: Vec<_> = name
+                .iter()
+                .map(|attribute| attribute.format(attribute.der.is_empty()))
+                .collect();
             attributes.join("+")
         });
         f.write_str(&names.collect::<Vec<_>>().join(","))
@@ -167,7 +173,7 @@ impl Attribute {
     }
 }
 
-/// The dotted form of an encoded object identifier.
+/// Decodes an object identifier to its dotted form.
 fn dotted(content: &[u8]) -> Option<String> {
     let mut arcs = Vec::new();
     for bytes in content.split_inclusive(|byte| byte & 0x80 == 0) {
@@ -175,7 +181,7 @@ fn dotted(content: &[u8]) -> Option<String> {
             Some(arc.checked_mul(128)? | u128::from(byte & 0x7f))
         })?;
         if arcs.is_empty() {
-            // The first number holds two arcs.
+            // The first number encodes two arcs.
             let first = (arc / 40).min(2);
             arcs.extend([first, arc - 40 * first]);
         } else {
@@ -187,7 +193,7 @@ fn dotted(content: &[u8]) -> Option<String> {
     (*content.last()? < 0x80).then(|| arcs.join("."))
 }
 
-/// Invalid strings are not repaired, because two different subjects would then have the same text.
+/// Decodes an ASN.1 string. Invalid strings are not repaired, because two different subjects could then have the same text.
 fn decode_string(value: DerElement<'_>) -> Option<String> {
     const UTF8: u8 = 0x0c;
     const PRINTABLE: u8 = 0x13;
@@ -265,7 +271,7 @@ fn hex_byte(digits: &[u8]) -> Option<u8> {
     value.try_into().ok()
 }
 
-/// The object identifier for a keyword, or for a dotted form with an optional `OID.` before it.
+/// Parses an attribute type to its object identifier. The type is a keyword, or a dotted form with an optional `OID.` prefix.
 fn parse_type(text: &str) -> Option<String> {
     let text = text.to_ascii_uppercase();
     let mut keywords = KEYWORDS.iter().chain(&OTHER_KEYWORDS);
@@ -284,6 +290,7 @@ fn split_unescaped(text: &str, separator: char) -> Vec<&str> {
     let mut start = 0;
     let mut is_quoted = false;
     let mut characters = text.char_indices();
+
     while let Some((index, character)) = characters.next() {
         if character == '\\' {
             characters.next();
@@ -294,6 +301,7 @@ fn split_unescaped(text: &str, separator: char) -> Vec<&str> {
             start = index + 1;
         }
     }
+
     parts.push(&text[start..]);
     parts
 }
@@ -387,8 +395,10 @@ mod tests {
             [utf8(CN, "Jö"), utf8(UID, "7")].concat(),
             attribute(EMAIL, 0x16, b"b@x"),
         ]);
-        let matches =
-            |text| Subject::parse(text).is_some_and(|it| it.normalized() == expected.normalized());
+        let matches = |text| {
+            Subject::parse(text)
+                .is_some_and(|subject| subject.normalized() == expected.normalized())
+        };
 
         assert!(matches(
             r"1.2.840.113549.1.9.1=#1603624078,CN=Jö+UID=7,O=A\, Inc."

@@ -1,8 +1,8 @@
 //! How principals share a limit (SEC-31).
 //!
-//! One rule covers every limit that clients can reach, whether it counts connections, bytes or groups: a principal may hold
-//! three quarters of what the other principals leave. So there is always room for another one, and when a limit is nearly
-//! reached, the principal that holds the most is the first to be refused.
+//! One rule covers every limit that clients can reach, whether it counts connections, bytes or groups: a principal may
+//! use three quarters of what the other principals leave unused. There is thus always capacity for another principal,
+//! and when a limit is nearly reached, the principal that uses the most is the first to be rejected.
 
 use std::fmt;
 
@@ -10,25 +10,25 @@ use serde::{Deserialize, Serialize};
 
 use crate::principal::Principal;
 
-/// One part in this many of each limit is reserved for super users.
+/// One sixteenth of each limit is reserved for super users.
 const RESERVE_DIVISOR: u64 = 16;
 
-/// The account that a use of a shared limit is charged to. In JSON it is the principal's name, or `null`.
+/// The account to which the use of a shared limit is charged. In JSON it is the principal's name, or `null`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Tenant {
     /// Super users and nodes, and every client while ACLs are not enforced. They may use all of a limit.
     #[default]
     Privileged,
-    /// Any other principal. All clients without a login count as one.
+    /// Any other principal. All unauthenticated clients count as one.
     Principal(Principal),
 }
 
 impl Tenant {
-    /// The most that this tenant may hold of a limit of `capacity` units, while other tenants hold `held_by_others` units.
-    /// A tenant that already holds more keeps it, but gets nothing new.
-    pub fn share(&self, capacity: u64, held_by_others: u64) -> u64 {
-        let available = capacity.saturating_sub(held_by_others);
+    /// The maximum that this tenant may use of a limit of `capacity` units, while other tenants use `used_by_others`
+    /// units. A tenant that already uses more keeps what it has, but gets nothing new.
+    pub fn share(&self, capacity: u64, used_by_others: u64) -> u64 {
+        let available = capacity.saturating_sub(used_by_others);
 
         match self {
             Self::Privileged => available,
@@ -39,10 +39,10 @@ impl Tenant {
         }
     }
 
-    /// How many more units this tenant may take, if it holds `held` units and all tenants together hold `total`.
-    pub fn headroom(&self, capacity: u64, total: u64, held: u64) -> u64 {
-        let share = self.share(capacity, total.saturating_sub(held));
-        share.saturating_sub(held)
+    /// How many more units this tenant may take, if it uses `used` units and all tenants together use `total`.
+    pub fn headroom(&self, capacity: u64, total: u64, used: u64) -> u64 {
+        let share = self.share(capacity, total.saturating_sub(used));
+        share.saturating_sub(used)
     }
 }
 

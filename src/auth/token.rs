@@ -1,4 +1,4 @@
-//! Logins with JSON Web Tokens of an OpenID issuer (SEC-17).
+//! Authentication with JSON Web Tokens from an OpenID issuer (SEC-17).
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -12,12 +12,12 @@ use crate::token_keys::SigningKey;
 
 /// How far the issuer's clock may be ahead, in seconds.
 const CLOCK_AHEAD: f64 = 60.0;
-/// How far it may be behind. This is the default of Kafka's `sasl.oauthbearer.clock.skew.seconds`.
+/// How far the issuer's clock may be behind, in seconds: the default of Kafka's `sasl.oauthbearer.clock.skew.seconds`.
 const CLOCK_BEHIND: f64 = 30.0;
-/// Keys of an issuer that are used.
+/// The maximum number of keys that are used from an issuer's key set.
 const MAX_KEYS: usize = 64;
 const MAX_AUDIENCES: usize = 64;
-/// Bytes of each setting of an issuer.
+/// The maximum length of each setting of an issuer, in bytes.
 const MAX_TEXT: usize = 1_024;
 const HTTPS: &str = "https://";
 
@@ -27,8 +27,8 @@ const HTTPS: &str = "https://";
 pub struct TokenIssuer {
     /// The value of the claim `iss`. Without `keys_url`, it must be an https address that serves OpenID discovery.
     pub url: String,
-    /// The claim `aud` must contain one of these; in a token without `aud`, the claim `client_id` counts. If the list is
-    /// empty, only tokens without `aud` are accepted, as in Kafka.
+    /// The claim `aud` must contain one of these. If a token has no `aud`, its claim `client_id` is checked instead. If
+    /// the list is empty, only tokens without `aud` are accepted, as in Kafka.
     pub audiences: Vec<String>,
     /// The claim with the caller's name.
     pub claim: String,
@@ -38,12 +38,8 @@ pub struct TokenIssuer {
 
 impl TokenIssuer {
     pub(crate) fn check(&self) -> Result<(), RequestError> {
-        if !self
-            .keys_url
-            .as_ref()
-            .unwrap_or(&self.url)
-            .starts_with(HTTPS)
-        {
+        let keys_url = self.keys_url.as_ref().unwrap_or(&self.url);
+        if !keys_url.starts_with(HTTPS) {
             return Err(invalid(
                 "the URLs of an issuer and its keys must begin with https://, because an attacker on the \
                  network could otherwise replace the keys",
@@ -64,7 +60,7 @@ impl TokenIssuer {
         Ok(())
     }
 
-    /// The address of the document that says where its keys are.
+    /// The URL of the issuer's OpenID discovery document, which points to its keys.
     pub fn discovery_url(&self) -> String {
         format!(
             "{}/.well-known/openid-configuration",
@@ -91,13 +87,13 @@ impl TokenIssuer {
     }
 }
 
-/// Why a token is refused.
+/// Why a token is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// Newer keys of the issuer may fit.
+    /// No known key verifies the signature. A newer key set from the issuer might.
     #[error("the token is not signed with a key of the issuer")]
     UnknownKey,
-    /// Anything else, in words.
+    /// The token is invalid for the given reason.
     #[error("{0}")]
     Invalid(&'static str),
 }
@@ -113,8 +109,8 @@ impl TokenKeys {
     /// Parses a JWK set, and skips keys that are for encryption, are symmetric, or are of an unknown kind. Returns `None` if
     /// no key is left.
     ///
-    /// `discovered_issuer` is the name that the issuer gives itself in its discovery document. Tokens may have it as `iss`:
-    /// it differs from the configured address if the nodes reach the issuer by an internal name.
+    /// `discovered_issuer` is the issuer's name in its own discovery document, which tokens may use as `iss`. It differs
+    /// from the configured URL if the nodes reach the issuer by an internal name.
     pub fn parse(json: &[u8], discovered_issuer: Option<&str>) -> Option<Self> {
         let set: Value = serde_json::from_slice(json).ok()?;
         let usable = set["keys"].as_array()?.iter().filter_map(SigningKey::parse);
@@ -126,9 +122,10 @@ impl TokenKeys {
         })
     }
 
-    /// Returns the name in a token, and its end. The key decides the algorithm, and no address in the token is used.
+    /// Verifies a token, and returns its principal and expiration time. The key determines the algorithm, and no URL in
+    /// the token is used.
     ///
-    /// The end may be up to 30 s before `now`. Such a login is not refused, but has already ended (SEC-17).
+    /// The expiration time may be up to 30 s before `now`. Such a login succeeds, but has already ended (SEC-17).
     ///
     /// # Errors
     /// [`TokenError`].
@@ -148,10 +145,10 @@ impl TokenKeys {
         issuer.check_audience(&claims)?;
 
         let now = now.millis() as f64 / 1_000.0;
-        let Some(end) = claims["exp"].as_f64() else {
+        let Some(expires_at) = claims["exp"].as_f64() else {
             return Err(TokenError::Invalid("the token has no exp claim"));
         };
-        if end + CLOCK_BEHIND <= now {
+        if expires_at + CLOCK_BEHIND <= now {
             return Err(TokenError::Invalid("the token has expired"));
         }
         if claims["nbf"]
@@ -165,10 +162,13 @@ impl TokenKeys {
         let principal = Principal::new(name).map_err(|_| {
             TokenError::Invalid("the token's user name claim is missing or invalid")
         })?;
-        Ok((principal, Timestamp::from_millis((end * 1_000.0) as i64)))
+        Ok((
+            principal,
+            Timestamp::from_millis((expires_at * 1_000.0) as i64),
+        ))
     }
 
-    /// The claims of a token in the compact form of RFC 7515, if one of the keys has signed it.
+    /// Returns the claims of a token in the compact form of RFC 7515, if one of the keys has signed it.
     fn signed_claims(&self, token: &[u8]) -> Result<Value, TokenError> {
         const MALFORMED: TokenError =
             TokenError::Invalid("the token is not a signed JSON Web Token");
@@ -186,7 +186,7 @@ impl TokenKeys {
         let header = json(header)?;
         let signature = decode(signature)?;
 
-        // No key of the issuer can ever fit these, so the node need not look for newer ones.
+        // No key of the issuer can verify these, so do not return `UnknownKey`, which makes the node fetch the keys again.
         let algorithm = header["alg"].as_str().unwrap_or("none");
         if algorithm == "none" || algorithm.starts_with("HS") || signature.is_empty() {
             return Err(TokenError::Invalid(
@@ -207,7 +207,8 @@ impl TokenKeys {
     }
 }
 
-/// Auth0 and Entra ID end `iss` with a slash that operators tend to omit, and Google may omit the scheme.
+/// Normalizes an issuer for comparison. Auth0 and Entra ID end `iss` with a slash that operators tend to omit, and
+/// Google may omit the scheme.
 fn comparable(issuer: &str) -> &str {
     issuer
         .strip_prefix(HTTPS)

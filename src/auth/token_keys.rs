@@ -1,4 +1,4 @@
-//! The public keys of an issuer of tokens: JSON Web Keys (RFC 7517) and their signatures (RFC 7518, RFC 8037).
+//! The public keys of a token issuer: JSON Web Keys (RFC 7517) and their signatures (RFC 7518, RFC 8037).
 
 use aws_lc_rs::signature::{
     self, RsaParameters, RsaPublicKeyComponents, UnparsedPublicKey, VerificationAlgorithm,
@@ -11,7 +11,7 @@ use serde_json::Value;
 #[derive(Debug)]
 pub(crate) struct SigningKey {
     id: Option<String>,
-    /// The only algorithm that the issuer uses it for, if the key names one.
+    /// The only algorithm with which the key may be used, if it specifies one.
     algorithm: Option<String>,
     material: KeyMaterial,
 }
@@ -60,12 +60,15 @@ impl SigningKey {
         })
     }
 
-    /// Whether this key made a signature. Key ids are compared only if both the token's header and the key have one.
+    /// Whether this key produced the signature. Key ids are compared only if both the token's header and the key have one.
     pub(crate) fn verifies(&self, header: &Value, message: &[u8], signature: &[u8]) -> bool {
-        let wanted = header["alg"].as_str().unwrap_or_default();
+        let token_algorithm = header["alg"].as_str().unwrap_or_default();
         let ids = header["kid"].as_str().zip(self.id.as_deref());
         if ids.is_some_and(|(theirs, ours)| theirs != ours)
-            || self.algorithm.as_ref().is_some_and(|only| only != wanted)
+            || self
+                .algorithm
+                .as_ref()
+                .is_some_and(|only| only != token_algorithm)
         {
             return false;
         }
@@ -76,7 +79,8 @@ impl SigningKey {
                     n: modulus,
                     e: exponent,
                 };
-                rsa_parameters(wanted).is_some_and(|it| key.verify(it, message, signature).is_ok())
+                rsa_parameters(token_algorithm)
+                    .is_some_and(|parameters| key.verify(parameters, message, signature).is_ok())
             }
             KeyMaterial::Curve {
                 algorithm,
@@ -84,7 +88,7 @@ impl SigningKey {
                 point,
             } => {
                 let key = UnparsedPublicKey::new(*verifier, point);
-                wanted == *algorithm && key.verify(message, signature).is_ok()
+                token_algorithm == *algorithm && key.verify(message, signature).is_ok()
             }
         }
     }
@@ -102,7 +106,7 @@ fn rsa_parameters(algorithm: &str) -> Option<&'static RsaParameters> {
     })
 }
 
-/// `size` is the length of a coordinate in bytes.
+/// Parses an ECDSA key. `size` is the length of a coordinate in bytes.
 fn ecdsa(
     jwk: &Value,
     algorithm: &'static str,
@@ -117,6 +121,7 @@ fn ecdsa(
         point.resize(point.len() + size.checked_sub(coordinate.len())?, 0);
         point.extend(coordinate);
     }
+
     Some(KeyMaterial::Curve {
         algorithm,
         verifier,
@@ -124,7 +129,7 @@ fn ecdsa(
     })
 }
 
-/// Some issuers write padding or the standard alphabet, and Kafka accepts both.
+/// Decodes base64url. Some issuers use padding or the standard alphabet, and Kafka accepts both.
 fn bytes(value: &Value) -> Option<Vec<u8>> {
     let text = value.as_str()?.trim_end_matches('=');
     URL_SAFE_NO_PAD
@@ -132,7 +137,7 @@ fn bytes(value: &Value) -> Option<Vec<u8>> {
         .ok()
 }
 
-/// A big-endian number without leading zeros. Issuers that are written in Java often add one.
+/// Decodes a big-endian number and strips leading zeros, which issuers written in Java often add.
 fn integer(value: &Value) -> Option<Vec<u8>> {
     Some(
         bytes(value)?
