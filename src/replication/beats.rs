@@ -1,5 +1,8 @@
-//! Beats show that the streams between two nodes are alive, with all subscriptions on them (R5). A leader sends one
-//! beat a stream, however many partitions the stream carries. A quiet partition therefore costs nothing.
+//! Beats: heartbeats that cover all partitions on a stream between two nodes (R5).
+//!
+//! The leader's node periodically sends one beat on each stream, with a checksum of its subscriptions. If the
+//! follower's node has the same ones, the beat confirms that all of them are alive. An idle partition therefore causes
+//! no traffic.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -11,40 +14,41 @@ use crate::events::{Peer, SILENT_INTERVALS, StreamId};
 use crate::messages::{Beat, BeatAnswer};
 use crate::replica::Replica;
 
-/// Beats that may wait for their answers on one stream. Answers to older ones no longer count.
+/// The maximum number of unanswered beats that are remembered per stream. Replies to older ones are ignored.
 const MAX_UNANSWERED: usize = 16;
 
-/// A subscription's share of a checksum: the finalizer of SplitMix64.
+/// Hashes a number for use in a checksum. This is the finalizer of SplitMix64.
 pub(crate) fn mix(number: u64) -> u64 {
-    let mut mixed = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    mixed ^ (mixed >> 31)
+    let mut hash = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
+    hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    hash = (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    hash ^ (hash >> 31)
 }
 
 /// The current subscriptions of this node's replicas with one peer.
 #[derive(Debug, Default)]
 struct PeerState {
     subscriptions: BTreeMap<TopicPartition, SubscriptionId>,
-    /// The sum of [`mix`] over all ids.
+    /// The sum of [`mix`] over all subscription IDs.
     checksum: u64,
-    /// To a follower: the number and the time of the last beats.
+    /// If the peer is a follower: the number and send time of each unanswered beat.
     sent: VecDeque<(u64, Duration)>,
-    /// When the last confirmed beat was sent or, from a leader, received.
+    /// When the last confirmed beat was sent to a follower, or received from a leader.
     confirmed_at: Option<Duration>,
-    /// Its replicas know that it is silent.
+    /// Whether the stream was silent at the last check. Its replicas are notified when this changes.
     is_silent: bool,
 }
 
 impl PeerState {
     fn set(&mut self, id: TopicPartition, subscription: Option<SubscriptionId>) {
-        let old = match subscription {
-            Some(new) => self.subscriptions.insert(id, new),
+        let old_subscription = match subscription {
+            Some(subscription) => self.subscriptions.insert(id, subscription),
             None => self.subscriptions.remove(&id),
         };
-        let share = |entry: Option<SubscriptionId>| entry.map_or(0, |id| mix(id.get()));
-        let without = self.checksum.wrapping_sub(share(old));
-        self.checksum = without.wrapping_add(share(subscription));
+
+        let hash = |entry: Option<SubscriptionId>| entry.map_or(0, |id| mix(id.get()));
+        let checksum = self.checksum.wrapping_sub(hash(old_subscription));
+        self.checksum = checksum.wrapping_add(hash(subscription));
     }
 
     fn equals(&self, beat: &Beat) -> bool {
@@ -52,12 +56,13 @@ impl PeerState {
     }
 }
 
-/// What has to be done because time has passed.
+/// The work that [`Beats::due`] returns.
 #[derive(Debug, Default)]
 pub struct DueBeats {
     /// Beats to send to followers.
     pub beats: Vec<(StreamId, Beat)>,
-    /// Partitions whose stream has fallen silent or is heard again. Each needs an [`Event::Tick`](crate::Event::Tick).
+    /// Partitions whose stream has become silent, or is no longer silent. Each needs an
+    /// [`Event::Tick`](crate::Event::Tick).
     pub silent: Vec<TopicPartition>,
 }
 
@@ -71,7 +76,7 @@ pub struct Beats {
 }
 
 impl Beats {
-    /// Sends a beat on each stream once per `interval`.
+    /// Creates the state for a node that sends a beat on each stream once per `interval`.
     pub fn new(interval: Duration) -> Self {
         Self {
             interval,
@@ -81,27 +86,30 @@ impl Beats {
         }
     }
 
-    /// A stream has opened.
+    /// Starts tracking a stream that has opened.
     pub fn on_opened(&mut self, peer: Peer) {
         self.peers.insert(peer, PeerState::default());
     }
 
-    /// A stream has ended. Call it after all replicas know: they may still ask when it was last confirmed.
+    /// Forgets a stream that has closed. Notify all replicas first, because they may still ask when it was last
+    /// confirmed.
     pub fn on_closed(&mut self, peer: Peer) {
         self.peers.remove(&peer);
     }
 
-    /// Takes over the subscriptions of a replica, if they have changed. Call it whenever the replica has settled.
+    /// Records the subscriptions of a replica if they have changed. Call this whenever the replica has settled.
     pub fn update<D: Dir>(&mut self, replica: &mut Replica<D>) {
-        if let Some(now) = replica.take_changed_subscriptions() {
-            self.set(replica.id, &now);
+        if let Some(subscriptions) = replica.take_changed_subscriptions() {
+            self.set(replica.id, &subscriptions);
         }
     }
 
-    pub(crate) fn set(&mut self, id: TopicPartition, now: &[(Peer, SubscriptionId)]) {
+    pub(crate) fn set(&mut self, id: TopicPartition, subscriptions: &[(Peer, SubscriptionId)]) {
         for (peer, state) in &mut self.peers {
-            let current = now.iter().find(|(other, _)| other == peer);
-            state.set(id, current.map(|(_, subscription)| *subscription));
+            let entry = subscriptions
+                .iter()
+                .find(|(other_peer, _)| other_peer == peer);
+            state.set(id, entry.map(|(_, subscription)| *subscription));
         }
     }
 
@@ -115,25 +123,29 @@ impl Beats {
         self.next_at
     }
 
-    /// The beats to send at this time.
+    /// Returns the beats to send now, and the partitions to notify about their streams.
     pub fn due(&mut self, now: Duration) -> DueBeats {
-        let mut due = DueBeats::default();
+        let mut work = DueBeats::default();
         if now < self.next_at {
-            return due;
+            return work;
         }
         self.next_at = now + self.interval;
-        let silence = self.interval * SILENT_INTERVALS;
+
+        let max_silence = self.interval * SILENT_INTERVALS;
         for (peer, state) in &mut self.peers {
             if state.subscriptions.is_empty() {
                 continue;
             }
-            let heard = state.confirmed_at.unwrap_or_default();
-            let is_silent = now.saturating_sub(heard) > silence;
-            // A follower that has left the ISR of a quiet partition must be noticed when it is back.
+
+            let confirmed_at = state.confirmed_at.unwrap_or_default();
+            let is_silent = now.saturating_sub(confirmed_at) > max_silence;
+            // Notify in both directions. Otherwise a follower that has left the ISR of an idle partition would never be
+            // added again when it returns.
             if is_silent != state.is_silent {
-                due.silent.extend(state.subscriptions.keys());
+                work.silent.extend(state.subscriptions.keys());
             }
             state.is_silent = is_silent;
+
             if let Peer::Follower(stream) = peer {
                 self.next_number += 1;
                 if state.sent.len() == MAX_UNANSWERED {
@@ -145,42 +157,48 @@ impl Beats {
                     subscriptions: state.subscriptions.len() as u64,
                     checksum: state.checksum,
                 };
-                due.beats.push((*stream, beat));
+                work.beats.push((*stream, beat));
             }
         }
-        due
+        work
     }
 
-    /// Answers a leader's beat. Send the answer after the acks that the replicas owe.
+    /// Builds the reply to a leader's beat. Send it after all acks that are due.
     pub fn on_beat(&mut self, leader: NodeId, beat: &Beat, now: Duration) -> BeatAnswer {
-        let peer = self.peers.get_mut(&Peer::Leader(leader));
-        let confirmed = peer.filter(|state| state.equals(beat));
-        let has_all = confirmed.is_some();
-        if let Some(state) = confirmed {
+        let mut has_all = false;
+        if let Some(state) = self.peers.get_mut(&Peer::Leader(leader))
+            && state.equals(beat)
+        {
+            has_all = true;
             state.confirmed_at = Some(now);
         }
+
         BeatAnswer {
             number: beat.number,
             has_all,
         }
     }
 
-    /// Takes a follower's answer. Returns the partitions that need an
-    /// [`Event::HeartbeatDue`](crate::Event::HeartbeatDue), because the follower has other subscriptions.
+    /// Handles a follower's reply. If its subscriptions differ, returns all partitions on the stream, each of which
+    /// needs an [`Event::HeartbeatDue`](crate::Event::HeartbeatDue).
     pub fn on_answer(&mut self, stream: StreamId, answer: &BeatAnswer) -> Vec<TopicPartition> {
         let Some(state) = self.peers.get_mut(&Peer::Follower(stream)) else {
             return Vec::new();
         };
-        let sent = state
+
+        let beat = state
             .sent
             .iter()
             .find(|(number, _)| *number == answer.number);
-        let Some((number, at)) = sent.copied() else {
+        let Some((number, sent_at)) = beat.copied() else {
             return Vec::new();
         };
-        state.sent.retain(|(other, _)| *other > number);
+        state
+            .sent
+            .retain(|(other_number, _)| *other_number > number);
+
         if answer.has_all {
-            state.confirmed_at = state.confirmed_at.max(Some(at));
+            state.confirmed_at = state.confirmed_at.max(Some(sent_at));
             return Vec::new();
         }
         self.subscribed(Peer::Follower(stream))
@@ -194,8 +212,8 @@ impl Beats {
         }
     }
 
-    /// When the last beat was sent to a follower, or received from a leader, that had the same subscriptions at both
-    /// ends.
+    /// The time of the last beat for which both ends had the same subscriptions: when it was sent to a follower, or
+    /// received from a leader.
     pub fn confirmed_at(&self, peer: Peer) -> Option<Duration> {
         self.peers.get(&peer)?.confirmed_at
     }

@@ -1,4 +1,4 @@
-//! Decides when a log is compacted (R20).
+//! Decides when a log is due for compaction, and up to which offset (R20).
 
 use std::time::Duration;
 
@@ -8,17 +8,26 @@ use quorate_types::{Bug, Offset, Timestamp, is_injected};
 
 use crate::confirmation::PendingCleanup;
 
-/// When to compact a log again.
+/// The offsets on which a [`CompactionPlan`] depends. If one of them changes, the log is checked again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct CompactionInputs {
+    /// How far the log can be compacted.
+    pub(crate) compactable_end: Option<Offset>,
+    pub(crate) clean_end: Offset,
+    pub(crate) horizon: Offset,
+}
+
+/// A replica's compaction schedule.
 #[derive(Debug, Default)]
 pub(crate) struct CompactionCheck {
-    /// A pass has not ended yet.
+    /// Whether a pass is queued or running.
     pub(crate) is_running: bool,
-    /// How far the log can be compacted, how far it is, and the tombstone horizon, at the last look. If they change, another
-    /// look is due.
-    pub(crate) seen: Option<(Option<Offset>, Offset, Offset)>,
+    /// The inputs of the last check.
+    pub(crate) inputs: Option<CompactionInputs>,
+    /// When to check again even if the inputs stay the same.
     pub(crate) next: Option<Duration>,
-    /// How far the last pass was to come.
-    pub(crate) wanted: Offset,
+    /// The offset that the last pass was meant to reach.
+    pub(crate) target: Offset,
     /// The next pass while it waits for confirmation (R21), and the generation of the log that it was planned for.
     pub(crate) pending: Option<(PendingCleanup, u64)>,
 }
@@ -26,7 +35,7 @@ pub(crate) struct CompactionCheck {
 impl CompactionCheck {
     /// Forgets all plans, so that the log is examined again.
     pub(crate) fn reset(&mut self) {
-        self.seen = None;
+        self.inputs = None;
         self.next = None;
         self.pending = None;
     }
@@ -40,40 +49,44 @@ impl CompactionCheck {
     }
 }
 
-/// What a look has found.
+/// The result of a check for compaction.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Due {
+pub(crate) struct CompactionPlan {
     /// Compact the log now, up to this offset at most.
     pub(crate) up_to: Option<Offset>,
-    /// Otherwise, look again after this time.
+    /// If no pass is due: the delay until one may be.
     pub(crate) next: Option<Duration>,
 }
 
-/// Whether to compact a log: because enough of it is new, because the oldest new record is too old, because the other
-/// replicas are ahead, or to remove tombstones. A log that is behind the horizon is due up to the horizon whatever the settings
-/// are. Any other log must belong to a compacted topic.
-pub(crate) fn find_due(
+/// Decides whether to compact a log, and how far.
+///
+/// A log that is not clean up to the tombstone horizon is always compacted up to there, whatever the settings are. Any
+/// other log must belong to a compacted topic. It is due if its dirty ratio is high enough, if its oldest dirty record
+/// has reached `max.compaction.lag.ms`, or if it has tombstones that may be removed.
+pub(crate) fn plan_pass(
     segments: &[SegmentSummary],
     compacted: Compacted,
     horizon: Offset,
     settings: &TopicSettings,
     now: Timestamp,
-) -> Due {
+) -> CompactionPlan {
     let clean_end = compacted.clean_end;
-    let Some((active, closed)) = segments.split_last() else {
-        return Due {
+    let Some((active, closed_segments)) = segments.split_last() else {
+        return CompactionPlan {
             up_to: None,
             next: None,
         };
     };
+
     if clean_end < horizon {
-        // The other replicas have compacted only this far. The settings may protect everything after it.
+        // Stop at the horizon. The other replicas may have compacted only that far, and the settings may protect later
+        // records.
         let up_to = if is_injected(Bug::CompactPastHorizon) {
             active.base
         } else {
             horizon
         };
-        return Due {
+        return CompactionPlan {
             up_to: Some(up_to),
             next: None,
         };
@@ -85,39 +98,44 @@ pub(crate) fn find_due(
             .map_or(0, |newest| now.millis() - newest.millis());
         u64::try_from(millis).unwrap_or(0)
     };
-    let bases = closed.iter().skip(1).map(|next| next.base);
+
+    let bases = closed_segments.iter().skip(1).map(|next| next.base);
     let ends = bases.chain([active.base]);
-    let mut total = 0;
-    let mut dirty = Vec::new();
-    for (segment, end) in closed.iter().zip(ends) {
-        total += segment.size;
+    let mut total_bytes = 0;
+    let mut dirty_segments = Vec::new();
+    for (segment, end) in closed_segments.iter().zip(ends) {
+        total_bytes += segment.size;
         if end > clean_end && segment.size > 0 {
-            dirty.push((segment, end));
+            dirty_segments.push((segment, end));
         }
     }
-    // Younger records wait, and everything after them.
-    let is_young = |segment: &SegmentSummary| age(segment) < settings.min_compaction_lag_ms;
-    let young = dirty.iter().position(|(segment, _)| is_young(segment));
-    let ready = &dirty[..young.unwrap_or(dirty.len())];
-    let bytes: u64 = ready.iter().map(|(segment, _)| segment.size).sum();
-    let is_worth_it =
-        u128::from(bytes) * 1_000_000 >= u128::from(total) * u128::from(settings.min_dirty_ratio.0);
-    let oldest = ready.first().map(|(segment, _)| age(segment));
-    let is_late = oldest.is_some_and(|age| age >= settings.max_compaction_lag_ms);
-    let removes = compacted.tombstones > 0 && horizon.min(clean_end) > compacted.horizon;
-    let up_to = match ready.last() {
-        Some((_, end)) if is_worth_it || is_late => Some(*end),
-        _ => removes.then_some(clean_end),
+
+    // The first segment that is younger than `min.compaction.lag.ms` must wait, and so must all later ones.
+    let first_young = dirty_segments
+        .iter()
+        .position(|(segment, _)| age(segment) < settings.min_compaction_lag_ms);
+    let ready_segments = &dirty_segments[..first_young.unwrap_or(dirty_segments.len())];
+    let ready_bytes: u64 = ready_segments.iter().map(|(segment, _)| segment.size).sum();
+    let oldest_age = ready_segments.first().map(|(segment, _)| age(segment));
+
+    let is_dirty_enough = u128::from(ready_bytes) * 1_000_000
+        >= u128::from(total_bytes) * u128::from(settings.min_dirty_ratio.0);
+    let is_overdue = oldest_age.is_some_and(|age| age >= settings.max_compaction_lag_ms);
+    let has_old_tombstones = compacted.tombstones > 0 && horizon.min(clean_end) > compacted.horizon;
+    let up_to = match ready_segments.last() {
+        Some((_, end)) if is_dirty_enough || is_overdue => Some(*end),
+        _ => has_old_tombstones.then_some(clean_end),
     };
-    let left = |limit: u64, age: u64| Duration::from_millis(limit.saturating_sub(age) + 1);
-    let ripens = young.map(|at| left(settings.min_compaction_lag_ms, age(dirty[at].0)));
-    let expires = oldest.map(|age| left(settings.max_compaction_lag_ms, age));
-    Due {
-        up_to,
-        next: ripens
-            .into_iter()
-            .chain(expires)
-            .min()
-            .filter(|_| up_to.is_none()),
+    if up_to.is_some() {
+        return CompactionPlan { up_to, next: None };
+    }
+
+    let time_until = |lag_ms: u64, age: u64| Duration::from_millis(lag_ms.saturating_sub(age) + 1);
+    let until_min_lag = first_young
+        .map(|index| time_until(settings.min_compaction_lag_ms, age(dirty_segments[index].0)));
+    let until_max_lag = oldest_age.map(|age| time_until(settings.max_compaction_lag_ms, age));
+    CompactionPlan {
+        up_to: None,
+        next: until_min_lag.into_iter().chain(until_max_lag).min(),
     }
 }

@@ -1,5 +1,8 @@
-//! The pace of the copies that moves add (OPS-9). A copy holds back its acks, and so its leader's next batches, until all
-//! copies of its node are within `move-bytes` a second. Kafka's throttles can slow it further, on both sides (OPS-30).
+//! Limits the rate of the copies that moves add (OPS-9).
+//!
+//! A copy delays its acks, and thereby its leader's next batches, until all copies on its node together are within
+//! `move-bytes` per second. Kafka's replication throttles can slow it further, on both the follower and the leader
+//! (OPS-30).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,23 +13,25 @@ use parking_lot::Mutex;
 use crate::messages::Batches;
 use crate::view::PartitionView;
 
-/// Copies may make up for pauses of this length: leaders rest after each read (S9).
+/// Copies may catch up on the budget that they left unused during this much time, because leaders pause after each read
+/// (S9).
 const SLACK: Duration = Duration::from_millis(200);
 
 /// The period over which the producers' writes are compared with the limit.
 const WRITE_PERIOD: Duration = Duration::from_secs(10);
 
-/// The share of the limit from which producers leave copies too little to catch up.
+/// The share of the limit above which producers leave too little of it for copies to catch up.
 const MAX_WRITE_SHARE: f64 = 0.9;
 
-/// What producers write to the partitions that a node is copying. If that takes almost the whole limit, the copies would never
-/// finish. These bytes are then exempt, and the limit applies only to the backlog.
+/// Measures what producers write to the partitions that a node is copying. If that takes almost the whole limit, the
+/// copies would never finish. These bytes are then exempt, and the limit applies only to the backlog.
 #[derive(Debug, Default)]
 struct ProducerWrites {
     period_start: Duration,
     /// Bytes written in this period.
     bytes: u64,
-    /// Bytes that copies may still receive without charge. `None` if the writes of the last period left enough of the limit.
+    /// Bytes that copies may still receive without charge. `None` if the writes of the last period left enough of the
+    /// limit.
     credit: Option<u64>,
 }
 
@@ -52,31 +57,32 @@ impl ProducerWrites {
         }
     }
 
-    /// Uses the credit for received bytes. Returns how many of them count against the limit.
+    /// Spends credit on received bytes. Returns how many of them still count against the limit.
     fn deduct(&mut self, bytes: usize) -> usize {
         let Some(credit) = &mut self.credit else {
             return bytes;
         };
-        let exempt = (*credit).min(bytes as u64);
-        *credit -= exempt;
-        bytes - exempt as usize
+        let exempt_bytes = (*credit).min(bytes as u64);
+        *credit -= exempt_bytes;
+        bytes - exempt_bytes as usize
     }
 }
 
-/// What the copies of one node have used of `move-bytes`.
+/// A rate limiter that the copies of one node share.
 #[derive(Debug, Default)]
 struct CopyBudget {
-    /// When the bytes so far are within the limit.
+    /// The time at which all bytes charged so far are within the limit.
     paid_at: Duration,
     bytes_per_second: u64,
 }
 
 impl CopyBudget {
-    /// Returns when these bytes are within the limit, too. A new limit applies at once.
+    /// Charges `bytes`, and returns the time at which they are within the limit. A changed limit applies immediately.
     fn charge(&mut self, bytes: usize, bytes_per_second: u64, now: Duration) -> Duration {
         if std::mem::replace(&mut self.bytes_per_second, bytes_per_second) != bytes_per_second {
             self.paid_at = now;
         }
+
         let cost = Duration::from_secs_f64(bytes as f64 / bytes_per_second as f64);
         self.paid_at = self.paid_at.max(now.saturating_sub(SLACK)) + cost;
         self.paid_at
@@ -86,18 +92,19 @@ impl CopyBudget {
 /// The counters that all replicas of a process share.
 #[derive(Debug)]
 pub struct NodeCounters {
-    /// The next id of a subscription or a replica. None is used twice.
+    /// The next ID for a subscription or a replica. No ID is used twice.
     next_id: AtomicU64,
+    /// The budget for `move-bytes`.
     copy_budget: Mutex<CopyBudget>,
-    /// What the throttled replicas have used of this node's `follower.replication.throttled.rate`.
+    /// The budget for this node's `follower.replication.throttled.rate`.
     follower_budget: Mutex<CopyBudget>,
-    /// The same for `leader.replication.throttled.rate`.
+    /// The budget for this node's `leader.replication.throttled.rate`.
     leader_budget: Mutex<CopyBudget>,
     producer_writes: Mutex<ProducerWrites>,
 }
 
 impl NodeCounters {
-    /// Counters whose ids begin with this one.
+    /// Creates counters whose IDs start at `first_id`.
     pub fn new(first_id: u64) -> Arc<Self> {
         Arc::new(Self {
             next_id: AtomicU64::new(first_id),
@@ -113,8 +120,8 @@ impl NodeCounters {
     }
 }
 
-/// Whether the quorum knows that a follower is about to drop its records. An accepted subscription voids the report,
-/// because the follower may join the ISR with it.
+/// Whether the quorum knows that a follower is about to reset its log (OPS-8). An accepted subscription invalidates the
+/// report, because the follower may join the ISR through it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CopyReport {
     None,
@@ -122,22 +129,22 @@ pub(crate) enum CopyReport {
     Applied,
 }
 
-/// When a follower may acknowledge again.
+/// Delays the acks of a follower that is an added copy.
 #[derive(Debug, Default)]
 pub(crate) struct CopyPace {
-    /// Set while it has received paced batches and not acknowledged them.
+    /// When the follower may acknowledge the batches that it has received. `None` if no ack is being delayed.
     held_until: Option<Duration>,
     /// [`Batches::appended_bytes`] of the last message.
     leader_appended_bytes: Option<u64>,
 }
 
 impl CopyPace {
-    /// Counts batches that an added copy has received. Only acks below the high watermark are held back: it has passed these
-    /// batches without this replica, so no produce waits for their ack (R2).
+    /// Charges the batches that an added copy has received. Only acks for batches below the high watermark are delayed.
+    /// Those were committed without this replica, so no producer is waiting for them (R2).
     pub(crate) fn on_batches(
         &mut self,
         view: &PartitionView,
-        node: &NodeCounters,
+        counters: &NodeCounters,
         batches: &Batches,
         now: Duration,
     ) {
@@ -145,28 +152,32 @@ impl CopyPace {
             return;
         }
 
-        let appended = batches.appended_bytes;
-        let previous = self.leader_appended_bytes.replace(appended);
-        let written = previous.map_or(0, |previous| appended.saturating_sub(previous));
-        let mut writes = node.producer_writes.lock();
-        writes.add(written, view.move_bytes, now);
+        let appended_bytes = batches.appended_bytes;
+        let previous = self.leader_appended_bytes.replace(appended_bytes);
+        let written_bytes = previous.map_or(0, |previous| appended_bytes.saturating_sub(previous));
+        let mut writes = counters.producer_writes.lock();
+        writes.add(written_bytes, view.move_bytes, now);
         let bytes = writes.deduct(batches.bytes.len());
 
-        let paid_at = node.copy_budget.lock().charge(bytes, view.move_bytes, now);
+        let paid_at = counters
+            .copy_budget
+            .lock()
+            .charge(bytes, view.move_bytes, now);
         if batches.to > batches.high_watermark {
             return;
         }
         self.held_until = Some(paid_at);
 
-        // A throttle holds even if the copy never catches up, as in Kafka.
+        // As in Kafka, a throttle applies even if the copy can then never catch up.
         if let Some(rate) = view.throttles.follower {
-            let mut budget = node.follower_budget.lock();
+            let mut budget = counters.follower_budget.lock();
             let paid_at = budget.charge(batches.bytes.len(), rate, now);
             self.held_until = self.held_until.max(Some(paid_at));
         }
     }
 
-    /// Ends the wait if the limit has changed. What was written while the copy waited for space earns no credit.
+    /// Ends the delay if a limit or the state of the disk has changed. What producers wrote while the copy waited for
+    /// disk space earns no credit.
     pub(crate) fn on_view(&mut self, old: &PartitionView, new: &PartitionView) {
         if old.move_bytes != new.move_bytes
             || old.throttles != new.throttles
@@ -179,16 +190,21 @@ impl CopyPace {
         }
     }
 
-    /// When the held ack is due. `None` if none is held, or if the copy waits for space on its disk.
+    /// When the delayed ack is due. `None` if there is none, or if the copy is waiting for disk space.
     pub(crate) fn due_at(&self, view: &PartitionView) -> Option<Duration> {
-        self.held_until.filter(|_| view.has_disk_space)
+        if view.has_disk_space {
+            self.held_until
+        } else {
+            None
+        }
     }
 
     pub(crate) fn is_holding(&self) -> bool {
         self.held_until.is_some()
     }
 
-    /// Whether the follower may acknowledge now. Copies leave twice the reserve of R19 free.
+    /// Ends the delay if it is over, and returns whether the follower may send an ack. A copy also waits while less
+    /// than twice the disk's reserve is free (R19).
     pub(crate) fn release(&mut self, view: &PartitionView, now: Duration) -> bool {
         let is_due = self.due_at(view).is_some_and(|at| at <= now);
         if is_due || !view.registration.is_added_copy(view.me) {
@@ -198,14 +214,14 @@ impl CopyPace {
     }
 }
 
-/// When a leader may send to an added copy again, under `leader.replication.throttled.rate` (OPS-30).
+/// Delays a leader's pushes to an added copy, to enforce `leader.replication.throttled.rate` (OPS-30).
 #[derive(Debug, Default)]
 pub(crate) struct SendPace {
-    /// Bytes a second for all throttled replicas that this node leads; `None` if this one is not throttled.
+    /// The bytes per second that all throttled replicas led by this node share, or `None` if this one is not throttled.
     rate: Option<u64>,
     /// Bytes that were sent and not yet counted in the node's budget.
     uncharged_bytes: usize,
-    /// When the bytes that were counted are within the rate.
+    /// The time at which the charged bytes are within the rate.
     held_until: Option<Duration>,
 }
 
@@ -221,20 +237,20 @@ impl SendPace {
         self.held_until.take_if(|until| *until <= now);
     }
 
-    /// Notes batches that were sent from below the high watermark.
+    /// Records that batches below the high watermark were sent.
     pub(crate) fn on_sent(&mut self, bytes: usize) {
         if self.rate.is_some() {
             self.uncharged_bytes += bytes;
         }
     }
 
-    /// Counts the batches that were sent in the node's budget, and waits until they are within the rate.
-    pub(crate) fn charge(&mut self, node: &NodeCounters, now: Duration) {
+    /// Charges the sent batches to the node's budget, and delays further ones until they are within the rate.
+    pub(crate) fn charge(&mut self, counters: &NodeCounters, now: Duration) {
         let bytes = std::mem::take(&mut self.uncharged_bytes);
         if let Some(rate) = self.rate
             && bytes > 0
         {
-            let paid_at = node.leader_budget.lock().charge(bytes, rate, now);
+            let paid_at = counters.leader_budget.lock().charge(bytes, rate, now);
             self.held_until = Some(paid_at.max(now));
         }
     }

@@ -1,4 +1,5 @@
-//! When a replica needs a tick. A replica that does nothing has no deadline, or one that is hours away.
+//! Computes when a replica next needs a tick. An idle replica has no deadline, or one that is hours away, so that idle
+//! partitions cost nothing.
 
 use std::time::Duration;
 
@@ -12,11 +13,11 @@ use crate::leader::ReplicaLeader;
 use crate::replica::{Replica, Role};
 use crate::replica_flush::PAGE_CACHE_FLUSH;
 
-/// Time since the last tick until the next attempt, if one was due and could not succeed yet.
-const RETRY: Duration = Duration::from_millis(50);
+/// The delay after the last tick before something that was due, but could not be done yet, is tried again.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 impl ReplicaLeader {
-    /// When the leader has something to do next.
+    /// When the leader next needs a tick.
     fn next_deadline<D: Dir>(
         &self,
         cx: &Context<'_>,
@@ -24,42 +25,57 @@ impl ReplicaLeader {
         timing: &Timing,
         ticked_at: Duration,
     ) -> Option<Duration> {
-        let waiting = self
-            .proposal
-            .as_ref()
-            .filter(|proposal| proposal.id.is_none());
-        let retry = waiting.map(|proposal| proposal.retry_at);
-        let followers = self.followers.iter().filter_map(|(node, follower)| {
-            let current = follower.subscription.as_ref();
-            let positions = current.and_then(|subscription| subscription.positions_due(log));
-            let lags = self.lags_at(cx, *node, log, timing, ticked_at);
-            // A follower with a slow disk may join the ISR again.
-            let slow_until = follower.slow_at.map(|at| at + timing.replica_lag_time_max);
-            let returns = slow_until.filter(|at| *at > cx.now);
-            let throttled = current.and_then(|subscription| subscription.pace.due_at());
-            [positions, lags, returns, throttled]
+        let proposal_retry_at = match &self.proposal {
+            Some(proposal) if proposal.id.is_none() => Some(proposal.retry_at),
+            _ => None,
+        };
+
+        let follower_deadlines = self.followers.iter().filter_map(|(node, follower)| {
+            let subscription = follower.subscription.as_ref();
+            let heartbeat_at =
+                subscription.and_then(|subscription| subscription.positions_due(log));
+            let throttle_end = subscription.and_then(|subscription| subscription.pace.due_at());
+            let removal_at = self.removal_check_at(cx, *node, log, timing, ticked_at);
+            // A follower that was removed for being slow may then rejoin the ISR.
+            let rejoin_at = follower
+                .slow_at
+                .map(|at| at + timing.replica_lag_time_max)
+                .filter(|at| *at > cx.now);
+            [heartbeat_at, throttle_end, removal_at, rejoin_at]
                 .into_iter()
                 .flatten()
                 .min()
         });
+
+        // While the ISR is too small, the leader keeps checking whether it should resign (R6).
         let registration = &self.view.registration;
-        let minimum = registration.effective_min_isr(&self.view.settings);
-        // The leader may have to resign (R6).
-        let lacks_members = registration.isr.len() < minimum;
-        let resigns = lacks_members.then(|| ticked_at + timing.heartbeat_interval);
-        let clean_since = self.clean_since.filter(|_| self.proposal.is_none());
-        let horizon = clean_since.map(|(_, since)| {
-            let at = since + self.tombstone_retention();
-            at.max(ticked_at + RETRY)
-        });
-        let others = self.expires_at.into_iter().chain(retry).chain(resigns);
-        let aborts = self.transactions.next_abort;
-        others.chain(horizon).chain(aborts).chain(followers).min()
+        let lacks_members =
+            registration.isr.len() < registration.effective_min_isr(&self.view.settings);
+        let resignation_check_at = lacks_members.then(|| ticked_at + timing.heartbeat_interval);
+
+        let horizon_at = match self.clean_since {
+            Some((_, since)) if self.proposal.is_none() => {
+                Some((since + self.tombstone_retention()).max(ticked_at + RETRY_DELAY))
+            }
+            _ => None,
+        };
+
+        let deadlines = [
+            self.expires_at,
+            proposal_retry_at,
+            resignation_check_at,
+            horizon_at,
+            self.transactions.next_abort,
+        ];
+        deadlines
+            .into_iter()
+            .flatten()
+            .chain(follower_deadlines)
+            .min()
     }
 
-    /// When an in-sync follower has to be proposed out of the ISR, if nothing happens until then. `None` while it has
-    /// everything and confirms the beats: the end of that is an event.
-    fn lags_at<D: Dir>(
+    /// When to check whether an in-sync follower must leave the ISR because it lags, flushes slowly or is silent.
+    fn removal_check_at<D: Dir>(
         &self,
         cx: &Context<'_>,
         node: NodeId,
@@ -71,29 +87,38 @@ impl ReplicaLeader {
         if self.proposal.is_some() || !self.view.registration.isr.contains(&node) {
             return None;
         }
-        let position = self.position(node);
-        let current = follower.subscription.as_ref();
-        let confirms = current.is_some_and(|subscription| {
+
+        // A follower that has every record cannot lag while beats confirm it, and the replica gets a tick when they
+        // stop.
+        let subscription = follower.subscription.as_ref();
+        let is_confirmed = subscription.is_some_and(|subscription| {
             cx.is_confirmed(Peer::Follower(subscription.stream), timing)
         });
-        let is_quiet = confirms && position >= Some(log.log_end());
-        let since = self.last_caught_up(cx, follower, log.log_end());
-        let lags_from = since + timing.replica_lag_time_max + Duration::from_millis(1);
-        let flushing_since = current.and_then(|subscription| subscription.flushing_since);
-        let is_slow = flushing_since.map(|since| {
+        let is_idle = is_confirmed && self.position(node) >= Some(log.log_end());
+        let lag_check_at = (!is_idle).then(|| {
+            let caught_up_at = self.last_caught_up(cx, follower, log.log_end());
+            let at = caught_up_at + timing.replica_lag_time_max + Duration::from_millis(1);
+            at.max(ticked_at + RETRY_DELAY)
+        });
+
+        let flushing_since = subscription.and_then(|subscription| subscription.flushing_since);
+        let flush_check_at = flushing_since.map(|since| {
             let at = since + timing.slow_flush + Duration::from_millis(1);
             at.max(ticked_at + timing.heartbeat_interval)
         });
-        let lags = (!is_quiet).then(|| lags_from.max(ticked_at + RETRY));
-        let silent_at = self.silent_at(cx, node, log, timing);
-        let is_silent = silent_at.map(|at| {
+
+        let silence_check_at = self.silent_at(cx, node, log, timing).map(|at| {
             if ticked_at <= at {
                 at + Duration::from_millis(1)
             } else {
                 ticked_at + timing.heartbeat_interval
             }
         });
-        lags.into_iter().chain(is_slow).chain(is_silent).min()
+
+        [lag_check_at, flush_check_at, silence_check_at]
+            .into_iter()
+            .flatten()
+            .min()
     }
 }
 
@@ -109,52 +134,63 @@ impl<D: Dir> Replica<D> {
         } else {
             None
         };
+
         let timing = &self.timing;
-        let role = match &self.role {
+        let role_deadline = match &self.role {
             Role::Idle | Role::Damaged => None,
-            Role::Failed(_) => Some(self.ticked_at + RETRY),
+            Role::Failed(_) => Some(self.ticked_at + RETRY_DELAY),
             Role::Leader(leader) => leader.next_deadline(cx, &self.log, timing, self.ticked_at),
             Role::Follower(follower) => {
                 follower.next_deadline(cx, &self.log, timing, self.ticked_at)
             }
         };
-        let log = match self.role {
+        let log_deadline = match self.role {
             Role::Failed(_) | Role::Damaged => None,
             _ => self.log_deadline(),
         };
+
         let round = timing.producer_id_expiration / u32::from(SILENT_ROUNDS);
-        let silence = self
-            .silence_round_since
-            .filter(|_| !self.log.producers().is_empty())
-            .map(|since| since + round);
-        self.next_deadline = [self.report_due(), role, log, silence]
-            .into_iter()
-            .flatten()
-            .min();
+        let producer_round_end = match self.producer_round_since {
+            Some(since) if !self.log.producers().is_empty() => Some(since + round),
+            _ => None,
+        };
+
+        self.next_deadline = [
+            self.report_due(),
+            role_deadline,
+            log_deadline,
+            producer_round_end,
+        ]
+        .into_iter()
+        .flatten()
+        .min();
     }
 
-    /// When to flush, to checkpoint or to save the log, or to find that a flush hangs.
+    /// When the log next needs attention: a flush, a checkpoint, cleanup, or a check on a slow flush or a waiting
+    /// repair.
     fn log_deadline(&self) -> Option<Duration> {
         let timing = &self.timing;
         let durability = self.view.as_ref().map(|view| view.settings.durability);
-        let waits = durability == Some(Durability::PageCache)
+        let has_pending_flush = durability == Some(Durability::PageCache)
             && self.flushing_since.is_none()
             && self.log.must_flush();
-        let flush = waits.then(|| self.flushed_at + PAGE_CACHE_FLUSH);
-        let hangs = self.flushing_since.map(|since| {
+        let flush_at = has_pending_flush.then(|| self.flushed_at + PAGE_CACHE_FLUSH);
+
+        let slow_flush_check_at = self.flushing_since.map(|since| {
             let limit = (timing.slow_flush / 2).min(timing.replica_lag_time_max);
             (since + limit).max(self.ticked_at + timing.heartbeat_interval)
         });
-        let times = [
+
+        let deadlines = [
             self.next_checkpoint(),
-            flush,
-            hangs,
+            flush_at,
+            slow_flush_check_at,
             self.log.next_file_work(),
             self.retention.deadline(),
             self.compaction.deadline(),
-            self.repair_gives_up_at(),
+            self.repair_deadline(),
         ];
-        times.into_iter().flatten().min()
+        deadlines.into_iter().flatten().min()
     }
 
     /// The accepted subscriptions of this replica, if they have changed since the last call.
@@ -167,12 +203,13 @@ impl<D: Dir> Replica<D> {
             };
             checksum = checksum.wrapping_add(mix(mix(number) ^ id.get()));
         });
-        if std::mem::replace(&mut self.known_subscriptions, checksum) == checksum {
+        if std::mem::replace(&mut self.subscriptions_checksum, checksum) == checksum {
             return None;
         }
-        let mut all = Vec::new();
-        self.visit_subscriptions(|peer, id| all.push((peer, id)));
-        Some(all)
+
+        let mut subscriptions = Vec::new();
+        self.visit_subscriptions(|peer, id| subscriptions.push((peer, id)));
+        Some(subscriptions)
     }
 
     fn visit_subscriptions(&self, mut visit: impl FnMut(Peer, SubscriptionId)) {

@@ -1,29 +1,32 @@
-//! How long a replica leaves its log alone after its disk has failed repeatedly (R13).
+//! The delay before a replica uses its log again after repeated disk failures (R13).
 
 use std::time::Duration;
 
-/// Each return of a replica costs all the others a new leader epoch, so the waits grow.
+/// An exponential backoff. It is needed because each return of a failed replica costs the other replicas a new leader
+/// epoch.
 #[derive(Debug, Default)]
 pub(crate) struct DiskBackoff {
     failures: u32,
     until: Duration,
 }
 
-/// The wait after the second failure. The first costs no wait, and each further one doubles it.
+/// The delay after the second failure. There is none after the first, and each further failure doubles it.
 const BACKOFF: Duration = Duration::from_secs(1);
-const BACKOFF_MAX: Duration = Duration::from_secs(30);
-/// After this long without a failure, the disk counts as working again.
-const DISK_WORKS: Duration = Duration::from_secs(60);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
+/// After this long without a failure, the backoff starts over.
+const RESET_AFTER: Duration = Duration::from_secs(60);
 
 impl DiskBackoff {
     pub(crate) fn on_failure(&mut self, now: Duration) {
-        if now > self.until + DISK_WORKS {
+        if now > self.until + RESET_AFTER {
             self.failures = 0;
         }
+
         let wait = match self.failures {
             0 => Duration::ZERO,
-            more => (BACKOFF * (1 << (more - 1).min(5))).min(BACKOFF_MAX),
+            failures => (BACKOFF * (1 << (failures - 1).min(5))).min(MAX_BACKOFF),
         };
+
         self.failures += 1;
         self.until = now + wait;
     }

@@ -12,31 +12,33 @@ use crate::messages::Subscribe;
 pub(crate) enum History {
     /// The follower's log is a prefix of the leader's.
     Agrees,
-    /// The leader's largest epoch ≤ the requested one, and its end offset. `None` if all epochs are
-    /// newer.
+    /// The logs diverge. Holds the leader's largest epoch that is not above the follower's last one (`None` if all its
+    /// epochs are newer), and the offset at which that epoch ends.
     Diverges(Option<LeaderEpoch>, Offset),
     /// The follower's log ends before the leader's log start.
     BelowStart,
 }
 
-/// Where the log of a follower, or what a reader has read, diverges from this log: the last epoch that both have, and its end
-/// offset here, or else the log start. `last` is the epoch of the last record before `offset`. `None` if they agree.
+/// Finds where the history of a follower or consumer diverges from this log, or returns `None` if they agree.
+///
+/// The other history ends at `offset`, with a record of `last_epoch`. The result is this log's largest epoch that is
+/// not above `last_epoch`, with its end offset. If there is no such epoch, it is `None` with the log start.
 pub(crate) fn diverges_at(
     epochs: &LeaderEpochCache,
-    last: LeaderEpoch,
+    last_epoch: LeaderEpoch,
     offset: Offset,
     log_start: Offset,
     log_end: Offset,
 ) -> Option<(Option<LeaderEpoch>, Offset)> {
-    match epochs.end_offset_for(last, log_end) {
-        Some((epoch, end)) => (epoch != last || end < offset).then_some((Some(epoch), end)),
+    match epochs.end_offset_for(last_epoch, log_end) {
+        Some((epoch, end)) => (epoch != last_epoch || end < offset).then_some((Some(epoch), end)),
         // All epochs here are newer, so the histories cannot be compared (R15).
         None => (offset > log_start).then_some((None, log_start)),
     }
 }
 
-/// Compares a follower's last record, as its `Subscribe` names it, with the leader's log. `log_start` is where the first
-/// batch of that log begins.
+/// Compares a follower's log, as its `Subscribe` describes it, with the leader's log. `log_start` is the base offset of
+/// the leader's first batch.
 pub(crate) fn find_divergence(
     subscribe: &Subscribe,
     epochs: &LeaderEpochCache,
@@ -47,18 +49,22 @@ pub(crate) fn find_divergence(
     if offset < log_start {
         return History::BelowStart;
     }
+
     let divergence = match subscribe.last_fetched_epoch {
-        Some(last) => diverges_at(epochs, last, offset, log_start, log_end),
+        Some(last_epoch) => diverges_at(epochs, last_epoch, offset, log_start, log_end),
         // A follower without records agrees, unless its log starts beyond the leader's end.
         None => (offset > log_end).then_some((None, log_start)),
     };
-    divergence.map_or(History::Agrees, |(epoch, end)| {
-        History::Diverges(epoch, end)
-    })
+    match divergence {
+        Some((epoch, end)) => History::Diverges(epoch, end),
+        None => History::Agrees,
+    }
 }
 
-/// Whether a follower, or this leader, lacks records whose replacements or tombstones an unclean election has lost (R20).
-/// `may_be_in_isr` says that the quorum may count the follower as in sync. Then it agrees with its leader in any case.
+/// Whether a follower must reset its log because an unclean election has lost records or tombstones in favor of which
+/// compaction had removed older records, in either log (R20).
+///
+/// `may_be_in_isr` says that the follower is in the maximal ISR. Such a follower always agrees with its leader.
 pub(crate) fn lacks_replaced_records<D: Dir>(
     registration: &Registration,
     from: NodeId,
@@ -66,47 +72,65 @@ pub(crate) fn lacks_replaced_records<D: Dir>(
     subscribe: &Subscribe,
     log: &PartitionLog<D>,
 ) -> bool {
-    let followers = subscribe.compacted;
-    let last = subscribe.last_fetched_epoch;
-    let since = last.map(|epoch| epoch.max(followers.copied_at));
-    let may_differ = since.is_some() && since < registration.unclean_epoch;
-    let compared_end = log.compacted().compared_end.max(followers.compared_end);
-    may_differ
-        && !may_be_in_isr
-        && !registration.elr.contains(&from)
-        && (subscribe.fetch_offset < compared_end
-            || log.clean_end() < followers.tombstones_complete_from)
+    if may_be_in_isr || registration.elr.contains(&from) {
+        return false;
+    }
+    let Some(last_epoch) = subscribe.last_fetched_epoch else {
+        return false;
+    };
+
+    // The election does not affect a log that has records of the new history, or that was reset since.
+    let follower_state = subscribe.compacted;
+    let history_epoch = last_epoch.max(follower_state.copied_at);
+    if Some(history_epoch) >= registration.unclean_epoch {
+        return false;
+    }
+
+    let compared_end = log
+        .compacted()
+        .compared_end
+        .max(follower_state.compared_end);
+    subscribe.fetch_offset < compared_end
+        || log.clean_end() < follower_state.tombstones_complete_from
 }
 
-/// How far the sources of a copy are clean once it also follows a leader with the clean end `leaders` (OPS-10). It has
-/// `noted` so far, and its records end at `end` if it has any.
-pub(crate) fn source_clean_end(noted: Offset, end: Option<Offset>, leaders: Offset) -> Offset {
-    match end {
-        None => leaders,
-        Some(reached) if reached >= noted => noted,
-        Some(_) if is_injected(Bug::NoteHighestCleanEnd) => noted.max(leaders),
-        Some(_) => noted.min(leaders),
+/// The offset up to which all sources of a copy are clean, once it also follows a leader with `leader_clean_end`
+/// (OPS-10).
+///
+/// `old_clean_end` is that offset for its earlier sources. `records_end` is its log end, or `None` if it has no
+/// records.
+pub(crate) fn source_clean_end(
+    old_clean_end: Offset,
+    records_end: Option<Offset>,
+    leader_clean_end: Offset,
+) -> Offset {
+    match records_end {
+        None => leader_clean_end,
+        Some(end) if end >= old_clean_end => old_clean_end,
+        Some(_) if is_injected(Bug::NoteHighestCleanEnd) => old_clean_end.max(leader_clean_end),
+        Some(_) => old_clean_end.min(leader_clean_end),
     }
 }
 
-/// Where a follower truncates its log on `Diverged`: the smaller of the leader's end offset and the
-/// end of its own largest epoch ≤ the leader's.
+/// The offset to which a follower truncates its log after `Diverged`. It is `leader_end` or the end of the follower's
+/// own largest epoch that is not above `leader_epoch`, whichever is lower.
 pub(crate) fn truncation_offset(
     epochs: &LeaderEpochCache,
     log_start: Offset,
     log_end: Offset,
-    epoch: Option<LeaderEpoch>,
-    end: Offset,
+    leader_epoch: Option<LeaderEpoch>,
+    leader_end: Offset,
 ) -> Offset {
-    let own = epoch.and_then(|leaders| epochs.end_offset_for(leaders, log_end));
-    match (epoch, own) {
-        (Some(_), Some((_, own_end))) => end.min(own_end),
-        // All epochs here are newer than the leader's, so the logs share nothing. If the leader's
-        // history reaches this log's start, keep the start; the records below it were deleted
-        // anyway.
-        (Some(_), None) if end >= log_start => log_start,
-        (Some(_), None) => Offset::ZERO,
-        (None, _) => end.min(log_end),
+    let Some(leader_epoch) = leader_epoch else {
+        return leader_end.min(log_end);
+    };
+
+    match epochs.end_offset_for(leader_epoch, log_end) {
+        Some((_, own_end)) => leader_end.min(own_end),
+        // All epochs here are newer than the leader's, so the logs share no records. If the leader's history reaches
+        // this log's start, the start can stay, because the records below it were deleted anyway.
+        None if leader_end >= log_start => log_start,
+        None => Offset::ZERO,
     }
 }
 
@@ -153,10 +177,8 @@ mod tests {
         };
         let mut epochs = LeaderEpochCache::default();
         epochs.note_records(LeaderEpoch::new(1), Offset::new(3), Offset::new(7));
-        let compare = |offset| {
-            let (log_start, log_end) = (Offset::new(3), Offset::new(7));
-            find_divergence(&empty_at(offset), &epochs, log_start, log_end)
-        };
+        let compare =
+            |offset| find_divergence(&empty_at(offset), &epochs, Offset::new(3), Offset::new(7));
         assert_eq!(compare(2), History::BelowStart);
         for offset in 3..=7 {
             assert_eq!(compare(offset), History::Agrees);

@@ -1,4 +1,5 @@
-//! The input and output of a replica's step.
+//! The interface of a replica's state machine: the events that it receives, the context of each step, and the actions
+//! that it returns.
 
 #![allow(missing_docs)] // Fields without a comment are named after what they hold.
 
@@ -19,28 +20,28 @@ use quorate_types::{
 use crate::messages::{FollowerMessage, LeaderMessage};
 use crate::view::PartitionView;
 
-/// A follower's stream to its leader. A process never reuses the id.
+/// Identifies a follower's stream to its leader. A process never reuses an ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamId(pub u64);
 
 /// The other end of a subscription.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Peer {
-    /// A follower, by its stream to this node.
+    /// A follower, identified by its stream to this node.
     Follower(StreamId),
-    /// A leader.
+    /// A leader, identified by its node.
     Leader(NodeId),
 }
 
-/// A produce request. A process never reuses the id.
+/// Identifies a produce request. A process never reuses an ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
-/// A proposal of one replica. The replica never reuses the id.
+/// Identifies one attempt to propose a command. A replica never reuses an ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct ProposalId(pub u64);
 
-/// A stream is silent after this many intervals without a confirmed beat.
+/// The number of heartbeat intervals without a confirmed beat after which a stream counts as silent.
 pub(crate) const SILENT_INTERVALS: u32 = 3;
 
 /// Timeouts and limits of the protocol.
@@ -49,28 +50,28 @@ pub struct Timing {
     /// `replica-lag-time-max`: a follower that has not caught up for this long leaves the ISR. A
     /// leader whose own flush takes this long resigns.
     pub replica_lag_time_max: Duration,
-    /// The same for a replica that alone holds back the acknowledgements: it has records that others have flushed, or does
-    /// not answer.
+    /// A shorter limit for a replica that alone delays acknowledgments, because it has not flushed records that the
+    /// others have flushed, or because it does not respond (R6).
     pub slow_flush: Duration,
-    /// After this long without contact to the controller, a leader refuses `acks=0` and `acks=1`.
+    /// After this long without contact with the controller, a leader rejects `acks=0` and `acks=1`.
     pub session_timeout: Duration,
-    /// How often an idle leader sends heartbeats to its followers.
+    /// The interval between beats, and the longest time that a follower delays an ack.
     pub heartbeat_interval: Duration,
-    /// The first delay before a follower subscribes again. It doubles with each failure.
+    /// The initial delay before a follower resubscribes. It doubles with each failure.
     pub retry_min: Duration,
-    /// The longest such delay.
+    /// The maximum delay before a follower resubscribes.
     pub retry_max: Duration,
-    /// How long to wait before sending a proposal again whose outcome is unknown.
+    /// The delay before a proposal with an unknown outcome is sent again.
     pub proposal_retry: Duration,
-    /// The maximum number of unacknowledged bytes to one follower of one partition.
+    /// The flow control window: the maximum number of unacknowledged bytes per partition and follower.
     pub window_bytes: u64,
     /// The maximum size of one message to a follower, unless a single batch is larger.
     pub push_bytes: usize,
-    /// For how long the high watermark and the recovery point on disk may be older than the present ones, unless many
-    /// bytes were appended since. Kafka's `replica.high.watermark.checkpoint.interval.ms`.
+    /// The maximum time for which the checkpointed high watermark and recovery point may be out of date. A log that
+    /// grows quickly is checkpointed sooner. Corresponds to Kafka's `replica.high.watermark.checkpoint.interval.ms`.
     pub checkpoint_interval: Duration,
-    /// `producer-id-expiration` (KIP-854): a replica forgets a producer that has appended nothing
-    /// for this long, and at most a 24th longer (R11).
+    /// `producer-id-expiration` (KIP-854): a replica forgets a producer that has appended nothing for this long. It may
+    /// do so up to 1/24 of this time later (R11).
     pub producer_id_expiration: Duration,
 }
 
@@ -94,18 +95,18 @@ impl Default for Timing {
 
 /// The state of the streams to and from other nodes.
 pub trait Streams {
-    /// Bytes that can be queued on this stream to a follower; 0 if it is full or closed.
+    /// The number of bytes that can be queued on a stream to a follower, or 0 if the stream is full or closed.
     fn free_bytes(&self, stream: StreamId) -> usize;
 
     /// See [`Beats::confirmed_at`](crate::Beats::confirmed_at).
     fn confirmed_at(&self, peer: Peer) -> Option<Duration>;
 
-    /// Whether pulses show that this node does not hear another one, although the controller does (R6).
+    /// Whether this node misses the pulses of another node although the controller receives them (R6).
     fn is_link_cut(&self, _node: NodeId) -> bool {
         false
     }
 
-    /// When this node last went on after it had stood still, and read no stream meanwhile.
+    /// When this node last resumed after a pause, during which it read none of its streams.
     fn resumed_at(&self) -> Option<Duration> {
         None
     }
@@ -115,17 +116,19 @@ pub trait Streams {
 pub struct Context<'a> {
     /// Monotonic time.
     pub now: Duration,
-    /// This node's wall clock. Most decisions go by [`Self::time`].
+    /// This node's wall clock. Most decisions use [`Self::time`] instead.
     pub wall: Timestamp,
-    /// When this node sent the last heartbeat that the controller answered.
+    /// When this node sent the last heartbeat to which the controller responded.
     pub controller_contact: Duration,
-    /// The middle one of the brokers' wall clocks, according to the controller (R15). `None` until it knows most of them.
+    /// The median of the brokers' wall clocks, as reported by the controller (R15). `None` until the controller knows
+    /// the clocks of a majority.
     pub cluster_time: Option<Timestamp>,
     /// The streams to and from other nodes.
     pub streams: &'a dyn Streams,
     /// The transactions in the node's newest image. It is at least as new as every [`PartitionView`].
     pub transactions: &'a Transactions,
-    /// The last image that the controller has confirmed; `None` if there is none yet. Only settling uses it.
+    /// The last image that the controller has confirmed, if any. Only [`Replica::settle`](crate::Replica::settle) uses
+    /// it.
     pub confirmed_image: Option<ConfirmedImage<'a>>,
 }
 
@@ -138,7 +141,7 @@ pub struct ConfirmedImage<'a> {
     pub as_of: Duration,
 }
 
-/// For a step on a thread that does not know the streams: nothing can be sent, and no peer has confirmed anything.
+/// The [`Streams`] of a step that runs outside the replica loop. Nothing can be sent, and no beat is confirmed.
 pub struct NoStreams;
 
 impl Streams for NoStreams {
@@ -152,34 +155,35 @@ impl Streams for NoStreams {
 }
 
 impl Context<'_> {
-    /// The time by which records get and keep their timestamps, and are compacted: the cluster's, so that one wrong clock does no
-    /// harm.
+    /// The time used for timestamps and compaction. It is the cluster time if that is known, so that a single wrong
+    /// clock does no harm.
     pub(crate) fn time(&self) -> Timestamp {
         self.cluster_time.unwrap_or(self.wall)
     }
 
-    /// R6: whether this node has just stood still. It cannot tell yet whether a follower or its disk was slow, too.
+    /// Whether this node has just resumed after a pause. If so, it cannot yet tell whether a follower or a disk is slow
+    /// (R6).
     pub(crate) fn has_just_resumed(&self, timing: &Timing) -> bool {
         let resumed_at = self.streams.resumed_at();
         resumed_at.is_some_and(|at| self.now < at + timing.slow_flush)
     }
 
-    /// Whether the subscriptions with a peer have been confirmed lately. When that ends, each replica with such a
-    /// subscription gets an [`Event::Tick`].
+    /// Whether a recent beat has confirmed the subscriptions with a peer. When this stops being true, each replica with
+    /// such a subscription gets an [`Event::Tick`].
     pub(crate) fn is_confirmed(&self, peer: Peer, timing: &Timing) -> bool {
-        let confirmed = self.streams.confirmed_at(peer);
-        let silence = timing.heartbeat_interval * SILENT_INTERVALS;
-        confirmed.is_some_and(|at| self.now.saturating_sub(at) <= silence)
+        let confirmed_at = self.streams.confirmed_at(peer);
+        let max_silence = timing.heartbeat_interval * SILENT_INTERVALS;
+        confirmed_at.is_some_and(|at| self.now.saturating_sub(at) <= max_silence)
     }
 }
 
-/// A batch to append.
+/// A request to append one batch.
 #[derive(Debug)]
 pub struct Produce {
     pub id: RequestId,
     /// The leader sets the batch's offset and epoch.
     pub batch: Batch,
-    /// When to answer (R3).
+    /// Determines when the request is acknowledged (R3).
     pub acks: Acks,
     /// When the request times out.
     pub deadline: Duration,
@@ -188,17 +192,17 @@ pub struct Produce {
     pub first_sequence: FirstSequence,
 }
 
-/// The sequence with which a producer may begin if the partition does not know it (R11).
+/// The sequence numbers with which a producer may begin if the partition does not know it (R11).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FirstSequence {
-    /// Only 0. Any other gets [`ProduceError::UnknownProducer`].
+    /// Only 0. Any other number gets [`ProduceError::UnknownProducer`].
     Zero,
-    /// Any, as in Kafka. Use it only for the producer's oldest unacknowledged batch: an older one could not be appended
-    /// after it.
+    /// Any number, as in Kafka. Use this only for the producer's oldest unacknowledged batch, because an older batch
+    /// could not be appended afterward.
     Any,
 }
 
-/// Reads batches for a follower that needs older ones than the log keeps in memory (S9).
+/// A read from disk, for a follower that needs batches that are no longer in the log's cache (S9).
 pub struct ReadTicket<D: Dir> {
     pub(crate) reader: LogReader<D>,
     /// The stream to the follower.
@@ -206,16 +210,17 @@ pub struct ReadTicket<D: Dir> {
     pub(crate) subscription: SubscriptionId,
     pub(crate) from: Offset,
     pub(crate) up_to: Offset,
-    /// The most bytes to read, unless the first batch is larger.
+    /// The maximum number of bytes to read, unless the first batch is larger.
     pub max: usize,
-    /// The follower is a copy that a move adds, and may hold back its acks (OPS-9).
+    /// Whether the follower is a copy added by a move, which may delay its acks (OPS-9).
     pub is_paced: bool,
 }
 
-/// Is dropped when a follower has acknowledged what was read for it, or no longer waits for it.
+/// A guard that is held until the follower has acknowledged the batches that were read for it, or its subscription has
+/// ended.
 pub type ReadPermit = Box<dyn Any + Send>;
 
-/// What a [`ReadTicket`] has read.
+/// The result of a [`ReadTicket`].
 #[derive(Debug)]
 pub struct ReadDone {
     pub(crate) stream: StreamId,
@@ -225,7 +230,7 @@ pub struct ReadDone {
 }
 
 impl<D: Dir> ReadTicket<D> {
-    /// Reads the batches. Blocks on the disk. `permit` gets the number of bytes.
+    /// Reads the batches, blocking on the disk. `permit` is called with the number of bytes that were read.
     pub fn run(self, permit: impl FnOnce(usize) -> ReadPermit) -> ReadDone {
         let result = self.reader.read(self.from, self.up_to, self.max);
         ReadDone {
@@ -240,17 +245,17 @@ impl<D: Dir> ReadTicket<D> {
 /// The outcome of a proposal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProposalResult {
-    /// It was applied, and the image will show it.
+    /// The command was applied, and a later image will show it.
     Applied,
-    /// It was refused. It changed nothing and never will.
+    /// The command was rejected. It changed nothing and never will.
     Refused(ErrorCode),
-    /// It may be applied at any time, or never.
+    /// The command may still be applied at any time, or never.
     Unknown,
 }
 
 /// The input of a replica.
 pub enum Event {
-    /// The newest image changed something about this partition.
+    /// A new image has changed the metadata of this partition.
     View(PartitionView),
     /// A client sent a batch.
     Produce(Produce),
@@ -273,34 +278,33 @@ pub enum Event {
     LeaderStreamOpened { leader: NodeId },
     /// The stream to a leader has ended.
     LeaderStreamClosed { leader: NodeId },
-    /// A flush has ended.
+    /// An [`Action::Flush`] has finished.
     Flushed(FlushDone),
-    /// Batches for a follower were read.
+    /// An [`Action::Read`] has finished.
     Read(ReadDone),
-    /// A reader could not read a batch: the disk returned an error, or data that the log cannot
-    /// have written.
+    /// A reader could not read a batch, because the disk returned an error or corrupt data.
     Unreadable(Damage),
-    /// Deletes the records before a new log start, unless it is above the high watermark. The followers do
-    /// the same. Only a leader of this epoch reacts to it.
+    /// A client asked to delete the records before `start`. Ignored unless this replica leads in `epoch` and `start` is
+    /// at or below the high watermark. The followers then delete the same records.
     DeleteBefore { epoch: LeaderEpoch, start: LogStart },
-    /// The node of this stream does not confirm the beats: send heartbeats for this partition (R5).
+    /// The follower's node did not confirm a beat on this stream, so this partition must send its own heartbeat (R5).
     HeartbeatDue { stream: StreamId },
-    /// The quorum has decided on a proposal, or did not answer in time.
+    /// The quorum has decided on a proposal, or did not respond in time.
     ProposalEnded {
         id: ProposalId,
         result: ProposalResult,
     },
-    /// A pass of compaction has ended, or was not possible. `false` if it has not reached its end.
+    /// A compaction pass has finished or failed. `Ok(false)` means that it stopped before its target offset.
     Compacted(Result<bool, LogError>),
-    /// A repair has ended.
+    /// An [`Action::Repair`] has finished.
     Repaired(Result<Repaired, String>),
-    /// The image shows a change of a producer that was named in [`Action::WatchProducer`].
+    /// A new image has changed a producer that was named in [`Action::WatchProducer`].
     ProducerChanged(ProducerId),
-    /// Time has passed.
+    /// Time has passed. See [`Replica::next_deadline`](crate::Replica::next_deadline).
     Tick,
 }
 
-/// What the caller must do for a replica, in this order.
+/// The output of a replica. The caller must carry out the actions in the order in which they were returned.
 pub enum Action<D: Dir> {
     /// Send a message on a follower's stream. Drop it if the stream is closed.
     ToFollower {
@@ -315,47 +319,49 @@ pub enum Action<D: Dir> {
     },
     /// Propose a command to the quorum and report its outcome with [`Event::ProposalEnded`].
     Propose { id: ProposalId, command: Command },
-    /// Answer a produce request.
+    /// Respond to a produce request.
     Answer {
         id: RequestId,
         result: Result<Produced, ProduceError>,
     },
-    /// Run a flush and report its end with [`Event::Flushed`].
+    /// Run a flush and report its result with [`Event::Flushed`].
     Flush(FlushTicket<D>),
-    /// Run this on another thread and report its end with [`Event::Read`].
+    /// Run a read on another thread and report its result with [`Event::Read`].
     Read(ReadTicket<D>),
-    /// Run this in the background, in the order of these actions. Nobody waits for it.
+    /// Run file operations in the background, in the order of these actions. No result is reported.
     FileWork(FileWork<D>),
-    /// Run this on another thread and report its end with [`Event::Compacted`]. It may take long.
+    /// Run a compaction pass on another thread and report its result with [`Event::Compacted`]. It may take a long
+    /// time.
     Compact(CompactionTicket<D>),
-    /// Run this on another thread with batches from one of these nodes, and report its end with [`Event::Repaired`].
+    /// Repair a segment on another thread, with batches from one of `sources`, and report the result with
+    /// [`Event::Repaired`].
     Repair {
         ticket: RepairTicket<D>,
-        /// The in-sync replicas.
+        /// The other replicas in the ISR and ELR.
         sources: Vec<NodeId>,
     },
     /// Report the next change of this transactional producer in the image with [`Event::ProducerChanged`]
     /// ([`Hosting::watch`](crate::Hosting::watch)).
     WatchProducer(ProducerId),
-    /// Propose to abort this transaction (TX-9). Nobody waits for the outcome.
+    /// Propose to abort this transaction (TX-9). No result is reported.
     AbortTransaction(TransactionKey),
-    /// Publish the leader epochs and the data losses to readers again: the role has changed, the log
-    /// was truncated, or the image shows another loss.
+    /// Publish a new [`ReadHistory`](crate::ReadHistory) to readers, because the role has changed, the log was
+    /// truncated, or the image shows another data loss.
     PublishHistory,
 }
 
-/// The answer to a successful produce request.
+/// The response to a successful produce request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Produced {
-    /// The offset of the batch's first record; `None` with `acks=0`.
+    /// The offset of the batch's first record, or `None` with `acks=0`.
     pub base_offset: Option<Offset>,
-    /// The leader epoch at which it was appended.
+    /// The epoch of the leader that acknowledged the batch.
     pub leader_epoch: LeaderEpoch,
-    /// The cluster's time, if the topic uses `LogAppendTime`.
+    /// The timestamp that the records were given, if the topic uses `LogAppendTime`.
     pub append_time: Option<Timestamp>,
-    /// How many in-sync replicas have the batch.
+    /// The number of in-sync replicas that have the batch.
     pub replicas: u32,
-    /// How many of them have flushed it to disk.
+    /// The number of in-sync replicas that have flushed the batch to disk.
     pub fsynced: u32,
 }
 
@@ -366,8 +372,7 @@ pub enum ProduceError {
     /// Another node leads the partition. Nothing was appended.
     #[error("this node does not lead the partition")]
     NotLeader,
-    /// The leader may have lost the leadership, or stops, before the batch was acknowledged. The
-    /// outcome is unknown.
+    /// The leader stopped, or may have lost its role, before the batch was acknowledged. The outcome is unknown.
     #[error(
         "this node may no longer lead the partition; the batch may or may not have been written"
     )]
@@ -385,7 +390,7 @@ pub enum ProduceError {
         /// The effective minimum.
         required: usize,
     },
-    /// The batch was not acknowledged in time. It may have been appended, and may still appear, once.
+    /// The batch was not acknowledged in time. The outcome is unknown, but the batch appears at most once.
     #[error("the batch was not acknowledged in time; it may or may not have been written")]
     TimedOut,
     /// The budget for unacknowledged bytes did not free up in time. Nothing was appended.
@@ -415,15 +420,14 @@ pub enum ProduceError {
          (message.timestamp.before.max.ms). Timestamps are milliseconds since 1970"
     )]
     TimestampTooOld { time_ms: i64, limit_ms: u64 },
-    /// The sequence leaves a gap, or the batch has both old and new sequences.
+    /// The batch leaves a gap in the sequence, or has both old and new sequence numbers.
     #[error("sequence {got} is out of order: expected {expected}")]
     OutOfOrderSequence { expected: Sequence, got: Sequence },
-    /// The sequence is older than the batches that the leader remembers.
+    /// The sequence number is older than the batches that the leader remembers.
     #[error("sequence {got} is older than the last five batches")]
     DuplicateSequence { got: Sequence },
-    /// The leader does not know the producer, and this is not its first batch. The producer was
-    /// silent for too long, or its records are no longer in the log. It must start again with its
-    /// next epoch.
+    /// The leader does not know the producer, and this is not its first batch. Either the producer was idle for too
+    /// long, or its records are no longer in the log. It must start over with its next epoch.
     #[error("the leader does not know this producer, and sequence {got} is not its first")]
     UnknownProducer { got: Sequence },
     /// A newer instance of the producer exists.
@@ -438,16 +442,16 @@ pub enum ProduceError {
     /// A batch of a transaction was sent with `acks=0` or `acks=1`.
     #[error("a transaction needs acks=all")]
     TransactionNeedsAcks,
-    /// The partition has as many open transactions as allowed (TX-8).
+    /// The partition has reached its limit of open transactions (TX-8).
     #[error("the partition has {0} open transactions; try again when some have ended")]
     TooManyTransactions(usize),
-    /// The log has another transaction of the batch's producer, which waits for its abort (TX-9).
+    /// An earlier transaction of the same producer is still open in the log, and is waiting to be aborted (TX-9).
     #[error("the transaction of {0} is still open in the partition; try again")]
     EarlierTransactionOpen(TransactionKey),
     /// This leader has lost contact with the controller and may have been replaced (R6).
     #[error("the leader has lost contact with the controller and accepts only acks=all")]
     ControllerSilent,
-    /// This leader cannot tell whether it is about to be fenced for silence (M29). Nothing was appended.
+    /// This leader has no lease, so it may be about to be fenced for missed pulses (M29). Nothing was appended.
     #[error(
         "too few other nodes are receiving the leader's heartbeats, so it accepts only acks=all; check the \
          network between the nodes"
@@ -515,10 +519,10 @@ impl ProduceError {
 /// The role of a replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Status {
-    /// It has no role: the partition has no leader, the broker is fenced, or no image has shown the
-    /// partition yet.
+    /// The replica has no role: the partition has no leader, the broker is fenced, the disk has failed, or no image has
+    /// shown the partition yet.
     Idle,
-    /// It leads the partition.
+    /// The replica leads the partition.
     Leader {
         epoch: LeaderEpoch,
         /// The first offset of this epoch.
@@ -528,8 +532,8 @@ pub enum Status {
         /// The committed ISR and all replicas proposed for it.
         maximal_isr: Vec<NodeId>,
     },
-    /// It follows a leader.
+    /// The replica follows a leader.
     Follower { leader: NodeId, epoch: LeaderEpoch },
-    /// It has stopped until its broker restarts.
+    /// The replica has stopped until its broker restarts.
     Damaged,
 }

@@ -1,15 +1,15 @@
-//! What readers of a partition ask its leader for, and why it refuses.
+//! The requests, results and errors of fetches and offset lookups.
 
 use quorate_types::{ErrorCode, Isolation, LeaderEpoch, Offset, Timestamp};
 
-/// Where to read on in a partition, and what the caller knows about it.
+/// Where to continue reading a partition, and what the caller knows about it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct FetchPosition {
     /// The first offset to read.
     pub offset: Offset,
-    /// Limit on the returned bytes. One larger batch is returned whole.
+    /// The maximum number of bytes to return. A single larger batch is returned whole.
     pub max_bytes: usize,
-    /// The leader epoch that the caller knows; another one is refused.
+    /// The leader epoch that the caller expects. The fetch fails if the leader has a different one.
     pub current_epoch: Option<LeaderEpoch>,
     /// The leader epoch of the last record that the caller read before `offset` (KIP-320).
     pub last_fetched_epoch: Option<LeaderEpoch>,
@@ -27,9 +27,10 @@ pub struct FetchPosition {
 pub enum OffsetPosition {
     /// The log start offset.
     Earliest,
-    /// Where reads end: the last stable offset or the high watermark.
+    /// The offset at which reads end: the last stable offset or the high watermark.
     Latest,
-    /// Like [`Self::Latest`], but before the markers and aborted records with which the log ends. Lag counts up to it (TX-7).
+    /// Like [`Self::Latest`], but before the markers and aborted records with which the log ends. Lag counts up to it
+    /// (TX-7).
     RecordsEnd,
     /// The offset of the first record with this timestamp or a later one.
     Timestamp(Timestamp),
@@ -85,7 +86,7 @@ pub enum FetchError {
     DataLoss {
         /// The leader epoch of that election.
         epoch: LeaderEpoch,
-        /// The first lost offset. New records may have it by now.
+        /// The first lost offset. A new record may have this offset by now.
         from: Offset,
         /// The offset after the last lost one, as far as it is known.
         to: Offset,
@@ -102,7 +103,7 @@ pub enum FetchError {
     /// Some in-sync replicas have not confirmed the deletion of records in time.
     #[error("not every in-sync replica has deleted the records yet; try again")]
     NotDeletedYet,
-    /// Responses that slow clients have not read yet take all the memory.
+    /// The memory for responses is used up by those that slow clients have not read yet.
     #[error("not enough memory for the response; try again later, or raise `memory`")]
     Throttled,
     /// The disk failed or returned damaged data.
@@ -115,8 +116,8 @@ fn outside(offset: Offset, log_start: Offset, log_end: Offset) -> String {
         0 => format!(
             "offset {offset} is not in the log, which begins at {log_start} and ends before {log_end}"
         ),
-        gone => format!(
-            "the {gone} records starting at offset {offset} were deleted; the log now begins at offset {log_start}"
+        count => format!(
+            "the {count} records starting at offset {offset} were deleted; the log now begins at offset {log_start}"
         ),
     }
 }

@@ -1,4 +1,5 @@
-//! The follower's side: it subscribes, and appends and acknowledges batches.
+//! The follower's side of the protocol: it subscribes to its leader, appends the batches that it receives, and
+//! acknowledges them.
 
 use std::time::Duration;
 
@@ -12,22 +13,24 @@ use tracing::{debug, info, warn};
 
 use crate::copying::{CopyPace, CopyReport};
 use crate::events::{Action, Context, Peer, Timing};
-use crate::follower_checks::{begins_inside, drop_uncompared_records, source_to_note};
+use crate::follower_checks::{
+    drop_uncompared_records, source_clean_end_to_record, starts_inside_batch,
+};
 use crate::messages::{Accepted, Ack, Batches, FollowerMessage, LeaderMessage, Subscribe};
 use crate::view::PartitionView;
 
 /// The state of a follower's subscription.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// Subscribes again at this time.
+    /// There is no subscription. The follower subscribes at this time.
     Delayed(Duration),
-    /// Sent `Subscribe` at this time and waits for the answer.
+    /// The follower sent `Subscribe` at this time and is waiting for the reply.
     Subscribing(SubscriptionId, Duration),
-    /// Receives data. Last heard from the leader at this time.
+    /// The leader has accepted the subscription, and its last message arrived at this time.
     Following(SubscriptionId, Duration),
 }
 
-/// What an ack said, and when it was sent.
+/// The positions in an ack, and when it was sent.
 #[derive(Debug, Clone, Copy)]
 struct SentAck {
     leo: Offset,
@@ -37,7 +40,7 @@ struct SentAck {
     at: Duration,
 }
 
-/// A replica that follows one leader at one epoch.
+/// The state of a replica while it follows. Each leader epoch starts with a new one.
 pub(crate) struct ReplicaFollower {
     pub(crate) leader: NodeId,
     pub(crate) epoch: LeaderEpoch,
@@ -46,31 +49,32 @@ pub(crate) struct ReplicaFollower {
     backoff: Duration,
     pub(crate) leader_high_watermark: Offset,
     pub(crate) leader_log_start: LogStart,
-    /// The last ack of this subscription. `None` if the leader waits for an ack even without
-    /// progress: after `Accepted` and after a heartbeat.
+    /// The last ack of this subscription. `None` if the leader expects an ack even without progress, which it does
+    /// after `Accepted` and after a heartbeat.
     last_ack: Option<SentAck>,
     /// Bytes appended since the last ack.
     unacknowledged: u64,
-    /// Set while this disk is full: the size of the records that did not fit, or 0 if unknown. The
-    /// leader sends no records until they fit and this follower subscribes again (R19).
+    /// Set while the disk is full, to the size of the records that did not fit, or to 0 if that is unknown. The leader
+    /// sends no records until they fit and this follower resubscribes (R19).
     space_needed: Option<u64>,
     pub(crate) pace: CopyPace,
     pub(crate) copy_report: CopyReport,
 }
 
-/// What the caller must do after a message, in addition to the actions.
+/// What the replica must do after its follower has handled a message.
 #[derive(Debug)]
 pub(crate) enum MessageOutcome {
     /// Nothing more.
     Done,
     /// Handle a failed disk.
     DiskFailed(String),
-    /// Stop this replica: the leader asks it to truncate committed records (R4).
+    /// Stop the replica, because the leader asks it to truncate committed records (R4).
     Damaged(String),
-    /// Report lost records: an unclean election lost what this replica still has. The quorum must
-    /// know before the replica truncates its log (R7).
+    /// Report that an unclean election lost records that this replica still has. The quorum must know this before the
+    /// replica truncates them (R7).
     DataLoss(Box<ReportDataLoss>),
-    /// Report that this replica becomes a copy. The quorum must know before it drops its records (OPS-8).
+    /// Report that this replica is becoming a copy. The quorum must know this before the replica resets its log
+    /// (OPS-8).
     BeginCopy,
 }
 
@@ -92,7 +96,7 @@ impl ReplicaFollower {
         }
     }
 
-    /// Subscribes from the log's end on, with a new subscription id.
+    /// Requests the records from the log's end onward, under a new subscription ID.
     pub(crate) fn subscribe<D: Dir>(
         &mut self,
         cx: &Context<'_>,
@@ -102,9 +106,11 @@ impl ReplicaFollower {
         out: &mut Vec<Action<D>>,
     ) {
         self.phase = Phase::Subscribing(subscription, cx.now);
-        let needed = self.space_needed.unwrap_or(0);
-        let full = log.claim_space(needed).err();
-        self.space_needed = full.map(|_| needed);
+
+        let bytes = self.space_needed.unwrap_or(0);
+        let full_disk = log.claim_space(bytes).err();
+        self.space_needed = full_disk.map(|_| bytes);
+
         let message = FollowerMessage::Subscribe(Subscribe {
             partition,
             subscription,
@@ -113,7 +119,7 @@ impl ReplicaFollower {
             fetch_offset: log.log_end(),
             last_fetched_epoch: log.last_record_epoch(),
             compacted: log.compacted(),
-            full_disk: full.map(|disk| disk.free),
+            full_disk: full_disk.map(|disk| disk.free),
         });
         out.push(Action::ToLeader {
             leader: self.leader,
@@ -121,19 +127,19 @@ impl ReplicaFollower {
         });
     }
 
-    /// When to subscribe: the delay is over, or the leader has been silent for too long.
-    pub(crate) fn subscribes_at(&self, cx: &Context<'_>, timing: &Timing) -> Duration {
+    /// When to send the next `Subscribe`: at the end of the backoff, or once the leader has been silent for too long.
+    pub(crate) fn next_subscribe_at(&self, cx: &Context<'_>, timing: &Timing) -> Duration {
         match self.phase {
             Phase::Delayed(until) => until,
             Phase::Subscribing(_, at) => at + timing.retry_max,
             Phase::Following(_, heard_at) => {
-                let confirmed = cx.streams.confirmed_at(Peer::Leader(self.leader));
-                heard_at.max(confirmed.unwrap_or_default()) + timing.session_timeout
+                let confirmed_at = cx.streams.confirmed_at(Peer::Leader(self.leader));
+                heard_at.max(confirmed_at.unwrap_or_default()) + timing.session_timeout
             }
         }
     }
 
-    /// The subscription that the leader has accepted.
+    /// The current subscription, if the leader has accepted it.
     pub(crate) fn accepted(&self) -> Option<SubscriptionId> {
         match self.phase {
             Phase::Following(id, _) => Some(id),
@@ -141,17 +147,16 @@ impl ReplicaFollower {
         }
     }
 
-    /// Subscribes again as soon as the records fit that a full disk had no space for (R19).
+    /// Resubscribes if the disk was full and now has space for the records that did not fit (R19).
     pub(crate) fn check_space<D: Dir>(&mut self, log: &PartitionLog<D>, now: Duration) {
         let fits = |bytes| log.claim_space(bytes).is_ok();
-        let follows = self.accepted().is_some();
-        if follows && self.space_needed.is_some_and(fits) && !is_injected(Bug::FullForGood) {
+        let is_following = self.accepted().is_some();
+        if is_following && self.space_needed.is_some_and(fits) && !is_injected(Bug::FullForGood) {
             self.phase = Phase::Delayed(now);
         }
     }
 
-    /// When the follower has something to do next. While the leader confirms the subscription, its silence needs no
-    /// deadline: the end of the confirmations is an event.
+    /// When the follower next needs a tick.
     pub(crate) fn next_deadline<D: Dir>(
         &self,
         cx: &Context<'_>,
@@ -159,25 +164,31 @@ impl ReplicaFollower {
         timing: &Timing,
         ticked_at: Duration,
     ) -> Option<Duration> {
-        let due = self.subscribes_at(cx, timing);
-        let is_quiet =
+        // While beats confirm the subscription it cannot time out, and the replica gets a tick when they stop.
+        let is_confirmed =
             self.accepted().is_some() && cx.is_confirmed(Peer::Leader(self.leader), timing);
-        let subscribes = (!is_quiet).then_some(due);
-        let owes_other =
-            |last: &SentAck| (last.leo, last.flushed_leo) != (log.log_end(), log.flushed_end());
-        let last_ack = self.last_ack.filter(owes_other);
-        let ack = if self.pace.is_holding() {
+        let subscribe_at = (!is_confirmed).then(|| self.next_subscribe_at(cx, timing));
+
+        let ack_at = if self.pace.is_holding() {
             self.pace.due_at(&self.view)
+        } else if let Some(last_ack) = self.last_ack
+            && (last_ack.leo != log.log_end() || last_ack.flushed_leo != log.flushed_end())
+        {
+            Some(last_ack.at + timing.heartbeat_interval)
         } else {
-            last_ack.map(|last| last.at + timing.heartbeat_interval)
+            None
         };
-        let space = self
-            .space_needed
-            .map(|_| ticked_at + timing.heartbeat_interval);
-        subscribes.into_iter().chain(ack).chain(space).min()
+
+        let is_disk_full = self.space_needed.is_some();
+        let check_space_at = is_disk_full.then(|| ticked_at + timing.heartbeat_interval);
+
+        [subscribe_at, ack_at, check_space_at]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
-    /// Subscribes again at once: everything sent before the stream opened was dropped.
+    /// Resubscribes immediately, because everything that was sent before the stream opened was dropped.
     pub(crate) fn on_stream_opened(&mut self, now: Duration) {
         self.phase = Phase::Delayed(now);
     }
@@ -186,6 +197,7 @@ impl ReplicaFollower {
         self.back_off(timing, now);
     }
 
+    /// Drops the subscription, and resubscribes after a delay that doubles with each failure.
     pub(crate) fn back_off(&mut self, timing: &Timing, now: Duration) {
         self.phase = Phase::Delayed(now + self.backoff);
         self.backoff = (self.backoff * 2).min(timing.retry_max);
@@ -198,6 +210,7 @@ impl ReplicaFollower {
         }
     }
 
+    /// Handles a message from the leader. Messages that do not belong to the current subscription are ignored.
     pub(crate) fn handle_message<D: Dir>(
         &mut self,
         cx: &Context<'_>,
@@ -205,29 +218,31 @@ impl ReplicaFollower {
         timing: &Timing,
         message: LeaderMessage,
     ) -> MessageOutcome {
-        if self.subscription_id() != Some(message.subscription()) {
+        let id = message.subscription();
+        if self.subscription_id() != Some(id) {
             return MessageOutcome::Done;
         }
-        let id = message.subscription();
-        let following = matches!(self.phase, Phase::Following(..));
+
+        let is_following = matches!(self.phase, Phase::Following(..));
         match message {
-            LeaderMessage::Accepted(accepted) => {
-                return self.on_accepted(cx, log, timing, &accepted);
+            LeaderMessage::Accepted(accepted) => self.on_accepted(cx, log, timing, &accepted),
+            LeaderMessage::Batches(batches) if is_following => {
+                self.append(cx, log, timing, batches)
             }
-            LeaderMessage::Batches(batches) if following => {
-                return self.append(cx, log, timing, batches);
-            }
-            LeaderMessage::Heartbeat(heartbeat) if following => {
+            LeaderMessage::Heartbeat(heartbeat) if is_following => {
                 self.phase = Phase::Following(id, cx.now);
-                // R5: the leader needs an ack to see that this follower is alive.
+                // The leader needs an ack to see that this follower is alive (R5).
                 self.last_ack = None;
-                return self.on_positions(log, heartbeat.high_watermark, heartbeat.log_start);
+                self.on_positions(log, heartbeat.high_watermark, heartbeat.log_start)
             }
-            LeaderMessage::Diverged(diverged) => {
-                return self.truncate_diverged(cx, log, timing, &diverged);
+            LeaderMessage::Batches(_) | LeaderMessage::Heartbeat(_) => {
+                // The leader must not send these before `Accepted`.
+                self.back_off(timing, cx.now);
+                MessageOutcome::Done
             }
+            LeaderMessage::Diverged(diverged) => self.truncate_diverged(cx, log, timing, &diverged),
             LeaderMessage::OutOfRange(out_of_range) => {
-                return self.on_out_of_range(cx, log, timing, &out_of_range);
+                self.on_out_of_range(cx, log, timing, &out_of_range)
             }
             LeaderMessage::Error(error) => {
                 debug!(
@@ -235,13 +250,9 @@ impl ReplicaFollower {
                     "the leader refused the subscription"
                 );
                 self.back_off(timing, cx.now);
-            }
-            LeaderMessage::Batches(_) | LeaderMessage::Heartbeat(_) => {
-                // The leader must not send these before `Accepted`.
-                self.back_off(timing, cx.now);
+                MessageOutcome::Done
             }
         }
-        MessageOutcome::Done
     }
 
     fn on_accepted<D: Dir>(
@@ -253,16 +264,19 @@ impl ReplicaFollower {
     ) -> MessageOutcome {
         let leader_start = accepted.log_start.batch;
         if self.lacks_earlier_records(log, leader_start) {
-            return self.restart_log(cx, log, leader_start);
+            return self.reset_log(cx, log, leader_start);
         }
-        // Before the first ack: an ack would count these records as replicated.
-        let prepared = drop_uncompared_records(log, leader_start).and_then(|()| {
-            let source = source_to_note(log, accepted.clean_end);
-            source.map_or(Ok(()), |end| log.note_source_clean_end(end))
-        });
-        if let Err(error) = prepared {
+
+        // This must happen before the first ack, which would count the uncompared records as replicated.
+        if let Err(error) = drop_uncompared_records(log, leader_start) {
             return MessageOutcome::DiskFailed(error.to_string());
         }
+        if let Some(clean_end) = source_clean_end_to_record(log, accepted.clean_end)
+            && let Err(error) = log.note_source_clean_end(clean_end)
+        {
+            return MessageOutcome::DiskFailed(error.to_string());
+        }
+
         self.phase = Phase::Following(accepted.subscription, cx.now);
         self.backoff = timing.retry_min;
         self.last_ack = None;
@@ -270,28 +284,33 @@ impl ReplicaFollower {
         MessageOutcome::Done
     }
 
-    /// What this log has to note durably before it appends records that lack what `leaders` names (R20), if anything.
-    pub(crate) fn to_note<D: Dir>(
+    /// The compaction state that this log must record durably before it appends batches from the leader, if that state
+    /// has to change (R20). `leader_state` is [`Batches::compacted`].
+    pub(crate) fn compaction_state_to_record<D: Dir>(
         &self,
         log: &PartitionLog<D>,
-        leaders: Option<Compacted>,
+        leader_state: Option<Compacted>,
     ) -> Option<Compacted> {
-        let known = log.compacted();
-        let theirs = leaders.unwrap_or_default();
+        let own_state = log.compacted();
+        let leader_state = leader_state.unwrap_or_default();
+
         // With its first records after an unclean election, this log becomes a copy of the new history.
         let begins_copy = log.last_record_epoch().is_none()
-            && self.view.registration.unclean_epoch > Some(known.copied_at);
+            && self.view.registration.unclean_epoch > Some(own_state.copied_at);
         let copied_at = if begins_copy {
             self.epoch
         } else {
-            known.copied_at
+            own_state.copied_at
         };
-        (begins_copy || known.knows_less_than(&theirs)).then_some(Compacted {
+
+        (begins_copy || own_state.knows_less_than(&leader_state)).then_some(Compacted {
             copied_at,
-            ..theirs
+            ..leader_state
         })
     }
 
+    /// Appends the leader's batches. If they are invalid or do not continue this log, the follower resubscribes
+    /// instead.
     fn append<D: Dir>(
         &mut self,
         cx: &Context<'_>,
@@ -299,6 +318,12 @@ impl ReplicaFollower {
         timing: &Timing,
         message: Batches,
     ) -> MessageOutcome {
+        assert!(
+            self.accepted().is_some(),
+            "{}: records would be appended before the logs were compared",
+            log.name()
+        );
+
         let partition = message.partition;
         let batches = match Batch::split(message.bytes) {
             Ok(batches) => batches,
@@ -308,23 +333,27 @@ impl ReplicaFollower {
                 return MessageOutcome::Done;
             }
         };
-        if begins_inside(log, message.from..message.to)
+
+        if starts_inside_batch(log, message.from..message.to)
             && let Err(error) = log.truncate_fully_and_start_at(message.from)
         {
             return MessageOutcome::DiskFailed(error.to_string());
         }
-        let is_newer =
+
+        let has_newer_epoch =
             |batch: &Batch| batch.leader_epoch() > self.epoch && !is_injected(Bug::AnyEpoch);
-        if batches.iter().any(is_newer) {
+        if batches.iter().any(has_newer_epoch) {
             warn!(%partition, "the leader sent a batch of a newer epoch; subscribing again");
             self.back_off(timing, cx.now);
             return MessageOutcome::Done;
         }
-        if let Some(noted) = self.to_note(log, message.compacted)
-            && let Err(error) = log.note_copied(noted)
+
+        if let Some(compacted) = self.compaction_state_to_record(log, message.compacted)
+            && let Err(error) = log.note_copied(compacted)
         {
             return MessageOutcome::DiskFailed(error.to_string());
         }
+
         let size = batches.iter().map(|batch| batch.size() as u64).sum();
         match log.append_range(message.from..message.to, &batches, cx.wall) {
             Ok(()) => self.unacknowledged += size,
@@ -334,8 +363,7 @@ impl ReplicaFollower {
                 return MessageOutcome::Done;
             }
             Err(LogError::DiskFull(full)) => {
-                // Keep the log as it is. The next subscription tells the leader that the disk is
-                // full.
+                // Keep the log as it is. The next `Subscribe` tells the leader that the disk is full.
                 info!(
                     partition = %log.name(), free = full.free,
                     "the disk is full, so this follower has paused copying records"
@@ -346,11 +374,12 @@ impl ReplicaFollower {
             }
             Err(error) => return MessageOutcome::DiskFailed(error.to_string()),
         }
+
         self.phase = Phase::Following(message.subscription, cx.now);
         self.on_positions(log, message.high_watermark, message.log_start)
     }
 
-    /// The leader has named its high watermark and log start.
+    /// Handles the high watermark and log start that a message from the leader carries.
     fn on_positions<D: Dir>(
         &mut self,
         log: &mut PartitionLog<D>,
@@ -359,49 +388,55 @@ impl ReplicaFollower {
     ) -> MessageOutcome {
         self.leader_high_watermark = self.leader_high_watermark.max(high_watermark);
         self.leader_log_start = self.leader_log_start.max(log_start);
+
         match self.follow_positions(log) {
             Ok(()) => MessageOutcome::Done,
             Err(error) => MessageOutcome::DiskFailed(error.to_string()),
         }
     }
 
-    /// Follows the leader's positions as far as the own flushed end allows. The high watermark never falls (R10). The
-    /// records that the leader has deleted are deleted here, too (R15).
+    /// Adopts the leader's high watermark and log start, as far as this log's flushed end allows. The high watermark
+    /// never decreases (R10), and the records that the leader has deleted are deleted here too (R15).
     ///
     /// # Errors
-    /// A disk error.
+    /// If the disk fails.
     pub(crate) fn follow_positions<D: Dir>(
         &self,
         log: &mut PartitionLog<D>,
     ) -> Result<(), LogError> {
-        let own = self.leader_high_watermark.min(log.flushed_end());
-        if own > log.high_watermark() {
-            log.set_high_watermark(own);
+        let high_watermark = self.leader_high_watermark.min(log.flushed_end());
+        if high_watermark > log.high_watermark() {
+            log.set_high_watermark(high_watermark);
         }
         log.delete_before(self.leader_log_start)
     }
 
-    /// Whether the leader waits for an ack of the log's positions. Of the two ends, only one counts for the
-    /// high watermark (R2). The other one goes along with the next ack, so that a batch costs one ack
-    /// instead of two. It is sent on its own before the leader's window closes, and when the leader
-    /// might miss a sign of life.
-    fn owes_ack<D: Dir>(&self, log: &PartitionLog<D>, timing: &Timing, now: Duration) -> bool {
-        let Some(last) = self.last_ack else {
+    /// Whether an ack is due.
+    ///
+    /// Only one of the two end offsets counts toward the high watermark (R2). The other one normally waits for the next
+    /// ack, so that a batch costs one ack instead of two. It gets an ack of its own only before the leader's window
+    /// closes, or when the leader needs a sign of life.
+    fn is_ack_due<D: Dir>(&self, log: &PartitionLog<D>, timing: &Timing, now: Duration) -> bool {
+        let Some(last_ack) = self.last_ack else {
             return true;
         };
-        if (last.log_start, last.clean_end) != (log.flushed_start(), log.clean_end()) {
+        if last_ack.log_start != log.flushed_start() || last_ack.clean_end != log.clean_end() {
             return true;
         }
-        let (leo, flushed_leo) = (log.log_end(), log.flushed_end());
-        let (counted, other) = match self.view.settings.durability {
-            Durability::Fsync => (last.flushed_leo != flushed_leo, last.leo != leo),
-            Durability::PageCache => (last.leo != leo, last.flushed_leo != flushed_leo),
+
+        let leo_changed = last_ack.leo != log.log_end();
+        let flushed_leo_changed = last_ack.flushed_leo != log.flushed_end();
+        let (counted_end_changed, other_end_changed) = match self.view.settings.durability {
+            Durability::Fsync => (flushed_leo_changed, leo_changed),
+            Durability::PageCache => (leo_changed, flushed_leo_changed),
         };
-        let silent = now.saturating_sub(last.at) >= timing.heartbeat_interval;
-        counted || (other && (silent || self.unacknowledged >= timing.window_bytes / 4))
+
+        let is_heartbeat_due = now.saturating_sub(last_ack.at) >= timing.heartbeat_interval;
+        let is_window_filling = self.unacknowledged >= timing.window_bytes / 4;
+        counted_end_changed || (other_end_changed && (is_heartbeat_due || is_window_filling))
     }
 
-    /// Sends an ack if the leader waits for one.
+    /// Sends an ack if one is due, unless this follower is a copy that must delay it (OPS-9).
     pub(crate) fn ack_if_due<D: Dir>(
         &mut self,
         cx: &Context<'_>,
@@ -410,33 +445,41 @@ impl ReplicaFollower {
         timing: &Timing,
         out: &mut Vec<Action<D>>,
     ) {
-        if self.pace.release(&self.view, cx.now)
-            && let Phase::Following(subscription, _) = self.phase
-        {
-            let (leo, flushed_leo) = (log.log_end(), log.flushed_end());
-            if !self.owes_ack(log, timing, cx.now) {
-                return;
-            }
-            self.unacknowledged = 0;
-            self.last_ack = Some(SentAck {
-                leo,
-                flushed_leo,
-                log_start: log.flushed_start(),
-                clean_end: log.clean_end(),
-                at: cx.now,
-            });
-            let ack = Ack {
-                partition,
-                subscription,
-                leo,
-                flushed_leo,
-                log_start: log.flushed_start(),
-                clean_end: log.clean_end(),
-            };
-            out.push(Action::ToLeader {
-                leader: self.leader,
-                message: FollowerMessage::Ack(ack),
-            });
+        if !self.pace.release(&self.view, cx.now) {
+            return;
         }
+        let Some(subscription) = self.accepted() else {
+            return;
+        };
+        if !self.is_ack_due(log, timing, cx.now) {
+            return;
+        }
+
+        let ack = Ack {
+            partition,
+            subscription,
+            leo: log.log_end(),
+            flushed_leo: log.flushed_end(),
+            log_start: log.flushed_start(),
+            clean_end: log.clean_end(),
+        };
+        // The leader relies on every ack until the subscription ends, so a truncation must end it.
+        assert!(
+            self.last_ack.is_none_or(|last_ack| last_ack.leo <= ack.leo),
+            "{partition}: acknowledged records were truncated within a subscription"
+        );
+
+        self.unacknowledged = 0;
+        self.last_ack = Some(SentAck {
+            leo: ack.leo,
+            flushed_leo: ack.flushed_leo,
+            log_start: ack.log_start,
+            clean_end: ack.clean_end,
+            at: cx.now,
+        });
+        out.push(Action::ToLeader {
+            leader: self.leader,
+            message: FollowerMessage::Ack(ack),
+        });
     }
 }

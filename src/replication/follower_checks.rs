@@ -1,4 +1,4 @@
-//! What a follower checks in its log before it follows a leader (R15, OPS-10).
+//! Checks for the cases in which a follower must adjust its log even though the leader has accepted it (R15, OPS-10).
 
 use std::ops::Range;
 
@@ -7,34 +7,44 @@ use quorate_types::Offset;
 
 use crate::divergence::source_clean_end;
 
-/// If the leader's log starts exactly at this log's end, the leader accepted a history that it
-/// could not compare. Records here that are not known to be committed may belong to another
-/// history. Delete them before acknowledging or appending anything (R15).
+/// Resets the log if it has records that the leader could not compare with its own (R15).
+///
+/// That is the case if the leader's log starts exactly at this log's end. Any records here that are not known to be
+/// committed may then belong to another history, so they must be deleted before the follower acknowledges or appends
+/// anything.
 pub(crate) fn drop_uncompared_records<D: Dir>(
     log: &mut PartitionLog<D>,
-    log_start: Offset,
+    leader_start: Offset,
 ) -> Result<(), LogError> {
-    if has_uncompared_records(log, log_start) {
-        return log.truncate_fully_and_start_at(log_start);
+    if has_uncompared_records(log, leader_start) {
+        return log.truncate_fully_and_start_at(leader_start);
     }
     Ok(())
 }
 
-pub(crate) fn has_uncompared_records<D: Dir>(log: &PartitionLog<D>, log_start: Offset) -> bool {
-    log.log_end() == log_start && log.high_watermark() < log_start
+/// Whether [`drop_uncompared_records`] would reset the log.
+pub(crate) fn has_uncompared_records<D: Dir>(log: &PartitionLog<D>, leader_start: Offset) -> bool {
+    log.log_end() == leader_start && log.high_watermark() < leader_start
 }
 
-/// Whether this log has no records and would begin inside a batch: damage or an unclean election has left it a start that
-/// is not the base offset of a batch. Then it begins anew with that batch.
-pub(crate) fn begins_inside<D: Dir>(log: &PartitionLog<D>, pushed: Range<Offset>) -> bool {
+/// Whether this log is empty and starts in the middle of the range that the leader has pushed. Damage or an unclean
+/// election can leave a log start that is not the base offset of a batch. The log must then be reset to the start of
+/// the range.
+pub(crate) fn starts_inside_batch<D: Dir>(log: &PartitionLog<D>, range: Range<Offset>) -> bool {
     let end = log.log_end();
-    pushed.start < end && end < pushed.end && log.last_record_epoch().is_none()
+    range.start < end && end < range.end && log.last_record_epoch().is_none()
 }
 
-/// The clean end of its sources that a log has to note before it follows a leader with this one, if any (OPS-10).
-pub(crate) fn source_to_note<D: Dir>(log: &PartitionLog<D>, leaders: Offset) -> Option<Offset> {
-    let (noted, end) = (log.compacted().source_clean_end, log.log_end());
-    let reached = log.last_record_epoch().map(|_| end);
-    let new = source_clean_end(noted, reached, leaders);
-    (new != noted && new.max(noted) > end).then_some(new)
+/// The source clean end that a log must record before it follows a leader, if the recorded one has to change (OPS-10).
+pub(crate) fn source_clean_end_to_record<D: Dir>(
+    log: &PartitionLog<D>,
+    leader_clean_end: Offset,
+) -> Option<Offset> {
+    let old_clean_end = log.compacted().source_clean_end;
+    let records_end = log.last_record_epoch().map(|_| log.log_end());
+    let new_clean_end = source_clean_end(old_clean_end, records_end, leader_clean_end);
+
+    // A source clean end has no effect once the log has reached it.
+    let has_effect = new_clean_end.max(old_clean_end) > log.log_end();
+    (new_clean_end != old_clean_end && has_effect).then_some(new_clean_end)
 }

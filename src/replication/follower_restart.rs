@@ -1,4 +1,5 @@
-//! When a follower truncates its log (R4), or begins anew without records (R15, R20, OPS-8).
+//! The cases in which a follower removes records: it truncates its log where that diverges from the leader's (R4), or
+//! resets it and starts over with an empty log (R15, R20, OPS-8).
 
 use quorate_log::{Dir, LogError, LogStart, PartitionLog};
 use quorate_metadata::ReportDataLoss;
@@ -12,16 +13,18 @@ use crate::follower::{MessageOutcome, Phase, ReplicaFollower};
 use crate::messages::{Diverged, OutOfRange};
 
 impl ReplicaFollower {
-    /// The replica's report to the quorum has ended. `is_copy` if it was an applied `BeginCopy`.
+    /// Handles the quorum's decision on this replica's report. `is_copy` is true if the report was a `BeginCopy` and
+    /// was applied.
     pub(crate) fn on_report_ended(&mut self, is_copy: bool) {
         self.copy_report = match self.copy_report {
             CopyReport::Sent if is_copy => CopyReport::Applied,
             CopyReport::Sent => CopyReport::None,
-            other => other,
+            report => report,
         };
     }
 
-    /// OPS-8: what to do instead, if the follower may not drop its records yet. It subscribes again meanwhile.
+    /// Makes a reset wait until the quorum knows that this replica is becoming a copy (OPS-8). Returns `None` if the
+    /// log may be reset now. Otherwise the follower backs off, and the caller must return the outcome.
     fn wait_for_copy_report<D: Dir>(
         &mut self,
         cx: &Context<'_>,
@@ -34,12 +37,13 @@ impl ReplicaFollower {
             CopyReport::Sent => MessageOutcome::Done,
             CopyReport::None | CopyReport::Applied => return None,
         };
+
         self.back_off(timing, cx.now);
         Some(outcome)
     }
 
-    /// R15, R20: the leader has already deleted the records that come next here, or compaction has removed some that this log
-    /// needs. Start again with an empty log at the leader's log start.
+    /// Resets the log to the leader's log start. The leader has deleted the records that would come next (R15), or
+    /// compaction has removed some that this log needs (R20).
     pub(crate) fn on_out_of_range<D: Dir>(
         &mut self,
         cx: &Context<'_>,
@@ -47,9 +51,11 @@ impl ReplicaFollower {
         timing: &Timing,
         message: &OutOfRange,
     ) -> MessageOutcome {
-        let (partition, start) = (message.partition, message.log_start.batch);
-        // An electable replica is never this far behind, so this image is out of date. Wait for a
-        // newer one. An empty log waits until the leader is compacted up to the tombstone horizon.
+        let partition = message.partition;
+        let start = message.log_start.batch;
+
+        // A replica that can be elected is never this far behind, so its image is stale and it waits for a newer one. A
+        // log that was already reset waits until the leader has compacted up to the tombstone horizon.
         let is_empty = log.last_record_epoch().is_none() && log.log_end() == start;
         if is_empty || self.view.registration.is_electable(self.view.me) {
             self.back_off(timing, cx.now);
@@ -58,50 +64,63 @@ impl ReplicaFollower {
         if let Some(outcome) = self.wait_for_copy_report(cx, log, timing) {
             return outcome;
         }
+
         warn!(
             %partition, %start, end = %log.log_end(),
             "the leader no longer has all records that this log lacks: restarting with an empty log"
         );
-        self.restart_log(cx, log, start)
+        self.reset_log(cx, log, start)
     }
 
-    /// A log without records agrees with any leader's log. But after an unclean election the leader
-    /// may have records before this log's start. Retention did not delete those here, so this
-    /// replica lacks them (R15).
+    /// Whether this log is empty and starts above the leader's log start after an unclean election (R15).
+    ///
+    /// A log without records agrees with any leader's log. After an unclean election, however, the leader may have
+    /// records below this log's start, which this replica must copy.
     pub(crate) fn lacks_earlier_records<D: Dir>(
         &self,
         log: &PartitionLog<D>,
-        log_start: Offset,
+        leader_start: Offset,
     ) -> bool {
         let registration = &self.view.registration;
         registration.unclean_epoch.is_some()
             && !registration.is_electable(self.view.me)
             && log.last_record_epoch().is_none()
-            && log.log_end() > log_start
+            && log.log_end() > leader_start
     }
 
-    /// Empties the log, starts it at `start` and subscribes again.
-    pub(crate) fn restart_log<D: Dir>(
+    /// Discards all records, starts the empty log at `start`, and resubscribes.
+    pub(crate) fn reset_log<D: Dir>(
         &mut self,
         cx: &Context<'_>,
         log: &mut PartitionLog<D>,
         start: Offset,
     ) -> MessageOutcome {
-        self.after_cut(cx, log.truncate_fully_and_start_at(start))
+        // The quorum counts on the members of the ISR and ELR to have every committed record (I8).
+        assert!(
+            !self.view.registration.is_electable(self.view.me),
+            "{}: a replica that can be elected would discard its log",
+            log.name()
+        );
+        self.after_truncation(cx, log.truncate_fully_and_start_at(start))
     }
 
-    /// Forgets the leader's positions and subscribes again, unless the truncation has failed.
-    fn after_cut(&mut self, cx: &Context<'_>, cut: Result<(), LogError>) -> MessageOutcome {
-        if let Err(error) = cut {
+    /// Forgets the leader's positions and resubscribes, unless the truncation has failed.
+    fn after_truncation(
+        &mut self,
+        cx: &Context<'_>,
+        result: Result<(), LogError>,
+    ) -> MessageOutcome {
+        if let Err(error) = result {
             return MessageOutcome::DiskFailed(error.to_string());
         }
+
         self.leader_high_watermark = Offset::ZERO;
         self.leader_log_start = LogStart::default();
         self.phase = Phase::Delayed(cx.now);
         MessageOutcome::Done
     }
 
-    /// R4: truncates the log durably where the histories diverge, and subscribes again.
+    /// Durably truncates the log where it diverges from the leader's, and resubscribes (R4).
     pub(crate) fn truncate_diverged<D: Dir>(
         &mut self,
         cx: &Context<'_>,
@@ -117,16 +136,19 @@ impl ReplicaFollower {
             diverged.epoch,
             diverged.end_offset,
         );
-        // Truncation removes whole batches, so the reported loss starts at a batch.
+        // Truncation removes whole batches, so the reported loss starts at a batch boundary.
         let truncate_to = match log.base_of_batch_at(diverges_at.max(log.start().batch)) {
             Ok(truncate_to) => truncate_to,
             Err(error) => return MessageOutcome::DiskFailed(error.to_string()),
         };
+
+        // After an unclean election, the records to remove may have been acknowledged. The image must show their loss
+        // before they are truncated (R7).
         let registration = &self.view.registration;
-        let unclean = registration
+        let unclean_epoch = registration
             .unclean_epoch
             .filter(|epoch| Some(*epoch) > log.last_record_epoch());
-        if let Some(unclean_epoch) = unclean
+        if let Some(unclean_epoch) = unclean_epoch
             && truncate_to < log.log_end()
             && !registration.records_loss(unclean_epoch, truncate_to, log.log_end())
         {
@@ -141,17 +163,20 @@ impl ReplicaFollower {
             self.back_off(timing, cx.now);
             return MessageOutcome::DataLoss(Box::new(report));
         }
-        if diverges_at < log.high_watermark() && unclean.is_none() {
+
+        // Only an unclean election can take back committed records.
+        if diverges_at < log.high_watermark() && unclean_epoch.is_none() {
             return MessageOutcome::Damaged(format!(
                 "the leader's history diverges at {diverges_at}, but records up to {} are committed here",
                 log.high_watermark()
             ));
         }
+
         let new_start = if diverges_at < truncate_to {
             // The histories diverge below this log's start, so they share no records.
             Some(diverges_at)
         } else {
-            // Compaction has removed older records of the keys that are cut now.
+            // Compaction may have removed older records in favor of those that are now truncated (R20).
             let lacks_older = truncate_to < log.compacted().compared_end;
             (lacks_older && !is_injected(Bug::KeepCompacted)).then_some(Offset::ZERO)
         };
@@ -160,11 +185,12 @@ impl ReplicaFollower {
         {
             return outcome;
         }
+
         info!(%partition, epoch = %self.epoch, from = %log.log_end(), to = %truncate_to, "log truncated");
-        let cut = match new_start {
+        let result = match new_start {
             Some(start) => log.truncate_fully_and_start_at(start),
             None => log.truncate_to(truncate_to),
         };
-        self.after_cut(cx, cut)
+        self.after_truncation(cx, result)
     }
 }

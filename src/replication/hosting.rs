@@ -1,5 +1,7 @@
-//! Which replicas a node hosts: the logs to open, create and delete as the metadata image says, and what the quorum must
-//! know about those that cannot be opened. The broker and the simulator carry out the same decisions.
+//! Decides which replicas a node hosts: which logs to open, create and delete for each metadata image, and when to
+//! report a log that cannot be opened.
+//!
+//! This module performs no I/O. The broker and the simulator both carry out its decisions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,11 +15,12 @@ use crate::offline_replicas::OfflineReplicas;
 use crate::turns::CopyTurns;
 use crate::view::PartitionView;
 
-/// What the caller must do, in this order.
+/// The output of [`Hosting`]. The caller must carry out the actions in the order in which they were returned.
 pub enum HostingAction {
-    /// Open the logs of these new replicas, list them durably, and report it with [`Hosting::on_opened`].
+    /// Open or create the logs of these new replicas, add them durably to the directory's list of hosted logs, and
+    /// report the results with [`Hosting::on_opened`].
     Open(Vec<(TopicPartition, TopicName)>),
-    /// Remove these replicas, if they are hosted, for this reason. Mark their logs as deleted, and report it with
+    /// Remove these replicas if they are hosted, and log the given reason. Mark their logs as deleted, and then call
     /// [`Hosting::on_deleted`].
     Delete(BTreeSet<TopicPartition>, &'static str),
     /// Pass [`Hosting::view_of`] to the replica with [`Event::View`](crate::Event::View), before its next event.
@@ -29,7 +32,7 @@ pub enum HostingAction {
     Propose {
         /// The replica's partition.
         partition: TopicPartition,
-        /// The id of the proposal. No replica uses the same one.
+        /// The ID of the proposal. No replica uses the same one.
         id: ProposalId,
         /// The command.
         command: Box<Command>,
@@ -41,7 +44,7 @@ pub enum HostingAction {
 pub struct OpenFailure {
     /// `false` if only a restart of the process can help.
     pub can_retry: bool,
-    /// For people.
+    /// The error message, for operators.
     pub reason: String,
 }
 
@@ -52,19 +55,20 @@ enum LogPhase {
     Deleting,
 }
 
-/// The replicas of a node, as far as their logs are concerned.
+/// Tracks which logs a node has, and is opening or deleting.
 pub struct Hosting {
     me: NodeId,
     my_epoch: Option<BrokerEpoch>,
     image: Arc<MetadataImage>,
     replicas: BTreeMap<TopicPartition, LogPhase>,
-    /// Replicas whose logs are opened next, when those before are open.
+    /// The replicas for the next [`HostingAction::Open`]. Only one such action runs at a time.
     to_open: BTreeSet<TopicPartition>,
     is_opening: bool,
     offline: OfflineReplicas,
-    /// Replicas whose logs could not be opened. The directory may list them, or have files of them.
+    /// Replicas whose logs are missing or could not be opened. The directory may still list them or hold their files.
     lost: BTreeSet<TopicPartition>,
-    /// Whether [`Self::delete_strays`] has run. After that, each image deletes the replicas that it takes away (OPS-14).
+    /// Whether [`Self::delete_strays`] has run. After that, each image deletes the replicas that it no longer assigns
+    /// to this node (OPS-14).
     strays_deleted: bool,
     /// The partitions whose leaders wait for the next change of a transactional producer.
     watchers: BTreeMap<ProducerId, BTreeSet<TopicPartition>>,
@@ -72,8 +76,8 @@ pub struct Hosting {
 }
 
 impl Hosting {
-    /// A node that hosts nothing yet. It waits `retry` before it tries to open a log again, and twice as long after
-    /// each further failure.
+    /// Creates the state of a node that hosts nothing yet. `retry` is the delay before it tries again to open a log,
+    /// which doubles with each further failure.
     pub fn new(me: NodeId, retry: Duration) -> Self {
         Self {
             me,
@@ -95,19 +99,19 @@ impl Hosting {
         &self.image
     }
 
-    /// The start has opened this log.
+    /// Adds a log that was opened at startup.
     pub fn add_open(&mut self, id: TopicPartition) {
         self.replicas.insert(id, LogPhase::Open);
     }
 
-    /// The directory lists this replica, but the log is gone. If the replica is still assigned to this node, it gets a
-    /// new one.
+    /// Adds a replica that the directory lists but whose log is missing. It gets a new log if it is still assigned to
+    /// this node.
     pub fn add_lost(&mut self, id: TopicPartition) {
         self.lost.insert(id);
     }
 
-    /// The start could not read this log. The registration reports the replica. Another try would read the whole log
-    /// again.
+    /// Adds a log that could not be read at startup. The broker's registration reports it as damaged. It is not
+    /// retried, because each attempt would read the whole log again.
     pub fn add_unreadable(&mut self, id: TopicPartition, now: Duration, reason: String) {
         self.lost.insert(id);
         self.offline.on_failure(id, now, false, reason);
@@ -119,7 +123,7 @@ impl Hosting {
         !matches!(self.replicas.get(id), None | Some(LogPhase::Open))
     }
 
-    /// This process is registered as a broker, at this epoch.
+    /// Handles the registration of this process as a broker with this epoch.
     pub fn on_registered(
         &mut self,
         epoch: BrokerEpoch,
@@ -127,11 +131,12 @@ impl Hosting {
         out: &mut Vec<HostingAction>,
     ) {
         self.my_epoch = Some(epoch);
-        // The image may have shown the registration before.
+
+        // The image may already show the registration, so replicas may be able to take their roles now.
         let partitions = self.image.partitions().keys();
-        let assigned = partitions.filter(|id| is_assigned(&self.image, id, self.me));
-        let all: BTreeSet<_> = self.replicas.keys().chain(assigned).copied().collect();
-        self.update(&all.into_iter().collect::<Vec<_>>(), now, out);
+        let assigned_ids = partitions.filter(|id| is_assigned(&self.image, id, self.me));
+        let ids: BTreeSet<_> = self.replicas.keys().chain(assigned_ids).copied().collect();
+        self.update(&Vec::from_iter(ids), now, out);
         self.delete_strays(out);
     }
 
@@ -142,28 +147,38 @@ impl Hosting {
         now: Duration,
         out: &mut Vec<HostingAction>,
     ) {
-        let old = std::mem::replace(&mut self.image, image);
-        let delta = Delta::between(&old, &self.image);
-        delta.deleted.iter().for_each(|id| self.turns.remove(id));
+        let old_image = std::mem::replace(&mut self.image, image);
+        let delta = Delta::between(&old_image, &self.image);
+
+        for id in &delta.deleted {
+            self.turns.remove(id);
+        }
         self.delete(delta.deleted, "the topic was deleted", out);
-        let mut changed = delta.partitions;
+
+        let mut changed_ids = delta.partitions;
         if !delta.brokers.is_empty() {
             // A partition's view includes the state of the brokers that have its replicas.
-            let is_concerned = |registration: &Registration| {
+            let is_affected = |registration: &Registration| {
                 let mut replicas = registration.replicas.iter();
                 registration.has_replica(self.me)
                     && replicas.any(|replica| delta.brokers.contains(&replica.node))
             };
             let partitions = self.image.partitions().iter();
-            let concerned = partitions.filter(|(_, registration)| is_concerned(registration));
-            changed.extend(concerned.map(|(id, _)| *id));
-            changed.sort_unstable();
-            changed.dedup();
+            let affected_partitions =
+                partitions.filter(|(_, registration)| is_affected(registration));
+            changed_ids.extend(affected_partitions.map(|(id, _)| *id));
+            changed_ids.sort_unstable();
+            changed_ids.dedup();
         }
-        self.update(&changed, now, out);
+        self.update(&changed_ids, now, out);
         self.delete_strays(out);
+
         if !self.watchers.is_empty() {
-            for id in self.image.transactions().changed_since(old.transactions()) {
+            for id in self
+                .image
+                .transactions()
+                .changed_since(old_image.transactions())
+            {
                 let partitions = self.watchers.remove(&id).into_iter().flatten();
                 out.extend(
                     partitions.map(|partition| HostingAction::ProducerChanged(partition, id)),
@@ -182,7 +197,7 @@ impl Hosting {
         self.watchers.entry(producer).or_default().insert(partition);
     }
 
-    /// The logs of an [`HostingAction::Open`] are open, or could not be opened.
+    /// Handles the results of a [`HostingAction::Open`].
     pub fn on_opened(
         &mut self,
         results: Vec<(TopicPartition, Result<(), OpenFailure>)>,
@@ -191,6 +206,7 @@ impl Hosting {
     ) {
         self.is_opening = false;
         let ids: Vec<_> = results.iter().map(|(id, _)| *id).collect();
+
         for (id, result) in results {
             match result {
                 Ok(()) => {
@@ -206,11 +222,12 @@ impl Hosting {
                 }
             }
         }
+
         self.update(&ids, now, out);
     }
 
-    /// The logs of an [`HostingAction::Delete`] are marked as deleted. Creates new ones if the partitions are assigned
-    /// to this node again.
+    /// Handles the end of a [`HostingAction::Delete`]. Creates new logs if the partitions have been assigned to this
+    /// node again in the meantime.
     pub fn on_deleted(
         &mut self,
         ids: &[TopicPartition],
@@ -223,7 +240,7 @@ impl Hosting {
         self.update(ids, now, out);
     }
 
-    /// The quorum has decided on a proposal, or did not answer in time. Ignores the proposals of replicas.
+    /// Handles the result of a [`HostingAction::Propose`]. The results of other proposals are ignored.
     pub fn on_proposal_ended(
         &mut self,
         partition: &TopicPartition,
@@ -233,70 +250,84 @@ impl Hosting {
         self.offline.on_proposal_result(partition, id, result);
     }
 
-    /// Tries to open the logs again that could not be opened, reports them, and begins copies, if it is time.
+    /// Retries and reports the logs that could not be opened, and starts waiting copies, as far as these are due.
     pub fn tick(&mut self, now: Duration, out: &mut Vec<HostingAction>) {
-        let due = self.offline.due(now);
-        if due.is_empty() && self.turns.next_at.is_none_or(|at| at > now) {
+        let due_ids = self.offline.due(now);
+        if due_ids.is_empty() && self.turns.next_at.is_none_or(|at| at > now) {
             return;
         }
-        self.update(&due, now, out);
-        for id in due {
+
+        self.update(&due_ids, now, out);
+        for id in due_ids {
             self.offline.postpone(&id, now);
             self.report_offline(id, out);
         }
     }
 
-    /// What the newest image says about a partition; `None` if it has no such partition.
+    /// The view of a partition in the newest image, or `None` if the partition does not exist there.
     pub fn view_of(&self, id: &TopicPartition) -> Option<PartitionView> {
         PartitionView::of(&self.image, id, self.me, self.my_epoch)
     }
 
-    /// Passes replicas their current registrations, has the logs of missing ones created, and deletes those that have left.
+    /// Brings these partitions in line with the image: it deletes replicas that are no longer assigned, passes new
+    /// views to open ones, and opens missing logs.
     fn update(&mut self, ids: &[TopicPartition], now: Duration, out: &mut Vec<HostingAction>) {
-        if self.knows_strays() {
+        if self.can_identify_strays() {
             self.delete_unassigned(ids, out);
         }
+
         for id in ids {
             let registration = self.image.partition(id);
-            let copy = registration.filter(|it| it.is_added_copy(self.me));
-            match copy {
-                Some(added) => {
+            let copy_registration =
+                registration.filter(|registration| registration.is_added_copy(self.me));
+            match copy_registration {
+                Some(registration) => {
                     let has_log = self.replicas.get(id) == Some(&LogPhase::Open);
-                    self.turns.update(*id, added, has_log, now);
+                    self.turns.update(*id, registration, has_log, now);
                 }
                 None => self.turns.remove(id),
             }
-            let waits = copy.is_some() && !self.turns.has_begun(id);
+
+            let waits_for_turn = copy_registration.is_some() && !self.turns.has_begun(id);
             match self.replicas.get(id) {
                 Some(LogPhase::Open) => out.push(HostingAction::View(*id)),
-                None if !waits && is_assigned(&self.image, id, self.me) => {
+                None if !waits_for_turn && is_assigned(&self.image, id, self.me) => {
                     self.add_missing(*id, now, out);
                 }
                 None | Some(LogPhase::Opening | LogPhase::Deleting) => {}
             }
         }
-        // An older image may show moves that have ended long ago.
-        if self.knows_strays() {
+
+        // An image from before this broker's registration may show moves that ended long ago.
+        if self.can_identify_strays() {
             for id in self.turns.begin(now) {
                 if !self.replicas.contains_key(&id) {
                     self.add_missing(id, now, out);
                 }
             }
         }
+
+        self.open_next(out);
+    }
+
+    /// Opens the queued logs, unless others are still being opened.
+    fn open_next(&mut self, out: &mut Vec<HostingAction>) {
         if self.is_opening || self.to_open.is_empty() {
             return;
         }
+
         let ids = std::mem::take(&mut self.to_open).into_iter();
-        let named = ids.filter_map(|id| Some((id, self.image.topic(id.topic_id)?.name.clone())));
+        let replicas = ids.filter_map(|id| Some((id, self.image.topic(id.topic_id)?.name.clone())));
         self.is_opening = true;
-        out.push(HostingAction::Open(named.collect()));
+        out.push(HostingAction::Open(replicas.collect()));
     }
 
-    /// Has the log of a new replica opened, once the image shows this process as registered.
+    /// Queues the log of a new replica to be opened, once the image shows this process as registered and not fenced.
     fn add_missing(&mut self, id: TopicPartition, now: Duration, out: &mut Vec<HostingAction>) {
         let Some(view) = self.view_of(&id) else {
             return;
         };
+
         if self.offline.must_wait(&id, now) {
             let registration = &view.registration;
             if registration.leader == Some(self.me)
@@ -305,25 +336,33 @@ impl Hosting {
                 self.report_offline(id, out);
             }
         } else if view.serving {
-            self.replicas.insert(id, LogPhase::Opening);
+            let old_phase = self.replicas.insert(id, LogPhase::Opening);
+            assert_eq!(
+                old_phase, None,
+                "{id}: a log that is in use would be opened again"
+            );
             self.to_open.insert(id);
         }
     }
 
-    /// Reports an offline replica to the quorum, if a report is due: another in-sync replica then leads. The
-    /// only in-sync replica is not reported, because no other one could take over (R13).
+    /// Reports an offline replica to the quorum if a report is due, so that another in-sync replica leads. The only
+    /// in-sync replica is not reported, because no other one could take over (R13).
     fn report_offline(&mut self, id: TopicPartition, out: &mut Vec<HostingAction>) {
-        let served = self.view_of(&id).filter(|view| view.serving);
-        let Some(view) = served.filter(|_| self.offline.is_report_due(&id)) else {
+        let Some(view) = self.view_of(&id) else {
             return;
         };
+        if !view.serving || !self.offline.is_report_due(&id) {
+            return;
+        }
+
         let registration = &view.registration;
-        // A leader that only a restart helps is reported in any case: it would keep the leadership from
-        // every replica that can still serve.
+        // A leader that needs a restart is always reported. Otherwise it would keep the leadership from every replica
+        // that can still serve.
         let blocks_others = registration.leader == Some(self.me) && self.offline.needs_restart(&id);
         if !blocks_others && registration.isr.iter().all(|member| *member == self.me) {
             return;
         }
+
         out.push(HostingAction::Propose {
             partition: id,
             command: Box::new(Command::ReportReplicaDamaged {
@@ -337,46 +376,55 @@ impl Hosting {
         });
     }
 
-    /// Deletes those of these replicas that are hosted, wait for their logs, or have lost them.
+    /// Deletes each of these replicas whose log is open, queued to be opened, or lost.
     fn delete(
         &mut self,
         ids: impl IntoIterator<Item = TopicPartition>,
-        why: &'static str,
+        reason: &'static str,
         out: &mut Vec<HostingAction>,
     ) {
-        let is_here = |id: &TopicPartition| match self.replicas.get(id) {
+        let is_hosted = |id: &TopicPartition| match self.replicas.get(id) {
             Some(phase) => self.to_open.remove(id) || *phase == LogPhase::Open,
             None => self.lost.contains(id),
         };
-        let here: BTreeSet<_> = ids.into_iter().filter(is_here).collect();
-        for id in &here {
+        let ids: BTreeSet<_> = ids.into_iter().filter(is_hosted).collect();
+
+        for id in &ids {
+            assert!(
+                !is_assigned(&self.image, id, self.me),
+                "{id}: a replica that is assigned to this node would be deleted"
+            );
             self.lost.remove(id);
             self.offline.remove(id);
             self.replicas.insert(*id, LogPhase::Deleting);
         }
-        if !here.is_empty() {
-            out.push(HostingAction::Delete(here, why));
+
+        if !ids.is_empty() {
+            out.push(HostingAction::Delete(ids, reason));
         }
     }
 
     fn delete_unassigned(&mut self, ids: &[TopicPartition], out: &mut Vec<HostingAction>) {
-        let (image, me) = (Arc::clone(&self.image), self.me);
+        let image = Arc::clone(&self.image);
+        let me = self.me;
         let strays = ids.iter().filter(|id| !is_assigned(&image, id, me));
         self.delete(strays.copied(), "this node is not one of its replicas", out);
     }
 
-    /// Only an image that includes this broker's registration can tell that a replica is not assigned to it (R14).
-    fn knows_strays(&self) -> bool {
-        let applied = self.image.applied().index.get();
-        self.my_epoch.is_some_and(|epoch| applied >= epoch.get())
+    /// Whether the image is new enough to show that a replica is not assigned to this node. It must include this
+    /// broker's registration, because an older image may lack recent assignments (R14).
+    fn can_identify_strays(&self) -> bool {
+        let applied_index = self.image.applied().index.get();
+        self.my_epoch
+            .is_some_and(|epoch| applied_index >= epoch.get())
             || is_injected(Bug::DeleteByOldImage)
     }
 
-    /// Deletes the replicas that the start has found and that are not assigned to this node.
+    /// Deletes the replicas that were found at startup but are not assigned to this node. Runs once.
     fn delete_strays(&mut self, out: &mut Vec<HostingAction>) {
-        if self.knows_strays() && !std::mem::replace(&mut self.strays_deleted, true) {
-            let all: Vec<_> = self.replicas.keys().chain(&self.lost).copied().collect();
-            self.delete_unassigned(&all, out);
+        if self.can_identify_strays() && !std::mem::replace(&mut self.strays_deleted, true) {
+            let ids: Vec<_> = self.replicas.keys().chain(&self.lost).copied().collect();
+            self.delete_unassigned(&ids, out);
         }
     }
 }

@@ -1,16 +1,17 @@
-//! Finds the transaction of a request from a client that keeps its producer epoch over all its transactions (TX-12). Such a
-//! request does not name its transaction, so a late one must not reach the next (TX-13).
+//! Assigns requests to transactions for clients that keep one producer epoch for all their transactions (TX-12).
 //!
-//! A client abandons a request by closing its connection, and has at most one request to a coordinator in flight. So a
-//! request is not late if its connection was known to be in use after every retry that could have replaced it. In doubt, the
-//! node asks the client to repeat the request: only a connection that is still in use brings the repeat.
+//! Such a request does not identify its transaction, so a delayed request must be kept out of the next one (TX-13). Two
+//! facts make that possible: a client abandons a request by closing its connection, and it has at most one request to a
+//! coordinator in flight. A request is therefore not delayed if its connection was known to be in use after every retry
+//! that could have replaced it. If in doubt, the node asks the client to retry, because a retry can only arrive on a
+//! connection that is still in use.
 
 use std::collections::BTreeMap;
 
 use quorate_metadata::{EndTransaction, MetadataImage, TransactionalProducer, group_shard};
 use quorate_types::{Bug, GroupId, NodeId, ProducerId, RaftIndex, TransactionKey, is_injected};
 
-/// Above this number of producers, those that have expired are dropped. It is twice what the image holds.
+/// When this many producers are tracked, the expired ones are dropped. It is twice the limit of the image.
 const MAX_PRODUCERS: usize = 200_000;
 
 /// A client's connection to this node.
@@ -18,24 +19,25 @@ const MAX_PRODUCERS: usize = 200_000;
 pub struct ClientConnection {
     /// Higher for a connection that was opened later.
     number: u64,
-    /// The client had not abandoned the connection when this node had applied this entry.
+    /// The client was still using the connection when this node had applied this metadata entry.
     live_at: RaftIndex,
-    /// The entry that this node had applied when the connection last brought records of a transaction.
+    /// The entry that this node had applied when the connection last delivered records of a transaction.
     produced_at: RaftIndex,
-    /// The last transaction that was announced on it.
+    /// The last transaction that was announced on this connection.
     announced: Option<TransactionKey>,
 }
 
 impl ClientConnection {
-    /// Notes that the client has announced a transaction on this connection. `image` need not show that yet.
+    /// Records that the client has announced a transaction on this connection. `image` need not show that yet.
     pub fn on_announced(&mut self, key: TransactionKey, image: &MetadataImage) {
         self.announced = Some(key);
         self.live_at = image.applied().index;
     }
 
     /// Whether `image` shows the producer's open transaction as the one that was announced on this connection.
-    pub fn has_announced(&self, named: TransactionKey, image: &MetadataImage) -> bool {
-        present_instance(image, named).is_ok_and(|producer| self.announced == Some(producer.open))
+    pub fn has_announced(&self, instance: TransactionKey, image: &MetadataImage) -> bool {
+        current_instance(image, instance)
+            .is_ok_and(|producer| self.announced == Some(producer.open))
     }
 }
 
@@ -48,25 +50,25 @@ pub struct KeptRequest<'a> {
     pub image: &'a MetadataImage,
     /// The connection on which it arrived.
     pub connection: &'a mut ClientConnection,
-    /// The producer id and epoch in the request.
+    /// The producer ID and epoch in the request.
     pub named: TransactionKey,
 }
 
 /// Why a request belongs to no transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeptEpochError {
-    /// The producer has another id and epoch by now, or has expired.
+    /// The producer has expired, or now has a different ID or epoch.
     Fenced,
     /// The client has not announced a transaction since its last one ended.
     NotBegun,
-    /// The request may be late. Ask the client to send it again; it is then served on the same connection.
+    /// The request may be a delayed one. Ask the client to retry, and the retry is served on the same connection.
     Repeat,
-    /// The client has sent records on a newer connection. Close this one: it may hold several requests, so a further one
-    /// would not prove that it is in use.
+    /// The client has sent records on a newer connection, so this one must be closed. Produce requests are pipelined,
+    /// so a retry would not prove that it is still in use.
     Superseded,
 }
 
-/// The newest connections on which an instance of a producer has sent requests.
+/// The numbers of the newest connections on which an instance of a producer has sent records and offsets.
 #[derive(Debug, Clone, Copy)]
 struct NewestConnections {
     instance: TransactionKey,
@@ -77,16 +79,17 @@ struct NewestConnections {
 /// Orders the connections of the clients that keep their epochs.
 #[derive(Debug, Default)]
 pub struct KeptEpochs {
-    opened: u64,
+    /// The number of connections that have been opened.
+    connection_count: u64,
     newest: BTreeMap<ProducerId, NewestConnections>,
 }
 
 impl KeptEpochs {
-    /// A client has connected while the node has this image.
+    /// Registers a new connection. `image` is the node's newest image.
     pub fn open(&mut self, image: &MetadataImage) -> ClientConnection {
-        self.opened += 1;
+        self.connection_count += 1;
         ClientConnection {
-            number: self.opened,
+            number: self.connection_count,
             live_at: image.applied().index,
             produced_at: RaftIndex::ZERO,
             announced: None,
@@ -101,7 +104,7 @@ impl KeptEpochs {
         &mut self,
         request: KeptRequest<'_>,
     ) -> Result<TransactionKey, KeptEpochError> {
-        let producer = present_instance(request.image, request.named)?;
+        let producer = current_instance(request.image, request.named)?;
         let newest = self.newest_connections(&request);
         if request.connection.number < newest.records && !is_injected(Bug::AnyConnection) {
             return Err(KeptEpochError::Superseded);
@@ -121,7 +124,7 @@ impl KeptEpochs {
         request: KeptRequest<'_>,
         group: &GroupId,
     ) -> Result<TransactionKey, KeptEpochError> {
-        let producer = present_instance(request.image, request.named)?;
+        let producer = current_instance(request.image, request.named)?;
         let key = begun_transaction(producer)?;
 
         let shard = group_shard(group);
@@ -149,23 +152,26 @@ impl KeptEpochs {
         request: KeptRequest<'_>,
         commits: bool,
     ) -> Result<EndTransaction, KeptEpochError> {
-        let producer = present_instance(request.image, request.named)?;
+        let producer = current_instance(request.image, request.named)?;
         let key = producer.transaction_to_end();
         let mut live_at = request.connection.live_at;
         if commits {
-            // A client commits only when its records are acknowledged, so it sent the commit after the last of them arrived.
+            // A client commits only when its records are acknowledged, so it sent the commit after the last of them
+            // arrived.
             live_at = live_at.max(request.connection.produced_at);
         }
         let was_announced_here = request.connection.announced == Some(key);
 
-        // Without a transaction that has begun, the end repeats the last one, which is harmless even if it is late.
-        if let Some(begun) = producer.begun
+        // If no transaction has begun, the request repeats the last commit or abort, which is harmless even if it was
+        // delayed.
+        if let Some(announcement) = producer.begun
             && !was_announced_here
         {
-            // A client whose coordinator has failed continues at another node, possibly on a connection that it has had
-            // for long. No end is on its way there unless the client has retried one since.
-            let is_failover = begun.coordinator.is_none() && live_at >= producer.end_retried_at;
-            if live_at < begun.at && !is_failover && !is_injected(Bug::AnyConnection) {
+            // A client whose coordinator has failed continues at another node, possibly on an old connection. No
+            // delayed commit or abort can be on that connection unless the client has retried one since it was in use.
+            let is_failover =
+                announcement.coordinator.is_none() && live_at >= producer.end_retried_at;
+            if live_at < announcement.at && !is_failover && !is_injected(Bug::AnyConnection) {
                 return Err(self.ask_for_repeat(request));
             }
         }
@@ -173,7 +179,7 @@ impl KeptEpochs {
         let is_first_attempt = was_announced_here
             && producer
                 .begun
-                .is_none_or(|begun| begun.coordinator == Some(request.node));
+                .is_none_or(|announcement| announcement.coordinator == Some(request.node));
         Ok(EndTransaction {
             keeps_epoch: true,
             may_be_retry: !is_first_attempt,
@@ -181,7 +187,8 @@ impl KeptEpochs {
         })
     }
 
-    /// From now on the connection counts as newly opened. If the client has abandoned it, nothing more arrives on it.
+    /// Treats the connection as newly opened, so that the retry is served. If the client has abandoned the connection,
+    /// no retry arrives.
     fn ask_for_repeat(&mut self, request: KeptRequest<'_>) -> KeptEpochError {
         *request.connection = ClientConnection {
             announced: request.connection.announced,
@@ -199,7 +206,7 @@ impl KeptEpochs {
             });
         }
 
-        let unused = NewestConnections {
+        let no_connections = NewestConnections {
             instance: request.named,
             records: 0,
             offsets: 0,
@@ -207,20 +214,21 @@ impl KeptEpochs {
         let newest = self
             .newest
             .entry(request.named.producer())
-            .or_insert(unused);
+            .or_insert(no_connections);
         if newest.instance < request.named {
-            *newest = unused;
+            *newest = no_connections;
         }
         newest
     }
 }
 
-fn present_instance(
+/// The producer with this ID and epoch, unless it has expired or a newer instance has fenced it.
+fn current_instance(
     image: &MetadataImage,
-    named: TransactionKey,
+    instance: TransactionKey,
 ) -> Result<&TransactionalProducer, KeptEpochError> {
-    match image.transactions().producer(named.id) {
-        Some(producer) if producer.named == named && producer.name.is_some() => Ok(producer),
+    match image.transactions().producer(instance.id) {
+        Some(producer) if producer.named == instance && producer.name.is_some() => Ok(producer),
         _ => Err(KeptEpochError::Fenced),
     }
 }

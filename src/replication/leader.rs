@@ -1,4 +1,6 @@
-//! The leader's side: the state of its followers, and the high watermark (R2).
+//! The leader's state: its followers, their subscriptions and positions, and the high watermark (R2).
+//!
+//! Other modules extend [`ReplicaLeader`] with appending, pushing, ISR changes and transactions.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -19,40 +21,60 @@ use crate::messages::{
 use crate::view::PartitionView;
 use crate::watched_transactions::WatchedTransactions;
 
-const MINUTE: Duration = Duration::from_secs(60);
-/// A follower that was silent this often within a minute returns to the ISR later.
+/// The period in which a follower's removals for silence are counted.
+const SILENCE_PERIOD: Duration = Duration::from_secs(60);
+/// From this many removals within [`SILENCE_PERIOD`], a follower must wait before it rejoins the ISR (R6).
 const MAX_SILENCES: u32 = 3;
+
+/// The two end offsets of a follower's log, as it has acknowledged them.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct AckedEnds {
+    pub(crate) leo: Offset,
+    pub(crate) flushed_leo: Offset,
+}
+
+impl AckedEnds {
+    /// The offset that is compared with the leader's log end to decide whether the follower is caught up (R5).
+    fn catch_up_position(self, durability: Durability) -> Offset {
+        match durability {
+            Durability::Fsync if !is_injected(Bug::StalledStays) => self.flushed_leo,
+            _ => self.leo,
+        }
+    }
+}
 
 /// A follower's current subscription.
 pub(crate) struct Subscription {
     pub(crate) id: SubscriptionId,
     pub(crate) stream: StreamId,
     pub(crate) broker_epoch: BrokerEpoch,
-    /// The acknowledged log end and flushed end. Nothing counts before the first ack.
-    pub(crate) acked: Option<(Offset, Offset)>,
+    /// The highest end offsets that the follower has acknowledged. `None` before the first ack.
+    pub(crate) acked: Option<AckedEnds>,
     /// The acknowledged log start. `None` before the first ack.
     pub(crate) acked_start: Option<Offset>,
-    /// How far the follower's log is compacted, as acknowledged.
+    /// The acknowledged clean end (R20). `None` before the first ack.
     pub(crate) acked_clean_end: Option<Offset>,
     /// The next offset to push.
     pub(crate) next: Offset,
-    /// Messages that were pushed and not acknowledged.
+    /// The messages that were pushed but not yet acknowledged.
     pub(crate) in_flight: VecDeque<MessageInFlight>,
     pub(crate) bytes_in_flight: u64,
-    /// A [`ReadTicket`](crate::ReadTicket) reads the next batches.
+    /// Whether a [`ReadTicket`](crate::ReadTicket) is reading the next batches from disk.
     pub(crate) is_reading: bool,
     pub(crate) sent_high_watermark: Offset,
     pub(crate) last_sent: Duration,
     pub(crate) pace: SendPace,
-    /// The log start that the follower knows.
+    /// The last log start that was sent to the follower.
     pub(crate) sent_log_start: Offset,
-    /// When it began. A beat confirms it only if it was sent later.
+    /// When the subscription began. Only beats that were sent later confirm it.
     pub(crate) since: Duration,
     /// Free bytes of the follower's disk, if it is full and accepts no more records.
     pub(crate) full_disk: Option<u64>,
-    /// Since when it has records that it has not flushed, or when it last flushed some of them.
+    /// When the follower's flushed end last advanced, or when it received unflushed records if that was later. `None`
+    /// if it has flushed everything.
     pub(crate) flushing_since: Option<Duration>,
-    /// The follower began without records, and has copied only from logs that were clean up to here (OPS-10).
+    /// If the follower started with an empty log: the offset up to which all logs that it has copied from were clean
+    /// (OPS-10).
     pub(crate) source_clean_end: Offset,
 }
 
@@ -60,12 +82,12 @@ pub(crate) struct Subscription {
 pub(crate) struct MessageInFlight {
     pub(crate) end: Offset,
     pub(crate) bytes: u64,
-    /// For batches that were read from disk.
+    /// Held until the ack arrives, if the batches were read from disk.
     pub(crate) _permit: Option<ReadPermit>,
 }
 
 impl Subscription {
-    /// A subscription that this leader accepts.
+    /// Creates the state for a subscription that begins at the follower's log end.
     fn new<D: Dir>(
         stream: StreamId,
         subscribe: &Subscribe,
@@ -100,19 +122,19 @@ impl Subscription {
 
     /// Whether the follower may have old records whose tombstones it would never get (R20).
     pub(crate) fn lacks_tombstones(&self, horizon: Offset) -> bool {
-        let is_excused =
+        let skips_check =
             self.source_clean_end > Offset::ZERO && is_injected(Bug::HorizonPassesCopy);
-        self.next.max(self.source_clean_end) < horizon && !is_excused
+        self.next.max(self.source_clean_end) < horizon && !skips_check
     }
 
-    /// When the last beat was sent that confirms this subscription.
+    /// The send time of the last beat that confirmed this subscription.
     pub(crate) fn confirmed_at(&self, cx: &Context<'_>) -> Option<Duration> {
-        let confirmed = cx.streams.confirmed_at(Peer::Follower(self.stream));
-        confirmed.filter(|at| *at > self.since)
+        let confirmed_at = cx.streams.confirmed_at(Peer::Follower(self.stream));
+        confirmed_at.filter(|at| *at > self.since)
     }
 }
 
-/// What the leader knows about one replica.
+/// The leader's state for one other replica. It outlives that replica's subscriptions.
 pub(crate) struct Follower {
     pub(crate) subscription: Option<Subscription>,
     /// When the last ack arrived. It shows that the connection works in both directions.
@@ -122,37 +144,50 @@ pub(crate) struct Follower {
     /// The leader's log end at an earlier ack, and the time of that ack. A follower that reaches
     /// this offset was caught up at that time.
     pub(crate) catch_up_target: (Offset, Duration),
-    /// When it was last proposed out of the ISR because of its slow disk, or because it is often silent.
+    /// When the leader last proposed to remove the follower because of a slow disk or repeated silence.
     pub(crate) slow_at: Option<Duration>,
-    /// How often it was proposed out of the ISR within a minute because it did not answer, and when first.
-    silences: (u32, Duration),
+    /// The number of removals for silence since `first_silence_at`.
+    silences: u32,
+    first_silence_at: Duration,
 }
 
 impl Follower {
-    /// The follower leaves the ISR because it does not answer. From the third time in a minute on, it has to wait before it
-    /// returns.
+    /// Counts a removal from the ISR because the follower did not respond. From the third removal within a minute, the
+    /// follower must wait before it rejoins (R6).
     pub(crate) fn on_silence(&mut self, now: Duration) {
-        let (count, first) = self.silences;
-        self.silences = if count == 0 || now.saturating_sub(first) > MINUTE {
-            (1, now)
-        } else {
-            (count + 1, first)
-        };
-        if self.silences.0 >= MAX_SILENCES {
+        if self.silences == 0 || now.saturating_sub(self.first_silence_at) > SILENCE_PERIOD {
+            self.silences = 0;
+            self.first_silence_at = now;
+        }
+
+        self.silences += 1;
+        if self.silences >= MAX_SILENCES {
             self.slow_at = Some(now);
         }
     }
 
-    /// When the follower last showed that it is alive and that its connection works.
+    /// When an ack or a confirmed beat last showed that the follower is alive and its connection works.
     pub(crate) fn heard_at(&self, cx: &Context<'_>) -> Duration {
-        let current = self.subscription.as_ref();
-        let confirmed = current.and_then(|subscription| subscription.confirmed_at(cx));
-        self.last_ack.max(confirmed.unwrap_or_default())
+        self.last_ack.max(self.confirmed_at(cx).unwrap_or_default())
     }
 
-    /// Keeps what the beats have shown, before it changes: the subscription ends, or the log grows. `position` is
-    /// the follower's position that counts.
-    pub(crate) fn keep_confirmed(
+    /// The send time of the last beat that confirmed the follower's current subscription.
+    fn confirmed_at(&self, cx: &Context<'_>) -> Option<Duration> {
+        self.subscription.as_ref()?.confirmed_at(cx)
+    }
+
+    /// See [`AckedEnds::catch_up_position`]. `None` before the first ack of the current subscription.
+    fn catch_up_position(&self, durability: Durability) -> Option<Offset> {
+        let ends = self.subscription.as_ref()?.acked?;
+        Some(ends.catch_up_position(durability))
+    }
+
+    /// Stores what the confirmed beats prove about this follower: that it was alive, and caught up if its catch-up
+    /// `position` has reached `log_end`.
+    ///
+    /// Beats do not update each partition. Their effect is derived on demand from the subscription and the log end, so
+    /// it must be stored before the subscription ends or the log grows.
+    pub(crate) fn record_beats(
         &mut self,
         cx: &Context<'_>,
         position: Option<Offset>,
@@ -169,14 +204,17 @@ impl Follower {
         position: Option<Offset>,
         log_end: Offset,
     ) -> Duration {
-        let current = self.subscription.as_ref();
-        let level = current.filter(|_| position >= Some(log_end));
-        let confirmed = level.and_then(|subscription| subscription.confirmed_at(cx));
-        self.caught_up_at.max(confirmed.unwrap_or_default())
+        if position >= Some(log_end)
+            && let Some(confirmed_at) = self.confirmed_at(cx)
+        {
+            self.caught_up_at.max(confirmed_at)
+        } else {
+            self.caught_up_at
+        }
     }
 }
 
-/// An appended batch that waits for the high watermark.
+/// A produce request whose batch is appended but cannot be acknowledged yet.
 pub(crate) struct DelayedProduce {
     pub(crate) base: Offset,
     pub(crate) deadline: Duration,
@@ -186,35 +224,37 @@ pub(crate) struct DelayedProduce {
 /// A proposed ISR that the image has not confirmed yet.
 pub(crate) struct Proposal {
     pub(crate) command: AlterPartition,
-    /// The id of the current attempt; `None` while the proposal waits for a retry.
+    /// The ID of the current attempt, or `None` while the proposal waits for a retry.
     pub(crate) id: Option<ProposalId>,
     pub(crate) retry_at: Duration,
 }
 
-/// A replica that leads at one epoch.
+/// The state of a replica while it leads. Each leader epoch starts with a new one.
 pub(crate) struct ReplicaLeader {
     pub(crate) epoch: LeaderEpoch,
     /// The log end when the epoch began.
     pub(crate) epoch_start: Offset,
     pub(crate) view: PartitionView,
     pub(crate) followers: BTreeMap<NodeId, Follower>,
+    /// Requests with `acks=all` that wait for the high watermark, ordered by the end offsets of their batches.
     pub(crate) delayed_produces: BTreeMap<(Offset, RequestId), DelayedProduce>,
     /// Requests with `acks=1` that wait for this replica's flush, because it is the only in-sync replica (R3).
     pub(crate) unflushed_produces: BTreeMap<(Offset, RequestId), DelayedProduce>,
-    /// No request times out before.
+    /// A lower bound for the deadlines of all waiting requests.
     pub(crate) expires_at: Option<Duration>,
     pub(crate) proposal: Option<Proposal>,
     /// All replicas proposed for the ISR since the image's partition epoch. Each of these proposals
     /// may still be applied (R2, KIP-497).
     pub(crate) proposed_members: BTreeSet<NodeId>,
-    /// A proposal with an unknown outcome may still be applied.
+    /// Whether an earlier attempt to propose had an unknown outcome, and may therefore still be applied.
     pub(crate) outcome_unknown: bool,
     /// See [`Replica::settled_start`](crate::Replica::settled_start).
     pub(crate) settled_start: Offset,
-    /// An offset up to which all members of the maximal ISR are compacted, and since when.
+    /// The candidate for the next tombstone horizon: an offset up to which all members of the maximal ISR are clean,
+    /// and the time since which they have been (R20).
     pub(crate) clean_since: Option<(Offset, Duration)>,
-    /// Below this offset, this log may have lost tombstones before the last unclean election, which has reset the tombstone
-    /// horizon.
+    /// The offset below which this log may lack tombstones. It is set after an unclean election, which resets the
+    /// tombstone horizon in the registration (R20).
     pub(crate) unclean_horizon: Offset,
     pub(crate) transactions: WatchedTransactions,
 }
@@ -241,32 +281,38 @@ impl ReplicaLeader {
         leader
     }
 
-    /// Takes a newer image of the same leader epoch. A higher partition epoch settles all earlier
-    /// proposals.
+    /// Applies a newer view of the same leader epoch.
     pub(crate) fn update_view(&mut self, view: PartitionView, log_end: Offset, now: Duration) {
+        assert_eq!(
+            view.registration.leader_epoch, self.epoch,
+            "a leader's state must not outlive its epoch"
+        );
+
+        // A higher partition epoch ends all earlier proposals: none of them can be applied anymore.
         if view.registration.partition_epoch > self.view.registration.partition_epoch {
             self.proposal = None;
             self.proposed_members.clear();
             self.outcome_unknown = false;
         }
-        let known = &self.view.registration.isr;
-        if view
-            .registration
-            .isr
-            .iter()
-            .any(|member| !known.contains(member))
-        {
+
+        // A new member may not have been clean for as long as the others.
+        let old_isr = &self.view.registration.isr;
+        let new_isr = &view.registration.isr;
+        if new_isr.iter().any(|member| !old_isr.contains(member)) {
             self.clean_since = None;
         }
+
         self.view = view;
         self.sync_followers(log_end, now);
     }
 
+    /// Adds and removes followers so that they match the registration's replicas.
     fn sync_followers(&mut self, log_end: Offset, now: Duration) {
         let me = self.view.me;
         let registration = &self.view.registration;
         self.followers
             .retain(|node, _| registration.has_replica(*node));
+
         for replica in registration
             .replicas
             .iter()
@@ -280,21 +326,22 @@ impl ReplicaLeader {
                     caught_up_at: now,
                     catch_up_target: (log_end, now),
                     slow_at: None,
-                    silences: (0, Duration::ZERO),
+                    silences: 0,
+                    first_silence_at: Duration::ZERO,
                 });
         }
     }
 
-    /// The position that counts for the high watermark: with `durability = fsync` only flushed records
-    /// do.
-    fn counted_position(&self, leo: Offset, flushed: Offset) -> Offset {
+    /// The position of a replica that counts toward the high watermark. With `durability=fsync`, only flushed records
+    /// count.
+    fn counted_position(&self, leo: Offset, flushed_leo: Offset) -> Offset {
         match self.view.settings.durability {
-            Durability::Fsync => flushed,
+            Durability::Fsync => flushed_leo,
             Durability::PageCache => leo,
         }
     }
 
-    /// The leader's own position that counts.
+    /// The leader's own counted position.
     pub(crate) fn own_position<D: Dir>(&self, log: &PartitionLog<D>) -> Offset {
         self.counted_position(log.log_end(), log.flushed_end())
     }
@@ -303,10 +350,10 @@ impl ReplicaLeader {
         self.followers.get(&node)?.subscription.as_ref()
     }
 
-    /// A follower's position that counts; `None` before the first ack of its subscription.
+    /// A follower's counted position, or `None` before the first ack of its subscription.
     pub(crate) fn position(&self, node: NodeId) -> Option<Offset> {
-        let (leo, flushed) = self.subscription(node)?.acked?;
-        Some(self.counted_position(leo, flushed))
+        let ends = self.subscription(node)?.acked?;
+        Some(self.counted_position(ends.leo, ends.flushed_leo))
     }
 
     /// The ISR and every replica that a pending proposal may add to it (R2).
@@ -324,33 +371,19 @@ impl ReplicaLeader {
         self.view.registration.isr.contains(&node) || self.proposed_members.contains(&node)
     }
 
-    /// Calls [`Follower::keep_confirmed`] for the followers that `concerned` names.
-    pub(crate) fn keep_confirmed(
+    /// Calls [`Follower::record_beats`] for the followers that `is_affected` selects.
+    pub(crate) fn record_beats(
         &mut self,
         cx: &Context<'_>,
         log_end: Offset,
-        concerned: impl Fn(NodeId, &Follower) -> bool,
+        is_affected: impl Fn(NodeId, &Follower) -> bool,
     ) {
         let durability = self.view.settings.durability;
         for (node, follower) in &mut self.followers {
-            if concerned(*node, follower) {
-                let position = Self::reached_position(durability, follower);
-                follower.keep_confirmed(cx, position, log_end);
+            if is_affected(*node, follower) {
+                let position = follower.catch_up_position(durability);
+                follower.record_beats(cx, position, log_end);
             }
-        }
-    }
-
-    /// How far a follower has caught up; `None` before the first ack of its subscription.
-    fn reached_position(durability: Durability, follower: &Follower) -> Option<Offset> {
-        let acked = follower.subscription.as_ref()?.acked?;
-        Some(Self::reached(durability, acked))
-    }
-
-    /// How far a follower has caught up that has acknowledged this log end and flushed end.
-    fn reached(durability: Durability, (leo, flushed): (Offset, Offset)) -> Offset {
-        match durability {
-            Durability::Fsync if !is_injected(Bug::StalledStays) => flushed,
-            _ => leo,
         }
     }
 
@@ -361,43 +394,50 @@ impl ReplicaLeader {
         follower: &Follower,
         log_end: Offset,
     ) -> Duration {
-        let position = Self::reached_position(self.view.settings.durability, follower);
+        let position = follower.catch_up_position(self.view.settings.durability);
         follower.last_caught_up(cx, position, log_end)
     }
 
-    /// Advances the high watermark as far as R2 allows. Returns whether it moved.
+    /// Advances the high watermark to the lowest counted position in the maximal ISR (R2). Returns whether it moved.
     pub(crate) fn advance_high_watermark<D: Dir>(
         &mut self,
         cx: &Context<'_>,
         log: &mut PartitionLog<D>,
         timing: &Timing,
     ) -> bool {
-        let required = self
-            .view
-            .registration
-            .effective_min_isr(&self.view.settings);
-        if self.view.registration.isr.len() < required {
+        assert!(
+            log.log_end() >= self.epoch_start,
+            "{}: a leader's log was truncated",
+            log.name()
+        );
+
+        // The ELR relies on the high watermark standing still while the ISR is too small (R8).
+        let registration = &self.view.registration;
+        if registration.isr.len() < registration.effective_min_isr(&self.view.settings) {
             return false;
         }
+
         let mut target = self.own_position(log);
-        let none = BTreeSet::new();
-        let proposed = if is_injected(Bug::HwOverCommitted) {
-            &none
+        let no_members = BTreeSet::new();
+        let proposed_members = if is_injected(Bug::HwOverCommitted) {
+            &no_members
         } else {
             &self.proposed_members
         };
-        let maximal = self.view.registration.isr.iter().chain(proposed);
-        for node in maximal.filter(|node| **node != self.view.me) {
+        let maximal_isr = registration.isr.iter().chain(proposed_members);
+        for node in maximal_isr.filter(|node| **node != self.view.me) {
             match self.position(*node) {
                 Some(position) => target = target.min(position),
                 None => return false,
             }
         }
-        // A follower that is about to be proposed holds the high watermark back. Otherwise it would
-        // never catch up with it.
+
+        // A follower that is about to be proposed also holds the high watermark back. Otherwise it might never catch up
+        // with it under load.
         for node in self.eligible_followers(cx, log, timing) {
             target = target.min(self.position(node).unwrap_or(target));
         }
+
         if target <= log.high_watermark() {
             return false;
         }
@@ -405,6 +445,8 @@ impl ReplicaLeader {
         true
     }
 
+    /// Compares a follower's log with this one. Accepts the subscription if they agree, and otherwise tells the
+    /// follower where to truncate (R4) or reset (R15) its log.
     pub(crate) fn on_subscribe<D: Dir>(
         &mut self,
         cx: &Context<'_>,
@@ -414,9 +456,11 @@ impl ReplicaLeader {
         subscribe: &Subscribe,
         out: &mut Vec<Action<D>>,
     ) {
-        let (partition, id) = (subscribe.partition, subscribe.subscription);
-        self.keep_confirmed(cx, log.log_end(), |node, _| node == from);
+        let partition = subscribe.partition;
+        let id = subscribe.subscription;
+        self.record_beats(cx, log.log_end(), |node, _| node == from);
         let may_be_in_isr = self.is_in_maximal_isr(from);
+
         let Some(follower) = self.followers.get_mut(&from) else {
             let code = ErrorCode::NotLeaderOrFollower;
             let message = SubscriptionError {
@@ -430,21 +474,24 @@ impl ReplicaLeader {
             });
             return;
         };
-        let horizon = self.view.registration.tombstone_horizon;
+
         // The new subscription replaces all earlier positions of the follower, even higher ones.
         follower.subscription = None;
-        let compared = find_divergence(subscribe, log.epochs(), log.start().batch, log.log_end());
-        let accepted = Subscription::new(stream, subscribe, log, cx.now);
-        let lacks_tombstones = accepted.lacks_tombstones(horizon);
+        let subscription = Subscription::new(stream, subscribe, log, cx.now);
+
+        // Even a log that agrees must be reset if it may have old records whose tombstones it would never receive, or
+        // if compaction has removed records whose replacements were lost (R20).
         let registration = &self.view.registration;
+        let lacks_tombstones = subscription.lacks_tombstones(registration.tombstone_horizon);
         let lacks_replaced =
             lacks_replaced_records(registration, from, may_be_in_isr, subscribe, log)
                 && !is_injected(Bug::KeepCompacted);
-        let history = match compared {
-            // It may have old records whose tombstones it would never get, or lack some whose replacements are lost (R20).
-            History::Agrees if lacks_tombstones || lacks_replaced => History::BelowStart,
-            other => other,
-        };
+        let history =
+            match find_divergence(subscribe, log.epochs(), log.start().batch, log.log_end()) {
+                History::Agrees if lacks_tombstones || lacks_replaced => History::BelowStart,
+                history => history,
+            };
+
         let message = match history {
             History::BelowStart => LeaderMessage::OutOfRange(OutOfRange {
                 partition,
@@ -459,7 +506,7 @@ impl ReplicaLeader {
             }),
             History::Agrees => {
                 follower.catch_up_target = (log.log_end(), cx.now);
-                follower.subscription = Some(accepted);
+                follower.subscription = Some(subscription);
                 LeaderMessage::Accepted(Accepted {
                     partition,
                     subscription: id,
@@ -471,7 +518,8 @@ impl ReplicaLeader {
         out.push(Action::ToFollower { stream, message });
     }
 
-    /// Ignores acks of old subscriptions. Within one subscription, positions only rise.
+    /// Records a follower's positions, reopens its flow control window, and updates when it was last caught up (R5).
+    /// Ignores acks of earlier subscriptions and acks with impossible positions.
     pub(crate) fn on_ack<D: Dir>(
         &mut self,
         log: &PartitionLog<D>,
@@ -487,48 +535,63 @@ impl ReplicaLeader {
         let Some(subscription) = follower.subscription.as_mut() else {
             return;
         };
-        let current = subscription.id == ack.subscription && subscription.stream == stream;
-        if !current && !is_injected(Bug::UnboundAcks) {
+
+        let is_current = subscription.id == ack.subscription && subscription.stream == stream;
+        if !is_current && !is_injected(Bug::UnboundAcks) {
             return;
         }
         if ack.leo > log.log_end() || ack.flushed_leo > ack.leo {
             return;
         }
+
         follower.last_ack = now;
-        let (leo_before, flushed_before) = subscription.acked.unwrap_or_default();
-        let leo = leo_before.max(ack.leo);
-        let flushed = flushed_before.max(ack.flushed_leo);
-        subscription.acked = Some((leo, flushed));
-        let stalled_since = subscription
-            .flushing_since
-            .filter(|_| flushed == flushed_before)
-            .or(Some(now));
-        subscription.flushing_since = stalled_since.filter(|_| flushed < leo);
-        // Both fall if the follower begins anew with the first batch that it gets.
+        let old_ends = subscription.acked.unwrap_or_default();
+        let ends = AckedEnds {
+            leo: old_ends.leo.max(ack.leo),
+            flushed_leo: old_ends.flushed_leo.max(ack.flushed_leo),
+        };
+        assert!(
+            ends.leo <= log.log_end(),
+            "{}: a follower is credited with records that the leader does not have",
+            log.name()
+        );
+        subscription.acked = Some(ends);
+
+        if ends.flushed_leo >= ends.leo {
+            subscription.flushing_since = None;
+        } else if ends.flushed_leo != old_ends.flushed_leo || subscription.flushing_since.is_none()
+        {
+            subscription.flushing_since = Some(now);
+        }
+
+        // Unlike the end offsets, these two can decrease: the first batch may make the follower reset its log.
         subscription.acked_start = Some(ack.log_start);
         subscription.acked_clean_end = Some(ack.clean_end);
+
         let in_flight = &mut subscription.in_flight;
-        let count = in_flight.partition_point(|message| message.end <= leo);
-        let acked = in_flight.drain(..count).map(|message| message.bytes);
-        subscription.bytes_in_flight -= acked.sum::<u64>();
-        let position = Self::reached(durability, (leo, flushed));
-        let (target, set_at) = follower.catch_up_target;
+        let count = in_flight.partition_point(|message| message.end <= ends.leo);
+        let acked_bytes: u64 = in_flight.drain(..count).map(|message| message.bytes).sum();
+        subscription.bytes_in_flight -= acked_bytes;
+
+        let position = ends.catch_up_position(durability);
+        let (target, target_set_at) = follower.catch_up_target;
         if position >= log.log_end() {
             follower.caught_up_at = now;
             follower.catch_up_target = (log.log_end(), now);
         } else if position >= target {
-            follower.caught_up_at = follower.caught_up_at.max(set_at);
+            follower.caught_up_at = follower.caught_up_at.max(target_set_at);
             follower.catch_up_target = (log.log_end(), now);
         }
     }
 
     pub(crate) fn on_stream_closed(&mut self, cx: &Context<'_>, log_end: Offset, stream: StreamId) {
-        self.keep_confirmed(cx, log_end, |_, _| true);
+        self.record_beats(cx, log_end, |_, _| true);
+
         for follower in self.followers.values_mut() {
             if follower
                 .subscription
                 .as_ref()
-                .is_some_and(|current| current.stream == stream)
+                .is_some_and(|subscription| subscription.stream == stream)
             {
                 follower.subscription = None;
             }
@@ -542,36 +605,35 @@ impl ReplicaLeader {
         from: NodeId,
         id: SubscriptionId,
     ) {
-        self.keep_confirmed(cx, log_end, |node, _| node == from);
+        self.record_beats(cx, log_end, |node, _| node == from);
+
         if let Some(follower) = self.followers.get_mut(&from)
             && follower
                 .subscription
                 .as_ref()
-                .is_some_and(|current| current.id == id)
+                .is_some_and(|subscription| subscription.id == id)
         {
             follower.subscription = None;
         }
     }
 
-    /// How many replicas of the ISR have every record below `end`, and how many have flushed them
-    /// to disk.
+    /// Counts the in-sync replicas that have every record below `end`, and those that have also flushed them.
     pub(crate) fn count_replicas_with<D: Dir>(
         &self,
         log: &PartitionLog<D>,
         end: Offset,
     ) -> (u32, u32) {
-        let mut have = u32::from(log.log_end() >= end);
-        let mut synced = u32::from(log.flushed_end() >= end);
+        let mut replicas = u32::from(log.log_end() >= end);
+        let mut fsynced = u32::from(log.flushed_end() >= end);
+
         for node in &self.view.registration.isr {
-            let subscription = self
-                .followers
-                .get(node)
-                .and_then(|follower| follower.subscription.as_ref());
-            if let Some((leo, flushed)) = subscription.and_then(|current| current.acked) {
-                have += u32::from(leo >= end);
-                synced += u32::from(flushed >= end);
+            if let Some(subscription) = self.subscription(*node)
+                && let Some(ends) = subscription.acked
+            {
+                replicas += u32::from(ends.leo >= end);
+                fsynced += u32::from(ends.flushed_leo >= end);
             }
         }
-        (have, synced)
+        (replicas, fsynced)
     }
 }

@@ -1,4 +1,5 @@
-//! Decides which replicas are in sync, and proposes changes of the ISR (R5).
+//! Decides which replicas are in sync, and proposes changes of the ISR (R5). It also detects slow and unreachable
+//! replicas, including the leader itself (R6).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,6 +14,7 @@ use crate::events::{Action, Context, ProduceError, ProposalId, ProposalResult, T
 use crate::leader::{Proposal, ReplicaLeader};
 
 impl ReplicaLeader {
+    /// Whether a follower has had all of the leader's records at some time within `replica-lag-time-max`.
     fn is_caught_up<D: Dir>(
         &self,
         cx: &Context<'_>,
@@ -21,95 +23,125 @@ impl ReplicaLeader {
         timing: &Timing,
     ) -> bool {
         self.followers.get(&node).is_some_and(|follower| {
-            let at = self.last_caught_up(cx, follower, log.log_end());
-            cx.now.saturating_sub(at) <= timing.replica_lag_time_max
+            let caught_up_at = self.last_caught_up(cx, follower, log.log_end());
+            cx.now.saturating_sub(caught_up_at) <= timing.replica_lag_time_max
         })
     }
 
-    /// R6: whether this leader should resign because its followers do not reach it. True if it
-    /// reaches fewer replicas than writes need, and enough other brokers are alive to do without
-    /// it, one of them in the ELR. A follower reaches the leader if it has sent an ack within
-    /// `silence`, even if it lags. A copy does not count: it may take hours to be in sync (OPS-8).
-    pub(crate) fn is_cut_off(&self, cx: &Context<'_>, silence: Duration) -> bool {
+    /// Whether this leader should resign because it is cut off from its followers (R6).
+    ///
+    /// That is the case if fewer replicas reach it than writes need, while enough other brokers are alive to do without
+    /// it and one of them is in the ELR. A follower reaches the leader if it was heard from within `max_silence`, even
+    /// if it lags. Copies do not count, because they may take hours to catch up (OPS-8).
+    pub(crate) fn is_cut_off(&self, cx: &Context<'_>, max_silence: Duration) -> bool {
         let registration = &self.view.registration;
-        let minimum = registration.effective_min_isr(&self.view.settings);
-        if registration.isr.len() >= minimum {
+        let min_isr = registration.effective_min_isr(&self.view.settings);
+        if registration.isr.len() >= min_isr {
             return false;
         }
-        let lives = |node: &&NodeId| self.view.eligible_epoch(**node).is_some();
-        let living: Vec<&NodeId> = self.followers.keys().filter(lives).collect();
-        let reaches = |node: &&&NodeId| {
-            let heard_at = self
-                .followers
-                .get(**node)
-                .map(|follower| follower.heard_at(cx));
-            heard_at.is_some_and(|at| cx.now.saturating_sub(at) <= silence)
-                && !registration.copies.contains(node)
-        };
-        let reached = 1 + living.iter().filter(reaches).count();
-        let mut eligible = registration.elr.iter();
-        reached < minimum && living.len() >= minimum && eligible.any(|node| living.contains(&node))
+
+        let mut live_followers = 0;
+        let mut reachable_replicas = 1; // The leader itself.
+        let mut has_successor = false;
+        for (node, follower) in &self.followers {
+            if self.view.eligible_epoch(*node).is_none() {
+                continue;
+            }
+            live_followers += 1;
+            has_successor |= registration.elr.contains(node);
+
+            let silence = cx.now.saturating_sub(follower.heard_at(cx));
+            if silence <= max_silence && !registration.copies.contains(node) {
+                reachable_replicas += 1;
+            }
+        }
+
+        reachable_replicas < min_isr && live_followers >= min_isr && has_successor
     }
 
-    /// R6: whether records wait for members that only this leader does not reach, and the ISR can spare the leader but
-    /// not them.
-    pub(crate) fn has_too_few_links<D: Dir>(
+    /// Whether this leader should resign because of broken links (R6): records are waiting for members that only this
+    /// leader cannot reach, and the ISR can do without the leader but not without those members.
+    pub(crate) fn has_broken_links<D: Dir>(
         &self,
         cx: &Context<'_>,
         log: &PartitionLog<D>,
         timing: &Timing,
     ) -> bool {
-        let is_cut = |node| self.is_silent(cx, node, log, timing) && cx.streams.is_link_cut(node);
-        self.can_spare(|node| node == self.view.me) && !self.can_spare(is_cut)
+        let is_unreachable =
+            |node| self.is_silent(cx, node, log, timing) && cx.streams.is_link_cut(node);
+        self.can_spare(|node| node == self.view.me) && !self.can_spare(is_unreachable)
     }
 
-    /// An in-sync replica that does not follow this leader, or has sent no ack for longer than
-    /// `silence`. While there is one, no write with `acks=all` can succeed.
-    pub(crate) fn silent_member(&self, cx: &Context<'_>, silence: Duration) -> Option<NodeId> {
-        let mut others = self.view.registration.isr.iter().copied();
-        others.find(|member| {
+    /// Finds an in-sync replica that is not subscribed, or has not been heard from for longer than `max_silence`. While
+    /// there is one, no `acks=all` write can succeed.
+    pub(crate) fn silent_member(&self, cx: &Context<'_>, max_silence: Duration) -> Option<NodeId> {
+        let mut members = self.view.registration.isr.iter().copied();
+        members.find(|member| {
             self.followers.get(member).is_some_and(|follower| {
                 follower.subscription.is_none()
-                    || cx.now.saturating_sub(follower.heard_at(cx)) > silence
+                    || cx.now.saturating_sub(follower.heard_at(cx)) > max_silence
             })
         })
     }
 
-    /// The followers to propose for the ISR. Their position that counts has reached the high
-    /// watermark and this epoch's first offset. They subscribed with the broker epoch that the
-    /// image shows as active.
+    /// The followers that should be added to the ISR (R5).
     pub(crate) fn eligible_followers<D: Dir>(
         &self,
         cx: &Context<'_>,
         log: &PartitionLog<D>,
         timing: &Timing,
     ) -> Vec<NodeId> {
-        let threshold = log.high_watermark().max(self.epoch_start);
-        let may_join = |node: &NodeId| {
-            let subscription = self.followers.get(node)?.subscription.as_ref()?;
-            let known = self.view.eligible_epoch(*node)? == subscription.broker_epoch
-                || is_injected(Bug::JoinByOldLife);
-            let level = self.position(*node)? >= threshold
-                || is_injected(Bug::JoinByLeo) && subscription.acked?.0 >= threshold;
-            (known && level && self.is_caught_up(cx, *node, log, timing)).then_some(())
-        };
         self.followers
             .keys()
-            .filter(|node| !self.is_in_maximal_isr(**node) && may_join(node).is_some())
-            // A follower that is silent, or has a full or slow disk, would leave the ISR again, and hold back all
-            // acknowledgements until then.
-            .filter(|node| {
-                !self.needs_disk_space(**node, log)
-                    && !self.was_slow(cx, **node, timing)
-                    && !self.is_silent(cx, **node, log, timing)
-            })
-            // Otherwise it could lead and show deleted records again (R15).
-            .filter(|node| self.has_deleted(**node, log) && self.is_clean(**node))
             .copied()
+            .filter(|node| !self.is_in_maximal_isr(*node) && self.may_join(cx, *node, log, timing))
             .collect()
     }
 
-    /// Proposes a new ISR if the current one is out of date. One proposal is in flight at a time.
+    fn may_join<D: Dir>(
+        &self,
+        cx: &Context<'_>,
+        node: NodeId,
+        log: &PartitionLog<D>,
+        timing: &Timing,
+    ) -> bool {
+        let Some(subscription) = self.subscription(node) else {
+            return false;
+        };
+        let Some(ends) = subscription.acked else {
+            return false;
+        };
+
+        // The acks of an earlier process prove nothing, because a restart may have lost records (KIP-903).
+        let Some(broker_epoch) = self.view.eligible_epoch(node) else {
+            return false;
+        };
+        if broker_epoch != subscription.broker_epoch && !is_injected(Bug::JoinByOldLife) {
+            return false;
+        }
+
+        // A new leader's high watermark may lag, so records up to the start of its epoch may be committed too.
+        let threshold = log.high_watermark().max(self.epoch_start);
+        let has_committed_records = self.position(node) >= Some(threshold)
+            || is_injected(Bug::JoinByLeo) && ends.leo >= threshold;
+        if !has_committed_records || !self.is_caught_up(cx, node, log, timing) {
+            return false;
+        }
+
+        // Such a follower would soon leave the ISR again, and would delay all acknowledgments until then.
+        if self.needs_disk_space(node, log)
+            || self.was_slow(cx, node, timing)
+            || self.is_silent(cx, node, log, timing)
+        {
+            return false;
+        }
+
+        // If it became the leader, it must not expose records that were deleted (R15, R20).
+        self.has_deleted(node, log) && self.is_clean(node)
+    }
+
+    /// Proposes a new ISR if the current one is out of date, or resends the pending proposal if a retry is due. At most
+    /// one proposal is in flight at a time.
     pub(crate) fn propose_isr<D: Dir>(
         &mut self,
         cx: &Context<'_>,
@@ -120,48 +152,74 @@ impl ReplicaLeader {
         out: &mut Vec<Action<D>>,
     ) {
         if self.proposal.is_none() {
-            let horizon = self.next_horizon(cx, log);
-            let present = &self.view.registration.isr;
-            let stays = |node: &NodeId| self.stays_in_sync(cx, *node, log, timing);
-            let as_desired =
-                present.iter().all(stays) && self.eligible_followers(cx, log, timing).is_empty();
-            // A proposal was refused, but an earlier attempt may still be applied. Any new proposal
-            // settles this, because whichever is applied first raises the partition epoch.
-            let establish = self.may_establish_fsync(log);
-            if as_desired && !establish && !self.outcome_unknown && horizon.is_none() {
-                return;
-            }
-            let isr = self.desired_isr(cx, log, timing);
-            let Some(command) = self.build_command(partition, &isr, establish, horizon) else {
-                return;
-            };
-            self.note_slow_followers(cx, &isr, log, timing);
-            let present = &self.view.registration.isr;
-            info!(
-                %partition, epoch = %self.epoch, from = %node_list(present), to = %node_list(&isr), establish,
-                "proposing a new ISR"
-            );
-            self.proposed_members.extend(isr);
-            self.proposal = Some(Proposal {
-                command,
-                id: None,
-                retry_at: cx.now,
-            });
+            self.prepare_proposal(cx, partition, log, timing);
         }
-        if let Some(proposal) = &mut self.proposal
-            && proposal.id.is_none()
-            && proposal.retry_at <= cx.now
-        {
-            next_id.0 += 1;
-            proposal.id = Some(*next_id);
-            let command = Command::AlterPartition(proposal.command.clone());
-            out.push(Action::Propose {
-                id: *next_id,
-                command,
-            });
+
+        let Some(proposal) = &mut self.proposal else {
+            return;
+        };
+        if proposal.id.is_some() || proposal.retry_at > cx.now {
+            return;
         }
+        next_id.0 += 1;
+        proposal.id = Some(*next_id);
+        let command = proposal.command.clone();
+
+        // The quorum may elect a proposed member before this leader learns that it has joined (R2).
+        assert!(
+            command
+                .isr
+                .iter()
+                .all(|(node, _)| self.is_in_maximal_isr(*node)),
+            "{partition}: the high watermark does not wait for a proposed member of the ISR"
+        );
+        out.push(Action::Propose {
+            id: *next_id,
+            command: Command::AlterPartition(command),
+        });
     }
 
+    /// Creates a proposal if the ISR, `fsync_established` or the tombstone horizon should change.
+    fn prepare_proposal<D: Dir>(
+        &mut self,
+        cx: &Context<'_>,
+        partition: TopicPartition,
+        log: &PartitionLog<D>,
+        timing: &Timing,
+    ) {
+        let horizon = self.next_horizon(cx, log);
+        let establish = self.may_establish_fsync(log);
+        let mut members = self.view.registration.isr.iter();
+        let is_isr_current = members.all(|node| self.stays_in_sync(cx, *node, log, timing))
+            && self.eligible_followers(cx, log, timing).is_empty();
+
+        // If an earlier attempt may still be applied, propose even an unchanged ISR. Whichever of the two is applied
+        // first raises the partition epoch, which ends the uncertainty.
+        if is_isr_current && !establish && !self.outcome_unknown && horizon.is_none() {
+            return;
+        }
+
+        let isr = self.desired_isr(cx, log, timing);
+        let Some(command) = self.build_command(partition, &isr, establish, horizon) else {
+            return;
+        };
+        self.note_slow_followers(cx, &isr, log, timing);
+
+        let old_isr = &self.view.registration.isr;
+        info!(
+            %partition, epoch = %self.epoch, from = %node_list(old_isr), to = %node_list(&isr), establish,
+            "proposing a new ISR"
+        );
+        self.proposed_members.extend(isr);
+        self.proposal = Some(Proposal {
+            command,
+            id: None,
+            retry_at: cx.now,
+        });
+    }
+
+    /// Whether a member stays in the ISR. It leaves if it is not caught up (R5), or if it delays acknowledgments and
+    /// the ISR can do without all members that do so (R6).
     fn stays_in_sync<D: Dir>(
         &self,
         cx: &Context<'_>,
@@ -169,40 +227,48 @@ impl ReplicaLeader {
         log: &PartitionLog<D>,
         timing: &Timing,
     ) -> bool {
-        let holds_back = |member| {
+        if node == self.view.me || cx.has_just_resumed(timing) {
+            return true;
+        }
+        if !self.is_caught_up(cx, node, log, timing) {
+            return false;
+        }
+
+        let delays_writes = |member| {
             self.needs_disk_space(member, log)
                 || self.flushes_slowly(cx, member, log, timing)
                 || self.is_silent(cx, member, log, timing)
         };
-        node == self.view.me
-            || cx.has_just_resumed(timing)
-            || self.is_caught_up(cx, node, log, timing)
-                && !(holds_back(node) && self.can_spare(holds_back))
+        !(delays_writes(node) && self.can_spare(delays_writes))
     }
 
     /// Free bytes of a follower's disk, if it is full and accepts no more records.
     fn full_disk(&self, node: NodeId) -> Option<u64> {
-        self.followers.get(&node)?.subscription.as_ref()?.full_disk
+        self.subscription(node)?.full_disk
     }
 
-    /// Whether a follower lacks records because its disk is full. In the ISR it would hold back all
-    /// acknowledgements.
+    /// Whether a follower lacks records because its disk is full. As a member of the ISR, it would block all
+    /// acknowledgments.
     fn needs_disk_space<D: Dir>(&self, node: NodeId, log: &PartitionLog<D>) -> bool {
         self.subscription(node).is_some_and(|subscription| {
             subscription.full_disk.is_some() && subscription.next < log.log_end()
         })
     }
 
-    /// Whether enough members remain without these followers: at least two, and as many as
-    /// `acks=all` needs.
-    fn can_spare(&self, are: impl Fn(NodeId) -> bool) -> bool {
+    /// Whether the ISR would still have at least two members, and meet the effective minimum, without the members that
+    /// `leaves` selects.
+    fn can_spare(&self, leaves: impl Fn(NodeId) -> bool) -> bool {
         let registration = &self.view.registration;
-        let left = registration.isr.iter().filter(|node| !are(**node)).count();
-        left >= registration.effective_min_isr(&self.view.settings).max(2)
+        let remaining = registration
+            .isr
+            .iter()
+            .filter(|node| !leaves(**node))
+            .count();
+        remaining >= registration.effective_min_isr(&self.view.settings).max(2)
     }
 
-    /// Whether a follower has had records for longer than `slow_flush` that this leader has flushed, and it has not. Its
-    /// connection works.
+    /// Whether a follower's disk is slow: the follower responds, but has flushed nothing for longer than `slow_flush`
+    /// although it has records that this leader has flushed.
     fn flushes_slowly<D: Dir>(
         &self,
         cx: &Context<'_>,
@@ -213,16 +279,18 @@ impl ReplicaLeader {
         let Some(follower) = self.followers.get(&node) else {
             return false;
         };
-        let current = follower.subscription.as_ref();
-        let flushing_since = current.and_then(|subscription| subscription.flushing_since);
+
+        let subscription = follower.subscription.as_ref();
+        let flushing_since = subscription.and_then(|subscription| subscription.flushing_since);
         let slow_from = flushing_since.map(|since| since + timing.slow_flush);
+
         self.view.settings.durability == Durability::Fsync
             && slow_from.is_some_and(|from| cx.now > from && follower.heard_at(cx) > from)
             && self.position(node) < Some(self.own_position(log))
     }
 
-    /// Whether records wait for a follower that has not answered for longer than `slow_flush`: its machine may have
-    /// vanished, or the link to it.
+    /// Whether records are waiting for a follower that has not responded for longer than `slow_flush`. Its machine or
+    /// the link to it may have failed.
     fn is_silent<D: Dir>(
         &self,
         cx: &Context<'_>,
@@ -234,7 +302,8 @@ impl ReplicaLeader {
         silent_at.is_some_and(|at| cx.now > at)
     }
 
-    /// When a follower for which records wait counts as silent, if it does not answer before.
+    /// The time from which a follower counts as silent unless it responds first. `None` if no records are waiting for
+    /// it.
     pub(crate) fn silent_at<D: Dir>(
         &self,
         cx: &Context<'_>,
@@ -242,13 +311,18 @@ impl ReplicaLeader {
         log: &PartitionLog<D>,
         timing: &Timing,
     ) -> Option<Duration> {
-        let waits =
+        let has_waiting_records =
             log.high_watermark() < log.log_end() && self.position(node) < Some(log.log_end());
-        let follower = self.followers.get(&node).filter(|_| waits)?;
+        if !has_waiting_records {
+            return None;
+        }
+
+        let follower = self.followers.get(&node)?;
         Some(follower.heard_at(cx) + timing.slow_flush)
     }
 
-    /// Whether a follower was proposed out of the ISR lately because of its slow disk, and is not needed.
+    /// Whether a follower must wait before it rejoins the ISR: it was recently removed for a slow disk or repeated
+    /// silence, and the ISR is large enough without it.
     fn was_slow(&self, cx: &Context<'_>, node: NodeId, timing: &Timing) -> bool {
         let slow_at = self
             .followers
@@ -258,7 +332,7 @@ impl ReplicaLeader {
             && self.can_spare(|_| false)
     }
 
-    /// Notes which members leave the ISR because of their slow disks, or because they do not answer.
+    /// Records which members are missing from the new `isr` because their disks are slow or they do not respond.
     fn note_slow_followers<D: Dir>(
         &mut self,
         cx: &Context<'_>,
@@ -266,18 +340,16 @@ impl ReplicaLeader {
         log: &PartitionLog<D>,
         timing: &Timing,
     ) {
-        let members = self.view.registration.isr.iter().copied();
-        for node in members
-            .filter(|node| !isr.contains(node))
-            .collect::<Vec<_>>()
-        {
-            let (flushes_slowly, is_silent) = (
-                self.flushes_slowly(cx, node, log, timing),
-                self.is_silent(cx, node, log, timing),
-            );
+        let old_isr = self.view.registration.isr.iter().copied();
+        let removed_members: Vec<_> = old_isr.filter(|node| !isr.contains(node)).collect();
+
+        for node in removed_members {
+            let flushes_slowly = self.flushes_slowly(cx, node, log, timing);
+            let is_silent = self.is_silent(cx, node, log, timing);
             let Some(follower) = self.followers.get_mut(&node) else {
                 continue;
             };
+
             if flushes_slowly {
                 warn!(%node, "a slow disk is delaying acknowledgments; removing the replica from the ISR");
                 follower.slow_at = Some(cx.now);
@@ -288,16 +360,16 @@ impl ReplicaLeader {
         }
     }
 
-    /// Whether `acks=all` waits for this leader's disk alone, and enough members remain without it: every other one has
-    /// flushed more.
+    /// Whether `acks=all` writes are waiting only for this leader's disk, because every other member has flushed more,
+    /// and the ISR could do without the leader.
     pub(crate) fn waits_for_own_disk<D: Dir>(&self, log: &PartitionLog<D>) -> bool {
-        let own = Some(self.own_position(log));
-        let is_ahead = |node: &NodeId| *node == self.view.me || self.position(*node) > own;
+        let own_position = Some(self.own_position(log));
+        let is_ahead = |node: &NodeId| *node == self.view.me || self.position(*node) > own_position;
         self.can_spare(|node| node == self.view.me) && self.maximal_isr().iter().all(is_ahead)
     }
 
-    /// This leader has flushed records after it waited long for its disk. The followers may share that disk, so their time
-    /// counts from now.
+    /// Restarts the followers' flush timers after this leader's own flush was slow. The followers may share its disk,
+    /// in which case they are not to blame.
     pub(crate) fn on_slow_flush(&mut self, now: Duration) {
         let followers = self.followers.values_mut();
         for subscription in followers.filter_map(|follower| follower.subscription.as_mut()) {
@@ -305,18 +377,18 @@ impl ReplicaLeader {
         }
     }
 
-    /// Checks that `acks=all` can be answered: enough in-sync replicas have disks that accept
-    /// records.
+    /// Checks that an `acks=all` write can succeed: enough in-sync replicas have disk space for records.
     pub(crate) fn check_min_isr(&self) -> Result<(), ProduceError> {
         let registration = &self.view.registration;
         let required = registration.effective_min_isr(&self.view.settings);
         let isr = &registration.isr;
-        let with_space = isr.iter().filter(|node| self.full_disk(**node).is_none());
-        if with_space.count() >= required {
+        let members_with_space = isr.iter().filter(|node| self.full_disk(**node).is_none());
+        if members_with_space.count() >= required {
             return Ok(());
         }
-        let full = |node: &NodeId| Some((*node, self.full_disk(*node)?));
-        Err(match self.followers.keys().find_map(full) {
+
+        let full_disk = |node: &NodeId| Some((*node, self.full_disk(*node)?));
+        Err(match self.followers.keys().find_map(full_disk) {
             Some((node, free)) => ProduceError::DiskFull { node, free },
             None => ProduceError::NotEnoughReplicas {
                 isr: isr.len(),
@@ -329,11 +401,11 @@ impl ReplicaLeader {
     pub(crate) fn others_have_disk_space(&self) -> bool {
         let registration = &self.view.registration;
         let has_space = |node: &&NodeId| {
-            let current = self.subscription(**node);
-            current.is_some_and(|subscription| subscription.full_disk.is_none())
+            let subscription = self.subscription(**node);
+            subscription.is_some_and(|subscription| subscription.full_disk.is_none())
         };
-        let others = registration.isr.iter().filter(has_space).count();
-        others >= registration.effective_min_isr(&self.view.settings)
+        let members_with_space = registration.isr.iter().filter(has_space).count();
+        members_with_space >= registration.effective_min_isr(&self.view.settings)
     }
 
     fn desired_isr<D: Dir>(
@@ -354,9 +426,8 @@ impl ReplicaLeader {
         isr
     }
 
-    /// R17: whether to record that the partition is durable (`fsync_established`). Every replica
-    /// that may be elected has flushed all records below the high watermark, and from now on only
-    /// flushed records are acknowledged.
+    /// Whether to propose `fsync_established` (R17). It requires that only flushed records are acknowledged from now
+    /// on, and that every replica that can be elected has flushed all records below the high watermark.
     fn may_establish_fsync<D: Dir>(&self, log: &PartitionLog<D>) -> bool {
         let registration = &self.view.registration;
         if registration.fsync_established || self.view.settings.durability != Durability::Fsync {
@@ -365,10 +436,12 @@ impl ReplicaLeader {
         if is_injected(Bug::EstablishEarly) {
             return true;
         }
+
         let high_watermark = log.high_watermark();
         let mut others = self.maximal_isr();
         others.extend(registration.elr.iter().copied());
         others.remove(&self.view.me);
+
         high_watermark >= self.epoch_start
             && log.flushed_end() >= high_watermark
             && others
@@ -376,7 +449,7 @@ impl ReplicaLeader {
                 .all(|node| self.position(*node) >= Some(high_watermark))
     }
 
-    /// `None` if a member's broker is no longer active.
+    /// Builds the command that proposes `isr`. Returns `None` if a member's broker is no longer active.
     fn build_command(
         &self,
         partition: TopicPartition,
@@ -393,6 +466,7 @@ impl ReplicaLeader {
             };
             members.push((*node, epoch));
         }
+
         Some(AlterPartition {
             partition,
             leader: self.view.me,
@@ -405,8 +479,8 @@ impl ReplicaLeader {
         })
     }
 
-    /// Handles the end of one attempt. Only the image shows what was applied, so a timeout does not
-    /// end the proposal.
+    /// Handles the result of one attempt to propose. A timeout does not end the proposal, because it may still be
+    /// applied (R2).
     pub(crate) fn on_proposal_result(
         &mut self,
         name: &str,
@@ -421,8 +495,9 @@ impl ReplicaLeader {
         if proposal.id != Some(id) {
             return;
         }
+
         match result {
-            // Keep the id, so that nothing is sent again before the image arrives.
+            // Keep the ID, so that nothing is resent before the image shows the change.
             ProposalResult::Applied => {}
             ProposalResult::Unknown => {
                 self.outcome_unknown = true;

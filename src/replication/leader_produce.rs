@@ -1,20 +1,20 @@
-//! Appends the batches of clients (R1, R11) and answers them (R3).
+//! The produce path of a leader: it validates and appends the batches of clients (R1, R11), and acknowledges them (R3).
 
 use std::time::Duration;
 
 use quorate_config::TopicSettings;
 use quorate_log::{Dir, DiskFull, LogError, PartitionLog};
-use quorate_record::{SequenceCheck, SequenceError};
-use quorate_types::{Acks, Bug, Offset, Timestamp, TimestampType, is_injected};
+use quorate_record::{BatchHeader, SequenceCheck, SequenceError};
+use quorate_types::{Acks, Bug, Offset, Timestamp, TimestampType, TransactionKey, is_injected};
 
 use crate::events::{
     Action, Context, FirstSequence, Produce, ProduceError, Produced, RequestId, Timing,
 };
 use crate::leader::{DelayedProduce, ReplicaLeader};
 
-/// The result of an append.
+/// The result of a produce request.
 pub(crate) enum AppendOutcome {
-    /// The request is answered, or waits for the high watermark.
+    /// The request was acknowledged, or is waiting to be.
     Accepted,
     /// Nothing was appended.
     Refused(ProduceError),
@@ -22,8 +22,8 @@ pub(crate) enum AppendOutcome {
     Failed(String),
 }
 
-/// Checks the timestamp of a produced record (KIP-937). A single record from the far future would be the answer to every
-/// later lookup by time.
+/// Checks the timestamp of a produced record (KIP-937). A single record from the far future would otherwise be the
+/// result of every later lookup by time.
 ///
 /// # Errors
 /// [`ProduceError::InvalidTimestamp`] if it is further ahead of `now` than the topic allows.
@@ -38,6 +38,7 @@ pub fn check_timestamp(
     if settings.timestamp_type == TimestampType::LogAppendTime || ahead_ms <= limit_ms {
         return Ok(());
     }
+
     Err(ProduceError::InvalidTimestamp {
         time_ms,
         ahead_ms,
@@ -45,7 +46,38 @@ pub fn check_timestamp(
     })
 }
 
+/// Checks a batch's sequence number against the log's producer state (R11). `sequence_origin` is the producer ID and
+/// epoch with which a transactional producer's sequence numbers began.
+fn check_sequence<D: Dir>(
+    log: &PartitionLog<D>,
+    header: &BatchHeader,
+    sequence_origin: Option<TransactionKey>,
+    first_sequence: FirstSequence,
+) -> Result<SequenceCheck, ProduceError> {
+    let Some(tag) = &header.producer else {
+        return Ok(SequenceCheck::Append);
+    };
+
+    let origin = sequence_origin.unwrap_or(tag.key());
+    match log.producers().check(tag, header.offset_count(), origin) {
+        Ok(sequence) => Ok(sequence),
+        Err(SequenceError::UnknownProducer { got }) => match first_sequence {
+            FirstSequence::Any => Ok(SequenceCheck::Append),
+            FirstSequence::Zero => Err(ProduceError::UnknownProducer { got }),
+        },
+        Err(SequenceError::OutOfOrder { expected, got }) => {
+            Err(ProduceError::OutOfOrderSequence { expected, got })
+        }
+        Err(SequenceError::Duplicate { got }) => Err(ProduceError::DuplicateSequence { got }),
+        Err(SequenceError::StaleEpoch { current, .. }) => {
+            Err(ProduceError::StaleProducerEpoch { current })
+        }
+    }
+}
+
 impl ReplicaLeader {
+    /// Validates a client's batch and appends it, unless it is a duplicate. The request is acknowledged now or later,
+    /// depending on its `acks`.
     pub(crate) fn produce<D: Dir>(
         &mut self,
         cx: &Context<'_>,
@@ -54,64 +86,89 @@ impl ReplicaLeader {
         produce: Produce,
         out: &mut Vec<Action<D>>,
     ) -> AppendOutcome {
-        let transaction = produce.batch.header().transaction();
-        // The marker of the producer's last transaction comes before the next one (TX-5).
-        if let Some(key) = transaction
+        // The marker of the producer's previous transaction must precede the batches of its next one (TX-5).
+        if let Some(key) = produce.batch.header().transaction()
             && let Err(error) = self.close_if_decided(cx, log, key.id)
         {
             return AppendOutcome::Failed(error.to_string());
         }
+
         match self.check(cx, log, timing, &produce) {
             Err(error) => AppendOutcome::Refused(error),
+            Ok(SequenceCheck::Append) => self.append(cx, log, produce, out),
             Ok(SequenceCheck::Duplicate { base, end }) => {
-                let early = is_injected(Bug::DuplicateEarly) && produce.acks == Acks::All;
-                self.answer_or_delay(
-                    log,
-                    produce.id,
-                    if early { Acks::Leader } else { produce.acks },
-                    produce.deadline,
-                    base,
-                    end,
-                    None,
-                    out,
-                );
-                AppendOutcome::Accepted
-            }
-            Ok(SequenceCheck::Append) => {
-                let Produce {
-                    id,
-                    batch: produced,
-                    acks,
-                    deadline,
-                    ..
-                } = produce;
-                let log_append_time =
-                    self.view.settings.timestamp_type == TimestampType::LogAppendTime;
-                let append_time = log_append_time.then_some(cx.time());
-                let stamped = produced.stamped(log.log_end(), self.epoch);
-                let batch = match append_time {
-                    Some(at) => stamped.with_log_append_time(at),
-                    None => stamped,
+                // A duplicate waits just like its original, which may not be committed yet (R11).
+                let acks = match produce.acks {
+                    Acks::All if is_injected(Bug::DuplicateEarly) => Acks::Leader,
+                    acks => acks,
                 };
-                self.keep_confirmed(cx, log.log_end(), |_, _| true);
-                match log.append(&batch, cx.wall) {
-                    Ok(()) => {}
-                    Err(LogError::DiskFull(DiskFull { free, .. })) => {
-                        let node = self.view.me;
-                        return AppendOutcome::Refused(ProduceError::DiskFull { node, free });
-                    }
-                    Err(error) => return AppendOutcome::Failed(error.to_string()),
-                }
-                if let Some(key) = transaction {
-                    self.transactions.on_append(key);
-                }
-                let (base, end) = (batch.base_offset(), batch.end_offset());
-                self.answer_or_delay(log, id, acks, deadline, base, end, append_time, out);
+                let request = DelayedProduce {
+                    base,
+                    deadline: produce.deadline,
+                    append_time: None,
+                };
+                self.acknowledge_or_delay(log, produce.id, acks, end, request, out);
                 AppendOutcome::Accepted
             }
         }
     }
 
+    /// Appends a batch that has passed [`Self::check`], with its offset and this leader's epoch.
+    fn append<D: Dir>(
+        &mut self,
+        cx: &Context<'_>,
+        log: &mut PartitionLog<D>,
+        produce: Produce,
+        out: &mut Vec<Action<D>>,
+    ) -> AppendOutcome {
+        let transaction = produce.batch.header().transaction();
+        if let Some(key) = transaction {
+            let open_transaction = log.producers().open_transaction(key.id);
+            assert!(
+                open_transaction.is_none_or(|transaction| transaction.key == key),
+                "{}: a batch would precede the marker of its producer's previous transaction",
+                log.name()
+            );
+        }
+
+        let uses_append_time = self.view.settings.timestamp_type == TimestampType::LogAppendTime;
+        let append_time = uses_append_time.then_some(cx.time());
+        let batch = produce.batch.stamped(log.log_end(), self.epoch);
+        let batch = match append_time {
+            Some(time) => batch.with_log_append_time(time),
+            None => batch,
+        };
+
+        self.record_beats(cx, log.log_end(), |_, _| true);
+        match log.append(&batch, cx.wall) {
+            Ok(()) => {}
+            Err(LogError::DiskFull(DiskFull { free, .. })) => {
+                let node = self.view.me;
+                return AppendOutcome::Refused(ProduceError::DiskFull { node, free });
+            }
+            Err(error) => return AppendOutcome::Failed(error.to_string()),
+        }
+        if let Some(key) = transaction {
+            self.transactions.on_append(key);
+        }
+
+        let request = DelayedProduce {
+            base: batch.base_offset(),
+            deadline: produce.deadline,
+            append_time,
+        };
+        self.acknowledge_or_delay(
+            log,
+            produce.id,
+            produce.acks,
+            batch.end_offset(),
+            request,
+            out,
+        );
+        AppendOutcome::Accepted
+    }
+
+    /// Decides whether a batch is appended, is a duplicate, or is rejected.
     fn check<D: Dir>(
         &self,
         cx: &Context<'_>,
@@ -122,14 +179,15 @@ impl ReplicaLeader {
         let current = self.epoch;
         match produce.current_epoch {
             _ if is_injected(Bug::AnyEpoch) => {}
-            Some(requested) if requested < current => {
+            Some(epoch) if epoch < current => {
                 return Err(ProduceError::FencedEpoch { current });
             }
-            Some(requested) if requested > current => {
+            Some(epoch) if epoch > current => {
                 return Err(ProduceError::UnknownEpoch { current });
             }
             _ => {}
         }
+
         let header = produce.batch.header();
         let limit = self.view.settings.max_message_bytes;
         if header.size > limit as usize {
@@ -138,7 +196,9 @@ impl ReplicaLeader {
                 limit,
             });
         }
-        let since = Self::check_transaction(cx, log, header, produce.acks)?;
+        let sequence_origin = Self::check_transaction(cx, log, header, produce.acks)?;
+
+        // Without contact with the controller, this leader may have been replaced (R6, R18).
         if cx.now.saturating_sub(cx.controller_contact) > timing.session_timeout {
             if produce.acks != Acks::All {
                 return Err(ProduceError::ControllerSilent);
@@ -150,27 +210,9 @@ impl ReplicaLeader {
         if produce.acks == Acks::All {
             self.check_min_isr()?;
         }
-        let sequence = match &header.producer {
-            None => Ok(SequenceCheck::Append),
-            Some(tag) => {
-                let since = since.unwrap_or(tag.key());
-                log.producers().check(tag, header.offset_count(), since)
-            }
-        };
-        let sequence = sequence.or_else(|error| match error {
-            SequenceError::UnknownProducer { got } => match produce.first_sequence {
-                FirstSequence::Any => Ok(SequenceCheck::Append),
-                FirstSequence::Zero => Err(ProduceError::UnknownProducer { got }),
-            },
-            SequenceError::OutOfOrder { expected, got } => {
-                Err(ProduceError::OutOfOrderSequence { expected, got })
-            }
-            SequenceError::Duplicate { got } => Err(ProduceError::DuplicateSequence { got }),
-            SequenceError::StaleEpoch { current, .. } => {
-                Err(ProduceError::StaleProducerEpoch { current })
-            }
-        })?;
-        // A duplicate of an appended batch is answered whatever the clock says now.
+
+        let sequence = check_sequence(log, header, sequence_origin, produce.first_sequence)?;
+        // A duplicate passed this check when it was appended, and must succeed even if the clock has changed since.
         if sequence == SequenceCheck::Append {
             let now = cx.time().max(cx.wall);
             check_timestamp(&self.view.settings, now, header.max_timestamp)?;
@@ -184,40 +226,38 @@ impl ReplicaLeader {
         registration.isr.len() == 1 && registration.effective_min_isr(&self.view.settings) <= 1
     }
 
-    /// Answers according to `acks`: now, after this replica's flush, or when the high watermark reaches `end`.
-    #[allow(clippy::too_many_arguments)]
-    fn answer_or_delay<D: Dir>(
+    /// Acknowledges a request whose batch ends at `end`, or queues it until this replica has flushed the batch or the
+    /// high watermark has reached it (R3).
+    fn acknowledge_or_delay<D: Dir>(
         &mut self,
         log: &PartitionLog<D>,
         id: RequestId,
         acks: Acks,
-        deadline: Duration,
-        base: Offset,
         end: Offset,
-        append_time: Option<Timestamp>,
+        request: DelayedProduce,
         out: &mut Vec<Action<D>>,
     ) {
-        let delayed = DelayedProduce {
-            base,
-            deadline,
-            append_time,
-        };
-        let waiting = match acks {
+        let queue = match acks {
             _ if end <= log.high_watermark() => None,
             Acks::All if !is_injected(Bug::AckEarly) => Some(&mut self.delayed_produces),
             Acks::Leader if self.commits_alone() => Some(&mut self.unflushed_produces),
             _ => None,
         };
-        if let Some(waiting) = waiting {
-            waiting.insert((end, id), delayed);
-            let earliest = self.expires_at.map_or(deadline, |at| at.min(deadline));
-            self.expires_at = Some(earliest);
+        if let Some(queue) = queue {
+            let deadline = request.deadline;
+            queue.insert((end, id), request);
+            self.expires_at = Some(self.expires_at.map_or(deadline, |at| at.min(deadline)));
             return;
         }
-        let base_offset = (acks != Acks::None).then_some(base);
+
+        assert!(
+            acks != Acks::All || end <= log.high_watermark() || is_injected(Bug::AckEarly),
+            "{}: an uncommitted batch would be acknowledged with acks=all",
+            log.name()
+        );
         let produced = Produced {
-            base_offset,
-            ..self.build_answer(log, end, &delayed)
+            base_offset: (acks != Acks::None).then_some(request.base),
+            ..self.build_response(log, end, &request)
         };
         out.push(Action::Answer {
             id,
@@ -225,37 +265,39 @@ impl ReplicaLeader {
         });
     }
 
-    fn build_answer<D: Dir>(
+    fn build_response<D: Dir>(
         &self,
         log: &PartitionLog<D>,
         end: Offset,
-        delayed: &DelayedProduce,
+        request: &DelayedProduce,
     ) -> Produced {
         let (replicas, fsynced) = self.count_replicas_with(log, end);
         Produced {
-            base_offset: Some(delayed.base),
+            base_offset: Some(request.base),
             leader_epoch: self.epoch,
-            append_time: delayed.append_time,
+            append_time: request.append_time,
             replicas,
             fsynced,
         }
     }
 
-    /// Answers the requests that the high watermark has passed.
+    /// Acknowledges the `acks=all` requests whose batches are below the high watermark.
     pub(crate) fn acknowledge<D: Dir>(&mut self, log: &PartitionLog<D>, out: &mut Vec<Action<D>>) {
         while let Some(entry) = self.delayed_produces.first_entry() {
             let (end, id) = *entry.key();
             if end > log.high_watermark() {
                 break;
             }
-            let delayed = entry.remove();
-            let result = Ok(self.build_answer(log, end, &delayed));
+
+            let request = entry.remove();
+            let result = Ok(self.build_response(log, end, &request));
             out.push(Action::Answer { id, result });
         }
     }
 
-    /// Answers the requests with `acks=1` that have waited for this replica. Call it after the high watermark was advanced,
-    /// so that their records can be read. They never wait for a follower that has joined in the meantime.
+    /// Acknowledges the `acks=1` requests that were waiting for this replica's flush. They never wait for a follower
+    /// that has joined the ISR in the meantime. Call this after advancing the high watermark, so that their records are
+    /// readable.
     pub(crate) fn acknowledge_flushed<D: Dir>(
         &mut self,
         log: &PartitionLog<D>,
@@ -265,39 +307,42 @@ impl ReplicaLeader {
         while let Some(entry) = self.unflushed_produces.first_entry()
             && entry.key().0 <= position
         {
-            let ((end, id), delayed) = entry.remove_entry();
-            let result = Ok(self.build_answer(log, end, &delayed));
+            let ((end, id), request) = entry.remove_entry();
+            let result = Ok(self.build_response(log, end, &request));
             out.push(Action::Answer { id, result });
         }
     }
 
-    /// Answers the requests that have timed out. Their outcome is unknown.
+    /// Fails the requests that have timed out. Their outcome is unknown.
     pub(crate) fn expire<D: Dir>(&mut self, now: Duration, out: &mut Vec<Action<D>>) {
         if self.expires_at.is_none_or(|at| at > now) {
             return;
         }
-        for waiting in [&mut self.delayed_produces, &mut self.unflushed_produces] {
-            waiting.retain(|&(_, id), delayed| {
-                let is_late = delayed.deadline <= now;
-                if is_late {
+
+        for queue in [&mut self.delayed_produces, &mut self.unflushed_produces] {
+            queue.retain(|&(_, id), request| {
+                let is_expired = request.deadline <= now;
+                if is_expired {
                     let result = Err(ProduceError::TimedOut);
                     out.push(Action::Answer { id, result });
                 }
-                !is_late
+                !is_expired
             });
         }
+
         let remaining = self.delayed_produces.values();
         let remaining = remaining.chain(self.unflushed_produces.values());
-        self.expires_at = remaining.map(|delayed| delayed.deadline).min();
+        self.expires_at = remaining.map(|request| request.deadline).min();
     }
 
-    /// Answers all waiting requests when the leadership ends, never with success (R3).
+    /// Fails all waiting requests because the leadership ends. None of them may succeed, since the next leader may not
+    /// have its batch (R3).
     pub(crate) fn abandon<D: Dir>(&mut self, out: &mut Vec<Action<D>>) {
         self.delayed_produces.append(&mut self.unflushed_produces);
-        for ((_, id), delayed) in std::mem::take(&mut self.delayed_produces) {
+        for ((_, id), request) in std::mem::take(&mut self.delayed_produces) {
             let result = if is_injected(Bug::SuccessAfterLoss) {
                 Ok(Produced {
-                    base_offset: Some(delayed.base),
+                    base_offset: Some(request.base),
                     leader_epoch: self.epoch,
                     append_time: None,
                     replicas: 0,

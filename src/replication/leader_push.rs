@@ -1,5 +1,5 @@
-//! Pushes records to the followers as soon as they are appended. A window per partition and the
-//! free space on the stream limit the bytes in flight.
+//! Pushes records to the followers as soon as they are appended. The bytes in flight are limited by a window per
+//! partition and by the free space on each stream.
 
 use std::time::Duration;
 
@@ -12,11 +12,12 @@ use crate::events::{Action, Context, ReadDone, ReadPermit, ReadTicket, StreamId,
 use crate::leader::{Follower, MessageInFlight, ReplicaLeader, Subscription};
 use crate::messages::{Batches, Heartbeat, LeaderMessage, OutOfRange, SubscriptionError};
 
-/// How long to wait for records that can carry a new high watermark or log start, before a heartbeat carries it.
+/// How long a new high watermark or log start waits for records to travel with, before a heartbeat is sent for it.
 const POSITIONS_DELAY: Duration = Duration::from_millis(10);
 
 impl ReplicaLeader {
-    /// Pushes to every follower as much as it can accept.
+    /// Pushes to each follower as many records as it can accept. Ends the subscriptions of followers that need records
+    /// that this log no longer has.
     pub(crate) fn push<D: Dir>(
         &mut self,
         cx: &Context<'_>,
@@ -31,6 +32,7 @@ impl ReplicaLeader {
             let Some(subscription) = &mut follower.subscription else {
                 continue;
             };
+
             let lacks_tombstones = subscription.lacks_tombstones(horizon);
             if subscription.next >= log.start().batch && !lacks_tombstones {
                 let is_paced = self.view.registration.is_added_copy(*node);
@@ -44,35 +46,37 @@ impl ReplicaLeader {
                 subscription.pace.charge(counters, cx.now);
                 continue;
             }
-            // R15: this follower must begin anew.
+
+            // The follower must reset its log (R15, R20).
             let message = LeaderMessage::OutOfRange(OutOfRange {
                 partition,
                 subscription: subscription.id,
                 log_start: log.start(),
             });
+
             let stream = subscription.stream;
-            follower.keep_confirmed(cx, None, log.log_end());
+            follower.record_beats(cx, None, log.log_end());
             follower.subscription = None;
             out.push(Action::ToFollower { stream, message });
         }
     }
 
-    /// Sends a follower the batches that were read for it.
+    /// Sends a follower the batches that were read from disk for it. If the read failed, ends its subscription.
     ///
     /// # Errors
-    /// The damage that the read has met.
+    /// The damage that the read encountered.
     pub(crate) fn on_read<D: Dir>(
         &mut self,
         cx: &Context<'_>,
         partition: TopicPartition,
         log: &PartitionLog<D>,
-        done: ReadDone,
+        read: ReadDone,
         out: &mut Vec<Action<D>>,
     ) -> Result<(), Damage> {
-        let wanted = (done.stream, done.subscription);
         let is_reader = |follower: &&mut Follower| {
-            let current = follower.subscription.as_ref();
-            current.is_some_and(|subscription| (subscription.stream, subscription.id) == wanted)
+            follower.subscription.as_ref().is_some_and(|subscription| {
+                subscription.stream == read.stream && subscription.id == read.subscription
+            })
         };
         let Some(follower) = self.followers.values_mut().find(is_reader) else {
             return Ok(());
@@ -80,20 +84,23 @@ impl ReplicaLeader {
         let Some(subscription) = &mut follower.subscription else {
             return Ok(());
         };
+
         subscription.is_reading = false;
         if subscription.next < log.start().batch {
-            // The next push tells the follower.
+            // The records were deleted during the read. The next push sends `OutOfRange`.
             return Ok(());
         }
-        let error = match done.result {
+
+        let error = match read.result {
             Ok(slice) if slice.to > subscription.next => {
-                subscription.send(cx, partition, log, slice, Some(done.permit), out);
+                subscription.send(cx, partition, log, slice, Some(read.permit), out);
                 return Ok(());
             }
             Ok(_) => ReadError::NotInLog(subscription.next),
             Err(error) => error,
         };
-        // So that it subscribes again, and does not wait for more.
+
+        // Make the follower resubscribe instead of waiting for records that will not come.
         let message = LeaderMessage::Error(SubscriptionError {
             partition,
             subscription: subscription.id,
@@ -101,8 +108,9 @@ impl ReplicaLeader {
         });
         let stream = subscription.stream;
         out.push(Action::ToFollower { stream, message });
-        follower.keep_confirmed(cx, None, log.log_end());
+        follower.record_beats(cx, None, log.log_end());
         follower.subscription = None;
+
         match error.damage() {
             None => {
                 error!(%partition, %error, "a follower needs records that do not exist");
@@ -112,50 +120,58 @@ impl ReplicaLeader {
         }
     }
 
-    /// Sends a heartbeat to each follower that has not known the present positions for [`POSITIONS_DELAY`], and to the
-    /// one of the stream `asked`.
+    /// Sends a heartbeat to each follower whose high watermark or log start has been out of date for
+    /// [`POSITIONS_DELAY`], and in any case to the follower on `unconfirmed_stream`.
     pub(crate) fn send_heartbeats<D: Dir>(
         &mut self,
         cx: &Context<'_>,
         partition: TopicPartition,
         log: &PartitionLog<D>,
-        asked: Option<StreamId>,
+        unconfirmed_stream: Option<StreamId>,
         out: &mut Vec<Action<D>>,
     ) {
         for follower in self.followers.values_mut() {
             let Some(subscription) = &mut follower.subscription else {
                 continue;
             };
-            let due = subscription.positions_due(log);
-            if due.is_some_and(|at| at <= cx.now) || asked == Some(subscription.stream) {
-                subscription.sent_high_watermark = log.high_watermark();
-                subscription.sent_log_start = log.log_start();
-                subscription.last_sent = cx.now;
-                let message = LeaderMessage::Heartbeat(Heartbeat {
-                    partition,
-                    subscription: subscription.id,
-                    high_watermark: log.high_watermark(),
-                    log_start: log.start(),
-                });
-                out.push(Action::ToFollower {
-                    stream: subscription.stream,
-                    message,
-                });
+            let is_due = subscription
+                .positions_due(log)
+                .is_some_and(|at| at <= cx.now);
+            if !is_due && unconfirmed_stream != Some(subscription.stream) {
+                continue;
             }
+
+            subscription.on_positions_sent(log, cx.now);
+            let message = LeaderMessage::Heartbeat(Heartbeat {
+                partition,
+                subscription: subscription.id,
+                high_watermark: log.high_watermark(),
+                log_start: log.start(),
+            });
+            out.push(Action::ToFollower {
+                stream: subscription.stream,
+                message,
+            });
         }
     }
 }
 
 impl Subscription {
-    /// When a heartbeat has to tell the follower the high watermark or the log start; `None` if it knows both.
+    /// When a heartbeat must send the follower the high watermark and log start, or `None` if it already has both.
     pub(crate) fn positions_due<D: Dir>(&self, log: &PartitionLog<D>) -> Option<Duration> {
-        let knows_all = self.sent_high_watermark >= log.high_watermark()
+        let is_current = self.sent_high_watermark >= log.high_watermark()
             && self.sent_log_start >= log.log_start();
-        (!knows_all).then(|| self.last_sent + POSITIONS_DELAY)
+        (!is_current).then(|| self.last_sent + POSITIONS_DELAY)
     }
 
-    /// Pushes until the window or the stream is full. Sends nothing while the follower's disk is full, or while older
-    /// batches are read for it.
+    fn on_positions_sent<D: Dir>(&mut self, log: &PartitionLog<D>, now: Duration) {
+        self.sent_high_watermark = log.high_watermark();
+        self.sent_log_start = log.log_start();
+        self.last_sent = now;
+    }
+
+    /// Pushes batches until the window or the stream is full. Sends nothing while the follower's disk is full, or while
+    /// older batches are being read from disk for it.
     fn push<D: Dir>(
         &mut self,
         cx: &Context<'_>,
@@ -168,22 +184,26 @@ impl Subscription {
         if self.full_disk.is_some() {
             return;
         }
+
         let mut free_bytes = cx.streams.free_bytes(self.stream);
-        let (up_to, max) = (log.log_end(), timing.push_bytes);
+        let up_to = log.log_end();
+        let max = timing.push_bytes;
         while self.next < up_to
             && !self.is_reading
             && self.bytes_in_flight < timing.window_bytes
             && free_bytes > 0
-            // Produces may wait for records above the high watermark, so no throttle delays those (R2).
+            // Producers may be waiting for records above the high watermark, so those are never throttled (R2).
             && !(self.pace.is_holding() && self.next < log.high_watermark())
         {
             let reader = log.reader();
-            let cached = reader.read_cached(self.next, up_to, max);
-            if let Some(slice) = cached.filter(|slice| slice.to > self.next) {
+            if let Some(slice) = reader.read_cached(self.next, up_to, max)
+                && slice.to > self.next
+            {
                 free_bytes = free_bytes.saturating_sub(slice.bytes.len());
                 self.send(cx, partition, log, slice, None, out);
                 continue;
             }
+
             self.is_reading = true;
             out.push(Action::Read(ReadTicket {
                 reader,
@@ -202,26 +222,17 @@ impl Subscription {
         cx: &Context<'_>,
         partition: TopicPartition,
         log: &PartitionLog<D>,
-        LogSlice { from, to, bytes }: LogSlice,
+        slice: LogSlice,
         permit: Option<ReadPermit>,
         out: &mut Vec<Action<D>>,
     ) {
+        let LogSlice { from, to, bytes } = slice;
         let size = bytes.len() as u64;
-        // Whoever copies compacted records must know what they lack (R20).
-        let known = log.compacted();
-        let compacted = (from < known.compared_end).then(|| Compacted {
-            tombstones_complete_from: if from < known.tombstones_complete_from {
-                known.tombstones_complete_from
-            } else {
-                Offset::ZERO
-            },
-            copied_at: LeaderEpoch::ZERO,
-            source_clean_end: Offset::ZERO,
-            ..known
-        });
+
         if from < log.high_watermark() {
             self.pace.on_sent(bytes.len());
         }
+
         self.next = to;
         self.in_flight.push_back(MessageInFlight {
             end: to,
@@ -229,9 +240,8 @@ impl Subscription {
             _permit: permit,
         });
         self.bytes_in_flight += size;
-        self.sent_high_watermark = log.high_watermark();
-        self.sent_log_start = log.log_start();
-        self.last_sent = cx.now;
+        self.on_positions_sent(log, cx.now);
+
         let message = LeaderMessage::Batches(Batches {
             partition,
             subscription: self.id,
@@ -240,7 +250,7 @@ impl Subscription {
             from,
             to,
             bytes,
-            compacted,
+            compacted: compaction_from(log, from),
             appended_bytes: log.appended_bytes(),
         });
         out.push(Action::ToFollower {
@@ -248,4 +258,25 @@ impl Subscription {
             message,
         });
     }
+}
+
+/// Describes what compaction may have removed from the log at or after `from`, or returns `None` if that part is
+/// complete. A follower must record this before it appends those records (R20).
+fn compaction_from<D: Dir>(log: &PartitionLog<D>, from: Offset) -> Option<Compacted> {
+    let compacted = log.compacted();
+    if from >= compacted.compared_end {
+        return None;
+    }
+
+    let tombstones_complete_from = if from < compacted.tombstones_complete_from {
+        compacted.tombstones_complete_from
+    } else {
+        Offset::ZERO
+    };
+    Some(Compacted {
+        tombstones_complete_from,
+        copied_at: LeaderEpoch::ZERO,
+        source_clean_end: Offset::ZERO,
+        ..compacted
+    })
 }

@@ -1,5 +1,6 @@
-//! The leader's part in transactions: it admits their batches (TX-4), appends a marker when its image shows the outcome
-//! (TX-5), and asks the quorum to abort what stays open for too long (TX-9). It never decides alone.
+//! The leader's part in transactions. It validates their batches (TX-4), appends a marker when its image shows the
+//! outcome (TX-5), and proposes to abort transactions that stay open for too long (TX-9). It never decides an outcome
+//! by itself.
 
 use std::time::Duration;
 
@@ -13,25 +14,27 @@ use crate::events::{Action, Context, ProduceError, Timing};
 use crate::leader::ReplicaLeader;
 use crate::replica::{Replica, Role};
 
-/// The most open transactions in one partition (TX-8).
-const MAX_OPEN: usize = 10_000;
+/// The maximum number of open transactions in one partition (TX-8).
+const MAX_OPEN_TRANSACTIONS: usize = 10_000;
 
 impl ReplicaLeader {
-    /// Checks a client's batch against the image. Returns the id and epoch at which its producer began its sequence, if it
-    /// belongs to a transaction.
+    /// Checks a client's batch against the transactions in the image (TX-4). For a transactional batch, returns the
+    /// producer ID and epoch with which its producer's sequence numbers began.
     pub(crate) fn check_transaction<D: Dir>(
         cx: &Context<'_>,
         log: &PartitionLog<D>,
         header: &BatchHeader,
         acks: Acks,
     ) -> Result<Option<TransactionKey>, ProduceError> {
-        let invalid = |why: &str| Err(ProduceError::InvalidRecord(why.to_owned()));
+        let invalid = |reason: &str| Err(ProduceError::InvalidRecord(reason.to_owned()));
         let has_transactional_id = header
             .producer
             .is_some_and(|tag| tag.id.transactional_number().is_some());
+
         if header.is_control {
             return invalid("clients may not write control batches");
         }
+
         let key = match (header.transaction(), has_transactional_id) {
             (None, false) if !header.is_transactional => return Ok(None),
             (Some(key), true) => key,
@@ -44,61 +47,69 @@ impl ReplicaLeader {
                 );
             }
         };
+
         if acks != Acks::All {
             return Err(ProduceError::TransactionNeedsAcks);
         }
-        let producer = cx.transactions.producer(key.id);
-        let Some(known) =
-            producer.filter(|_| cx.transactions.status(key) == TransactionStatus::Open)
-        else {
-            return Err(ProduceError::TransactionEnded(key));
+
+        let is_open = cx.transactions.status(key) == TransactionStatus::Open;
+        let producer = match cx.transactions.producer(key.id) {
+            Some(producer) if is_open => producer,
+            _ => return Err(ProduceError::TransactionEnded(key)),
         };
+
         let producers = log.producers();
         match producers.open_transaction(key.id) {
-            // Its outcome is not known here. Its marker has to come first (TX-5).
+            // The image does not know the earlier transaction's outcome, and its marker must come first (TX-5).
             Some(earlier) if earlier.key != key => {
                 return Err(ProduceError::EarlierTransactionOpen(earlier.key));
             }
-            None if producers.open_count() >= MAX_OPEN => {
-                return Err(ProduceError::TooManyTransactions(MAX_OPEN));
+            None if producers.open_count() >= MAX_OPEN_TRANSACTIONS => {
+                return Err(ProduceError::TooManyTransactions(MAX_OPEN_TRANSACTIONS));
             }
             _ => {}
         }
-        let ignores_init = is_injected(Bug::SequenceFromBeforeInit) && known.named != key;
-        let first = TransactionKey::new(key.producer(), Default::default());
-        Ok(Some(if ignores_init { first } else { known.named }))
+
+        if is_injected(Bug::SequenceFromBeforeInit) && producer.named != key {
+            return Ok(Some(TransactionKey::new(
+                key.producer(),
+                Default::default(),
+            )));
+        }
+        Ok(Some(producer.named))
     }
 
-    /// Appends the marker of a producer's open transaction if the image shows its outcome. Returns the transaction if it
-    /// stays open.
+    /// Appends the marker of a producer's open transaction if the image shows its outcome. Returns the transaction if
+    /// it stays open.
     pub(crate) fn close_if_decided<D: Dir>(
         &mut self,
         cx: &Context<'_>,
         log: &mut PartitionLog<D>,
         id: ProducerId,
     ) -> Result<Option<OpenTransaction>, LogError> {
-        let Some(open) = log.producers().open_transaction(id) else {
+        let Some(transaction) = log.producers().open_transaction(id) else {
             return Ok(None);
         };
-        let commits = match cx.transactions.status(open.key) {
+        let commits = match cx.transactions.status(transaction.key) {
             TransactionStatus::Committed => true,
             TransactionStatus::Aborted => false,
             TransactionStatus::Unknown if is_injected(Bug::GuessOutcome) => true,
-            TransactionStatus::Open | TransactionStatus::Unknown => return Ok(Some(open)),
+            TransactionStatus::Open | TransactionStatus::Unknown => return Ok(Some(transaction)),
         };
-        let first_offset = open.first_offset;
+
         let marker = Marker {
             commits,
-            first_offset,
-        }
-        .to_batch(open.key, cx.time());
-        self.keep_confirmed(cx, log.log_end(), |_, _| true);
+            first_offset: transaction.first_offset,
+        };
+        let marker = marker.to_batch(transaction.key, cx.time());
+        self.record_beats(cx, log.log_end(), |_, _| true);
         log.append_marker(&marker.stamped(log.log_end(), self.epoch), cx.wall)?;
         self.transactions.times.remove(&id.first());
         Ok(None)
     }
 
-    /// Looks up the transactions that are new or may be decided, and asks for the abort of those that have timed out.
+    /// Appends the markers of decided transactions, starts watching new ones, and proposes to abort those that have
+    /// timed out.
     pub(crate) fn settle_transactions<D: Dir>(
         &mut self,
         cx: &Context<'_>,
@@ -107,51 +118,79 @@ impl ReplicaLeader {
         out: &mut Vec<Action<D>>,
     ) -> Result<(), LogError> {
         while let Some(id) = self.transactions.unchecked.pop_first() {
-            if let Some(open) = self.close_if_decided(cx, log, id)? {
-                let is_known = cx.transactions.status(open.key) == TransactionStatus::Open;
-                let producer = cx.transactions.producer(id).filter(|_| is_known);
-                let timeout = producer.map(|known| Duration::from_millis(known.timeout_ms.into()));
-                self.transactions
-                    .watch(id, cx.now, timeout.unwrap_or_default());
-                out.push(Action::WatchProducer(id));
-            }
+            let Some(transaction) = self.close_if_decided(cx, log, id)? else {
+                continue;
+            };
+
+            let is_open = cx.transactions.status(transaction.key) == TransactionStatus::Open;
+            let timeout = match cx.transactions.producer(id) {
+                Some(producer) if is_open => Duration::from_millis(producer.timeout_ms.into()),
+                // The image does not know the outcome, so the transaction is aborted immediately.
+                _ => Duration::ZERO,
+            };
+            self.transactions.watch(id, cx.now, timeout);
+            out.push(Action::WatchProducer(id));
         }
-        let watched = &mut self.transactions;
-        if watched.next_abort.is_none_or(|at| at > cx.now) {
-            return Ok(());
-        }
-        for (id, times) in watched
-            .times
-            .iter_mut()
-            .filter(|(_, times)| times.abort_at <= cx.now)
-        {
-            // The proposal may be lost.
-            times.abort_at = cx.now + timing.heartbeat_interval;
-            if let Some(open) = log.producers().open_transaction(*id) {
-                if cx.transactions.status(open.key) == TransactionStatus::Unknown {
-                    warn!(
-                        partition = log.name(), transaction = %open.key, from = %open.first_offset, to = %open.end,
-                        "the outcome of a transaction is no longer known: it is aborted, and its records here are lost"
-                    );
-                }
-                out.push(Action::AbortTransaction(open.key));
-            }
-        }
-        watched.next_abort = watched.times.values().map(|times| times.abort_at).min();
+
+        self.abort_expired_transactions(cx, log, timing, out);
         Ok(())
+    }
+
+    /// Proposes to abort the transactions that have been open for longer than their timeout (TX-9).
+    fn abort_expired_transactions<D: Dir>(
+        &mut self,
+        cx: &Context<'_>,
+        log: &PartitionLog<D>,
+        timing: &Timing,
+        out: &mut Vec<Action<D>>,
+    ) {
+        let transactions = &mut self.transactions;
+        if transactions.next_abort.is_none_or(|at| at > cx.now) {
+            return;
+        }
+
+        for (id, times) in &mut transactions.times {
+            if times.abort_at > cx.now {
+                continue;
+            }
+            // Schedule a retry, because the proposal may be lost.
+            times.abort_at = cx.now + timing.heartbeat_interval;
+
+            let Some(transaction) = log.producers().open_transaction(*id) else {
+                continue;
+            };
+            if cx.transactions.status(transaction.key) == TransactionStatus::Unknown {
+                warn!(
+                    partition = log.name(), transaction = %transaction.key,
+                    from = %transaction.first_offset, to = %transaction.end,
+                    "the outcome of a transaction is no longer known: it is aborted, and its records here are lost"
+                );
+            }
+            out.push(Action::AbortTransaction(transaction.key));
+        }
+
+        transactions.next_abort = transactions
+            .times
+            .values()
+            .map(|times| times.abort_at)
+            .min();
     }
 }
 
 impl<D: Dir> Replica<D> {
-    /// The open transactions of a log that this replica leads, the earliest first. Each comes with the monotonic time since
-    /// which this leader knows it.
+    /// The open transactions in the log, earliest first, each with the monotonic time at which this leader first saw
+    /// it. Empty unless this replica leads.
     pub fn open_transactions(&self) -> Vec<(OpenTransaction, Duration)> {
         let Role::Leader(leader) = &self.role else {
             return Vec::new();
         };
+
         let times = &leader.transactions.times;
-        let open = self.log.producers().open_transactions();
-        open.filter_map(|it| Some((it, times.get(&it.key.producer())?.since)))
+        let transactions = self.log.producers().open_transactions();
+        transactions
+            .filter_map(|transaction| {
+                Some((transaction, times.get(&transaction.key.producer())?.since))
+            })
             .collect()
     }
 }

@@ -1,7 +1,18 @@
-//! The ISR protocol of one partition, as pure state machines: they take the time and events, and
-//! return actions. They use no sockets, clocks, tasks or locks, and touch files only through the
-//! partition's log and its `Dir`. So the simulator runs this very code. The rules (R) and
-//! invariants (I) named in the code are in README.md beside this file.
+//! Kafka's ISR replication protocol for one partition, as pure state machines.
+//!
+//! The state machines receive the time and [`Event`]s, and return [`Action`]s for the caller to carry out. They use no
+//! sockets, clocks, tasks or locks, and access files only through the partition's log. This lets the simulator run
+//! exactly the same code as the broker.
+//!
+//! The main types are:
+//! - [`Replica`], which owns the log of one partition and acts as its leader or as a follower. Start reading at
+//!   [`Replica::handle`] and [`Replica::settle`].
+//! - [`Hosting`], which decides from the metadata image which logs a node opens and deletes.
+//! - [`Beats`], the heartbeats that cover all partitions on a stream between two nodes.
+//! - [`ReadView`], which decides what a consumer may read.
+//!
+//! Comments cite rules (R, TX) and invariants (I) by number. This crate's README.md specifies them and defines the
+//! terms.
 
 mod beats;
 #[cfg(test)]

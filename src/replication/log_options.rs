@@ -1,17 +1,19 @@
-//! How a topic's settings become those of its logs.
+//! Derives the options of a log from its topic's settings.
 
 use quorate_config::TopicSettings;
 use quorate_log::LogOptions;
 
-/// The options for the logs of a topic. Retention deletes only closed segments, so segments are small in comparison to what
-/// the topic keeps (R15). Otherwise a topic that keeps 10 MB would take 1 GiB of each disk.
+/// Returns the options for the logs of a topic.
+///
+/// Retention deletes only closed segments, so segments are kept small relative to the retention limits (R15). Otherwise
+/// a topic that retains 10 MB would take 1 GiB on each disk.
 pub fn log_options(settings: &TopicSettings) -> LogOptions {
-    let keeps = |limit: Option<u64>| {
-        limit
-            .filter(|_| settings.cleanup.deletes)
-            .unwrap_or(u64::MAX)
+    let effective_limit = |limit: Option<u64>| match limit {
+        Some(limit) if settings.cleanup.deletes => limit,
+        _ => u64::MAX,
     };
-    let early_bytes = (keeps(settings.retention_bytes) / 4).max(LogOptions::EARLY_BYTES);
+    let early_bytes = (effective_limit(settings.retention_bytes) / 4).max(LogOptions::EARLY_BYTES);
+
     LogOptions {
         segment_bytes: settings.segment_bytes.min(early_bytes),
         segment_ms: if settings.cleanup.compacts {
@@ -20,7 +22,7 @@ pub fn log_options(settings: &TopicSettings) -> LogOptions {
         } else {
             settings.segment_ms
         },
-        early_ms: keeps(settings.retention_ms),
+        early_ms: effective_limit(settings.retention_ms),
         ..LogOptions::default()
     }
 }

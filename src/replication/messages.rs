@@ -1,4 +1,5 @@
-//! The messages between followers and leaders.
+//! The messages of the replication stream between a follower's node and a leader's node. The README describes the order
+//! in which they are exchanged.
 
 #![allow(missing_docs)] // Fields without a comment are named after what they hold.
 
@@ -10,15 +11,15 @@ use quorate_types::{BrokerEpoch, ErrorCode, LeaderEpoch, Offset, SubscriptionId,
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Subscribe {
     pub partition: TopicPartition,
-    /// A new id. Messages with older ids are void.
+    /// The ID of the new subscription. From now on, both ends ignore messages with earlier IDs.
     pub subscription: SubscriptionId,
     pub leader_epoch: LeaderEpoch,
     pub broker_epoch: BrokerEpoch,
     /// The follower's log end.
     pub fetch_offset: Offset,
-    /// The epoch of the follower's last record; `None` if it has no records.
+    /// The leader epoch of the follower's last record, or `None` if it has no records.
     pub last_fetched_epoch: Option<LeaderEpoch>,
-    /// What the follower's log may lack because of compaction (R20).
+    /// How far compaction has removed records from the follower's log (R20).
     pub compacted: Compacted,
     /// The free bytes of the follower's disk, if it is full. The leader then sends no records until
     /// the follower subscribes without this field.
@@ -34,9 +35,9 @@ pub struct Ack {
     pub leo: Offset,
     /// The end of the records that the follower has flushed to disk.
     pub flushed_leo: Offset,
-    /// The follower's log start, as far as it is on disk.
+    /// The follower's durable log start.
     pub log_start: Offset,
-    /// How far the follower's log is compacted.
+    /// The offset up to which the follower's log is compacted.
     pub clean_end: Offset,
 }
 
@@ -47,38 +48,39 @@ pub struct Unsubscribe {
     pub subscription: SubscriptionId,
 }
 
-/// Shows that a leader's node is alive, and which subscriptions of the follower's node it has (R5).
+/// One heartbeat for all partitions on a stream (R5). It summarizes the subscriptions that the leader's node has on
+/// that stream, so that the follower's node can confirm them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Beat {
-    /// Rises with each beat.
+    /// Increases with each beat.
     pub number: u64,
     /// The number of subscriptions on the stream.
     pub subscriptions: u64,
-    /// A checksum of their ids.
+    /// A checksum of the subscription IDs.
     pub checksum: u64,
 }
 
-/// The answer of a follower's node, sent after the acks that its replicas owed.
+/// The reply to a [`Beat`]. The follower's node sends it after all acks that were due.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BeatAnswer {
-    /// The beat's number.
+    /// The number of the beat.
     pub number: u64,
-    /// The follower has exactly the same subscriptions.
+    /// Whether the follower's node has exactly the same subscriptions.
     pub has_all: bool,
 }
 
-/// What a follower's node sends on its stream to a leader's node.
+/// A message from a follower's node to a leader's node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ToLeader {
-    /// To the leader of one partition.
+    /// A message for the leader of one partition.
     Replica(FollowerMessage),
     Beat(BeatAnswer),
 }
 
-/// What a leader's node sends on the stream of a follower's node.
+/// A message from a leader's node to a follower's node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ToFollower {
-    /// To the follower of one partition.
+    /// A message for the follower of one partition.
     Replica(LeaderMessage),
     Beat(Beat),
 }
@@ -91,36 +93,36 @@ pub enum FollowerMessage {
     Unsubscribe(Unsubscribe),
 }
 
-/// The histories agree, and records will follow.
+/// Confirms that the follower's log agrees with the leader's. Records follow.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Accepted {
     pub partition: TopicPartition,
     pub subscription: SubscriptionId,
     pub log_start: LogStart,
-    /// How far the leader's log is compacted (OPS-10).
+    /// The offset up to which the leader's log is compacted (OPS-10).
     pub clean_end: Offset,
 }
 
-/// Batches, byte for byte as in the leader's log.
+/// Carries batches, byte for byte as they are in the leader's log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Batches {
     pub partition: TopicPartition,
     pub subscription: SubscriptionId,
     pub high_watermark: Offset,
     pub log_start: LogStart,
-    /// The range that the batches cover. It begins at the follower's log end, and the next message continues at its
-    /// end. Offsets without a record were removed (S34).
+    /// The first offset of the range `from..to` that the batches cover. It is the follower's log end, and the next
+    /// message continues at `to`. Offsets in the range that have no record were removed by compaction (S34).
     pub from: Offset,
     pub to: Offset,
-    /// Whole batches; none if all records of the range were removed.
+    /// Whole batches. Empty if compaction has removed all records in the range.
     pub bytes: Bytes,
-    /// What may be missing in this range (R20). `None` if it is complete.
+    /// How far compaction has removed records from the leader's log (R20), or `None` if this range is unaffected.
     pub compacted: Option<Compacted>,
     /// Bytes appended to the leader's log since it was opened (OPS-9).
     pub appended_bytes: u64,
 }
 
-/// Sent to an idle follower, with the same positions as [`Batches`].
+/// Carries the leader's high watermark and log start when there are no batches to send.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Heartbeat {
     pub partition: TopicPartition,
@@ -129,18 +131,18 @@ pub struct Heartbeat {
     pub log_start: LogStart,
 }
 
-/// The histories diverge (R4).
+/// Tells a follower that its log diverges from the leader's (R4). Ends the subscription.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Diverged {
     pub partition: TopicPartition,
     pub subscription: SubscriptionId,
-    /// The leader's largest epoch ≤ the follower's; `None` if all its epochs are newer.
+    /// The leader's largest epoch that is not above the follower's last one, or `None` if all its epochs are newer.
     pub epoch: Option<LeaderEpoch>,
     /// The end of that epoch in the leader's log.
     pub end_offset: Offset,
 }
 
-/// The leader has already deleted the requested records.
+/// Tells a follower that the leader no longer has all the records that it needs (R15, R20). Ends the subscription.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OutOfRange {
     pub partition: TopicPartition,
@@ -148,7 +150,7 @@ pub struct OutOfRange {
     pub log_start: LogStart,
 }
 
-/// The leader refuses the subscription. The follower may try again later.
+/// Rejects or ends a subscription. The follower may try again later.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SubscriptionError {
     pub partition: TopicPartition,

@@ -8,8 +8,8 @@ use quorate_types::{LeaderEpoch, TopicPartition};
 
 use crate::events::{ProposalId, ProposalResult};
 
-/// The longest wait between two attempts, as a multiple of the first.
-const MAX_WAITS: u32 = 30;
+/// The maximum delay between two attempts, as a multiple of the initial delay.
+const MAX_BACKOFF_FACTOR: u32 = 30;
 
 struct OfflineReplica {
     retry_at: Duration,
@@ -24,9 +24,9 @@ struct OfflineReplica {
 }
 
 impl OfflineReplica {
-    fn postpone(&mut self, now: Duration, longest: Duration) {
+    fn postpone(&mut self, now: Duration, max_backoff: Duration) {
         self.retry_at = now + self.backoff;
-        self.backoff = (self.backoff * 2).min(longest);
+        self.backoff = (self.backoff * 2).min(max_backoff);
     }
 }
 
@@ -54,7 +54,7 @@ impl OfflineReplicas {
         }
     }
 
-    /// Adds a replica, or notes that another attempt to create or open its log has failed.
+    /// Records a failed attempt to create or open a replica's log, and schedules the next one.
     pub(crate) fn on_failure(
         &mut self,
         id: TopicPartition,
@@ -70,9 +70,10 @@ impl OfflineReplicas {
             report: Report::Due,
             elected_at: None,
         });
+
         replica.can_retry = can_retry;
         replica.reason = reason;
-        replica.postpone(now, self.backoff * MAX_WAITS);
+        replica.postpone(now, self.backoff * MAX_BACKOFF_FACTOR);
     }
 
     /// The error of the last attempt.
@@ -80,14 +81,15 @@ impl OfflineReplicas {
         self.replicas.get(id).map_or("", |replica| &replica.reason)
     }
 
-    /// The broker's registration reports this replica: no other report is due.
+    /// Marks a replica as reported, because the broker's registration lists it as damaged.
     pub(crate) fn set_reported(&mut self, id: &TopicPartition) {
         if let Some(replica) = self.replicas.get_mut(id) {
             replica.report = Report::Done;
         }
     }
 
-    /// Whether the replica is offline and must not be tried now: it is too early, or only a restart helps.
+    /// Whether the replica is offline and must not be retried now, because of its backoff or because it needs a
+    /// restart.
     pub(crate) fn must_wait(&self, id: &TopicPartition, now: Duration) -> bool {
         self.replicas
             .get(id)
@@ -100,33 +102,35 @@ impl OfflineReplicas {
             .is_some_and(|replica| !replica.can_retry)
     }
 
-    /// The quorum has named this replica leader at `epoch`. Returns whether that calls for a new report:
-    /// once per epoch, if only a restart helps.
+    /// Handles the election of an offline replica as the leader of `epoch`. Returns whether a new report is due, which
+    /// is the case once per epoch for a replica that needs a restart.
     pub(crate) fn on_elected(&mut self, id: &TopicPartition, epoch: LeaderEpoch) -> bool {
-        let offline = self.replicas.get_mut(id);
-        let broken = offline.filter(|replica| !replica.can_retry);
-        broken.is_some_and(|replica| {
-            let is_new = replica.elected_at < Some(epoch);
-            if is_new {
-                (replica.elected_at, replica.report) = (Some(epoch), Report::Due);
-            }
-            is_new
-        })
+        let Some(replica) = self.replicas.get_mut(id) else {
+            return false;
+        };
+        if replica.can_retry || replica.elected_at >= Some(epoch) {
+            return false;
+        }
+
+        replica.elected_at = Some(epoch);
+        replica.report = Report::Due;
+        true
     }
 
     /// The replicas that are to be retried or reported now.
     pub(crate) fn due(&self, now: Duration) -> Vec<TopicPartition> {
-        let due = self.replicas.iter().filter(|(_, replica)| {
+        let due_replicas = self.replicas.iter().filter(|(_, replica)| {
             replica.retry_at <= now && (replica.can_retry || matches!(replica.report, Report::Due))
         });
-        due.map(|(id, _)| *id).collect()
+        due_replicas.map(|(id, _)| *id).collect()
     }
 
-    /// Postpones a replica that is still due because nothing was tried.
+    /// Postpones a replica that is still due because no attempt could be made.
     pub(crate) fn postpone(&mut self, id: &TopicPartition, now: Duration) {
-        let offline = self.replicas.get_mut(id);
-        if let Some(replica) = offline.filter(|replica| replica.retry_at <= now) {
-            replica.postpone(now, self.backoff * MAX_WAITS);
+        if let Some(replica) = self.replicas.get_mut(id)
+            && replica.retry_at <= now
+        {
+            replica.postpone(now, self.backoff * MAX_BACKOFF_FACTOR);
         }
     }
 
@@ -136,8 +140,8 @@ impl OfflineReplicas {
             .is_some_and(|replica| matches!(replica.report, Report::Due))
     }
 
-    /// Begins a report and returns its proposal id. The ids count down from the maximum, so they differ from
-    /// those of the replica's own proposals.
+    /// Marks a report as in flight and returns its proposal ID. The IDs count down from the maximum, so they differ
+    /// from those of a replica's own proposals.
     pub(crate) fn begin_report(&mut self, id: &TopicPartition) -> ProposalId {
         let proposal = ProposalId(u64::MAX - self.proposals);
         self.proposals += 1;

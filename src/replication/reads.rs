@@ -1,6 +1,7 @@
-//! What a reader of a partition may see: only committed records (R10). It is told if the log no longer has what it has
-//! read (KIP-320), or if an unclean election has lost records that it would miss (R7). The broker and the simulator read
-//! logs by these rules.
+//! Decides what a consumer may read from a partition. Both the broker and the simulator read logs by these rules.
+//!
+//! A consumer sees only committed records (R10). It is notified if the log no longer has records that it has read
+//! (KIP-320), or if an unclean election has lost records that it would have read next (R7).
 
 #![allow(missing_docs)] // Fields without a comment are named after what they hold.
 
@@ -15,7 +16,7 @@ use crate::divergence::diverges_at;
 use crate::fetch::{FetchError, FetchPosition, ListedOffset, OffsetPosition};
 use crate::replica::{Replica, Role};
 
-/// What readers must know of a replica, as of its last step.
+/// The state of a replica that readers need, as of its last step. It is cheap to copy to other threads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ReadView {
     /// The leader epoch and its first offset, if this replica leads.
@@ -23,21 +24,22 @@ pub struct ReadView {
     /// The newest leader epoch that this replica knows.
     pub leader_epoch: LeaderEpoch,
     pub log_start: Offset,
-    /// If this replica leads: no later leader has records below it (R15).
+    /// See [`Replica::settled_start`]. Zero unless this replica leads.
     pub settled_start: Offset,
     pub log_end: Offset,
     pub high_watermark: Offset,
-    /// Every transaction with records below it has a marker (TX-6).
+    /// The last stable offset: every transaction with records below it has a marker (TX-6).
     pub last_stable: Offset,
     /// Only markers, and the records of aborted and open transactions, follow this offset.
     pub records_end: Offset,
-    /// Whether a read may meet transaction markers.
+    /// Whether a read may encounter transaction markers.
     pub has_markers: bool,
-    /// Leader epoch of the last unclean election, and the newest loss on record.
+    /// The leader epoch of the last unclean election, and the newest loss that has been reported.
     pub unclean: Option<(LeaderEpoch, Option<DataLoss>)>,
 }
 
-/// The past of a log. Complete while its replica leads, if it is taken at every [`Action::PublishHistory`].
+/// The leader epochs and data losses of a log. While the replica leads, this stays complete if it is taken anew at
+/// every [`Action::PublishHistory`].
 ///
 /// [`Action::PublishHistory`]: crate::Action::PublishHistory
 #[derive(Debug, Clone, Default)]
@@ -52,13 +54,13 @@ pub struct ReadHistory {
 pub enum Readable {
     /// The records below this offset, if there are any.
     UpTo(Offset),
-    /// Nothing, because the reader has read records that this log does not have: the last epoch that both have, and its
-    /// end offset here.
+    /// Nothing, because the reader has read records that this log does not have. Holds the last epoch that both have,
+    /// and its end offset in this log.
     Diverging(LeaderEpoch, Offset),
 }
 
 impl<D: Dir> Replica<D> {
-    /// What readers must know of this replica now.
+    /// The current state of this replica, for readers.
     pub fn read_view(&self) -> ReadView {
         let (leading, role_epoch) = match &self.role {
             Role::Leader(leader) => (Some((leader.epoch, leader.epoch_start)), Some(leader.epoch)),
@@ -67,6 +69,7 @@ impl<D: Dir> Replica<D> {
         };
         let registration = self.view.as_ref().map(|view| &view.registration);
         let log = &self.log;
+
         ReadView {
             leading,
             leader_epoch: role_epoch.or(log.last_epoch()).unwrap_or_default(),
@@ -81,24 +84,27 @@ impl<D: Dir> Replica<D> {
             },
             records_end: log.producers().records_end(),
             has_markers: log.producers().markers_end() > log.start().batch,
-            unclean: registration
-                .and_then(|known| Some((known.unclean_epoch?, known.losses.last().copied()))),
+            unclean: registration.and_then(|registration| {
+                Some((
+                    registration.unclean_epoch?,
+                    registration.losses.last().copied(),
+                ))
+            }),
         }
     }
 
-    /// The past of this replica's log.
+    /// The current history of this replica's log, for readers.
     pub fn read_history(&self) -> ReadHistory {
         let registration = self.view.as_ref().map(|view| &view.registration);
         ReadHistory {
             epochs: self.log.epochs().clone(),
-            losses: registration.map_or_else(Vec::new, |known| known.losses.clone()),
+            losses: registration.map_or_else(Vec::new, |registration| registration.losses.clone()),
         }
     }
 }
 
 impl ReadView {
-    /// Checks that this replica leads, at the epoch that the caller expects if it names one. Returns the epoch and its
-    /// first offset.
+    /// Checks that this replica leads, in the `expected` epoch if there is one. Returns the epoch and its first offset.
     ///
     /// # Errors
     /// [`FetchError::FencedEpoch`], [`FetchError::UnknownEpoch`] or [`FetchError::NotLeader`].
@@ -114,7 +120,7 @@ impl ReadView {
         }
     }
 
-    /// Where reads end.
+    /// The offset at which reads with this isolation level end.
     pub fn end_for(&self, isolation: Isolation) -> Offset {
         match isolation {
             Isolation::Committed => self.last_stable,
@@ -122,8 +128,8 @@ impl ReadView {
         }
     }
 
-    /// The offset up to which lag is counted: where reads end, without the markers and aborted records directly before that
-    /// (TX-7).
+    /// The offset up to which lag is counted. It is where reads end, but excludes any markers and aborted records
+    /// directly before that point (TX-7).
     pub fn lag_end(&self, isolation: Isolation) -> Offset {
         let end = self.end_for(isolation);
         if end > self.last_stable {
@@ -143,37 +149,50 @@ impl ReadView {
         history: impl FnOnce() -> H,
     ) -> Result<Readable, FetchError> {
         self.check_leading(position.current_epoch)?;
-        let (offset, last) = (position.offset, position.last_fetched_epoch);
-        let (log_start, log_end) = (self.log_start, self.log_end);
+
+        let offset = position.offset;
+        let last_epoch = position.last_fetched_epoch;
+        let log_start = self.log_start;
+        let log_end = self.log_end;
         let mut up_to = if is_injected(Bug::ReadUncommitted) {
             log_end
         } else {
             self.end_for(position.isolation)
         };
-        if last.is_some() || self.unclean.is_some() {
-            let past = history();
-            let divergence = last
-                .filter(|_| !is_injected(Bug::MissDivergence))
-                .and_then(|epoch| diverges_at(&past.epochs, epoch, offset, log_start, log_end));
+
+        if last_epoch.is_some() || self.unclean.is_some() {
+            let history = history();
+            let divergence = match last_epoch {
+                Some(epoch) if !is_injected(Bug::MissDivergence) => {
+                    diverges_at(&history.epochs, epoch, offset, log_start, log_end)
+                }
+                _ => None,
+            };
+
             if let Some((unclean_epoch, _)) = self.unclean
                 && !position.ignores_losses
                 && !is_injected(Bug::HideLosses)
             {
-                if let Some(known) = position.seen_epoch.max(last) {
+                if let Some(reader_epoch) = position.seen_epoch.max(last_epoch) {
                     let end = divergence.map(|(_, end)| end);
-                    let stop = past.check_losses(unclean_epoch, known, offset, end)?;
-                    up_to = stop.map_or(up_to, |lost| lost.min(up_to));
+                    if let Some(loss_start) =
+                        history.check_losses(unclean_epoch, reader_epoch, offset, end)?
+                    {
+                        up_to = up_to.min(loss_start);
+                    }
                 }
                 if offset > log_end
-                    && let Some(lost) = past.loss_beyond_end(offset)
+                    && let Some(error) = history.loss_beyond_end(offset)
                 {
-                    return Err(lost);
+                    return Err(error);
                 }
             }
+
             if let Some((Some(epoch), end)) = divergence {
                 return Ok(Readable::Diverging(epoch, end));
             }
         }
+
         if offset < log_start || offset > log_end {
             return Err(FetchError::OutOfRange {
                 offset,
@@ -181,10 +200,15 @@ impl ReadView {
                 log_end: self.high_watermark,
             });
         }
+
+        assert!(
+            up_to <= self.high_watermark || is_injected(Bug::ReadUncommitted),
+            "a consumer would read uncommitted records"
+        );
         Ok(Readable::UpTo(up_to))
     }
 
-    /// Where the committed records end.
+    /// The end of the committed records.
     ///
     /// # Errors
     /// [`FetchError::OffsetNotAvailable`] while a new leader does not know it (R10), or [`FetchError::NotLeader`].
@@ -196,7 +220,8 @@ impl ReadView {
         Ok(self.high_watermark)
     }
 
-    /// The answer to an offset lookup. `found` is the record that a lookup by time has found below the end of reads.
+    /// The result of an offset lookup. For a lookup by time, `record` is the offset and timestamp of the readable
+    /// record that was found, if any.
     ///
     /// # Errors
     /// Those of [`Self::latest`].
@@ -204,19 +229,20 @@ impl ReadView {
         &self,
         position: OffsetPosition,
         isolation: Isolation,
-        found: Option<(Offset, Timestamp)>,
+        record: Option<(Offset, Timestamp)>,
     ) -> Result<ListedOffset, FetchError> {
-        let offset = match (position, found) {
+        let offset = match (position, record) {
             (OffsetPosition::Earliest, _) => Some(self.log_start),
             (_, Some((offset, _))) => Some(offset),
             (OffsetPosition::Latest, None) => Some(self.latest()?.min(self.end_for(isolation))),
             (OffsetPosition::RecordsEnd, None) => Some(self.latest()?.min(self.lag_end(isolation))),
-            // There may be committed records above the high watermark.
+            // No record was found, but a new leader may have committed records above its high watermark.
             (_, None) => self.latest().map(|_| None)?,
         };
+
         Ok(ListedOffset {
             offset,
-            timestamp: found.map(|(_, timestamp)| timestamp),
+            timestamp: record.map(|(_, timestamp)| timestamp),
             leader_epoch: self.leader_epoch,
         })
     }
@@ -233,39 +259,46 @@ impl ReadView {
         history: &ReadHistory,
     ) -> Result<Option<(LeaderEpoch, Offset)>, FetchError> {
         let (leader_epoch, _) = self.check_leading(expected)?;
-        let end = || history.epochs.end_offset_for_client(epoch, self.log_end);
-        Ok((epoch <= leader_epoch).then(end).flatten())
+        if epoch > leader_epoch {
+            return Ok(None);
+        }
+        Ok(history.epochs.end_offset_for_client(epoch, self.log_end))
     }
 }
 
 impl ReadHistory {
-    /// Checks whether a loss concerns a reader at `offset`. `epoch` is that of the last unclean election, and `known` the
-    /// newest leader epoch that the reader knows. `diverges_at` is set if it has read records that the log does not have.
-    /// Returns where the next read must end, so that the reader cannot pass a lost range without being told.
+    /// Checks whether a data loss affects a reader at `offset`. Returns where the next read must end, so that the
+    /// reader cannot pass a lost range without being notified.
+    ///
+    /// `epoch` is that of the last unclean election, and `reader_epoch` is the newest leader epoch that the reader
+    /// knows. `diverges_at` is set if the reader has read records that the log does not have.
     ///
     /// # Errors
     /// [`FetchError::DataLoss`] with the range that is lost for this reader.
     fn check_losses(
         &self,
         epoch: LeaderEpoch,
-        known: LeaderEpoch,
+        reader_epoch: LeaderEpoch,
         offset: Offset,
         diverges_at: Option<Offset>,
     ) -> Result<Option<Offset>, FetchError> {
-        if epoch <= known {
+        if epoch <= reader_epoch {
             return Ok(None);
         }
-        let unknown = self.losses.iter().filter(|loss| loss.epoch > known);
-        let end = unknown.clone().filter_map(|loss| loss.to).max();
+
+        let new_losses = self.losses.iter().filter(|loss| loss.epoch > reader_epoch);
+        let loss_start = new_losses.clone().map(|loss| loss.from).min();
+        let loss_end = new_losses.filter_map(|loss| loss.to).max();
+
         if let Some(divergence) = diverges_at {
-            // The reader has read lost records, so they existed, even if no replica has reported the loss
-            // yet. Offsets that it has not read may have new records by now, too.
-            let reported = unknown.map(|loss| loss.from).min();
-            let from = divergence.min(offset).min(reported.unwrap_or(divergence));
-            let to = end.unwrap_or_default().max(offset).max(from.plus(1));
+            // The reader has read lost records, which proves the loss even if no replica has reported it yet. Offsets
+            // that it has not read may also have new records by now.
+            let from = divergence.min(offset).min(loss_start.unwrap_or(divergence));
+            let to = loss_end.unwrap_or_default().max(offset).max(from.plus(1));
             return Err(FetchError::DataLoss { epoch, from, to });
         }
-        let (Some(to), Some(from)) = (end, unknown.map(|loss| loss.from).min()) else {
+
+        let (Some(from), Some(to)) = (loss_start, loss_end) else {
             return Ok(None);
         };
         if offset < from {
@@ -281,11 +314,12 @@ impl ReadHistory {
         Ok(None)
     }
 
-    /// The loss that explains why a reader's offset is beyond the end of the log, also if it sends no epochs.
+    /// The loss that explains why a reader's offset is beyond the end of the log, if any. This also works for readers
+    /// that send no epochs.
     fn loss_beyond_end(&self, offset: Offset) -> Option<FetchError> {
         let loss = self.losses.last()?;
-        let lost = loss.from <= offset && loss.to.is_none_or(|to| offset <= to);
-        lost.then(|| FetchError::DataLoss {
+        let is_lost = loss.from <= offset && loss.to.is_none_or(|to| offset <= to);
+        is_lost.then(|| FetchError::DataLoss {
             epoch: loss.epoch,
             from: loss.from,
             to: loss.to.unwrap_or(offset).max(offset),

@@ -1,20 +1,21 @@
-//! What a replica knows about damaged segments of its log (R13).
+//! The state that a replica keeps about damaged segments of its log (R13).
 
 use std::time::Duration;
 
 use quorate_log::Damage;
 use quorate_types::Offset;
 
-/// A segment in which the last repairs have found no damage.
+/// A segment that was reported as damaged, but in which repairs found nothing wrong.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct IntactSegment {
     pub(crate) base: Offset,
+    /// The number of consecutive repairs that found no damage.
     pub(crate) times: u32,
-    /// Reports do not count before this time.
+    /// Further reports about this segment are ignored until this time.
     pub(crate) until: Duration,
 }
 
-/// A repair that has not ended.
+/// A repair that is waiting to start, or is running.
 pub(crate) struct PendingRepair {
     pub(crate) damage: Damage,
     pub(crate) since: Duration,

@@ -1,4 +1,7 @@
-//! One replica of a partition: its log, its role, and the events that it handles.
+//! One replica of a partition: its log, its role, and the dispatch of its events.
+//!
+//! A step has two halves. [`Replica::handle`] applies an event to the state, and [`Replica::settle`] does everything
+//! that follows from the new state. The logic of the two roles is in [`ReplicaLeader`] and [`ReplicaFollower`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,21 +25,21 @@ use crate::retention::RetentionCheck;
 use crate::view::PartitionView;
 
 pub(crate) enum Role {
-    /// It neither leads nor follows, see [`Status::Idle`].
+    /// The replica neither leads nor follows. See [`Status::Idle`].
     Idle,
     Leader(Box<ReplicaLeader>),
     Follower(Box<ReplicaFollower>),
-    /// The disk failed at this leader epoch. Until the next one, nothing is appended or
-    /// acknowledged (R13).
+    /// The disk failed in this leader epoch. The replica appends and acknowledges nothing until it has recovered (R13).
     Failed(LeaderEpoch),
-    /// The log contradicts committed records (R4). The replica stops until the process restarts.
+    /// The log contradicts committed records (R4) or cannot be repaired while the process runs. The replica stays
+    /// stopped until the process restarts.
     Damaged,
 }
 
-/// A report to the quorum. It is sent again until the quorum has decided on it.
+/// A command by which a replica reports a problem. It is resent until the quorum has decided on it.
 pub(crate) struct QuorumReport {
     pub(crate) command: Command,
-    /// The id of the current attempt; `None` while the report waits for a retry.
+    /// The ID of the current attempt, or `None` while the report waits for a retry.
     pub(crate) id: Option<ProposalId>,
     pub(crate) retry_at: Duration,
 }
@@ -52,48 +55,49 @@ pub struct Replica<D: Dir> {
     pub(crate) quorum_report: Option<QuorumReport>,
     /// When the current flush started.
     pub(crate) flushing_since: Option<Duration>,
-    /// Since when `acks=all` waits for this leader's disk alone, as of the last tick.
-    pub(crate) holds_back_since: Option<Duration>,
+    /// Since when `acks=all` writes have been waiting only for this leader's disk, as of the last tick.
+    pub(crate) own_disk_delay_since: Option<Duration>,
     /// When the last flush started.
     pub(crate) flushed_at: Duration,
     /// When the log's positions began to differ from its last checkpoint.
     pub(crate) checkpoint_lags_since: Option<Duration>,
-    /// When the current round of counting the producers' silence began (R11); `None` before the
-    /// first tick.
-    pub(crate) silence_round_since: Option<Duration>,
-    /// When a log whose disk failed may be truncated and used again.
+    /// When the current round of producer expiration began (R11), or `None` before the first round.
+    pub(crate) producer_round_since: Option<Duration>,
+    /// Delays the recovery of a log whose disk has failed repeatedly.
     pub(crate) disk_backoff: DiskBackoff,
-    /// The last leader epoch at which it was elected although it is damaged.
+    /// The last leader epoch in which this replica was elected despite being damaged.
     pub(crate) elected_damaged_at: Option<LeaderEpoch>,
-    /// When it last resigned because of its disk.
+    /// When this replica last resigned because of its disk.
     pub(crate) resigned_at: Option<Duration>,
-    /// How often it has resigned since writes last worked, because its followers did not reach it.
+    /// The number of times that this replica has resigned because it was cut off from its followers, since the ISR last
+    /// met the effective minimum.
     pub(crate) isolated_resignations: u32,
-    /// The image for which this replica last reported to the quorum what an unclean election lost.
+    /// The index of the image on which this replica based its last report of data loss (R7).
     pub(crate) loss_reported_at: Option<RaftIndex>,
-    /// The last logged read error of the only in-sync replica.
+    /// The last read error that was logged while this was the only in-sync replica. Repetitions are not logged.
     pub(crate) logged_read_error: Option<String>,
     pub(crate) me: NodeId,
     pub(crate) counters: Arc<NodeCounters>,
-    /// Followers that subscribed at a leader epoch that this node's image does not show yet. They are
-    /// answered when a newer image arrives.
+    /// Subscriptions with a leader epoch that this node's image does not show yet. They are held until the image has
+    /// caught up.
     pub(crate) parked: BTreeMap<NodeId, (StreamId, Subscribe)>,
     pub(crate) next_deadline: Option<Duration>,
-    /// When it last got an [`Event::Tick`].
+    /// When the last [`Event::Tick`] arrived.
     pub(crate) ticked_at: Duration,
     pub(crate) retention: RetentionCheck,
     pub(crate) compaction: CompactionCheck,
     pub(crate) repair: Option<PendingRepair>,
-    /// The first segment that could not be repaired. Records from there on do not count once this replica is out of the ISR.
+    /// The base offset of the first segment that could not be repaired. Once this replica is out of the ISR and ELR, it
+    /// truncates its log to this offset.
     pub(crate) damaged_from: Option<Offset>,
-    /// The segment that the last repair has found intact.
-    pub(crate) found_intact: Option<IntactSegment>,
-    /// A checksum of the subscriptions that the node's [`Beats`](crate::Beats) know.
-    pub(crate) known_subscriptions: u64,
+    /// The segment in which the last repair found no damage.
+    pub(crate) intact_segment: Option<IntactSegment>,
+    /// A checksum of the subscriptions that were last passed to the node's [`Beats`](crate::Beats).
+    pub(crate) subscriptions_checksum: u64,
 }
 
 impl<D: Dir> Replica<D> {
-    /// A replica without a role.
+    /// Creates a replica without a role. It takes one when it receives an [`Event::View`].
     pub fn new(
         me: NodeId,
         id: TopicPartition,
@@ -107,14 +111,14 @@ impl<D: Dir> Replica<D> {
             timing,
             role: Role::Idle,
             view: None,
-            // Outcomes may still arrive for an earlier replica of this partition.
+            // Outcomes may still arrive for an earlier replica of this partition, so each has its own range of IDs.
             next_proposal: ProposalId(counters.next_id() << 32),
             quorum_report: None,
             flushing_since: None,
-            holds_back_since: None,
+            own_disk_delay_since: None,
             flushed_at: Duration::ZERO,
             checkpoint_lags_since: None,
-            silence_round_since: None,
+            producer_round_since: None,
             disk_backoff: DiskBackoff::default(),
             elected_damaged_at: None,
             resigned_at: None,
@@ -130,8 +134,8 @@ impl<D: Dir> Replica<D> {
             compaction: CompactionCheck::default(),
             repair: None,
             damaged_from: None,
-            found_intact: None,
-            known_subscriptions: 0,
+            intact_segment: None,
+            subscriptions_checksum: 0,
         }
     }
 
@@ -145,7 +149,7 @@ impl<D: Dir> Replica<D> {
         self.log.set_options(options);
     }
 
-    /// Gives up the role and answers all waiting requests, because the replica will be removed.
+    /// Gives up the role and fails all waiting requests. Call this before the replica is removed.
     pub fn abandon(&mut self, out: &mut Vec<Action<D>>) {
         self.leave_role(out);
     }
@@ -161,6 +165,11 @@ impl<D: Dir> Replica<D> {
             Role::Follower(follower) => Some(follower.leader),
             _ => None,
         }
+    }
+
+    /// The leader epoch in the newest view, or `None` before the first one.
+    pub(crate) fn leader_epoch(&self) -> Option<LeaderEpoch> {
+        Some(self.view.as_ref()?.registration.leader_epoch)
     }
 
     /// The replica's current role.
@@ -188,8 +197,8 @@ impl<D: Dir> Replica<D> {
         self.settle(cx, out);
     }
 
-    /// Handles one event without [`Self::settle`]. The caller must settle after one or more events,
-    /// and before it shows any state of this replica to others.
+    /// Handles one event without settling. After one or more events, the caller must call [`Self::settle`] before it
+    /// publishes any state of this replica.
     pub fn handle(&mut self, cx: &Context<'_>, event: Event, out: &mut Vec<Action<D>>) {
         match event {
             Event::View(view) => self.on_view(cx, view, out),
@@ -202,11 +211,13 @@ impl<D: Dir> Replica<D> {
                 self.on_follower_message(cx, stream, from, message, out);
             }
             Event::FollowerStreamClosed { stream } => {
-                self.parked.retain(|_, (parked, _)| *parked != stream);
+                self.parked
+                    .retain(|_, (parked_stream, _)| *parked_stream != stream);
                 if let Role::Leader(leader) = &mut self.role {
                     leader.on_stream_closed(cx, self.log.log_end(), stream);
                 }
             }
+            // The next call to `settle` pushes more records.
             Event::StreamWritable { .. } => {}
             Event::FromLeader { from, message } => self.on_leader_message(cx, from, message, out),
             Event::LeaderStreamOpened { leader } => {
@@ -220,10 +231,10 @@ impl<D: Dir> Replica<D> {
                     follower.on_stream_closed(&timing, cx.now);
                 }
             }
-            // It belongs to a log that this partition had here before a move.
-            Event::Flushed(done) if done.log != self.log.instance() => {}
-            Event::Flushed(done) => self.on_flush(cx, done, out),
-            Event::Read(done) => self.on_read(cx, done, out),
+            // The flush belongs to an earlier log of this partition, which a move has removed from this node.
+            Event::Flushed(flush) if flush.log != self.log.instance() => {}
+            Event::Flushed(flush) => self.on_flush(cx, flush, out),
+            Event::Read(read) => self.on_read(cx, read, out),
             Event::Unreadable(damage) => self.on_unreadable(cx, damage, out),
             Event::HeartbeatDue { stream } => {
                 if let Role::Leader(leader) = &mut self.role {
@@ -252,6 +263,7 @@ impl<D: Dir> Replica<D> {
 
     fn tick(&mut self, cx: &Context<'_>, out: &mut Vec<Action<D>>) {
         self.ticked_at = cx.now;
+
         match &mut self.role {
             Role::Leader(leader) => {
                 leader.expire(cx.now, out);
@@ -260,15 +272,18 @@ impl<D: Dir> Replica<D> {
             Role::Follower(follower) => follower.check_space(&self.log, cx.now),
             Role::Idle | Role::Failed(_) | Role::Damaged => {}
         }
+
         if !cx.has_just_resumed(&self.timing) {
             self.resign_if_flush_hangs(cx.now);
             self.resign_if_cut_off(cx);
         }
+
         self.checkpoint_if_due(cx, out);
         self.give_up_repair(cx, out);
         self.age_producers(cx.now);
-        // The image may have arrived before the quorum's answer, or the disk may have free space
-        // again.
+
+        // Retry the recovery of a failed log. The image may have arrived before the quorum's response to the report, or
+        // the disk may have free space again.
         if matches!(self.role, Role::Failed(_))
             && self.quorum_report.is_none()
             && self.disk_backoff.is_over(cx.now)
@@ -278,16 +293,16 @@ impl<D: Dir> Replica<D> {
         }
     }
 
-    /// Ends the current round of counting the producers' silence when its time is over. It ends at
-    /// most one round: while the process was paused, producers may have written records that have
-    /// not arrived here yet.
+    /// Ends the current round of producer expiration if its time is over (R11). At most one round ends per call,
+    /// because while this process was paused, producers may have written records that have not arrived here yet.
     fn age_producers(&mut self, now: Duration) {
-        let since = *self.silence_round_since.get_or_insert(now);
+        let since = *self.producer_round_since.get_or_insert(now);
         let round = self.timing.producer_id_expiration / u32::from(SILENT_ROUNDS);
         if now.saturating_sub(since) < round {
             return;
         }
-        self.silence_round_since = Some(now);
+
+        self.producer_round_since = Some(now);
         let forgotten = self.log.age_producers();
         if forgotten > 0 {
             debug!(
@@ -297,10 +312,12 @@ impl<D: Dir> Replica<D> {
         }
     }
 
-    /// Runs after every change. It appends transaction markers, proposes ISR changes, advances the high watermark, answers
-    /// requests, sends records to followers or an ack to the leader, subscribes, and starts the
-    /// next flush. It depends only on the current state, so one call can follow several events and
-    /// send one message for all of them.
+    /// Does everything that follows from the current state.
+    ///
+    /// A leader appends transaction markers, proposes ISR changes, advances the high watermark, responds to producers
+    /// and pushes records. A follower subscribes or sends an ack. Both start the next flush and any cleanup that is
+    /// due. The result depends only on the state, so one call can follow several events and send one message for all of
+    /// them.
     pub fn settle(&mut self, cx: &Context<'_>, out: &mut Vec<Action<D>>) {
         if let Role::Leader(leader) = &mut self.role
             && let Err(error) = leader.settle_transactions(cx, &mut self.log, &self.timing, out)
@@ -308,9 +325,11 @@ impl<D: Dir> Replica<D> {
             self.on_disk_failure(cx, &error.to_string(), out);
         }
         self.log.note_committed_markers();
+
         self.expire_records(cx, out);
         self.compact_if_due(cx, out);
         self.repair_if_possible(cx, out);
+
         match &mut self.role {
             Role::Leader(leader) => {
                 leader.propose_isr(
@@ -321,27 +340,31 @@ impl<D: Dir> Replica<D> {
                     &mut self.next_proposal,
                     out,
                 );
+
                 if leader.advance_high_watermark(cx, &mut self.log, &self.timing) {
                     leader.acknowledge(&self.log, out);
                 }
                 leader.acknowledge_flushed(&self.log, out);
+
                 leader.settle_start(&self.log);
                 leader.push(cx, self.id, &self.log, &self.timing, &self.counters, out);
             }
             Role::Follower(follower) => {
                 follower.ack_if_due(cx, self.id, &self.log, &self.timing, out);
-                if follower.subscribes_at(cx, &self.timing) <= cx.now {
+                if follower.next_subscribe_at(cx, &self.timing) <= cx.now {
                     let subscription = SubscriptionId::new(self.counters.next_id());
                     follower.subscribe(cx, self.id, &self.log, subscription, out);
                 }
             }
             Role::Idle | Role::Failed(_) | Role::Damaged => {}
         }
+
         self.report_unclean_start(cx);
         self.send_quorum_report(cx.now, out);
         self.start_flush(cx.now, out);
+
         if !self.log.producers().is_empty() {
-            self.silence_round_since.get_or_insert(cx.now);
+            self.producer_round_since.get_or_insert(cx.now);
         }
         self.set_deadline(cx);
     }

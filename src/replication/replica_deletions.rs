@@ -1,5 +1,5 @@
-//! Deletes old records: expired ones, and those that somebody asks to delete. The leader does it, and its followers follow
-//! its log start (R15).
+//! Deletes old records, because they have expired or on a client's request (R15). The leader raises its log start, and
+//! its followers adopt it.
 
 use quorate_log::{Dir, LogStart, PartitionLog};
 use quorate_types::{Bug, LeaderEpoch, NodeId, Offset, is_injected};
@@ -9,12 +9,15 @@ use crate::confirmation::PendingCleanup;
 use crate::events::{Action, Context};
 use crate::leader::ReplicaLeader;
 use crate::replica::{Replica, Role};
-use crate::retention::{RETRY, RetentionCheck, Seen, find_expired, limits, pause, retention_time};
+use crate::retention::{
+    RETRY_DELAY, RetentionCheck, RetentionInputs, check_delay, find_expired, limits, retention_time,
+};
 
 impl<D: Dir> Replica<D> {
-    /// Deletes the expired records if this replica leads. By their number of bytes, segments expire when another one was
-    /// closed. By their age, they expire at a look every few minutes, as in Kafka: records that were written with old
-    /// timestamps stay for that time.
+    /// Deletes the expired records if this replica leads.
+    ///
+    /// The size limit is checked whenever a segment is closed. The age limit is checked every few minutes, as in Kafka,
+    /// so records that were written with old timestamps stay for that long.
     pub(crate) fn expire_records(&mut self, cx: &Context<'_>, out: &mut Vec<Action<D>>) {
         self.delete_if_confirmed(cx, out);
         if self.retention.pending.is_none() {
@@ -28,39 +31,58 @@ impl<D: Dir> Replica<D> {
         let Role::Leader(leader) = &self.role else {
             return;
         };
+
         let settings = &leader.view.settings;
-        let seen = Seen {
+        let inputs = RetentionInputs {
             epoch: leader.epoch,
             active: self.log.active_segment(),
             log_start: self.log.log_start(),
             limits: limits(settings),
         };
         let is_due = self.retention.next.is_some_and(|at| at <= cx.now);
-        if self.retention.seen == Some(seen) && !is_due {
+        if self.retention.inputs == Some(inputs) && !is_due {
             return;
         }
-        let before = self.retention.seen.replace(seen);
-        let is_planned = !is_due
-            && before.is_some_and(|last| (last.epoch, last.limits) == (seen.epoch, seen.limits));
-        let planned = self.retention.next.take().filter(|_| is_planned);
-        if seen.limits == (None, None) {
+
+        let old_inputs = self.retention.inputs.replace(inputs);
+        let keeps_schedule = !is_due
+            && old_inputs
+                .is_some_and(|old| old.epoch == inputs.epoch && old.limits == inputs.limits);
+        if !keeps_schedule {
+            self.retention.next = None;
+        }
+        if inputs.limits == (None, None) {
+            self.retention.next = None;
             return;
         }
+
         let time = retention_time(cx, &self.timing);
-        // A segment whose timestamps are in the future gets this time as its age for good, so it must not be a slow clock's.
+        let time_for_age = if is_due { time } else { None };
+        // A segment with timestamps in the future is permanently dated to the time given here, which must therefore not
+        // come from a slow clock.
         let segments = self.log.reader().segments(cx.time());
-        let by_age = time.filter(|_| is_due);
-        let committed = self.log.last_stable().min(self.log.flushed_end());
-        let ends = (self.log.log_end(), committed);
-        let expired = find_expired(&segments, ends, settings, by_age);
-        let next = expired
+        let committed_end = self.log.last_stable().min(self.log.flushed_end());
+        let expired = find_expired(
+            &segments,
+            self.log.log_end(),
+            committed_end,
+            settings,
+            time_for_age,
+        );
+
+        let (retention_ms, _) = inputs.limits;
+        let expiry_at = expired
             .next
-            .map(|at| cx.now + pause(at, time, seen.limits.0));
-        let retry = expired.is_uncommitted.then(|| cx.now + RETRY);
-        self.retention.next = planned.into_iter().chain(next).chain(retry).min();
+            .map(|at| cx.now + check_delay(at, time, retention_ms));
+        let retry_at = expired.is_uncommitted.then(|| cx.now + RETRY_DELAY);
+        self.retention.next = [self.retention.next, expiry_at, retry_at]
+            .into_iter()
+            .flatten()
+            .min();
+
         if expired.before > self.log.log_start() {
             let deletion = PendingCleanup::new(expired.before, cx.now);
-            self.retention.pending = Some(match by_age {
+            self.retention.pending = Some(match time_for_age {
                 Some(_) => deletion,
                 // Producers could fill the disk while a deletion by size waits for the next heartbeat.
                 None => deletion.with_tolerance(self.timing.session_timeout),
@@ -68,20 +90,20 @@ impl<D: Dir> Replica<D> {
         }
     }
 
-    /// Carries out the planned deletion once the controller has confirmed the settings (R21). Drops it if the leadership or the
-    /// limits have changed.
+    /// Carries out the planned deletion once the controller has confirmed the settings (R21). Drops it if the
+    /// leadership or the limits have changed.
     fn delete_if_confirmed(&mut self, cx: &Context<'_>, out: &mut Vec<Action<D>>) {
         let Role::Leader(leader) = &self.role else {
             self.retention = RetentionCheck::default();
             return;
         };
-        let (Some(deletion), Some(seen)) = (&mut self.retention.pending, self.retention.seen)
+        let (Some(deletion), Some(inputs)) = (&mut self.retention.pending, self.retention.inputs)
         else {
             return;
         };
 
         let settings = &leader.view.settings;
-        if seen.epoch != leader.epoch || seen.limits != limits(settings) {
+        if inputs.epoch != leader.epoch || inputs.limits != limits(settings) {
             self.retention.pending = None;
             return;
         }
@@ -91,11 +113,11 @@ impl<D: Dir> Replica<D> {
 
         let start = deletion.end;
         self.retention.pending = None;
-        self.delete_before(cx, seen.epoch, LogStart::at_batch(start), out);
+        self.delete_before(cx, inputs.epoch, LogStart::at_batch(start), out);
         debug!(partition = self.log.name(), %start, "deleted expired records");
     }
 
-    /// Deletes the records before a new log start, if this replica leads at `epoch`.
+    /// Deletes the records before a new log start, if this replica leads in `epoch`.
     pub(crate) fn delete_before(
         &mut self,
         cx: &Context<'_>,
@@ -110,8 +132,8 @@ impl<D: Dir> Replica<D> {
         }
     }
 
-    /// If this replica leads: an offset below which no later leader has records, unless an unclean election makes it
-    /// leader (R15).
+    /// The log start that every replica that can be elected has on disk (R15). No later leader has records below it,
+    /// except after an unclean election. `None` unless this replica leads.
     pub fn settled_start(&self) -> Option<Offset> {
         match &self.role {
             Role::Leader(leader) => Some(leader.settled_start),
@@ -121,15 +143,19 @@ impl<D: Dir> Replica<D> {
 }
 
 impl ReplicaLeader {
-    /// Whether a follower has deleted what this leader has deleted. True if it has not acknowledged anything yet.
+    /// Whether a follower's durable log start has reached this leader's. Also true before the follower's first ack.
     pub(crate) fn has_deleted<D: Dir>(&self, node: NodeId, log: &PartitionLog<D>) -> bool {
-        let current = self.subscription(node);
-        let acked = current.and_then(|subscription| subscription.acked_start);
-        acked.is_none_or(|start| start >= log.log_start()) || is_injected(Bug::ForgetDeletions)
+        self.acked_start(node)
+            .is_none_or(|start| start >= log.log_start())
+            || is_injected(Bug::ForgetDeletions)
     }
 
-    /// Finds out which log start every replica has that may be elected. Enough members must be in sync: otherwise members
-    /// of the ELR may be elected, too.
+    fn acked_start(&self, node: NodeId) -> Option<Offset> {
+        self.subscription(node)?.acked_start
+    }
+
+    /// Advances the settled start to the lowest durable log start in the maximal ISR. It stands still while the ISR is
+    /// below the effective minimum, because members of the ELR could then be elected too.
     pub(crate) fn settle_start<D: Dir>(&mut self, log: &PartitionLog<D>) {
         let registration = &self.view.registration;
         if self.settled_start >= log.flushed_start()
@@ -137,16 +163,16 @@ impl ReplicaLeader {
         {
             return;
         }
-        let mut settled = log.flushed_start();
+
+        let mut lowest_start = log.flushed_start();
         for node in self.maximal_isr() {
             if node != self.view.me {
-                let current = self.subscription(node);
-                let Some(start) = current.and_then(|subscription| subscription.acked_start) else {
+                let Some(start) = self.acked_start(node) else {
                     return;
                 };
-                settled = settled.min(start);
+                lowest_start = lowest_start.min(start);
             }
         }
-        self.settled_start = self.settled_start.max(settled);
+        self.settled_start = self.settled_start.max(lowest_start);
     }
 }

@@ -1,17 +1,17 @@
-//! Flushes, checkpoints, and what a replica does when its disk fails (R13).
+//! Flushes and checkpoints a replica's log, and handles disk failures and the recovery from them (R13).
 
 use std::time::Duration;
 
 use quorate_log::{Damage, Dir, FlushDone, LogError};
 use quorate_metadata::{Registration, ReportDataLoss};
-use quorate_types::{Durability, LeaderEpoch};
+use quorate_types::{Durability, LeaderEpoch, Offset};
 use tracing::{error, warn};
 
 use crate::events::{Action, Context, ReadDone};
 use crate::replica::{Replica, Role};
 
-/// How often a topic with `durability=page-cache` is flushed. A power loss of all replicas loses at most
-/// the records of about this time.
+/// The flush interval with `durability=page-cache`. If all replicas lose power at once, they lose the records of about
+/// this much time.
 pub(crate) const PAGE_CACHE_FLUSH: Duration = Duration::from_millis(50);
 
 impl<D: Dir> Replica<D> {
@@ -20,23 +20,26 @@ impl<D: Dir> Replica<D> {
         if matches!(self.role, Role::Failed(_) | Role::Damaged) {
             return;
         }
-        let pause = match self.view.as_ref().map(|view| view.settings.durability) {
+
+        let interval = match self.view.as_ref().map(|view| view.settings.durability) {
             Some(Durability::PageCache) => PAGE_CACHE_FLUSH,
             _ => Duration::ZERO,
         };
-        if now < self.flushed_at + pause {
+        if now < self.flushed_at + interval {
             return;
         }
+
         let work = self.log.take_file_work(now).into_iter();
         out.extend(work.map(Action::FileWork));
-        // S71: compaction is the only regular reader of a follower's log.
-        let compacts = self
+        // Only compaction reads a follower's log regularly, so other logs can leave the page cache (S71).
+        let is_compacted = self
             .view
             .as_ref()
             .is_some_and(|view| view.settings.cleanup.compacts);
-        if matches!(self.role, Role::Follower(_)) && !compacts {
+        if matches!(self.role, Role::Follower(_)) && !is_compacted {
             out.extend(self.log.take_eviction().map(Action::FileWork));
         }
+
         if let Some(ticket) = self.log.start_flush() {
             self.flushed_at = now;
             self.flushing_since = Some(now);
@@ -44,16 +47,22 @@ impl<D: Dir> Replica<D> {
         }
     }
 
-    pub(crate) fn on_flush(&mut self, cx: &Context<'_>, done: FlushDone, out: &mut Vec<Action<D>>) {
+    pub(crate) fn on_flush(
+        &mut self,
+        cx: &Context<'_>,
+        flush: FlushDone,
+        out: &mut Vec<Action<D>>,
+    ) {
         let flushing_since = self.flushing_since.take();
-        self.holds_back_since = None;
+        self.own_disk_delay_since = None;
         if let Role::Leader(leader) = &mut self.role
             && flushing_since
                 .is_some_and(|since| cx.now.saturating_sub(since) > self.timing.slow_flush)
         {
             leader.on_slow_flush(cx.now);
         }
-        if let Err(error) = self.log.complete_flush(done) {
+
+        if let Err(error) = self.log.complete_flush(flush) {
             return self.on_disk_failure(cx, &error.to_string(), out);
         }
         if let Role::Follower(follower) = &mut self.role
@@ -63,10 +72,10 @@ impl<D: Dir> Replica<D> {
         }
     }
 
-    /// R13: records that failed to sync count as lost and are never synced again. This replica
-    /// stops appending and acknowledging, and reports the failure to the quorum. It does not
-    /// truncate the log while it may be elected: the records that it has acknowledged from the page
-    /// cache are still there, even for the next process.
+    /// Stops appending and acknowledging after a failed write or sync, and reports the failure to the quorum (R13).
+    ///
+    /// A failed sync is never retried. The log is not truncated while the replica can still be elected, so that the
+    /// records that it acknowledged from the page cache remain there, even for the next process.
     pub(crate) fn on_disk_failure(
         &mut self,
         cx: &Context<'_>,
@@ -79,25 +88,24 @@ impl<D: Dir> Replica<D> {
             // checks every batch, brings it back.
             return;
         }
+
         if let Role::Leader(leader) = &mut self.role {
             leader.abandon(out);
         }
-        let epoch = self
-            .view
-            .as_ref()
-            .map(|view| view.registration.leader_epoch);
         if !matches!(self.role, Role::Failed(_)) {
             self.disk_backoff.on_failure(cx.now);
         }
-        self.role = Role::Failed(epoch.unwrap_or(LeaderEpoch::ZERO));
+        self.role = Role::Failed(self.leader_epoch().unwrap_or(LeaderEpoch::ZERO));
         self.flushing_since = None;
+
         self.report_damaged(cx.now, why);
         out.push(Action::PublishHistory);
     }
 
-    /// Whether a replica with a damaged segment that may be elected takes a role again. Only as the leader: nobody else has
-    /// everything, so it serves what it can read.
-    fn leads_damaged(&mut self, now: Duration, is_elected: bool) -> bool {
+    /// Decides whether a replica that has a damaged segment but can still be elected takes a role again. It does so
+    /// only if it is elected: then no other replica has everything, so it serves what it can read. Otherwise it repeats
+    /// its report.
+    fn resume_if_elected(&mut self, now: Duration, is_elected: bool) -> bool {
         if is_elected {
             self.damaged_from = None;
         } else if self.disk_backoff.is_over(now) {
@@ -107,82 +115,117 @@ impl<D: Dir> Replica<D> {
         is_elected
     }
 
-    /// R13: whether a replica whose disk failed may take a role again. The registration must show
-    /// that the cluster knows about the failure. If so, truncates the log to the last successful
-    /// sync.
+    /// Tries to recover a replica whose disk failed in `failed_epoch`, by truncating its log to the last successful
+    /// sync (R13). Returns whether the replica may take a role again.
     pub(crate) fn try_recover(
         &mut self,
         cx: &Context<'_>,
-        failed: LeaderEpoch,
+        failed_epoch: LeaderEpoch,
         registration: &Registration,
     ) -> bool {
-        // Until the quorum has decided on the report, an earlier proposal may still add this
-        // replica to the ISR.
+        // Until the quorum has decided on the report, an earlier proposal may still add this replica to the ISR.
         if self.quorum_report.is_some() {
             return false;
         }
-        let electable = registration.isr.contains(&self.me) || registration.elr.contains(&self.me);
+
+        let is_electable = registration.is_electable(self.me);
         let flushed_end = self.log.flushed_end();
-        let damaged_from = self.damaged_from.filter(|_| !electable);
-        let kept_end = damaged_from.map_or(flushed_end, |from| from.min(flushed_end));
-        if electable {
-            let reported = registration.leader_epoch > failed;
+        let truncate_to = match self.damaged_from {
+            Some(damaged_from) if !is_electable => damaged_from.min(flushed_end),
+            _ => flushed_end,
+        };
+
+        if is_electable {
+            // Applying the report of the failure starts a new leader epoch.
+            let is_reported = registration.leader_epoch > failed_epoch;
+            let is_elected = is_reported && registration.leader == Some(self.me);
             if self.damaged_from.is_some() && self.log.is_usable() {
-                return self
-                    .leads_damaged(cx.now, reported && registration.leader == Some(self.me));
+                return self.resume_if_elected(cx.now, is_elected);
             }
-            if reported && registration.leader == Some(self.me) {
-                if !registration.fsync_established {
-                    // Truncating the log would lose records that count. Another replica must lead,
-                    // or this one after a restart.
-                    self.role = Role::Failed(registration.leader_epoch);
-                    self.report_damaged(cx.now, "its disk failed");
-                } else if !self.disk_backoff.is_over(cx.now) {
-                    self.role = Role::Failed(registration.leader_epoch);
-                    self.report_damaged(cx.now, "its disk failed repeatedly");
-                    return false;
-                }
-            }
-            if !reported || !registration.fsync_established {
+
+            if is_elected && !registration.fsync_established {
+                // The truncation could lose acknowledged records. Another replica must lead, or this one after a
+                // restart.
+                self.decline_leadership(cx.now, registration, "its disk failed");
                 return false;
             }
-        } else if let Some(unclean_epoch) = registration.unclean_epoch
-            && Some(unclean_epoch) > self.log.last_record_epoch()
-            && kept_end < self.log.log_end()
-            && !registration.records_loss(unclean_epoch, kept_end, self.log.log_end())
-        {
-            // R7: the truncated records may have counted before the unclean election.
-            if let Some(view) = &self.view
-                && self.loss_reported_at < Some(view.applied)
-            {
-                self.loss_reported_at = Some(view.applied);
-                let report = ReportDataLoss {
-                    partition: self.id,
-                    node: self.me,
-                    broker_epoch: view.my_epoch,
-                    unclean_epoch,
-                    from: kept_end,
-                    to: Some(self.log.log_end()),
-                };
-                self.report_loss(cx.now, report);
+            if is_elected && !self.disk_backoff.is_over(cx.now) {
+                self.decline_leadership(cx.now, registration, "its disk failed repeatedly");
+                return false;
             }
+            if !is_reported || !registration.fsync_established {
+                return false;
+            }
+        } else if self.wait_for_loss_report(cx.now, registration, truncate_to) {
             return false;
         }
+
         if !self.disk_backoff.is_over(cx.now) {
             return false;
         }
-        if let Err(error) = self.log.truncate_after_failure(kept_end) {
+
+        assert!(
+            !is_electable || (registration.fsync_established && truncate_to == flushed_end),
+            "{}: a replica that can be elected would truncate acknowledged records",
+            self.log.name()
+        );
+        if let Err(error) = self.log.truncate_after_failure(truncate_to) {
             self.on_failed_truncation(cx, &error, registration);
             return false;
         }
         if self.damaged_from.take().is_some() {
-            warn!(partition = %self.log.name(), end = %kept_end, "truncating the damaged log; the remaining records will be copied from the leader");
+            warn!(
+                partition = %self.log.name(), end = %truncate_to,
+                "truncating the damaged log; the remaining records will be copied from the leader"
+            );
         }
         true
     }
 
-    /// Stops the replica if only a restart can repair its log. Otherwise the truncation is tried
-    /// again later. If this replica was elected meanwhile, it asks for another leader.
+    /// Reports the failure again after this replica was elected, so that another replica can lead.
+    fn decline_leadership(&mut self, now: Duration, registration: &Registration, why: &str) {
+        self.role = Role::Failed(registration.leader_epoch);
+        self.report_damaged(now, why);
+    }
+
+    /// Reports the records from `truncate_to` onward as lost if they may have been acknowledged before an unclean
+    /// election (R7). Returns whether the truncation must wait for the image to show that loss.
+    fn wait_for_loss_report(
+        &mut self,
+        now: Duration,
+        registration: &Registration,
+        truncate_to: Offset,
+    ) -> bool {
+        let Some(unclean_epoch) = registration.unclean_epoch else {
+            return false;
+        };
+        let log_end = self.log.log_end();
+        let has_unreported_loss = Some(unclean_epoch) > self.log.last_record_epoch()
+            && truncate_to < log_end
+            && !registration.records_loss(unclean_epoch, truncate_to, log_end);
+        if !has_unreported_loss {
+            return false;
+        }
+
+        if let Some(view) = &self.view
+            && self.loss_reported_at < Some(view.applied)
+        {
+            self.loss_reported_at = Some(view.applied);
+            let report = ReportDataLoss {
+                partition: self.id,
+                node: self.me,
+                broker_epoch: view.my_epoch,
+                unclean_epoch,
+                from: truncate_to,
+                to: Some(log_end),
+            };
+            self.report_loss(now, report);
+        }
+        true
+    }
+
+    /// Stops the replica if only a restart can repair its log. Otherwise the truncation is retried later, and the
+    /// replica asks for another leader if it was elected in the meantime.
     fn on_failed_truncation(
         &mut self,
         cx: &Context<'_>,
@@ -210,26 +253,27 @@ impl<D: Dir> Replica<D> {
                 warn!(partition = %self.log.name(), %error, "the log cannot be truncated yet");
                 self.disk_backoff.on_failure(cx.now);
                 if registration.leader == Some(self.me) {
-                    self.role = Role::Failed(registration.leader_epoch);
-                    self.report_damaged(cx.now, &error.to_string());
+                    self.decline_leadership(cx.now, registration, &error.to_string());
                 }
             }
         }
     }
 
-    /// Batches for a follower were read from disk.
-    pub(crate) fn on_read(&mut self, cx: &Context<'_>, done: ReadDone, out: &mut Vec<Action<D>>) {
+    /// Passes the result of a read for a follower to the leader, and handles any damage that it found.
+    pub(crate) fn on_read(&mut self, cx: &Context<'_>, read: ReadDone, out: &mut Vec<Action<D>>) {
         let Role::Leader(leader) = &mut self.role else {
             return;
         };
-        if let Err(damage) = leader.on_read(cx, self.id, &self.log, done, out) {
+        if let Err(damage) = leader.on_read(cx, self.id, &self.log, read, out) {
             self.on_unreadable(cx, damage, out);
         }
     }
 
-    /// R13: a batch of this log cannot be read from disk, and cannot be repaired. If another replica is in sync, this one
-    /// leaves the ISR, truncates its log before the damaged segment, and gets the rest from the leader. If it is the only
-    /// one, it goes on: no other replica could do better.
+    /// Handles a batch that can be neither read nor repaired (R13).
+    ///
+    /// If another replica is in sync, this one leaves the ISR, truncates its log to the start of the damaged segment,
+    /// and copies the rest from the leader. The only in-sync replica keeps serving, because no other replica could do
+    /// better.
     pub(crate) fn on_unrepairable(
         &mut self,
         cx: &Context<'_>,
@@ -240,8 +284,9 @@ impl<D: Dir> Replica<D> {
         if matches!(self.role, Role::Damaged) {
             return;
         }
-        let members = self.view.as_ref().map(|view| &view.registration.isr);
-        if members.is_some_and(|isr| isr.iter().all(|member| *member == self.me)) {
+
+        let isr = self.view.as_ref().map(|view| &view.registration.isr);
+        if isr.is_some_and(|isr| isr.iter().all(|member| *member == self.me)) {
             if self.logged_read_error.as_ref() != Some(&why) {
                 error!(
                     partition = %self.log.name(),
@@ -251,21 +296,19 @@ impl<D: Dir> Replica<D> {
             }
             return;
         }
+
         let has_failed = matches!(self.role, Role::Failed(_));
         if let Some(segment) = damage.segment {
             self.damaged_from = Some(self.damaged_from.map_or(segment, |from| from.min(segment)));
             if has_failed {
-                // It is truncated anyway.
+                // The recovery from the earlier failure will truncate this segment too.
                 return;
             }
+
             error!(partition = %self.log.name(), why, "the replica is damaged, so another replica must lead");
             self.leave_role(out);
             self.disk_backoff.on_failure(cx.now);
-            let epoch = self
-                .view
-                .as_ref()
-                .map(|view| view.registration.leader_epoch);
-            self.role = Role::Failed(epoch.unwrap_or(LeaderEpoch::ZERO));
+            self.role = Role::Failed(self.leader_epoch().unwrap_or(LeaderEpoch::ZERO));
         } else {
             error!(
                 partition = %self.log.name(),
@@ -274,6 +317,7 @@ impl<D: Dir> Replica<D> {
             self.leave_role(out);
             self.stop_damaged(&why);
         }
+
         self.report_damaged(cx.now, &why);
         out.push(Action::PublishHistory);
     }
@@ -304,6 +348,7 @@ impl<D: Dir> Replica<D> {
         if !is_due || matches!(self.role, Role::Failed(_) | Role::Damaged) {
             return;
         }
+
         self.checkpoint_lags_since = None;
         if let Err(error) = self.log.checkpoint() {
             self.on_disk_failure(cx, &error.to_string(), out);

@@ -1,4 +1,5 @@
-//! Passes produce requests and the messages of other replicas to the role, and handles its failures.
+//! Routes produce requests and the messages of other replicas to the replica's current role, and handles the failures
+//! that the role returns.
 
 use quorate_log::Dir;
 use quorate_types::{Bug, ErrorCode, NodeId, is_injected};
@@ -10,20 +11,17 @@ use crate::leader_produce::AppendOutcome;
 use crate::messages::{FollowerMessage, LeaderMessage, Subscribe, SubscriptionError};
 use crate::replica::{Replica, Role};
 
-/// The most subscriptions that [`Replica::parked`] keeps. No partition has this many followers.
-const PARKED_MAX: usize = 64;
+/// The maximum number of subscriptions in [`Replica::parked`]. No partition has this many followers.
+const MAX_PARKED: usize = 64;
 
 impl<D: Dir> Replica<D> {
     pub(crate) fn produce(&mut self, cx: &Context<'_>, produce: Produce, out: &mut Vec<Action<D>>) {
         let id = produce.id;
-        let current = self
-            .view
-            .as_ref()
-            .map(|view| view.registration.leader_epoch);
+        let current_epoch = self.leader_epoch();
         let Role::Leader(leader) = &mut self.role else {
-            let error = match (produce.current_epoch, current) {
-                (Some(requested), Some(known)) if requested > known => {
-                    ProduceError::UnknownEpoch { current: known }
+            let error = match (produce.current_epoch, current_epoch) {
+                (Some(epoch), Some(current)) if epoch > current => {
+                    ProduceError::UnknownEpoch { current }
                 }
                 _ => ProduceError::NotLeader,
             };
@@ -33,11 +31,13 @@ impl<D: Dir> Replica<D> {
             });
             return;
         };
+
         match leader.produce(cx, &mut self.log, &self.timing, produce, out) {
             AppendOutcome::Accepted => {}
             AppendOutcome::Refused(error) => {
-                let full = matches!(error, ProduceError::DiskFull { node, .. } if node == self.me);
-                if full && leader.others_have_disk_space() {
+                let is_own_disk_full =
+                    matches!(error, ProduceError::DiskFull { node, .. } if node == self.me);
+                if is_own_disk_full && leader.others_have_disk_space() {
                     self.resign_for_disk(cx.now, "the disk is full");
                 }
                 out.push(Action::Answer {
@@ -45,12 +45,12 @@ impl<D: Dir> Replica<D> {
                     result: Err(error),
                 });
             }
-            AppendOutcome::Failed(why) => {
+            AppendOutcome::Failed(reason) => {
                 out.push(Action::Answer {
                     id,
-                    result: Err(ProduceError::Storage(why.clone())),
+                    result: Err(ProduceError::Storage(reason.clone())),
                 });
-                self.on_disk_failure(cx, &why, out);
+                self.on_disk_failure(cx, &reason, out);
             }
         }
     }
@@ -70,8 +70,8 @@ impl<D: Dir> Replica<D> {
             (FollowerMessage::Ack(ack), Role::Leader(leader)) => {
                 leader.on_ack(&self.log, from, stream, &ack, cx.now);
             }
-            (FollowerMessage::Unsubscribe(end), Role::Leader(leader)) => {
-                leader.on_unsubscribe(cx, self.log.log_end(), from, end.subscription);
+            (FollowerMessage::Unsubscribe(unsubscribe), Role::Leader(leader)) => {
+                leader.on_unsubscribe(cx, self.log.log_end(), from, unsubscribe.subscription);
             }
             _ => {}
         }
@@ -85,36 +85,30 @@ impl<D: Dir> Replica<D> {
         subscribe: Subscribe,
         out: &mut Vec<Action<D>>,
     ) {
-        let current = self
-            .view
-            .as_ref()
-            .map(|view| view.registration.leader_epoch);
-        let any = is_injected(Bug::AnySubscription) && matches!(self.role, Role::Leader(_));
-        if !any && current.is_none_or(|epoch| subscribe.leader_epoch > epoch) {
-            // This node's image is behind. Answer when the newer one arrives.
-            if self.parked.len() < PARKED_MAX || self.parked.contains_key(&from) {
+        let current_epoch = self.leader_epoch();
+        let ignores_epoch =
+            is_injected(Bug::AnySubscription) && matches!(self.role, Role::Leader(_));
+        if !ignores_epoch && current_epoch.is_none_or(|epoch| subscribe.leader_epoch > epoch) {
+            // This node's image is behind. Reply once it has caught up.
+            if self.parked.len() < MAX_PARKED || self.parked.contains_key(&from) {
                 self.parked.insert(from, (stream, subscribe));
             }
             return;
         }
+
         match &mut self.role {
-            Role::Leader(leader) if any || leader.epoch == subscribe.leader_epoch => {
+            Role::Leader(leader) if ignores_epoch || leader.epoch == subscribe.leader_epoch => {
                 leader.on_subscribe(cx, &self.log, stream, from, &subscribe, out);
             }
             _ => {
-                let code = if current == Some(subscribe.leader_epoch) {
+                let code = if current_epoch == Some(subscribe.leader_epoch) {
                     ErrorCode::NotLeaderOrFollower
                 } else {
                     ErrorCode::FencedLeaderEpoch
                 };
-                let Subscribe {
-                    partition,
-                    subscription,
-                    ..
-                } = subscribe;
                 let error = SubscriptionError {
-                    partition,
-                    subscription,
+                    partition: subscribe.partition,
+                    subscription: subscribe.subscription,
                     code,
                 };
                 out.push(Action::ToFollower {
@@ -139,19 +133,22 @@ impl<D: Dir> Replica<D> {
         if follower.leader != from {
             return;
         }
-        let truncates = matches!(
+
+        let may_truncate = matches!(
             message,
             LeaderMessage::Diverged(_) | LeaderMessage::OutOfRange(_)
         );
         if let LeaderMessage::Batches(batches) = &message
             && follower.accepted() == Some(batches.subscription)
         {
-            let (view, node) = (&follower.view, &self.counters);
-            follower.pace.on_batches(view, node, batches, cx.now);
+            follower
+                .pace
+                .on_batches(&follower.view, &self.counters, batches, cx.now);
         }
+
         match follower.handle_message(cx, &mut self.log, &timing, message) {
             MessageOutcome::Done => {
-                if truncates {
+                if may_truncate {
                     out.push(Action::PublishHistory);
                 }
             }

@@ -1,5 +1,5 @@
-//! What a replica does about a damaged segment: it copies what is missing from another in-sync replica, and keeps its
-//! role meanwhile (R13).
+//! Repairs damaged segments (R13). The replica copies the unreadable batches from another in-sync replica, and keeps
+//! its role in the meantime.
 
 use std::time::Duration;
 
@@ -11,11 +11,12 @@ use crate::events::{Action, Context};
 use crate::repair::{IntactSegment, PendingRepair};
 use crate::replica::{Replica, Role};
 
-/// How long a repair may wait for the damaged segment to be committed.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// How long a repair may wait for the damaged segment to be committed. Also how long reports about a segment are
+/// ignored after a repair has found it intact.
+const REPAIR_WAIT: Duration = Duration::from_secs(10);
 
-/// Repairs in a row that may find nothing wrong with a segment that is reported as damaged.
-const MAX_INTACT: u32 = 3;
+/// The maximum number of consecutive repairs that may find no damage in a segment that readers report as damaged.
+const MAX_INTACT_REPAIRS: u32 = 3;
 
 impl<D: Dir> Replica<D> {
     /// Whether a damaged segment is being repaired. Reads of it may succeed soon.
@@ -23,11 +24,12 @@ impl<D: Dir> Replica<D> {
         self.repair.is_some()
     }
 
-    /// The replicas that have what this one lacks, if it is committed.
+    /// The other replicas that have every committed record.
     fn repair_sources(&self) -> Vec<NodeId> {
-        let registrations = self.view.iter().map(|view| &view.registration);
-        let members =
-            registrations.flat_map(|registration| registration.isr.iter().chain(&registration.elr));
+        let Some(view) = &self.view else {
+            return Vec::new();
+        };
+        let members = view.registration.isr.iter().chain(&view.registration.elr);
         members
             .copied()
             .filter(|member| *member != self.me)
@@ -38,14 +40,14 @@ impl<D: Dir> Replica<D> {
     pub(crate) fn can_repair(&self, damage: &Damage) -> bool {
         let may_repair = match self.role {
             Role::Leader(_) | Role::Follower(_) => !self.repair_sources().is_empty(),
-            // Later, when it has a role.
+            // The repair starts once the replica has a role.
             Role::Idle => true,
             Role::Failed(_) | Role::Damaged => false,
         };
         may_repair && damage.segment.is_some()
     }
 
-    /// A batch of this log cannot be read from disk.
+    /// Schedules a repair because a batch of this log cannot be read from disk.
     pub(crate) fn on_unreadable(
         &mut self,
         cx: &Context<'_>,
@@ -55,12 +57,13 @@ impl<D: Dir> Replica<D> {
         if !self.can_repair(&damage) {
             return self.on_unrepairable(cx, damage, out);
         }
-        let is_intact = |segment: &IntactSegment| {
+
+        let was_found_intact = |segment: &IntactSegment| {
             Some(segment.base) == damage.segment && cx.now < segment.until
         };
         if self.repair.is_none()
             && self.disk_backoff.is_over(cx.now)
-            && !self.found_intact.as_ref().is_some_and(is_intact)
+            && !self.intact_segment.as_ref().is_some_and(was_found_intact)
         {
             warn!(
                 partition = self.log.name(),
@@ -77,15 +80,16 @@ impl<D: Dir> Replica<D> {
 
     /// Starts a repair as soon as the whole segment is committed: only then do other replicas have the same records.
     pub(crate) fn repair_if_possible(&mut self, cx: &Context<'_>, out: &mut Vec<Action<D>>) {
-        let pending = self.repair.as_mut().filter(|repair| !repair.is_running);
-        let Some(waiting) = pending else { return };
-        let Some(segment) = waiting.damage.segment else {
+        let repair = self.repair.as_mut().filter(|repair| !repair.is_running);
+        let Some(repair) = repair else { return };
+        let Some(segment) = repair.damage.segment else {
             return;
         };
+
         match self.role {
             Role::Leader(_) | Role::Follower(_) => {}
             Role::Idle => {
-                waiting.since = cx.now;
+                repair.since = cx.now;
                 return;
             }
             Role::Failed(_) | Role::Damaged => {
@@ -94,6 +98,7 @@ impl<D: Dir> Replica<D> {
                 return;
             }
         }
+
         match self.log.repair_segment(segment) {
             Ok(Repair::Ready(ticket)) => {
                 if let Some(repair) = &mut self.repair {
@@ -109,26 +114,28 @@ impl<D: Dir> Replica<D> {
     }
 
     /// Whether a repair has waited too long to begin.
-    pub(crate) fn has_hopeless_repair(&self, now: Duration) -> bool {
-        self.repair_gives_up_at().is_some_and(|at| at <= now)
+    pub(crate) fn has_repair_timed_out(&self, now: Duration) -> bool {
+        self.repair_deadline().is_some_and(|at| at <= now)
     }
 
-    /// When the replica stops waiting to begin a repair. Without a role it waits for one.
-    pub(crate) fn repair_gives_up_at(&self) -> Option<Duration> {
-        let pending = self.repair.as_ref().filter(|repair| !repair.is_running);
-        let waiting = pending.filter(|_| !matches!(self.role, Role::Idle));
-        waiting.map(|repair| repair.since + PATIENCE)
+    /// When the replica stops waiting for a repair to begin. Without a role, it waits indefinitely.
+    pub(crate) fn repair_deadline(&self) -> Option<Duration> {
+        let repair = self.repair.as_ref()?;
+        if repair.is_running || matches!(self.role, Role::Idle) {
+            return None;
+        }
+        Some(repair.since + REPAIR_WAIT)
     }
 
     pub(crate) fn give_up_repair(&mut self, cx: &Context<'_>, out: &mut Vec<Action<D>>) {
-        if self.has_hopeless_repair(cx.now)
+        if self.has_repair_timed_out(cx.now)
             && let Some(repair) = self.repair.take()
         {
             self.on_unrepairable(cx, repair.damage, out);
         }
     }
 
-    /// A repair has ended.
+    /// Handles the result of a repair.
     pub(crate) fn on_repaired(
         &mut self,
         cx: &Context<'_>,
@@ -138,6 +145,7 @@ impl<D: Dir> Replica<D> {
         let Some(repair) = self.repair.take() else {
             return;
         };
+
         let damage = repair.damage;
         match result {
             Ok(Repaired {
@@ -149,25 +157,27 @@ impl<D: Dir> Replica<D> {
                 );
                 self.disk_backoff.on_failure(cx.now);
             }
-            // The report may be older than the last repair. But if reads fail all the same, others must lead.
+            // The repair found no damage, perhaps because the report predates the previous repair. If reads keep
+            // failing anyway, another replica must lead.
             Ok(Repaired { copied, .. }) if copied.is_empty() => {
-                let before = self
-                    .found_intact
+                let previous = self
+                    .intact_segment
                     .filter(|segment| Some(segment.base) == damage.segment);
-                let times = before.map_or(1, |segment| segment.times + 1);
-                self.found_intact = damage.segment.map(|base| IntactSegment {
+                let times = previous.map_or(1, |segment| segment.times + 1);
+                self.intact_segment = damage.segment.map(|base| IntactSegment {
                     base,
                     times,
-                    until: cx.now + PATIENCE,
+                    until: cx.now + REPAIR_WAIT,
                 });
-                if times > MAX_INTACT {
-                    self.found_intact = None;
+
+                if times > MAX_INTACT_REPAIRS {
+                    self.intact_segment = None;
                     self.on_unrepairable(cx, damage, out);
                 }
             }
             Ok(Repaired { path, copied, .. }) => {
                 let why = damage.why;
-                self.found_intact = None;
+                self.intact_segment = None;
                 warn!(
                     partition = self.log.name(),
                     path,

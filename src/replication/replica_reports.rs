@@ -1,5 +1,7 @@
-//! Reports to the quorum: leaders that resign (R6), damaged replicas (R13), and records that unclean
-//! elections lost (R7).
+//! A replica's reports to the quorum: that it resigns as the leader (R6), is damaged (R13), is becoming a copy (OPS-8),
+//! or has found records that an unclean election lost (R7).
+//!
+//! A replica has at most one pending report, which it resends until the quorum has decided on it.
 
 use std::time::Duration;
 
@@ -12,57 +14,64 @@ use crate::copying::CopyReport;
 use crate::events::{Action, Context, ProposalId, ProposalResult};
 use crate::replica::{QuorumReport, Replica, Role};
 
-/// A leader whose disk was slow stays for at least this many times `slow_flush` before it resigns again for that reason.
-const SLOW_PAUSE: u32 = 60;
+/// The minimum time between two resignations because of a slow disk, as a multiple of `slow_flush`.
+const SLOW_RESIGNATION_FACTOR: u32 = 60;
 
-/// A leader that its followers do not reach allows twice as much silence before each further
-/// resignation. This is the maximum number of doublings.
+/// Each time a leader resigns because it is cut off from its followers, it waits twice as long before the next time.
+/// This is the maximum number of doublings.
 const MAX_ISOLATION_DOUBLINGS: u32 = 5;
 
 impl<D: Dir> Replica<D> {
-    /// R6: a leader whose own flush hangs cannot acknowledge anything, but another replica may. It resigns soon if all
-    /// others have flushed more, but seldom, because the next leader's disk may be no faster.
+    /// Resigns if this leader's own flush is slow, because another replica may be able to acknowledge writes (R6).
+    ///
+    /// If all other members have flushed more, it resigns after `slow_flush`, but only rarely, because the next
+    /// leader's disk may be no faster. After `replica-lag-time-max` it resigns in any case.
     pub(crate) fn resign_if_flush_hangs(&mut self, now: Duration) {
-        let Some(since) = self.flushing_since else {
+        let Some(flushing_since) = self.flushing_since else {
             return;
         };
-        let holds_back = matches!(
-            &self.role, Role::Leader(leader) if leader.waits_for_own_disk(&self.log)
-        );
-        self.holds_back_since = holds_back.then(|| self.holds_back_since.unwrap_or(now));
-        let held_back = self
-            .holds_back_since
-            .map_or(Duration::ZERO, |since| now - since);
-        let pause = self.timing.slow_flush * SLOW_PAUSE;
-        let lately = self
-            .resigned_at
-            .is_some_and(|at| now.saturating_sub(at) < pause);
-        let is_slow = held_back >= self.timing.slow_flush && !lately;
-        if is_slow || now.saturating_sub(since) > self.timing.replica_lag_time_max {
+
+        let delays_writes = match &self.role {
+            Role::Leader(leader) => leader.waits_for_own_disk(&self.log),
+            _ => false,
+        };
+        let delay = if delays_writes {
+            now - *self.own_disk_delay_since.get_or_insert(now)
+        } else {
+            self.own_disk_delay_since = None;
+            Duration::ZERO
+        };
+
+        let is_slow = delay >= self.timing.slow_flush
+            && !self.has_resigned_within(self.timing.slow_flush * SLOW_RESIGNATION_FACTOR, now);
+        let hangs = now.saturating_sub(flushing_since) > self.timing.replica_lag_time_max;
+        if is_slow || hangs {
             self.resign_for_disk(now, "flushes take too long");
         }
     }
 
-    /// Asks the quorum for a leader with a working disk. If there is none, it asks again after
-    /// `replica-lag-time-max`.
+    fn has_resigned_within(&self, period: Duration, now: Duration) -> bool {
+        self.resigned_at
+            .is_some_and(|at| now.saturating_sub(at) < period)
+    }
+
+    /// Asks the quorum for a leader with a working disk, at most once per `replica-lag-time-max`.
     pub(crate) fn resign_for_disk(&mut self, now: Duration, why: &str) {
-        let lately = self
-            .resigned_at
-            .is_some_and(|at| now.saturating_sub(at) < self.timing.replica_lag_time_max);
-        if !lately && self.resign(now, why) {
+        if !self.has_resigned_within(self.timing.replica_lag_time_max, now) && self.resign(now, why)
+        {
             self.resigned_at = Some(now);
         }
     }
 
-    /// R6: resigns if the followers do not reach this leader. If they reach each other, writes go
-    /// on at once. If not, the leadership moves from one to the next and stays twice as long each
-    /// time.
+    /// Resigns if the followers cannot reach this leader (R6). If they can reach each other, writes resume immediately.
+    /// Otherwise the leadership rotates, and stays twice as long with a replica each time.
     pub(crate) fn resign_if_cut_off(&mut self, cx: &Context<'_>) {
-        let silence = self.timing.replica_lag_time_max
+        let max_silence = self.timing.replica_lag_time_max
             * (1 << self.isolated_resignations.min(MAX_ISOLATION_DOUBLINGS));
+
         if let Role::Leader(leader) = &self.role
-            && (leader.is_cut_off(cx, silence)
-                || leader.has_too_few_links(cx, &self.log, &self.timing))
+            && (leader.is_cut_off(cx, max_silence)
+                || leader.has_broken_links(cx, &self.log, &self.timing))
             && !is_injected(Bug::StayCutOff)
             && self.resign(cx.now, "too few replicas reach this leader")
         {
@@ -76,6 +85,7 @@ impl<D: Dir> Replica<D> {
         let (None, Role::Leader(leader)) = (&self.quorum_report, &self.role) else {
             return false;
         };
+
         warn!(partition = %self.log.name(), why, "resigning leadership");
         let command = Command::ResignLeadership {
             partition: self.id,
@@ -86,6 +96,8 @@ impl<D: Dir> Replica<D> {
         true
     }
 
+    /// Reports this replica as damaged, replacing any pending report. The broker epoch and the log end are filled in
+    /// when the report is sent.
     pub(crate) fn report_damaged(&mut self, now: Duration, why: &str) {
         let command = Command::ReportReplicaDamaged {
             partition: self.id,
@@ -97,27 +109,21 @@ impl<D: Dir> Replica<D> {
         self.set_report(now, command);
     }
 
-    /// R7: reports lost records to the quorum, before this replica truncates them.
+    /// Reports lost records before this replica truncates them (R7). Does nothing while another report is pending.
     pub(crate) fn report_loss(&mut self, now: Duration, report: ReportDataLoss) {
-        if self.quorum_report.is_none() {
-            let ReportDataLoss {
-                unclean_epoch,
-                from,
-                to,
-                ..
-            } = report;
-            warn!(
-                partition = %self.log.name(), %unclean_epoch, %from, ?to,
-                "an unclean election lost records"
-            );
-            self.set_report(now, Command::ReportDataLoss(report));
+        if self.quorum_report.is_some() {
+            return;
         }
+
+        warn!(
+            partition = %self.log.name(), unclean_epoch = %report.unclean_epoch, from = %report.from, to = ?report.to,
+            "an unclean election lost records"
+        );
+        self.set_report(now, Command::ReportDataLoss(report));
     }
 
-    /// R7: reports the offset at which the history chosen by an unclean election begins. Every
-    /// later leader repeats the report until the image shows it, because the first leader may have
-    /// failed. A transaction whose marker went with the election, and whose outcome is forgotten, is lost from its first
-    /// record on (TX-9).
+    /// Reports the offset at which the history after an unclean election begins (R7). Every later leader repeats the
+    /// report until the image shows it, because the first leader may have failed.
     pub(crate) fn report_unclean_start(&mut self, cx: &Context<'_>) {
         let Role::Leader(leader) = &self.role else {
             return;
@@ -127,22 +133,31 @@ impl<D: Dir> Replica<D> {
         let Some(unclean_epoch) = registration.unclean_epoch else {
             return;
         };
-        let on_record = registration.losses.last().map(|loss| loss.epoch);
-        if on_record >= Some(unclean_epoch) || self.loss_reported_at >= Some(view.applied) {
+
+        let last_loss_epoch = registration.losses.last().map(|loss| loss.epoch);
+        if last_loss_epoch >= Some(unclean_epoch) || self.loss_reported_at >= Some(view.applied) {
             return;
         }
-        let began = self.log.epochs().start_of(unclean_epoch);
-        let open = self.log.producers().open_transactions();
-        let unknown =
-            open.filter(|it| cx.transactions.status(it.key) == TransactionStatus::Unknown);
+
+        // A transaction whose marker was lost, and whose outcome the image has forgotten, is lost from its first record
+        // onward (TX-9).
+        let epoch_start = self.log.epochs().start_of(unclean_epoch);
+        let from = self
+            .log
+            .producers()
+            .open_transactions()
+            .filter(|transaction| {
+                cx.transactions.status(transaction.key) == TransactionStatus::Unknown
+            })
+            .map(|transaction| transaction.first_offset)
+            .fold(epoch_start.unwrap_or(leader.epoch_start), Ord::min);
+
         let report = ReportDataLoss {
             partition: self.id,
             node: self.me,
             broker_epoch: view.my_epoch,
             unclean_epoch,
-            from: unknown
-                .map(|it| it.first_offset)
-                .fold(began.unwrap_or(leader.epoch_start), Ord::min),
+            from,
             to: None,
         };
         if self.quorum_report.is_none() {
@@ -151,12 +166,12 @@ impl<D: Dir> Replica<D> {
         }
     }
 
-    /// OPS-8: tells the quorum that this follower is about to drop its records. An earlier report of that may have been
-    /// applied before the follower was in sync again.
+    /// Tells the quorum that this follower is about to reset its log (OPS-8). This replaces a pending report of the
+    /// same kind, which may have been applied before the follower was last in sync.
     pub(crate) fn report_copy(&mut self, now: Duration) {
-        let pending = self.quorum_report.as_ref().map(|report| &report.command);
+        let pending_command = self.quorum_report.as_ref().map(|report| &report.command);
         if let Role::Follower(follower) = &mut self.role
-            && matches!(pending, None | Some(Command::BeginCopy { .. }))
+            && matches!(pending_command, None | Some(Command::BeginCopy { .. }))
         {
             follower.copy_report = CopyReport::Sent;
             let command = Command::BeginCopy {
@@ -177,19 +192,19 @@ impl<D: Dir> Replica<D> {
         });
     }
 
-    /// The broker epoch of this process. `None` before it has registered: the quorum would refuse its reports.
+    /// The broker epoch of this process, or `None` before it has registered. Until then, the quorum would reject its
+    /// reports.
     fn my_epoch(&self) -> Option<BrokerEpoch> {
         let epoch = self.view.as_ref()?.my_epoch;
         (epoch != BrokerEpoch::ZERO).then_some(epoch)
     }
 
-    /// When to send the report to the quorum. `None` if there is none, or if it waits for an answer or for the registration.
+    /// When to send the pending report. `None` if there is none, if it is in flight, or if the broker is not registered
+    /// yet.
     pub(crate) fn report_due(&self) -> Option<Duration> {
-        let report = self
-            .quorum_report
-            .as_ref()
-            .filter(|report| report.id.is_none())?;
-        self.my_epoch().map(|_| report.retry_at)
+        let report = self.quorum_report.as_ref()?;
+        let can_send = report.id.is_none() && self.my_epoch().is_some();
+        can_send.then_some(report.retry_at)
     }
 
     pub(crate) fn send_quorum_report(&mut self, now: Duration, out: &mut Vec<Action<D>>) {
@@ -198,7 +213,7 @@ impl<D: Dir> Replica<D> {
             && let Some(my_epoch) = self.my_epoch()
             && let Some(quorum_report) = &mut self.quorum_report
         {
-            // The damage may be older than the registration.
+            // The damage may have been found before this process had a broker epoch.
             if let Command::ReportReplicaDamaged {
                 broker_epoch, had, ..
             } = &mut quorum_report.command
@@ -206,6 +221,7 @@ impl<D: Dir> Replica<D> {
                 *broker_epoch = my_epoch;
                 *had = Some(self.log.log_end());
             }
+
             self.next_proposal.0 += 1;
             quorum_report.id = Some(self.next_proposal);
             let command = quorum_report.command.clone();
@@ -216,6 +232,7 @@ impl<D: Dir> Replica<D> {
         }
     }
 
+    /// Handles the result of a proposal, which is either this replica's report or its leader's ISR change.
     pub(crate) fn on_proposal_result(
         &mut self,
         cx: &Context<'_>,
@@ -231,10 +248,10 @@ impl<D: Dir> Replica<D> {
                     quorum_report.retry_at = cx.now + self.timing.proposal_retry;
                 }
                 ProposalResult::Applied | ProposalResult::Refused(_) => {
-                    let is_applied = result == ProposalResult::Applied
+                    let is_copy = result == ProposalResult::Applied
                         && matches!(quorum_report.command, Command::BeginCopy { .. });
                     if let Role::Follower(follower) = &mut self.role {
-                        follower.on_report_ended(is_applied);
+                        follower.on_report_ended(is_copy);
                     }
                     self.quorum_report = None;
                 }

@@ -1,8 +1,8 @@
-//! How a replica changes its role when the metadata image changes its partition's registration.
+//! Changes a replica's role when a new image changes its partition's registration.
 
 use quorate_log::{Dir, LogError};
 use quorate_types::words::node_list;
-use quorate_types::{Bug, is_injected};
+use quorate_types::{Bug, LeaderEpoch, is_injected};
 use tracing::{debug, warn};
 
 use crate::events::{Action, Context};
@@ -13,34 +13,37 @@ use crate::view::PartitionView;
 use crate::watched_transactions::WatchedTransactions;
 
 impl<D: Dir> Replica<D> {
-    /// Takes a newer registration and changes the role accordingly.
+    /// Applies a newer view. The replica keeps its role as long as the leader epoch and its own broker epoch stay the
+    /// same and its broker is not fenced. Otherwise it takes the role that the view assigns to it.
     pub(crate) fn on_view(
         &mut self,
         cx: &Context<'_>,
         view: PartitionView,
         out: &mut Vec<Action<D>>,
     ) {
-        let before = self.view.replace(view.clone());
-        if let Some(before) = &before
-            && before.settings != view.settings
+        let old_view = self.view.replace(view.clone());
+        if let Some(old_view) = &old_view
+            && old_view.settings != view.settings
         {
-            self.on_settings_changed(&before.settings, &view.settings);
+            self.on_settings_changed(&old_view.settings, &view.settings);
         }
         if view.registration.isr.len() >= view.registration.effective_min_isr(&view.settings) {
             self.isolated_resignations = 0;
         }
+
         let epoch = view.registration.leader_epoch;
         let serving = view.serving || is_injected(Bug::ResumeOldEpoch);
-        if let Role::Failed(failed) = self.role
-            && !self.try_recover(cx, failed, &view.registration)
+        if let Role::Failed(failed_epoch) = self.role
+            && !self.try_recover(cx, failed_epoch, &view.registration)
         {
             return;
         }
+
         match &mut self.role {
             Role::Damaged => {
                 let registration = &view.registration;
-                // When the damage was first reported, this replica was the last ISR member and had
-                // to stay. If another one has returned since, it may lead now.
+                // When the damage was first reported, this replica was the last ISR member and had to stay. Report it
+                // again, because another replica may have returned since and could lead now.
                 if serving
                     && registration.leader == Some(self.me)
                     && self.quorum_report.is_none()
@@ -53,7 +56,7 @@ impl<D: Dir> Replica<D> {
             Role::Leader(leader)
                 if leader.epoch == epoch && leader.view.my_epoch == view.my_epoch && serving =>
             {
-                if before.is_none_or(|old| old.registration.losses != view.registration.losses) {
+                if old_view.is_none_or(|old| old.registration.losses != view.registration.losses) {
                     out.push(Action::PublishHistory);
                 }
                 leader.update_view(view, self.log.log_end(), cx.now);
@@ -71,17 +74,20 @@ impl<D: Dir> Replica<D> {
             }
             _ => {}
         }
+
         self.leave_role(out);
         match view.registration.leader {
             Some(leader) if serving && leader == self.me => self.become_leader(cx, view, out),
             Some(leader) if serving && view.registration.has_replica(self.me) => {
-                let first = before.is_none_or(|old| old.registration.leader_epoch != epoch);
-                if is_injected(Bug::TruncateToHw) && first {
+                let is_new_epoch =
+                    old_view.is_none_or(|old| old.registration.leader_epoch != epoch);
+                if is_injected(Bug::TruncateToHw) && is_new_epoch {
                     let to = self.log.high_watermark();
                     if let Err(error) = self.log.truncate_to(to) {
                         return self.on_disk_failure(cx, &error.to_string(), out);
                     }
                 }
+
                 debug!(
                     partition = %self.log.name(), %epoch, %leader, end = %self.log.log_end(),
                     "became follower"
@@ -91,19 +97,19 @@ impl<D: Dir> Replica<D> {
             }
             _ => {}
         }
+
         out.push(Action::PublishHistory);
     }
 
-    /// Deletes the data that recovery had to cut off, when this follower is in sync and has
-    /// everything from its leader. After an unclean election that data may be the only copy of lost
-    /// records, so it stays.
+    /// Deletes the data that recovery set aside, once this follower is back in the ISR (R13). After an unclean election
+    /// the data is kept, because it may be the only copy of lost records.
     fn discard_set_aside(&mut self) {
-        let repaired = self.log.has_set_aside()
+        let is_obsolete = self.log.has_set_aside()
             && self.view.as_ref().is_some_and(|view| {
                 view.registration.isr.contains(&self.me)
                     && view.registration.unclean_epoch.is_none()
             });
-        if repaired && let Err(error) = self.log.discard_set_aside() {
+        if is_obsolete && let Err(error) = self.log.discard_set_aside() {
             warn!(
                 partition = %self.log.name(), %error,
                 "cannot delete the data that recovery set aside"
@@ -111,6 +117,7 @@ impl<D: Dir> Replica<D> {
         }
     }
 
+    /// Makes the replica idle. A leader fails its waiting produce requests.
     pub(crate) fn leave_role(&mut self, out: &mut Vec<Action<D>>) {
         if let Role::Leader(leader) = &mut self.role {
             debug!(partition = %self.log.name(), epoch = %leader.epoch, "no longer leader");
@@ -119,13 +126,15 @@ impl<D: Dir> Replica<D> {
         self.role = Role::Idle;
     }
 
-    /// Whether the log ends before the clean end of its source, or before tombstones that it has noted as missing.
-    pub(crate) fn is_half_copied(&self) -> bool {
+    /// Whether this log is an unfinished copy of a compacted log: it ends before the clean end of its source, or before
+    /// tombstones that it has recorded as missing.
+    pub(crate) fn is_unfinished_copy(&self) -> bool {
         self.log.log_end() < self.log.compacted().source_clean_end
             || self.log.lacks_tombstones_above_end()
     }
 
-    /// A copy leads, so nobody has compacted the records that come next (OPS-10).
+    /// Ends an unfinished copy because it becomes the leader. The records that it appends next have not been compacted
+    /// anywhere, so what it recorded about offsets above its end no longer applies (OPS-10).
     fn end_copy(&mut self) -> Result<(), LogError> {
         if self.log.log_end() < self.log.compacted().source_clean_end {
             self.log.note_source_clean_end(self.log.log_end())?;
@@ -135,24 +144,19 @@ impl<D: Dir> Replica<D> {
 
     fn become_leader(&mut self, cx: &Context<'_>, view: PartitionView, out: &mut Vec<Action<D>>) {
         let epoch = view.registration.leader_epoch;
-        // R1: two histories with the same epoch could not be told apart.
+        // Two histories with the same epoch could never be told apart (R1).
         assert!(
             is_injected(Bug::ResumeOldEpoch)
                 || self.log.last_epoch().is_none_or(|last| last < epoch),
             "{}: epoch {epoch} was already used",
             self.id
         );
+
         let is_unclean = view.registration.unclean_epoch == Some(epoch);
-        let synced = if is_unclean {
-            // This log may have acknowledged records that no disk has (R4).
-            self.log.sync()
-        } else {
-            Ok(())
-        };
-        let noted = synced.and_then(|()| self.end_copy());
-        if let Err(error) = noted.and_then(|()| self.log.begin_epoch(epoch)) {
+        if let Err(error) = self.prepare_log_to_lead(epoch, is_unclean) {
             return self.on_disk_failure(cx, &error.to_string(), out);
         }
+
         let epoch_start = self.log.log_end();
         let isr = &view.registration.isr;
         debug!(
@@ -165,9 +169,12 @@ impl<D: Dir> Replica<D> {
                 "became leader through an unclean election; acknowledged records from this offset onward are lost"
             );
         }
+
         let mut leader = Box::new(ReplicaLeader::new(view, epoch_start, cx.now));
         leader.note_unclean_horizon(&self.log);
         leader.transactions = WatchedTransactions::of(&self.log);
+
+        // Serve the followers that learned of this epoch before this node did.
         for (from, (stream, subscribe)) in std::mem::take(&mut self.parked) {
             if subscribe.leader_epoch == epoch {
                 leader.on_subscribe(cx, &self.log, stream, from, &subscribe, out);
@@ -175,6 +182,20 @@ impl<D: Dir> Replica<D> {
                 self.parked.insert(from, (stream, subscribe));
             }
         }
+
         self.role = Role::Leader(leader);
+    }
+
+    fn prepare_log_to_lead(
+        &mut self,
+        epoch: LeaderEpoch,
+        is_unclean: bool,
+    ) -> Result<(), LogError> {
+        if is_unclean {
+            // This log may hold acknowledged records that are not on any disk (R4).
+            self.log.sync()?;
+        }
+        self.end_copy()?;
+        self.log.begin_epoch(epoch)
     }
 }

@@ -1,4 +1,4 @@
-//! Decides which records have expired (R15).
+//! Decides which records have expired under `retention.ms` and `retention.bytes`, and when to check again (R15).
 
 use std::time::Duration;
 
@@ -9,77 +9,95 @@ use quorate_types::{LeaderEpoch, Offset, Timestamp};
 use crate::confirmation::PendingCleanup;
 use crate::events::{Context, Timing};
 
-/// Time until the next look at a log whose oldest records would have expired, but are not committed yet, or whose age
-/// nobody knows without the controller.
-pub(crate) const RETRY: Duration = Duration::from_secs(5);
+/// The delay before the next check if the oldest records have expired but are not committed yet.
+pub(crate) const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// What retention finds in a log.
+/// The result of a retention check.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Expired {
     /// All records before this offset have expired.
     pub(crate) before: Offset,
-    /// When the next records expire, if that depends on time only.
+    /// When the next records expire by age, if they do.
     pub(crate) next: Option<Timestamp>,
-    /// The next records have expired, but are not committed yet.
+    /// Whether further records have expired but are not committed yet.
     pub(crate) is_uncommitted: bool,
 }
 
-/// Records are judged by their age this often, or every `retention.ms` if that is shorter (Kafka's
-/// `log.retention.check.interval.ms`).
+/// The minimum interval between checks by age, unless `retention.ms` is shorter. Corresponds to Kafka's
+/// `log.retention.check.interval.ms`.
 const CHECK_INTERVAL: Duration = Duration::from_secs(300);
 
-/// Wall clocks may jump, so no expiry is awaited for longer.
-const MAX_PAUSE: Duration = Duration::from_secs(3_600);
+/// The maximum interval between checks by age. It is limited because wall clocks may jump.
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(3_600);
 
-/// How long to wait until the next look, if the next records expire at `at`.
-pub(crate) fn pause(at: Timestamp, now: Option<Timestamp>, keep_ms: Option<u64>) -> Duration {
-    let keep = Duration::from_millis(keep_ms.unwrap_or(u64::MAX));
-    let shortest = CHECK_INTERVAL.min(keep);
-    let Some(time) = now else {
-        return shortest;
+/// The delay until the next check, if the next records expire at `expires_at`.
+pub(crate) fn check_delay(
+    expires_at: Timestamp,
+    now: Option<Timestamp>,
+    retention_ms: Option<u64>,
+) -> Duration {
+    let retention = Duration::from_millis(retention_ms.unwrap_or(u64::MAX));
+    let min_delay = CHECK_INTERVAL.min(retention);
+    let Some(now) = now else {
+        return min_delay;
     };
-    let left = at.millis().saturating_sub(time.millis()).saturating_add(1);
-    let pause = Duration::from_millis(u64::try_from(left).unwrap_or(0));
-    pause.clamp(shortest, MAX_PAUSE)
+
+    let remaining_ms = expires_at
+        .millis()
+        .saturating_sub(now.millis())
+        .saturating_add(1);
+    let delay = Duration::from_millis(u64::try_from(remaining_ms).unwrap_or(0));
+    delay.clamp(min_delay, MAX_CHECK_INTERVAL)
 }
 
-/// Decides which of the oldest segments have expired: those whose newest record is older than `retention.ms`, and those
-/// without which `retention.bytes` are left. The active segment expires by its age only. `now` is `None` while nobody
-/// knows the time.
+/// Finds the expired segments at the start of a log.
+///
+/// A segment has expired if its newest record is older than `retention.ms`, or if the later segments alone hold at
+/// least `retention.bytes`. The active segment expires only by age, and nothing expires by age if `now` is `None`.
+/// Records at or above `committed_end` are never deleted.
 pub(crate) fn find_expired(
     segments: &[SegmentSummary],
-    (log_end, committed): (Offset, Offset),
+    log_end: Offset,
+    committed_end: Offset,
     settings: &TopicSettings,
     now: Option<Timestamp>,
 ) -> Expired {
     let ends = segments.iter().skip(1).map(|next| next.base);
-    let last = segments.len().saturating_sub(1);
-    let mut left: u64 = segments.iter().map(|segment| segment.size).sum();
+    let last_index = segments.len().saturating_sub(1);
+    let mut remaining_bytes: u64 = segments.iter().map(|segment| segment.size).sum();
     let mut before = segments.first().map_or(log_end, |first| first.base);
-    for ((number, segment), end) in segments.iter().enumerate().zip(ends.chain([log_end])) {
-        let is_active = number == last;
-        let newest_and_keep = segment.newest.zip(settings.retention_ms);
-        let expires = newest_and_keep.map(|(newest, retention_ms)| {
-            let keep = i64::try_from(retention_ms).unwrap_or(i64::MAX);
-            Timestamp::from_millis(newest.millis().saturating_add(keep))
-        });
-        left -= segment.size;
-        let is_superfluous =
-            !is_active && settings.retention_bytes.is_some_and(|keep| left >= keep);
-        let is_old = expires.zip(now).is_some_and(|(at, time)| at < time);
-        if segment.size == 0 && !is_active && !is_superfluous {
+
+    for ((index, segment), end) in segments.iter().enumerate().zip(ends.chain([log_end])) {
+        let is_active = index == last_index;
+        let is_empty = segment.size == 0;
+        remaining_bytes -= segment.size;
+
+        let expires_at = segment
+            .newest
+            .zip(settings.retention_ms)
+            .map(|(newest, retention_ms)| {
+                let retention_ms = i64::try_from(retention_ms).unwrap_or(i64::MAX);
+                Timestamp::from_millis(newest.millis().saturating_add(retention_ms))
+            });
+        let exceeds_age = expires_at.zip(now).is_some_and(|(at, now)| at < now);
+        let exceeds_size = !is_active
+            && settings
+                .retention_bytes
+                .is_some_and(|limit| remaining_bytes >= limit);
+
+        if is_empty && !is_active && !exceeds_size {
             // Compaction has left no batch here, so the segment has no age. It expires together with the next one.
             continue;
         }
-        if segment.size == 0 && is_active || !is_old && !is_superfluous {
-            let next = expires.filter(|_| segment.size > 0);
+        if (is_empty && is_active) || (!exceeds_age && !exceeds_size) {
+            let next = if is_empty { None } else { expires_at };
             return Expired {
                 before,
                 next,
                 is_uncommitted: false,
             };
         }
-        if end > committed {
+        if end > committed_end {
             return Expired {
                 before,
                 next: None,
@@ -88,6 +106,7 @@ pub(crate) fn find_expired(
         }
         before = end;
     }
+
     Expired {
         before,
         next: None,
@@ -95,9 +114,9 @@ pub(crate) fn find_expired(
     }
 }
 
-/// What a look for expired records depends on, besides the time. If it changes, another look is due.
+/// The inputs of a retention check, other than the time. If one of them changes, the log is checked again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Seen {
+pub(crate) struct RetentionInputs {
     pub(crate) epoch: LeaderEpoch,
     /// Where the active segment begins, and whether it has records.
     pub(crate) active: (Offset, bool),
@@ -106,10 +125,12 @@ pub(crate) struct Seen {
     pub(crate) limits: (Option<u64>, Option<u64>),
 }
 
-/// When to look for expired records again.
+/// A leader's retention schedule.
 #[derive(Debug, Default)]
 pub(crate) struct RetentionCheck {
-    pub(crate) seen: Option<Seen>,
+    /// The inputs of the last check.
+    pub(crate) inputs: Option<RetentionInputs>,
+    /// When to check the age of the records.
     pub(crate) next: Option<Duration>,
     /// The deletion that the last check has decided on, while it waits for confirmation (R21).
     pub(crate) pending: Option<PendingCleanup>,
@@ -134,14 +155,14 @@ pub(crate) fn limits(settings: &TopicSettings) -> (Option<u64>, Option<u64>) {
     }
 }
 
-/// The time by which records expire: the earlier one of this node's clock and the cluster's. A clock that is ahead then
-/// deletes nothing. `None` without contact to the controller.
+/// The time against which the age of records is measured. It is the earlier of this node's clock and the cluster time,
+/// so that a clock that is ahead deletes nothing. `None` without contact with the controller.
 pub(crate) fn retention_time(cx: &Context<'_>, timing: &Timing) -> Option<Timestamp> {
     let silence = cx.now.saturating_sub(cx.controller_contact);
-    let time = cx
-        .cluster_time
-        .filter(|_| silence <= timing.session_timeout)?;
-    Some(time.min(cx.wall))
+    if silence > timing.session_timeout {
+        return None;
+    }
+    Some(cx.cluster_time?.min(cx.wall))
 }
 
 #[cfg(test)]
@@ -172,7 +193,7 @@ mod tests {
         };
         let end = Offset::new(newest.len() as u64 * 10);
         let time = now.map(Timestamp::from_millis);
-        let found = find_expired(&segments(newest), (end, end), &settings, time);
+        let found = find_expired(&segments(newest), end, end, &settings, time);
         assert!(!found.is_uncommitted);
         (found.before.get(), found.next.map_or(-1, Timestamp::millis))
     }
@@ -192,7 +213,7 @@ mod tests {
     fn records_with_old_timestamps_stay_for_minutes_also_while_nobody_knows_the_time() {
         let now = Timestamp::from_millis(1_000_000_000);
         for now in [None, Some(now)] {
-            let pause = |keep_ms| pause(Timestamp::from_millis(1), now, keep_ms);
+            let pause = |keep_ms| check_delay(Timestamp::from_millis(1), now, keep_ms);
             assert_eq!(pause(Some(604_800_000)), CHECK_INTERVAL);
             assert_eq!(pause(Some(1_000)), Duration::from_secs(1));
         }
@@ -203,7 +224,7 @@ mod tests {
         let (end, committed) = (Offset::new(30), Offset::new(25));
         let old = segments(&[1, 1, 1]);
         let now = Some(Timestamp::from_millis(i64::MAX));
-        let found = find_expired(&old, (end, committed), &TopicSettings::default(), now);
+        let found = find_expired(&old, end, committed, &TopicSettings::default(), now);
         assert_eq!((found.before.get(), found.is_uncommitted), (20, true));
     }
 
@@ -220,7 +241,7 @@ mod tests {
         let end = Offset::new(40);
         for (now, before) in [(106, 10), (141, 30)] {
             let now = Some(Timestamp::from_millis(now));
-            let expired = find_expired(&segments, (end, end), &settings, now);
+            let expired = find_expired(&segments, end, end, &settings, now);
             assert_eq!(expired.before, Offset::new(before));
         }
     }

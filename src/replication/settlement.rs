@@ -1,6 +1,8 @@
-//! Finds out up to which entry of the metadata log the logs that a node leads need no outcome of a transaction any more
-//! (TX-11). In a busy log the last marker is never committed, so the node notes where the markers end, and reports when the
-//! high watermarks have passed these offsets.
+//! Determines when the metadata image may forget aborted transactions (TX-11).
+//!
+//! A leader needs the outcome of a transaction until its marker is committed. In a busy log there is always an
+//! uncommitted marker, so the check has two steps. The node first records where the markers end as of one image. Once
+//! the high watermarks have passed those offsets, it reports that image's index to the quorum.
 
 use quorate_log::Dir;
 use quorate_metadata::{Command, MetadataImage, TransactionStatus};
@@ -8,58 +10,70 @@ use quorate_types::{NodeId, Offset, RaftIndex, TopicPartition};
 
 use crate::replica::Replica;
 
-/// The markers of a node's leaders as of one image.
+/// The uncommitted markers in the logs that a node leads, as of one image.
 #[derive(Debug)]
 pub struct Settlement {
     me: NodeId,
     applied: RaftIndex,
-    /// The partitions whose last marker was not committed then, with its end.
+    /// The partitions whose last marker was not yet committed, each with the end offset of that marker.
     waiting: Vec<(TopicPartition, Offset)>,
 }
 
 impl Settlement {
-    /// `None` if a partition that the image gives this node does not have its markers yet. Takes time in proportion to the
-    /// number of partitions.
+    /// Records where the markers end. Returns `None` if this node does not yet lead a partition that the image assigns
+    /// to it, or has not yet appended all its markers. Takes time proportional to the number of partitions.
     pub fn begin<'a, D: Dir>(
         me: NodeId,
         image: &MetadataImage,
         replica_of: impl Fn(&TopicPartition) -> Option<&'a Replica<D>>,
     ) -> Option<Self> {
+        let transactions = image.transactions();
         let mut waiting = Vec::new();
-        let partitions = image.partitions().iter();
-        for (id, registration) in partitions.filter(|(_, it)| it.leader == Some(me)) {
+
+        for (id, registration) in image.partitions().iter() {
+            if registration.leader != Some(me) {
+                continue;
+            }
             let replica = replica_of(id)?;
             replica
                 .read_view()
                 .check_leading(Some(registration.leader_epoch))
                 .ok()?;
-            let (log, transactions) = (replica.log(), image.transactions());
-            let mut open = log.producers().open_transactions();
-            open.all(|it| transactions.status(it.key) == TransactionStatus::Open)
-                .then_some(())?;
-            let end = log.producers().markers_end();
-            waiting.extend((end > log.high_watermark()).then_some((*id, end)));
+
+            let log = replica.log();
+            let lacks_marker = log
+                .producers()
+                .open_transactions()
+                .any(|transaction| transactions.status(transaction.key) != TransactionStatus::Open);
+            if lacks_marker {
+                return None;
+            }
+
+            let markers_end = log.producers().markers_end();
+            if markers_end > log.high_watermark() {
+                waiting.push((*id, markers_end));
+            }
         }
-        let applied = image.applied().index;
+
         Some(Self {
             me,
-            applied,
+            applied: image.applied().index,
             waiting,
         })
     }
 
-    /// The report to propose, if all markers are committed by now. The quorum refuses it if a leader has changed meanwhile.
+    /// Returns the report to propose, if all recorded markers are now committed. The quorum rejects the report if a
+    /// leader has changed in the meantime.
     pub fn finish<'a, D: Dir>(
         self,
         replica_of: impl Fn(&TopicPartition) -> Option<&'a Replica<D>>,
     ) -> Option<Command> {
-        let is_committed = |(id, end): &(TopicPartition, Offset)| {
+        let all_committed = self.waiting.iter().all(|(id, end)| {
             replica_of(id).is_some_and(|replica| replica.log().high_watermark() >= *end)
-        };
-        let (node, settled) = (self.me, self.applied);
-        self.waiting
-            .iter()
-            .all(is_committed)
-            .then_some(Command::NoteSettled { node, settled })
+        });
+        all_committed.then_some(Command::NoteSettled {
+            node: self.me,
+            settled: self.applied,
+        })
     }
 }

@@ -1,5 +1,5 @@
-//! The order in which a node begins the copies that moves add (OPS-9): one at a time from each leader, and the partitions
-//! with the fewest in-sync replicas first.
+//! Schedules the copies that moves add to a node (OPS-9). The node runs one copy at a time from each leader, and starts
+//! with the partitions that have the fewest in-sync replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,18 +7,19 @@ use std::time::Duration;
 use quorate_metadata::Registration;
 use quorate_types::{Bug, NodeId, TopicPartition, is_injected};
 
-/// After this time a copy lets the next one begin, so that a huge partition holds up no others.
+/// How long a copy runs alone before the next one starts anyway, so that a huge partition does not block the others.
 const TURN: Duration = Duration::from_secs(600);
 
+/// The waiting and running copies of one node.
 #[derive(Default)]
 pub(crate) struct CopyTurns {
-    /// The copies that have no log yet, by leader and with the sizes of their ISRs.
+    /// The copies that have no log yet. Each leader has a queue, which is ordered by ISR size.
     queues: BTreeMap<NodeId, BTreeSet<(usize, TopicPartition)>>,
-    /// Their places in the queues.
+    /// The leader and ISR size under which each waiting copy is found in `queues`.
     waiting: BTreeMap<TopicPartition, (NodeId, usize)>,
-    /// The copies that have begun: their leaders, and since when.
+    /// The leader and start time of each running copy.
     running: BTreeMap<TopicPartition, (Option<NodeId>, Duration)>,
-    /// When a turn ends that others wait for.
+    /// The earliest time at which a waiting copy can start.
     pub(crate) next_at: Option<Duration>,
 }
 
@@ -27,17 +28,17 @@ impl CopyTurns {
         self.running.contains_key(id)
     }
 
-    /// The replica is no added copy any more.
+    /// Forgets a replica that is not, or no longer, a copy added by a move.
     pub(crate) fn remove(&mut self, id: &TopicPartition) {
         self.running.remove(id);
-        if let Some((leader, in_sync)) = self.waiting.remove(id)
+        if let Some((leader, isr_size)) = self.waiting.remove(id)
             && let Some(queue) = self.queues.get_mut(&leader)
         {
-            queue.remove(&(in_sync, *id));
+            queue.remove(&(isr_size, *id));
         }
     }
 
-    /// Takes the newest registration of an added copy.
+    /// Applies the newest registration of an added copy. A copy that already has a log counts as running.
     pub(crate) fn update(
         &mut self,
         id: TopicPartition,
@@ -47,35 +48,47 @@ impl CopyTurns {
     ) {
         let since = self.running.get(&id).map(|(_, since)| *since);
         self.remove(&id);
-        if let Some(began) = since.or(has_log.then_some(now)) {
-            self.running.insert(id, (registration.leader, began));
+
+        if let Some(since) = since.or(has_log.then_some(now)) {
+            self.running.insert(id, (registration.leader, since));
         } else if let Some(leader) = registration.leader {
-            let in_sync = registration.isr.len();
-            self.waiting.insert(id, (leader, in_sync));
-            self.queues.entry(leader).or_default().insert((in_sync, id));
+            let isr_size = registration.isr.len();
+            self.waiting.insert(id, (leader, isr_size));
+            self.queues
+                .entry(leader)
+                .or_default()
+                .insert((isr_size, id));
         }
     }
 
-    /// The copies whose turn has come.
+    /// Starts the copies whose turn has come, and returns their partitions.
     pub(crate) fn begin(&mut self, now: Duration) -> Vec<TopicPartition> {
         self.queues.retain(|_, queue| !queue.is_empty());
         self.next_at = None;
-        let mut begun = Vec::new();
+
+        let mut partitions = Vec::new();
         for (leader, queue) in &mut self.queues {
-            let is_source =
-                |from: Option<NodeId>| from.map_or(is_injected(Bug::KeepTurn), |it| it == *leader);
-            let turns = self.running.values().filter(|(from, _)| is_source(*from));
-            let mut ends = turns.map(|(_, since)| *since + TURN).max();
-            if ends.is_none_or(|at| at <= now)
+            let is_from_leader = |source: Option<NodeId>| match source {
+                Some(source) => source == *leader,
+                None => is_injected(Bug::KeepTurn),
+            };
+            let mut turn_end = self
+                .running
+                .values()
+                .filter(|(source, _)| is_from_leader(*source))
+                .map(|(_, since)| *since + TURN)
+                .max();
+
+            if turn_end.is_none_or(|at| at <= now)
                 && let Some((_, id)) = queue.pop_first()
             {
                 self.waiting.remove(&id);
                 self.running.insert(id, (Some(*leader), now));
-                ends = Some(now + TURN);
-                begun.push(id);
+                turn_end = Some(now + TURN);
+                partitions.push(id);
             }
-            self.next_at = self.next_at.into_iter().chain(ends).min();
+            self.next_at = self.next_at.into_iter().chain(turn_end).min();
         }
-        begun
+        partitions
     }
 }

@@ -1,4 +1,5 @@
-//! What one image says about a partition, seen from this broker. Every step uses one such snapshot.
+//! The metadata of one partition, as this broker sees it in one image. Each step of a replica uses one such snapshot,
+//! so it never mixes the facts of different images (R5).
 
 use std::sync::Arc;
 
@@ -15,16 +16,15 @@ pub struct PartitionView {
     pub registration: Arc<Registration>,
     /// The topic's settings.
     pub settings: TopicSettings,
-    /// This broker.
+    /// The ID of this broker.
     pub me: NodeId,
-    /// The broker epoch of this process; zero before it has registered.
+    /// The broker epoch of this process, or zero before it has registered.
     pub my_epoch: BrokerEpoch,
-    /// Whether the broker may take roles: the image shows this process's own registration, not
-    /// fenced.
+    /// Whether this broker may lead or follow: the image shows the registration of this process, and it is not fenced.
     pub serving: bool,
     /// The brokers of all replicas, with their epochs and states.
     pub brokers: Vec<(NodeId, BrokerEpoch, BrokerState)>,
-    /// `move-bytes`: bytes a second for all copies that moves add to this broker.
+    /// `move-bytes`: the limit, in bytes per second, that all copies added to this broker by moves share.
     pub move_bytes: u64,
     /// Kafka's throttles for the partition's move.
     pub throttles: MoveThrottles,
@@ -32,7 +32,8 @@ pub struct PartitionView {
     pub has_disk_space: bool,
 }
 
-/// The rates of Kafka's throttles that apply to the move of a partition, in bytes a second and at least 1 (OPS-30).
+/// Kafka's replication throttles that apply to the move of a partition (OPS-30). Each rate is in bytes per second, and
+/// at least 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct MoveThrottles {
     /// The rate of the partition's leader, if its replica is throttled.
@@ -42,8 +43,8 @@ pub struct MoveThrottles {
 }
 
 impl PartitionView {
-    /// The view of `image`, or `None` if the image does not have the partition. `my_epoch` is the
-    /// broker epoch of this very process.
+    /// Extracts the view of a partition from `image`, or returns `None` if the partition does not exist there.
+    /// `my_epoch` is the broker epoch of this process, which may differ from the one in the image.
     pub fn of(
         image: &MetadataImage,
         id: &TopicPartition,
@@ -52,16 +53,18 @@ impl PartitionView {
     ) -> Option<Self> {
         let registration = Arc::clone(image.partition(id)?);
         let settings = image.topic(id.topic_id)?.settings.clone();
-        let registered = |node| image.broker(node);
-        let serving = registered(me).is_some_and(|broker| {
+
+        let my_broker = image.broker(me);
+        let serving = my_broker.is_some_and(|broker| {
             Some(broker.epoch) == my_epoch && broker.state != BrokerState::Fenced
         });
         let brokers = registration
             .replicas
             .iter()
-            .filter_map(|replica| registered(replica.node))
+            .filter_map(|replica| image.broker(replica.node))
             .map(|broker| (broker.node, broker.epoch, broker.state))
             .collect();
+
         let throttles = match (&registration.moving, registration.leader) {
             (Some(_), Some(leader)) => MoveThrottles {
                 leader: image.throttle(Throttle::Leader, id, leader),
@@ -69,6 +72,7 @@ impl PartitionView {
             },
             _ => MoveThrottles::default(),
         };
+
         Some(Self {
             applied: image.applied().index,
             registration,
@@ -79,12 +83,11 @@ impl PartitionView {
             brokers,
             move_bytes: image.settings().move_bytes,
             throttles,
-            has_disk_space: registered(me).is_some_and(|it| it.disk == DiskState::HasSpace),
+            has_disk_space: my_broker.is_some_and(|broker| broker.disk == DiskState::HasSpace),
         })
     }
 
-    /// The broker epoch of a replica that may join an ISR (KIP-903); `None` if its broker is not
-    /// active.
+    /// The broker epoch with which a replica may join the ISR (KIP-903), or `None` if its broker is not active.
     pub(crate) fn eligible_epoch(&self, node: NodeId) -> Option<BrokerEpoch> {
         self.brokers
             .iter()

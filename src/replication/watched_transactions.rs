@@ -1,4 +1,5 @@
-//! When a leader has to look at its open transactions again (TX-5, TX-9).
+//! Tracks the open transactions in a leader's log, so that the leader knows when to append their markers (TX-5) and
+//! when they time out (TX-9).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -6,49 +7,53 @@ use std::time::Duration;
 use quorate_log::{Dir, PartitionLog};
 use quorate_types::{Bug, ProducerId, TransactionKey, is_injected};
 
-/// The open transactions of a leader's log. Producers are named by [`ProducerId::first`].
+/// The open transactions of a leader's log. Producers are identified by [`ProducerId::first`].
 #[derive(Default)]
 pub(crate) struct WatchedTransactions {
     pub(crate) times: BTreeMap<ProducerId, TransactionTimes>,
     /// The producers to look up in the image when the replica settles.
     pub(crate) unchecked: BTreeSet<ProducerId>,
-    /// No transaction has to be aborted before.
+    /// A lower bound for all [`TransactionTimes::abort_at`].
     pub(crate) next_abort: Option<Duration>,
 }
 
 #[derive(Clone, Copy)]
 pub(crate) struct TransactionTimes {
-    /// When this leader appended the first batch, or began to lead.
+    /// When this leader appended the transaction's first batch, or became the leader.
     pub(crate) since: Duration,
+    /// When to propose the abort, or to propose it again.
     pub(crate) abort_at: Duration,
 }
 
 impl WatchedTransactions {
-    /// For a new leader of this log.
+    /// Creates the state for a new leader, which must look up all open transactions in its log.
     pub(crate) fn of<D: Dir>(log: &PartitionLog<D>) -> Self {
-        let open = log.producers().open_transactions();
-        let known = open.filter(|_| !is_injected(Bug::NoMarkerAtTakeover));
+        if is_injected(Bug::NoMarkerAtTakeover) {
+            return Self::default();
+        }
+
+        let transactions = log.producers().open_transactions();
         Self {
-            unchecked: known
+            unchecked: transactions
                 .map(|transaction| transaction.key.producer())
                 .collect(),
             ..Self::default()
         }
     }
 
-    /// A batch of this transaction was appended.
+    /// Records that a batch of this transaction was appended.
     pub(crate) fn on_append(&mut self, key: TransactionKey) {
         if !self.times.contains_key(&key.producer()) {
             self.unchecked.insert(key.producer());
         }
     }
 
+    /// Starts the timeout of a producer's open transaction, unless it is already running.
     pub(crate) fn watch(&mut self, id: ProducerId, now: Duration, timeout: Duration) {
-        let (since, abort_at) = (now, now + timeout);
-        let times = *self
-            .times
-            .entry(id)
-            .or_insert(TransactionTimes { since, abort_at });
+        let times = *self.times.entry(id).or_insert(TransactionTimes {
+            since: now,
+            abort_at: now + timeout,
+        });
         self.next_abort = self.next_abort.into_iter().chain([times.abort_at]).min();
     }
 }
