@@ -1,13 +1,13 @@
-//! How fast a disk fills up, and how much of that this node writes itself.
+//! Measures how fast a disk is filling up, and how much of the growth comes from this node's logs.
 
 use std::collections::VecDeque;
 
-/// Samples: one a minute, for an hour.
-const MINUTES: usize = 61;
-/// A shorter trend of the node's own logs says nothing, in minutes.
-const SHORTEST: i64 = 10;
+/// One sample per minute, spanning a full hour.
+const MAX_SAMPLES: usize = 61;
+/// The shortest period over which the growth of the node's logs is meaningful.
+const MIN_TREND_MINUTES: i64 = 10;
 
-/// A disk in one minute since 1970, in bytes.
+/// The free space and the total log size in bytes, at a minute since the Unix epoch.
 #[derive(Debug, Clone, Copy)]
 struct Sample {
     minute: i64,
@@ -27,31 +27,34 @@ impl DiskTrend {
 
     pub(crate) fn add(&mut self, minute: i64, free: u64, logs: u64) {
         self.0.push_back(Sample { minute, free, logs });
-        if self.0.len() > MINUTES {
+        if self.0.len() > MAX_SAMPLES {
             self.0.pop_front();
         }
     }
 
-    /// The first and the last sample, if they are at least `minutes` apart, and the minutes between them.
-    fn ends(&self, minutes: i64) -> Option<(Sample, Sample, u64)> {
-        let (first, last) = (*self.0.front()?, *self.0.back()?);
-        let apart = last.minute - first.minute;
-        let between = u64::try_from(apart).ok().filter(|_| apart >= minutes)?;
-        Some((first, last, between))
+    /// The first sample, the last sample and the minutes between them, if they are at least `min_minutes` apart.
+    fn ends(&self, min_minutes: i64) -> Option<(Sample, Sample, u64)> {
+        let first = *self.0.front()?;
+        let last = *self.0.back()?;
+        let minutes = last.minute - first.minute;
+        if minutes < min_minutes {
+            return None;
+        }
+        Some((first, last, u64::try_from(minutes).ok()?))
     }
 
-    /// Bytes an hour by which this node's logs grow; 0 if they shrink, or if that is not known yet.
+    /// The growth of this node's logs in bytes per hour; 0 if they shrink or there are too few samples.
     pub(crate) fn logs_per_hour(&self) -> u64 {
-        let ends = self.ends(SHORTEST);
+        let ends = self.ends(MIN_TREND_MINUTES);
         ends.map_or(0, |(first, last, minutes)| {
             last.logs.saturating_sub(first.logs) * 60 / minutes
         })
     }
 
-    /// Bytes an hour by which the free space shrinks, whoever writes. Unlike logs, other programs may write much for some
-    /// minutes and then stop, so this is 0 until a whole hour is known.
+    /// The decrease of the free space in bytes per hour, from all writers. Other programs often write in short bursts,
+    /// so this is 0 until there is a full hour of samples.
     pub(crate) fn used_per_hour(&self) -> u64 {
-        let ends = self.ends(MINUTES as i64 - 1);
+        let ends = self.ends(MAX_SAMPLES as i64 - 1);
         ends.map_or(0, |(first, last, minutes)| {
             first.free.saturating_sub(last.free) * 60 / minutes
         })

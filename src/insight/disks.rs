@@ -1,4 +1,4 @@
-//! The disks of the cluster. Nodes on one machine may share one, which is then full for all of them at the same time.
+//! Forecasts when the cluster's disks will be full. Nodes on the same machine may share a disk, and fill it together.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,35 +7,36 @@ use quorate_types::NodeId;
 
 use crate::reports::{NodeReport, Storage};
 
-/// The furthest forecast: 30 days.
-const FURTHEST: Duration = Duration::from_secs(30 * 86_400);
+/// How far ahead a forecast looks.
+const FORECAST_HORIZON: Duration = Duration::from_secs(30 * 86_400);
 
 /// A disk with the data of one or more nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Disk {
-    /// The nodes, sorted.
+    /// The nodes that use the disk, in ascending order.
     pub nodes: Vec<NodeId>,
-    /// Bytes that records may still use.
+    /// The bytes that are still available for records.
     left: u64,
-    /// Bytes an hour by which the logs of these nodes grow.
+    /// The growth of these nodes' logs, in bytes per hour.
     pub logs_per_hour: u64,
-    /// Bytes an hour that other programs use up.
+    /// The space that other programs consume, in bytes per hour.
     pub others_per_hour: u64,
 }
 
 impl Disk {
-    /// The disks of the nodes that have reported theirs.
+    /// Groups the reporting nodes by disk.
     pub fn all(reports: &BTreeMap<NodeId, NodeReport>) -> Vec<Self> {
         let mut disks: BTreeMap<_, Vec<(NodeId, &Storage)>> = BTreeMap::new();
         for (node, report) in reports {
             let Some(storage) = &report.storage else {
                 continue;
             };
-            // A disk without an id is taken for one of its own.
-            let own = storage.disk.is_empty().then_some(*node);
-            let disk = disks.entry((&*storage.disk, own)).or_default();
+            // A disk without an ID is assumed not to be shared.
+            let sole_user = storage.disk.is_empty().then_some(*node);
+            let disk = disks.entry((&*storage.disk, sole_user)).or_default();
             disk.push((*node, storage));
         }
+
         disks
             .into_values()
             .map(|disk| Self::shared_by(&disk))
@@ -47,6 +48,7 @@ impl Disk {
         let left = storages().map(|storage| storage.free.saturating_sub(storage.reserve));
         let logs_per_hour = storages().map(|storage| storage.logs_per_hour).sum();
         let used = storages().map(|storage| storage.used_per_hour).max();
+
         Self {
             nodes: nodes.iter().map(|(node, _)| *node).collect(),
             left: left.min().unwrap_or_default(),
@@ -57,18 +59,21 @@ impl Disk {
 
     fn full_after(&self, per_hour: u64) -> Option<Duration> {
         let seconds = self.left.saturating_mul(3_600).checked_div(per_hour)?;
-        Some(Duration::from_secs(seconds)).filter(|left| *left < FURTHEST)
+        Some(Duration::from_secs(seconds)).filter(|time| *time < FORECAST_HORIZON)
     }
 
-    /// When the records of its nodes will have filled the disk; `None` if not in the next 30 days.
+    /// The time until the nodes' records fill the disk, or `None` if that is more than 30 days away.
     pub fn full_in(&self) -> Option<Duration> {
         self.full_after(self.logs_per_hour)
     }
 
-    /// When the disk will be full if other programs go on as in the last hour.
+    /// The time until the disk is full if other programs keep writing as in the last hour. `None` unless they write more
+    /// than the nodes do.
     pub fn filled_by_others_in(&self) -> Option<Duration> {
-        let others = Some(self.others_per_hour).filter(|others| *others > self.logs_per_hour);
-        self.full_after(others?.saturating_add(self.logs_per_hour))
+        if self.others_per_hour <= self.logs_per_hour {
+            return None;
+        }
+        self.full_after(self.others_per_hour.saturating_add(self.logs_per_hour))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Explains the state of a partition: in one sentence, and with what would change it.
+//! Explains the state of a partition in one sentence, with advice on how to fix any problem.
 
 use quorate_metadata::{BrokerState, MetadataImage, Registration, Topic};
 use quorate_types::words::{counted, node_list, nodes};
@@ -7,12 +7,12 @@ use quorate_types::{NodeId, PartitionId, TopicPartition};
 use crate::counts::is_up;
 use crate::insight::Insight;
 
-/// A partition's state in words, without full stops.
+/// A partition's state in words. The texts have no final period.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Explanation {
-    /// The state, to be put after the partition's name.
+    /// The state, worded to follow the partition's name.
     pub summary: String,
-    /// What to do, and what is the matter until then; empty if nothing is wrong.
+    /// The consequences of the problem and how to fix it; empty if nothing is wrong.
     pub advice: Vec<String>,
 }
 
@@ -26,26 +26,29 @@ impl Explanation {
     ) -> Option<Self> {
         let registration = image.partition(&TopicPartition::new(topic.id, partition))?;
         let min_isr = registration.effective_min_isr(&topic.settings);
+
         let advice = match (insight.missing_nodes(), registration.leader) {
             (Some(missing), _) => vec![missing.describe()],
-            (None, Some(_)) => repair(image, registration, min_isr),
+            (None, Some(_)) => replication_advice(image, registration, min_isr),
             (None, None) => {
-                let choice = choice_of_copy(image, registration, topic, partition);
-                [revival(image, registration)]
+                let unclean_election =
+                    unclean_election_advice(image, registration, topic, partition);
+                [offline_advice(image, registration)]
                     .into_iter()
-                    .chain(choice)
+                    .chain(unclean_election)
                     .collect()
             }
         };
-        let seen = insight.as_seen(registration);
+
+        let effective = insight.effective_registration(registration);
         let summary = match registration.leader {
-            Some(leader) if seen.leader.is_none() => {
+            Some(leader) if effective.leader.is_none() => {
                 let epoch = registration.leader_epoch;
                 format!(
                     "is offline because node {leader}, its leader at epoch {epoch}, is not responding"
                 )
             }
-            _ => summary(&seen),
+            _ => summary(&effective),
         };
         Some(Self { summary, advice })
     }
@@ -61,6 +64,7 @@ fn summary(registration: &Registration) -> String {
         };
         return format!("has been offline since epoch {epoch}; {members}");
     };
+
     let behind: Vec<_> = registration.out_of_sync().collect();
     let rest = match (&behind[..], registration.isr.len()) {
         ([], 1) => "it has the only replica".to_owned(),
@@ -68,18 +72,28 @@ fn summary(registration: &Registration) -> String {
         ([only], _) => format!("node {only} is not in sync"),
         (more, _) => format!("{} are not in sync", nodes(more.iter().copied(), "and")),
     };
+
     let target: Vec<_> = registration.target().collect();
     let moving = registration.moving.as_ref();
-    let moves =
-        moving.map(|it| format!("; it is moving to {} ({})", node_list(&target), it.reason));
+    let moves = moving.map(|moving| {
+        format!(
+            "; it is moving to {} ({})",
+            node_list(&target),
+            moving.reason
+        )
+    });
     format!(
         "is led by node {leader} at epoch {epoch}; {rest}{}",
         moves.unwrap_or_default()
     )
 }
 
-/// What brings the missing replicas of a partition back.
-fn repair(image: &MetadataImage, registration: &Registration, min_isr: usize) -> Vec<String> {
+/// Advice for a partition that has a leader but is missing in-sync replicas.
+fn replication_advice(
+    image: &MetadataImage,
+    registration: &Registration,
+    min_isr: usize,
+) -> Vec<String> {
     let mut advice = Vec::new();
     if registration.isr.len() < min_isr {
         let needed = counted(min_isr as u64, "replica is", "replicas are");
@@ -87,19 +101,21 @@ fn repair(image: &MetadataImage, registration: &Registration, min_isr: usize) ->
             "writes with acks=all are rejected (NOT_ENOUGH_REPLICAS) until {needed} in sync"
         ));
     }
-    let comes_back = |node: &NodeId| {
+
+    let is_running = |node: &NodeId| {
         let broker = image.broker(*node);
-        broker.is_some_and(|known| known.state == BrokerState::Active || known.starting)
+        broker.is_some_and(|broker| broker.state == BrokerState::Active || broker.starting)
     };
-    let (coming, gone): (Vec<_>, Vec<_>) = registration.out_of_sync().partition(comes_back);
-    if !gone.is_empty() {
-        let who = nodes(gone, "and");
+    let (running, down): (Vec<_>, Vec<_>) = registration.out_of_sync().partition(is_running);
+
+    if !down.is_empty() {
+        let names = nodes(down, "and");
         advice.push(format!(
-            "start or resume {who}; replicas rejoin the ISR once they have caught up"
+            "start or resume {names}; replicas rejoin the ISR once they have caught up"
         ));
     }
-    if !coming.is_empty() {
-        let who = nodes(coming, "and");
+    if !running.is_empty() {
+        let names = nodes(running, "and");
         advice.push(format!(
             "wait for {who} to catch up; if a node makes no progress, check its log"
         ));
@@ -107,8 +123,8 @@ fn repair(image: &MetadataImage, registration: &Registration, min_isr: usize) ->
     advice
 }
 
-/// How a person elects a copy, if one is up (OPS-8).
-fn choice_of_copy(
+/// Advice on electing an incomplete copy by hand, if one is on an active node (OPS-8).
+fn unclean_election_advice(
     image: &MetadataImage,
     registration: &Registration,
     topic: &Topic,
@@ -130,31 +146,33 @@ fn choice_of_copy(
     ))
 }
 
-/// What brings a partition without a leader back.
-fn revival(image: &MetadataImage, registration: &Registration) -> String {
-    let (up, gone): (Vec<_>, Vec<_>) = registration
+/// Advice on bringing a leaderless partition back online.
+fn offline_advice(image: &MetadataImage, registration: &Registration) -> String {
+    let (up, down): (Vec<_>, Vec<_>) = registration
         .nodes()
         .filter(|node| registration.is_electable(*node))
         .partition(|node| is_up(image.broker(*node)));
-    if !gone.is_empty() {
+
+    if !down.is_empty() {
         return format!(
             "start {}, which has all acknowledged records",
-            nodes(gone, "or")
+            nodes(down, "or")
         );
     }
     if !up.is_empty() {
-        let who = nodes(up, "and");
+        let names = nodes(up, "and");
         return format!(
-            "restart {who} so that log recovery can determine which records are intact"
+            "restart {names} so that log recovery can determine which records are intact"
         );
     }
     if !registration.absent.is_empty() {
-        let who = nodes(registration.absent.iter().map(|it| it.node), "or");
+        let names = nodes(registration.absent.iter().map(|replica| replica.node), "or");
         return format!(
-            "restart {who} with its original data directory, which has the records. The node is now using a \
+            "restart {names} with its original data directory, which has the records. The node is now using a \
              different directory, possibly because a volume is not mounted"
         );
     }
+
     let last = registration
         .last_known_leader
         .map_or_else(String::new, |last| {

@@ -1,5 +1,5 @@
-//! Findings: what is wrong with the cluster at present, since when, why, and what to do about it. The console and
-//! `quorate cluster status` show the same ones.
+//! Findings are the cluster's current problems, each with its start time, its cause and advice. The console and
+//! `quorate cluster status` show the same findings.
 
 mod conflicts;
 mod disks;
@@ -27,47 +27,48 @@ use crate::incidents::{IncidentKind, Incidents, Subject};
 use crate::insight::Insight;
 use crate::reports::NodeReport;
 
-/// Losses and repairs are findings for this long, in milliseconds.
-const REMEMBERED_MS: i64 = 24 * 3_600_000;
-/// A group is late when it has not read a record for this long.
+/// How long a data loss or a segment repair remains a finding.
+const RECENT_MS: i64 = 24 * 3_600_000;
+/// A group is late if its oldest unread record is at least this old.
 const LATE_SECONDS: f32 = 60.0;
-/// Late groups whose last hour is examined, and those that are reported.
-const MAX_EXAMINED: usize = 200;
-const MAX_LATE: usize = 10;
+/// The maximum number of late groups whose last hour of lag is examined.
+const MAX_LATE_EXAMINED: usize = 200;
+/// The maximum number of late groups that are reported.
+const MAX_LATE_REPORTED: usize = 10;
 
 pub use self::disks::count_repairs;
 
-/// How bad something is.
+/// The severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
-    /// Something does not work, or the next failure will stop it.
+    /// Something has stopped working, or will stop with the next failure.
     Critical,
-    /// Somebody should look at it.
+    /// An operator should look into it.
     Warning,
 }
 
-/// Something that is wrong.
+/// A current problem of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
-    /// How bad it is.
+    /// How serious the problem is.
     pub severity: Severity,
-    /// What it is about.
+    /// The part of the cluster that is affected.
     pub subject: Subject,
-    /// Other nodes that it concerns: they share a disk with the subject.
+    /// Other affected nodes, which share a disk with the subject.
     pub also: Vec<NodeId>,
-    /// The transaction whose abort ends the problem.
+    /// The transaction to abort in order to solve the problem.
     pub transaction: Option<TransactionKey>,
-    /// The problem, as a short sentence without a full stop.
+    /// The problem, as a short sentence without a final period.
     pub what: String,
-    /// Since when, if that is known.
+    /// When the problem started, if known.
     pub since: Option<Timestamp>,
-    /// Why, and what follows from it: whole sentences.
+    /// The cause and the consequences, in complete sentences.
     pub why: String,
-    /// What to do: whole sentences.
+    /// What to do, in complete sentences.
     pub advice: String,
 }
 
-/// What the findings are made from.
+/// The inputs of the checks, and the findings that they have produced so far.
 struct Evidence<'a> {
     insight: &'a Insight,
     image: &'a MetadataImage,
@@ -76,77 +77,75 @@ struct Evidence<'a> {
     missing: Option<MissingNodes>,
     reports: &'a BTreeMap<NodeId, NodeReport>,
     now: Timestamp,
-    found: Vec<Finding>,
+    findings: Vec<Finding>,
 }
 
 impl Evidence<'_> {
+    /// Adds a finding, and returns it so that the caller can set the optional fields.
     fn add(
         &mut self,
         severity: Severity,
         subject: Subject,
-        (what, since): (String, Option<Timestamp>),
+        what: String,
         why: String,
         advice: &str,
-    ) {
-        self.found.push(Finding {
+    ) -> &mut Finding {
+        let index = self.findings.len();
+        self.findings.push(Finding {
             severity,
             subject,
             also: Vec::new(),
             transaction: None,
             what,
-            since,
+            since: None,
             why,
             advice: advice.to_owned(),
         });
+        &mut self.findings[index]
     }
 
-    /// Too few controllers are up to change anything, so partitions keep the dead nodes. This is the one finding for all
-    /// that follows from it.
+    /// Reports that too few controllers are up to change the metadata, so dead nodes keep their partition roles. This one
+    /// finding covers all the consequences.
     fn add_missing_nodes(&mut self, missing: &MissingNodes) {
         let me = self.insight.state.me;
         let counts = self.counts.all;
-        let refusing = counts.offline + counts.below_min_isr;
-        let headline = if refusing == counts.partitions {
+        let unwritable = counts.offline + counts.below_min_isr;
+        let headline = if unwritable == counts.partitions {
             format!("No writes: {}", missing.describe())
-        } else if refusing == 0 {
+        } else if unwritable == 0 {
             missing.describe()
         } else {
             format!(
                 "{} of {} cannot accept writes: {}",
-                grouped(refusing.into()),
+                grouped(unwritable.into()),
                 counted(counts.partitions.into(), "partition", "partitions"),
                 missing.describe()
             )
         };
+
         if !missing.wrong_directory.is_empty() {
             let why = sentence(self.quorum.outage.as_deref().unwrap_or_default());
             let advice =
                 "Start a majority of the controllers with their original data directories.";
-            return self.add(
-                Severity::Critical,
-                Subject::Cluster,
-                (headline, None),
-                why,
-                advice,
-            );
+            self.add(Severity::Critical, Subject::Cluster, headline, why, advice);
+            return;
         }
 
-        let led = counted(self.counts.node(me).leads.into(), "partition", "partitions");
+        let led_partitions = counted(self.counts.node(me).leads.into(), "partition", "partitions");
         let down = missing.down.iter().copied();
         let why = format!(
-            "{} {} not responding to node {me}. The {led} led by node {me} can still be read, but not by \
+            "{} {} not responding to node {me}. The {led_partitions} led_partitions by node {me} can still be read, but not by \
              consumer groups. Topics cannot be changed, and partitions cannot fail over.",
             sentence(&nodes(down, "and")).trim_end_matches('.'),
             if missing.down.len() == 1 { "is" } else { "are" },
         );
         let advice = "If they are running, check the network between the nodes.";
-        let what = (headline, None);
-        self.add(Severity::Critical, Subject::Cluster, what, why, advice);
+        self.add(Severity::Critical, Subject::Cluster, headline, why, advice);
     }
 
     fn check_quorum(&mut self) {
         if let Some(missing) = &self.missing {
-            // Otherwise the conflict with the other cluster is the finding.
+            // If nodes of another cluster are the cause, `check_conflicts` reports that instead.
             if missing.foreign.is_empty() {
                 self.add_missing_nodes(&missing.clone());
             }
@@ -158,14 +157,9 @@ impl Evidence<'_> {
                 sentence(reason)
             );
             let advice = "Start the controllers that are down.";
-            self.add(
-                Severity::Critical,
-                Subject::Cluster,
-                (what, None),
-                why,
-                advice,
-            );
+            self.add(Severity::Critical, Subject::Cluster, what, why, advice);
         }
+
         let lists = self.quorum.lists_differ.iter().cloned();
         let addresses = self.image.shared_addresses();
         let shared = addresses.iter().map(ToString::to_string);
@@ -174,7 +168,7 @@ impl Evidence<'_> {
             self.add(
                 Severity::Warning,
                 Subject::Cluster,
-                (what, None),
+                what,
                 sentence(&warning),
                 "",
             );
@@ -184,7 +178,7 @@ impl Evidence<'_> {
     fn check_offline_partitions(&mut self) {
         for (candidates, offline) in &self.counts.offline {
             let example = self.image.topic(offline.example.topic_id);
-            let Some(topic) = example.map(|found| found.name.clone()) else {
+            let Some(topic) = example.map(|topic| topic.name.clone()) else {
                 continue;
             };
             let what = match offline.count {
@@ -194,23 +188,25 @@ impl Evidence<'_> {
                     counted(count.into(), "partition", "partitions")
                 ),
             };
-            let each = candidates.iter().copied();
-            let gone: Vec<NodeId> = each
+
+            let down: Vec<NodeId> = candidates
+                .iter()
+                .copied()
                 .filter(|node| !is_up(self.image.broker(*node)))
                 .collect();
-            let (why, advice) = match (&gone[..], &candidates[..]) {
+            let (why, advice) = match (&down[..], &candidates[..]) {
                 ([_, ..], _) => {
-                    let who = nodes(gone, "or");
+                    let names = nodes(down, "or");
                     (
-                        format!("Only {who} can lead without losing acknowledged records."),
-                        format!("Start {who}."),
+                        format!("Only {names} can lead without losing acknowledged records."),
+                        format!("Start {names}."),
                     )
                 }
                 ([], [_, ..]) => {
-                    let who = nodes(candidates.iter().copied(), "and");
+                    let names = nodes(candidates.iter().copied(), "and");
                     (
-                        format!("The replicas on {who} have failed."),
-                        format!("Restart {who} so that log recovery can determine which records are intact."),
+                        format!("The replicas on {names} have failed."),
+                        format!("Restart {names} so that log recovery can determine which records are intact."),
                     )
                 }
                 ([], []) => (
@@ -220,104 +216,103 @@ impl Evidence<'_> {
                         .to_owned(),
                 ),
             };
+
             let history = self.image.partition_history(&offline.example);
             let last = history
                 .iter()
                 .rev()
                 .find(|event| matches!(event.kind, EventKind::PartitionOffline(..)));
             let since = last.map(|event| event.time);
-            self.found.push(Finding {
-                severity: Severity::Critical,
-                subject: Subject::Topic(topic),
-                also: Vec::new(),
-                transaction: None,
+            let finding = self.add(
+                Severity::Critical,
+                Subject::Topic(topic),
                 what,
-                since,
                 why,
-                advice,
-            });
+                &advice,
+            );
+            finding.since = since;
         }
     }
 
     fn check_min_isr(&mut self) {
-        let refusing = self.counts.all.below_min_isr;
-        if refusing == 0 {
+        let count = self.counts.all.below_min_isr;
+        if count == 0 {
             return;
         }
-        let partitions = counted(refusing.into(), "partition", "partitions");
-        let verb = if refusing == 1 { "rejects" } else { "reject" };
+
+        let partitions = counted(count.into(), "partition", "partitions");
+        let verb = if count == 1 { "rejects" } else { "reject" };
         let what = format!("{partitions} {verb} writes with acks=all");
-        let each = self.counts.topics.iter();
-        let refusing = each.filter(|(_, counts)| counts.below_min_isr > 0);
-        let topics = refusing.filter_map(|(id, _)| self.image.topic(*id));
+
+        let topics = self
+            .counts
+            .topics
+            .iter()
+            .filter(|(_, counts)| counts.below_min_isr > 0)
+            .filter_map(|(id, _)| self.image.topic(*id));
+
         let why = format!(
             "The number of in-sync replicas is below min.insync.replicas in {}.",
             topics_in_words(topics.map(|topic| &topic.name))
         );
         let advice = "Start the nodes that are down. Running nodes catch up automatically.";
-        self.add(
-            Severity::Critical,
-            Subject::Cluster,
-            (what, None),
-            why,
-            advice,
-        );
+        self.add(Severity::Critical, Subject::Cluster, what, why, advice);
     }
 
     fn check_nodes(&mut self) {
         let voters = self.quorum.voters.iter().map(|voter| voter.id.node);
-        let unknown = voters.filter(|node| self.image.broker(*node).is_none());
-        for node in unknown.collect::<Vec<_>>() {
+        let unregistered = voters.filter(|node| self.image.broker(*node).is_none());
+        for node in unregistered.collect::<Vec<_>>() {
             let what = format!("Node {node} has not joined the cluster yet");
             let why = "It is configured as a controller but has never registered.".to_owned();
             let advice = "Start the node. If it is already running, check its log to see what it is waiting for.";
-            self.add(
-                Severity::Warning,
-                Subject::Node(node),
-                (what, None),
-                why,
-                advice,
-            );
+            self.add(Severity::Warning, Subject::Node(node), what, why, advice);
         }
+
         for broker in self.image.brokers().values() {
             let missing = self.missing.as_ref();
-            if missing.is_some_and(|known| known.down.contains(&broker.node)) {
+            if missing.is_some_and(|missing| missing.down.contains(&broker.node)) {
                 continue;
             }
             match broker.state {
                 BrokerState::Active => self.check_replicas(broker),
-                _ => self.add_missing(broker),
+                _ => self.add_inactive_node(broker),
             }
             self.check_repairs(broker.node);
         }
     }
 
-    /// Adds a node that is not active.
-    fn add_missing(&mut self, broker: &Broker) {
+    /// Reports a node that is not active.
+    fn add_inactive_node(&mut self, broker: &Broker) {
         let node = broker.node;
         let event = last_change(self.image.broker_history(node));
         let since = event.as_ref().map(|last| last.time);
-        let (severity, state, advice) = absence(broker.state, broker.starting, event.as_ref());
-        let own_words = self.insight.known_reason(node).filter(|_| broker.starting);
-        let reason = own_words.or_else(|| event.map(|last| last.cause));
+        let (severity, state, advice) =
+            describe_inactive(broker.state, broker.starting, event.as_ref());
+
+        // A starting node knows best what it is waiting for.
+        let own_reason = if broker.starting {
+            self.insight.not_ready_reason(node)
+        } else {
+            None
+        };
+        let reason = own_reason.or_else(|| event.map(|event| event.cause));
         let cause = reason.map(|text| sentence(&text)).unwrap_or_default();
+
         let replicas = self.counts.node(node).replicas;
-        let missing = match replicas {
+        let consequence = match replicas {
             0 => String::new(),
+            1 => " 1 partition is missing a replica as a result.".to_owned(),
             _ => format!(
-                " {} missing a replica as a result.",
-                match replicas {
-                    1 => "1 partition is".to_owned(),
-                    _ => format!(
-                        "{} are",
-                        counted(replicas.into(), "partition", "partitions")
-                    ),
-                }
+                " {} are missing a replica as a result.",
+                counted(replicas.into(), "partition", "partitions")
             ),
         };
-        let what = (format!("Node {node} {state}"), since);
-        let why = format!("{cause}{missing}");
-        self.add(severity, Subject::Node(node), what, why, advice);
+
+        let what = format!("Node {node} {state}");
+        let why = format!("{cause}{consequence}");
+        let finding = self.add(severity, Subject::Node(node), what, why, advice);
+        finding.since = since;
     }
 
     fn check_replicas(&mut self, broker: &Broker) {
@@ -325,23 +320,18 @@ impl Evidence<'_> {
         if counts.out_of_sync == 0 {
             return;
         }
+
         let node = broker.node;
         let what = format!("Node {node} is catching up");
-        let (behind, all) = (counts.out_of_sync, counts.replicas);
+        let behind = counts.out_of_sync;
         let verb = if behind == 1 { "is" } else { "are" };
         let why = format!(
             "{behind} of its {} {verb} not in sync.",
-            counted(all.into(), "replica", "replicas")
+            counted(counts.replicas.into(), "replica", "replicas")
         );
         let advice =
             "No action is needed while this number is decreasing. Otherwise, check the node's log.";
-        self.add(
-            Severity::Warning,
-            Subject::Node(node),
-            (what, None),
-            why,
-            advice,
-        );
+        self.add(Severity::Warning, Subject::Node(node), what, why, advice);
     }
 
     fn check_groups(&mut self) {
@@ -350,6 +340,7 @@ impl Evidence<'_> {
         if timing.groups_percent(count) < MANY_GROUPS_PERCENT {
             return;
         }
+
         let limit = grouped(timing.max_groups as u64);
         let groups = counted(count as u64, "consumer group", "consumer groups");
         let what = format!("The cluster has {groups}, and max-groups allows {limit}");
@@ -360,7 +351,7 @@ impl Evidence<'_> {
         self.add(
             Severity::Warning,
             Subject::Cluster,
-            (what, None),
+            what,
             why.to_owned(),
             advice,
         );
@@ -369,7 +360,7 @@ impl Evidence<'_> {
     fn check_losses(&mut self, incidents: &Incidents) {
         let recent = incidents.newest_first().filter(|incident| {
             incident.kind == IncidentKind::Loss
-                && self.now.millis() - incident.ended.millis() < REMEMBERED_MS
+                && self.now.millis() - incident.ended.millis() < RECENT_MS
         });
         for loss in recent.take(10).cloned().collect::<Vec<_>>() {
             let why =
@@ -379,36 +370,45 @@ impl Evidence<'_> {
                 Subject::Topic(topic) => format!("Records of {topic} were lost"),
                 _ => loss.what,
             };
-            let what = (headline, Some(loss.began));
-            self.add(
+            let finding = self.add(
                 Severity::Critical,
                 loss.subject,
-                what,
+                headline,
                 why.to_owned(),
                 advice,
             );
+            finding.since = Some(loss.began);
         }
     }
 
-    fn last_event(&self, node: NodeId, is: impl Fn(&EventKind) -> bool) -> Option<ClusterEvent> {
+    fn last_event(
+        &self,
+        node: NodeId,
+        predicate: impl Fn(&EventKind) -> bool,
+    ) -> Option<ClusterEvent> {
         let history = self.image.broker_history(node);
-        history.into_iter().rev().find(|event| is(&event.kind))
+        history
+            .into_iter()
+            .rev()
+            .find(|event| predicate(&event.kind))
     }
 }
 
-/// The event that made a broker what it is now.
+/// The event that put a broker into its current state.
 fn last_change(history: Vec<ClusterEvent>) -> Option<ClusterEvent> {
     use EventKind::{BrokerFenced, BrokerShuttingDown, DiskRepaired, DiskStateChanged};
-    let is_other = |kind: &EventKind| {
+    let is_unrelated = |kind: &EventKind| {
         matches!(
             kind,
             DiskStateChanged(_) | DiskRepaired | EventKind::BrokerMarked(_)
         )
     };
+
     let newest_first = history.into_iter().rev();
-    let mut changes = newest_first.filter(|event| !is_other(&event.kind));
+    let mut changes = newest_first.filter(|event| !is_unrelated(&event.kind));
     let last = changes.next()?;
-    // A broker that was stopped is fenced as well, at the end.
+
+    // A graceful shutdown ends with the broker being fenced. In that case the shutdown is the real cause.
     let stop = changes.next().filter(|before| {
         let kinds = (&before.kind, &last.kind);
         matches!(kinds, (BrokerShuttingDown, BrokerFenced))
@@ -416,8 +416,8 @@ fn last_change(history: Vec<ClusterEvent>) -> Option<ClusterEvent> {
     Some(stop.unwrap_or(last))
 }
 
-/// How bad it is that a broker is not active, its state in words, and what to do.
-fn absence(
+/// The severity, the state in words, and the advice for a broker that is not active.
+fn describe_inactive(
     state: BrokerState,
     starting: bool,
     event: Option<&ClusterEvent>,
@@ -425,6 +425,7 @@ fn absence(
     let may_run = event.is_some_and(|last| {
         matches!(last.kind, EventKind::BrokerFenced) && !last.cause.starts_with(PROCESS_GONE)
     });
+
     match (state, starting) {
         (BrokerState::ShuttingDown, _) => (
             Severity::Warning,
@@ -449,7 +450,7 @@ fn absence(
     }
 }
 
-/// Whether a lag grows: it is a fifth higher than five minutes ago. Returns the records that are added per second.
+/// The growth of a lag in records per second, if the lag is more than 20% higher than five minutes ago.
 fn growth(samples: &[f32]) -> Option<f32> {
     const STEPS: usize = 30;
     let now = current(samples, 1)?;
@@ -459,20 +460,21 @@ fn growth(samples: &[f32]) -> Option<f32> {
 }
 
 impl Insight {
-    /// The groups that have not read records for a minute, and fall further behind.
+    /// Reports groups that are at least a minute behind and whose lag is growing.
     async fn groups_falling_behind(&self) -> Vec<Finding> {
         let latest = self.history(HistoryQuery::latest()).await;
         let image = self.state.quorum.image();
-        let each = latest.part.series.iter().filter_map(|(quantity, samples)| {
+        let late = latest.part.series.iter().filter_map(|(quantity, samples)| {
             let Quantity::GroupBehind(id) = quantity else {
                 return None;
             };
-            // A group that nobody reads with does not fall behind: it rests.
+            // A group without members is idle rather than falling behind.
             image.group(id).filter(|group| !group.members.is_empty())?;
             let behind = current(samples, 1).filter(|behind| *behind >= LATE_SECONDS)?;
             Some((id.clone(), behind))
         });
-        let late: BTreeMap<GroupId, f32> = each.take(MAX_EXAMINED).collect();
+        let late: BTreeMap<GroupId, f32> = late.take(MAX_LATE_EXAMINED).collect();
+
         if late.is_empty() {
             return Vec::new();
         }
@@ -481,6 +483,7 @@ impl Insight {
             ..HistoryQuery::of_nodes(HistorySpan::Hour)
         };
         let history = self.history(query).await;
+
         let findings = late.into_iter().filter_map(|(group, behind)| {
             let samples = history.part.samples(&Quantity::GroupLag(group.clone()));
             let (lag, growth) = (current(samples, 1)?, growth(samples)?);
@@ -501,10 +504,10 @@ impl Insight {
                 transaction: None,
             })
         });
-        findings.take(MAX_LATE).collect()
+        findings.take(MAX_LATE_REPORTED).collect()
     }
 
-    /// The cluster's problems, the worst first.
+    /// The cluster's current problems, the most severe first.
     #[boxed]
     pub async fn findings(&self, image: &MetadataImage) -> Vec<Finding> {
         let late = self.groups_falling_behind().await;
@@ -517,8 +520,9 @@ impl Insight {
             missing: self.state.quorum.missing_nodes(),
             reports: &reports,
             now: Timestamp::now(),
-            found: Vec::new(),
+            findings: Vec::new(),
         };
+
         evidence.check_conflicts();
         evidence.check_quorum();
         if evidence.missing.is_none() {
@@ -532,10 +536,11 @@ impl Insight {
         evidence.check_moves();
         evidence.check_groups();
         evidence.check_losses(&self.incidents().lock());
-        evidence.found.extend(transactions.into_iter().chain(late));
-        let mut found = evidence.found;
-        found.sort_by_key(|finding| finding.severity);
-        found
+
+        let mut findings = evidence.findings;
+        findings.extend(transactions.into_iter().chain(late));
+        findings.sort_by_key(|finding| finding.severity);
+        findings
     }
 }
 
@@ -579,7 +584,7 @@ mod tests {
             ),
         ] {
             let last = last_change(history);
-            let (_, state, advice) = absence(BrokerState::Fenced, false, last.as_ref());
+            let (_, state, advice) = describe_inactive(BrokerState::Fenced, false, last.as_ref());
             assert_eq!((&last.unwrap().cause, state), (cause, shown));
             assert_eq!(advice.starts_with("Resume"), state == "is not responding");
         }

@@ -1,9 +1,10 @@
-//! What a node remembers of the last 24 hours: rates, latencies and lag, in memory only.
+//! A node's in-memory history of rates, latencies and lag over the last 24 hours.
 //!
-//! Each series has up to 948 samples of 4 bytes: one a second for 5 minutes, one every 10 s for an hour, and one every
-//! 5 minutes for a day. Topics and groups have no samples by the second, and none at all as long as nothing happens.
+//! Each series has up to 948 samples of 4 bytes, at three levels of resolution: one per second for 5 minutes, one every
+//! 10 s for an hour, and one every 5 minutes for a day. Topics and groups have no per-second samples, and no series at
+//! all while they are idle.
 //!
-//! Bounds: [`MAX_SERIES`] series of topics and groups, 16 MB. When there are as many, new ones are only in the totals.
+//! Bounds: [`MAX_SERIES`] series, or 16 MB. At the limit, further topics and groups count only toward the totals.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -11,9 +12,9 @@ use std::ops::Range;
 use quorate_broker::{LATENCY_CLASSES, latency_class_start};
 use quorate_types::{GroupId, TopicName};
 
-/// Series of topics and groups that are kept.
+/// The number of series at which no more are created for topics and groups.
 const MAX_SERIES: usize = 6_000;
-/// Seconds between the samples of each level, and the number of samples.
+/// For each level, the seconds between samples and the number of samples.
 const LEVELS: [(i64, i64); 3] = [(1, 300), (10, 360), (300, 288)];
 
 /// How far back to look.
@@ -43,7 +44,7 @@ impl HistorySpan {
     }
 }
 
-/// What a series shows.
+/// The quantity that a series measures.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Quantity {
     /// Acknowledged bytes per second.
@@ -52,7 +53,7 @@ pub enum Quantity {
     WrittenRecords,
     /// Bytes per second that consumers have read.
     ReadBytes,
-    /// Acknowledged batches per second in a class of latencies.
+    /// Acknowledged batches per second in one bucket of the latency histogram.
     Latency(usize),
     /// Records that groups have not read.
     Lag,
@@ -60,7 +61,7 @@ pub enum Quantity {
     TopicRecords(TopicName),
     /// Records of a topic that groups have not read.
     TopicLag(TopicName),
-    /// Bytes of a topic, without copies. Nobody remembers it: only the present size can be asked for.
+    /// The size of a topic in bytes, not counting replication. It has no history: only the current size can be read.
     TopicSize(TopicName),
     /// Records that a group has not read.
     GroupLag(GroupId),
@@ -69,30 +70,30 @@ pub enum Quantity {
 }
 
 impl Quantity {
-    /// Adds the values of two nodes. Samples that a node does not have are NaN.
-    fn merge(&self, sum: f32, more: f32) -> f32 {
-        match (sum.is_nan(), more.is_nan()) {
-            (true, _) => more,
+    /// Combines the values of two nodes. NaN stands for a missing sample.
+    fn merge(&self, sum: f32, value: f32) -> f32 {
+        match (sum.is_nan(), value.is_nan()) {
+            (true, _) => value,
             (_, true) => sum,
-            _ if matches!(self, Self::GroupBehind(_)) => sum.max(more),
-            _ => sum + more,
+            _ if matches!(self, Self::GroupBehind(_)) => sum.max(value),
+            _ => sum + value,
         }
     }
 }
 
-/// The samples of one quantity, oldest first. NaN where there is none.
+/// The samples of one quantity, oldest first. A missing sample is NaN.
 pub type Samples = Vec<f32>;
 
-/// A part of the history: that of one node, or of several together.
+/// An excerpt of the history of one node, or the sum of several nodes' excerpts.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct HistoryPart {
-    /// The time of the last sample, in steps since 1970.
+    /// The time of the last sample, in steps since the Unix epoch.
     pub end: i64,
     /// The samples of each quantity.
     pub series: BTreeMap<Quantity, Samples>,
 }
 
-/// The samples of one quantity at each level, as rings. The first level may be empty.
+/// The samples of one quantity, in one ring buffer per level. The per-second level may be empty.
 #[derive(Debug)]
 struct Series([Box<[f32]>; 3]);
 
@@ -122,7 +123,7 @@ impl Series {
         }
     }
 
-    /// Nothing had happened before the first sample of a new series.
+    /// Fills a new series with zeros back to the second `began`, because the quantity was idle until now.
     fn fill_with_zeros(&mut self, began: i64, newest: [i64; 3]) {
         for (level, (step, count)) in LEVELS.into_iter().enumerate() {
             let from = (began / step).max(newest[level] + 1 - count);
@@ -130,18 +131,18 @@ impl Series {
         }
     }
 
-    /// Sets a sample to the mean of the samples below it.
+    /// Sets a sample to the mean of the samples that it covers at the next finer level.
     fn roll_up(&mut self, level: usize, at: i64) {
         let ratio = LEVELS[level].0 / LEVELS[level - 1].0;
         let below = (at * ratio..(at + 1) * ratio).map(|lower| self.get(level - 1, lower));
         let (sum, count) = below
             .filter(|value| !value.is_nan())
             .fold((0.0, 0), |(sum, count), value| (sum + value, count + 1));
-        // Without a sample this is NaN.
+        // With no samples, this is 0.0 / 0.0, which is NaN.
         self.set(level, at, sum / count as f32);
     }
 
-    fn last(&self) -> impl Iterator<Item = f32> {
+    fn last_hour(&self) -> impl Iterator<Item = f32> {
         self.0[1].iter().copied()
     }
 }
@@ -150,18 +151,19 @@ impl Series {
 #[derive(Debug, Default)]
 pub struct History {
     series: BTreeMap<Quantity, Series>,
-    /// The last complete time of each level, in its steps since 1970.
+    /// The last completed step of each level, counted from the Unix epoch.
     newest: [i64; 3],
     /// The first second with samples.
     began: Option<i64>,
 }
 
-/// The steps of a level that have ended between two seconds.
-fn completed(last: i64, now: i64, (step, count): (i64, i64)) -> Range<i64> {
+/// The steps of `level` that ended between the seconds `last` and `now`.
+fn completed(last: i64, now: i64, level: usize) -> Range<i64> {
+    let (step, count) = LEVELS[level];
     (last / step).max(now / step - count)..now / step
 }
 
-fn is_small(quantity: &Quantity) -> bool {
+fn is_per_topic_or_group(quantity: &Quantity) -> bool {
     use Quantity::{GroupBehind, GroupLag, TopicLag, TopicRecords};
     matches!(
         quantity,
@@ -170,20 +172,21 @@ fn is_small(quantity: &Quantity) -> bool {
 }
 
 impl History {
-    /// Adds the samples of a second (level 0), or those that are taken every 10 s (level 1). `now` is in steps of the level
-    /// since 1970. Quantities that are missing count as 0 once they have a series.
+    /// Adds the per-second samples (level 0) or the 10-second samples (level 1). `now` is in steps of that level since
+    /// the Unix epoch. A quantity that has a series but no entry in `samples` is recorded as 0.
     fn add(&mut self, level: usize, now: i64, mut samples: BTreeMap<Quantity, f32>) {
         let skipped = (self.newest[level] + 1).max(now - LEVELS[level].1)..now;
         for (quantity, series) in &mut self.series {
-            if is_small(quantity) == (level == 1) {
+            if is_per_topic_or_group(quantity) == (level == 1) {
                 skipped
                     .clone()
                     .for_each(|at| series.set(level, at, f32::NAN));
                 series.set(level, now, samples.remove(quantity).unwrap_or_default());
             }
         }
+
         for (quantity, value) in samples {
-            let is_full = is_small(&quantity) && self.series.len() >= MAX_SERIES;
+            let is_full = is_per_topic_or_group(&quantity) && self.series.len() >= MAX_SERIES;
             if value > 0.0 && !is_full {
                 let mut series = Series::new(level == 0);
                 series.fill_with_zeros(self.began.unwrap_or(now), self.newest);
@@ -191,44 +194,46 @@ impl History {
                 self.series.insert(quantity, series);
             }
         }
+
         self.newest[level] = now;
     }
 
-    /// Adds what happened in a second. `now` is in seconds since 1970.
+    /// Adds the node-level samples of one second. `now` is in seconds since the Unix epoch.
     pub fn add_second(&mut self, now: i64, samples: BTreeMap<Quantity, f32>) {
         self.began.get_or_insert(now);
         let last = self.newest[0];
         self.add(0, now, samples);
-        let [_, ten, five_minutes] = LEVELS;
-        for at in completed(last, now, ten) {
+
+        for at in completed(last, now, HistorySpan::Hour.level()) {
             let series = self.series.iter_mut();
-            let of_node = series.filter(|(quantity, _)| !is_small(quantity));
-            of_node.for_each(|(_, series)| series.roll_up(1, at));
+            let node_series = series.filter(|(quantity, _)| !is_per_topic_or_group(quantity));
+            node_series.for_each(|(_, series)| series.roll_up(1, at));
             self.newest[1] = at;
         }
-        for at in completed(last, now, five_minutes) {
+
+        for at in completed(last, now, HistorySpan::Day.level()) {
             self.series
                 .values_mut()
                 .for_each(|series| series.roll_up(2, at));
             self.newest[2] = at;
-            // Topics and groups where nothing has happened for an hour are forgotten.
+            // Drop the series of topics and groups that have been idle for an hour.
             self.series.retain(|quantity, series| {
-                !is_small(quantity) || series.last().any(|value| value > 0.0)
+                !is_per_topic_or_group(quantity) || series.last_hour().any(|value| value > 0.0)
             });
         }
     }
 
-    /// Adds what topics and groups did in the last 10 s, which have just ended. `now` is in steps of 10 s since 1970.
+    /// Adds the samples of topics and groups for the 10-second step that just ended. `now` is the number of that step.
     pub fn add_topics(&mut self, now: i64, samples: BTreeMap<Quantity, f32>) {
         self.add(1, now, samples);
     }
 
-    /// The history of the wanted quantities.
+    /// Reads the series of the quantities that `wants` selects.
     pub fn read(&self, span: HistorySpan, wants: impl Fn(&Quantity) -> bool) -> HistoryPart {
         let level = span.level();
         let end = self.newest[level];
-        let wanted = self.series.iter().filter(|(quantity, _)| wants(quantity));
-        let series = wanted.map(|(quantity, samples)| {
+        let selection = self.series.iter().filter(|(quantity, _)| wants(quantity));
+        let series = selection.map(|(quantity, samples)| {
             let times = end + 1 - LEVELS[level].1..=end;
             (
                 quantity.clone(),
@@ -249,9 +254,11 @@ impl HistoryPart {
             *self = other;
             return;
         }
-        // What one of them lacks at its end is missing there.
+
+        // Align the other node's samples with ours by time. Those outside our range are dropped.
         let shift = usize::try_from(self.end.abs_diff(other.end)).unwrap_or(usize::MAX);
-        let (is_older, length) = (other.end < self.end, self.length());
+        let is_older = other.end < self.end;
+        let length = self.length();
         for (quantity, samples) in other.series {
             let entry = self.series.entry(quantity.clone());
             let sums = entry.or_insert_with(|| vec![f32::NAN; length]);
@@ -261,8 +268,8 @@ impl HistoryPart {
                 } else {
                     at.checked_sub(shift)
                 };
-                let more = from.and_then(|at| samples.get(at)).copied();
-                *sum = quantity.merge(*sum, more.unwrap_or(f32::NAN));
+                let value = from.and_then(|at| samples.get(at)).copied();
+                *sum = quantity.merge(*sum, value.unwrap_or(f32::NAN));
             }
         }
     }
@@ -271,7 +278,7 @@ impl HistoryPart {
         self.series.values().map(Vec::len).max().unwrap_or_default()
     }
 
-    /// The samples of a quantity. Empty if nothing has happened.
+    /// The samples of a quantity; empty if it has been idle.
     pub fn samples(&self, quantity: &Quantity) -> &[f32] {
         self.series
             .get(quantity)
@@ -279,17 +286,17 @@ impl HistoryPart {
             .unwrap_or_default()
     }
 
-    /// The last sample of a quantity: 0 if nothing has happened, NaN if it is unknown.
+    /// The last sample of a quantity: 0 if it has been idle, and NaN if it is unknown.
     pub fn last(&self, quantity: &Quantity) -> f32 {
         self.samples(quantity).last().copied().unwrap_or_default()
     }
 
-    /// The latency in ms that this share of the batches stays below, at each time. NaN where nothing was written.
+    /// A latency percentile in ms for each step, where `share` is between 0 and 1. NaN if nothing was written in a step.
     pub fn latency(&self, share: f32) -> Samples {
         let classes: Vec<&[f32]> = (0..LATENCY_CLASSES)
             .map(|class| self.samples(&Quantity::Latency(class)))
             .collect();
-        let at = |at: usize| {
+        let percentile_at = |at: usize| {
             let count = |class: &&[f32]| {
                 class
                     .get(at)
@@ -300,36 +307,34 @@ impl HistoryPart {
             let counts: Vec<f32> = classes.iter().map(count).collect();
             percentile(&counts, share)
         };
-        (0..self.length()).map(at).collect()
+        (0..self.length()).map(percentile_at).collect()
     }
 }
 
-/// The latency in ms that a share of the batches stays below. Within a class, latencies count as evenly spread.
+/// The latency in ms below which `share` of the batches fall. Interpolates linearly within a histogram bucket.
 fn percentile(counts: &[f32], share: f32) -> f32 {
-    let wanted = counts.iter().sum::<f32>() * share;
+    let rank = counts.iter().sum::<f32>() * share;
     let mut below = 0.0;
     for (class, count) in counts.iter().enumerate() {
-        if *count > 0.0 && below + count >= wanted {
-            let (from, to) = (
-                latency_class_start(class) as f32,
-                latency_class_start(class + 1) as f32,
-            );
-            return from + (to - from) * ((wanted - below) / count).clamp(0.0, 1.0);
+        if *count > 0.0 && below + count >= rank {
+            let from = latency_class_start(class) as f32;
+            let to = latency_class_start(class + 1) as f32;
+            return from + (to - from) * ((rank - below) / count).clamp(0.0, 1.0);
         }
         below += count;
     }
     f32::NAN
 }
 
-/// The mean of the last samples that exist; `None` if there is none.
+/// The mean of the `last` newest samples, ignoring missing ones; `None` if all are missing.
 pub fn current(samples: &[f32], last: usize) -> Option<f32> {
     let from = samples.len().saturating_sub(last);
-    let known: Vec<f32> = samples[from..]
+    let values: Vec<f32> = samples[from..]
         .iter()
         .copied()
         .filter(|value| !value.is_nan())
         .collect();
-    (!known.is_empty()).then(|| known.iter().sum::<f32>() / known.len() as f32)
+    (!values.is_empty()).then(|| values.iter().sum::<f32>() / values.len() as f32)
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Which part of the nodes' history to read, and the result.
+//! Queries for the nodes' history, and their results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,23 +8,23 @@ use tokio::time::Instant;
 
 use crate::history::{HistoryPart, HistorySpan, Quantity};
 
-/// Which history to read.
+/// Selects the series and the time span to read.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HistoryQuery {
-    /// How far back.
+    /// How far back to read.
     pub span: HistorySpan,
-    /// These topics, besides the nodes' own quantities.
+    /// The topics to include, in addition to the node-level quantities.
     pub topics: BTreeSet<TopicName>,
-    /// These groups.
+    /// The groups to include.
     pub groups: BTreeSet<GroupId>,
-    /// All topics and groups instead, with their last sample only.
+    /// Selects only the last sample of every topic and group, instead of the above.
     pub latest: bool,
-    /// With `latest`, also the present size of each topic.
+    /// With `latest`, also includes the current size of each topic.
     pub sizes: bool,
 }
 
 impl HistoryQuery {
-    /// The history of the nodes alone.
+    /// Selects only the node-level quantities.
     pub fn of_nodes(span: HistorySpan) -> Self {
         Self {
             span,
@@ -35,7 +35,7 @@ impl HistoryQuery {
         }
     }
 
-    /// The last sample of every topic and group. NaN: unknown, because a partition has no leader.
+    /// Selects the last sample of every topic and group. A sample is NaN if a leaderless partition makes it unknown.
     pub fn latest() -> Self {
         Self {
             latest: true,
@@ -59,11 +59,11 @@ impl HistoryQuery {
 /// The history of the cluster.
 #[derive(Debug, Clone, Default)]
 pub struct ClusterHistory {
-    /// All nodes that have answered, added up.
+    /// The sum of the histories of all nodes that responded.
     pub part: HistoryPart,
-    /// Nodes that have not answered in time.
+    /// The nodes that did not respond in time.
     pub missing: Vec<NodeId>,
 }
 
-/// The last histories, with the times at which they were read.
+/// Recent query results, each with the time at which it was read.
 pub(crate) type CachedHistories = BTreeMap<HistoryQuery, (Instant, Arc<ClusterHistory>)>;

@@ -1,6 +1,6 @@
-//! Incidents: what happened in the cluster, with one entry for all events of one cause.
+//! Groups cluster events into incidents, with one incident for all events that have the same cause.
 //!
-//! A node that dies causes an event for each of its partitions. People want to read one line: "Node 3 went down".
+//! For example, a node failure causes an event for each of its partitions, but is shown as "Node 3 went down".
 //!
 //! Bounds: the newest [`MAX_INCIDENTS`] are kept.
 
@@ -14,12 +14,12 @@ use quorate_metadata::{
 use quorate_types::words::{counted, duration, nodes, sentence};
 use quorate_types::{GroupId, NodeId, RaftIndex, Timestamp, TopicName};
 
-/// Incidents that are kept.
+/// The maximum number of incidents that are kept.
 const MAX_INCIDENTS: usize = 1_000;
-/// Events of one cause belong to the same incident if at most this many milliseconds lie between them.
+/// The longest gap between two events of the same incident.
 const MAX_PAUSE_MS: i64 = 10_000;
-/// The newest incidents that an event may belong to.
-const COMPARED: usize = 32;
+/// The number of recent incidents that are searched for one to which a new event belongs.
+const MAX_COMPARED: usize = 32;
 
 /// What a finding or an incident is about.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,15 +43,15 @@ pub enum IncidentKind {
     Returned,
     /// The replicas of a node fell behind.
     FellBehind,
-    /// The disk of a node is full, has space again, or was repaired.
+    /// A node's disk filled up, has space again, or had a segment repaired.
     Disk,
     /// A topic was created, altered or deleted.
     Topic,
-    /// Partitions move for this reason.
+    /// Partitions are moving for the given reason.
     Move(MoveReason),
     /// Acknowledged records were lost.
     Loss,
-    /// The metadata quorum has no leader. No log has this event: only nodes that were up remember it.
+    /// The metadata quorum has no leader. This is not in the metadata log, so only nodes that were running know of it.
     Outage,
     /// The metadata quorum has a leader again.
     OutageEnd,
@@ -59,10 +59,10 @@ pub enum IncidentKind {
     Other,
 }
 
-/// All events of one cause.
+/// A summary of all events with the same cause.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Incident {
-    /// The log index of its first event, which names it.
+    /// The log index of its first event, which serves as its ID.
     pub first: RaftIndex,
     /// The log index of its last event so far.
     pub last: RaftIndex,
@@ -74,27 +74,30 @@ pub struct Incident {
     pub kind: IncidentKind,
     /// What it is about.
     pub subject: Subject,
-    /// What happened, as a short sentence without a full stop.
+    /// What happened, as a short sentence without a final period.
     pub what: String,
-    /// Why, if that is known: whole sentences.
+    /// The cause in complete sentences, if known.
     pub why: String,
     /// The number of its events.
     pub events: u32,
-    /// Elections of leaders.
+    /// The number of leader elections.
     pub elections: u32,
-    /// Partitions that were left without a leader.
+    /// The number of partitions that were left without a leader.
     pub offline: u32,
-    /// Moves that have begun, and those that have ended.
-    pub moves: (u32, u32),
+    /// The number of moves that started.
+    pub moves_started: u32,
+    /// The number of moves that finished.
+    pub moves_finished: u32,
 }
 
-/// What an event says by itself; `None` for the consequences of another one.
+/// The headline for an event, or `None` if the event is only a consequence of another one.
 fn headline(event: &ClusterEvent) -> Option<String> {
     let name = match &event.subject {
         EventSubject::Cluster => String::new(),
         EventSubject::Broker(node) => node.to_string(),
         EventSubject::Topic(_, topic) | EventSubject::Partition(_, topic) => topic.to_string(),
     };
+
     Some(match &event.kind {
         EventKind::BrokerFenced => format!("Node {name} went down"),
         EventKind::FalseAlarm => format!("Node {name} is responding again"),
@@ -126,8 +129,8 @@ fn headline(event: &ClusterEvent) -> Option<String> {
     })
 }
 
-/// What happened, if only consequences are known.
-fn fallback(kind: IncidentKind, subject: &Subject) -> String {
+/// The headline for an incident of which only consequences have been observed.
+fn fallback_headline(kind: IncidentKind, subject: &Subject) -> String {
     match (kind, subject) {
         (IncidentKind::Returned, Subject::Node(node)) => format!("Node {node} caught up"),
         (IncidentKind::FellBehind, Subject::Node(node)) => format!("Node {node} fell out of sync"),
@@ -147,6 +150,7 @@ fn classify(event: &ClusterEvent) -> (IncidentKind, Subject) {
             (IncidentKind::Topic, Subject::Topic(topic.clone()))
         }
     };
+
     match (&event.kind, event.broker_change) {
         (EventKind::BrokerFenced | EventKind::BrokerShuttingDown, _) => {
             (IncidentKind::Left, subject)
@@ -159,14 +163,14 @@ fn classify(event: &ClusterEvent) -> (IncidentKind, Subject) {
         }
         (EventKind::DataLost(..), _) => (IncidentKind::Loss, subject),
         (_, Some(BrokerChange::Moved(reason))) => {
-            let about = match reason {
+            let subject = match reason {
                 MoveReason::Drain(node) | MoveReason::Replace(node) | MoveReason::Disk(node) => {
                     Subject::Node(node)
                 }
                 MoveReason::Asked => subject,
                 MoveReason::Racks | MoveReason::Balance | MoveReason::Cancelled => Subject::Cluster,
             };
-            (IncidentKind::Move(reason), about)
+            (IncidentKind::Move(reason), subject)
         }
         (EventKind::MoveBegun(..) | EventKind::MoveCancelled(_), None) => {
             (IncidentKind::Move(MoveReason::Asked), subject)
@@ -180,8 +184,8 @@ fn classify(event: &ClusterEvent) -> (IncidentKind, Subject) {
     }
 }
 
-/// Whether the event always begins an incident: a change of the whole cluster, of a topic, or of a disk's state.
-fn begins_anew(event: &ClusterEvent) -> bool {
+/// Whether the event always starts a new incident, as changes to the cluster, a topic, a disk or a node's mark do.
+fn starts_incident(event: &ClusterEvent) -> bool {
     matches!(
         event.subject,
         EventSubject::Cluster | EventSubject::Topic(..)
@@ -198,14 +202,15 @@ impl Incident {
             last: event.index,
             began: event.time,
             ended: event.time,
-            what: fallback(kind, &subject),
+            what: fallback_headline(kind, &subject),
             why: String::new(),
             kind,
             subject,
             events: 0,
             elections: 0,
             offline: 0,
-            moves: (0, 0),
+            moves_started: 0,
+            moves_finished: 0,
         }
     }
 
@@ -213,18 +218,20 @@ impl Incident {
         self.last = event.index;
         self.ended = self.ended.max(event.time);
         self.events += 1;
+
         match &event.kind {
             EventKind::LeaderElected(..) | EventKind::UncleanLeaderElected(..) => {
                 self.elections += 1;
             }
             EventKind::PartitionOffline(..) => self.offline += 1,
-            EventKind::MoveBegun(..) => self.moves.0 += 1,
-            EventKind::MoveEnded(_) => self.moves.1 += 1,
+            EventKind::MoveBegun(..) => self.moves_started += 1,
+            EventKind::MoveEnded(_) => self.moves_finished += 1,
             _ => {}
         }
-        // A node that was stopped is fenced as well, at the end.
-        let is_told = self.kind == IncidentKind::Left && !self.why.is_empty();
-        if let Some(what) = headline(event).filter(|_| !is_told) {
+
+        // A graceful shutdown ends with the node being fenced, which must not replace the headline "was stopped".
+        let has_cause = self.kind == IncidentKind::Left && !self.why.is_empty();
+        if !has_cause && let Some(what) = headline(event) {
             self.what = what;
             self.why = match &event.kind {
                 EventKind::TopicCreated(partitions) => {
@@ -236,7 +243,7 @@ impl Incident {
                 EventKind::SecurityChanged(change) => {
                     sentence(&format!("{change}, {}", event.cause))
                 }
-                // Its cause says only that it was the first time.
+                // The cause of a first registration adds nothing to the headline.
                 EventKind::BrokerRegistered(_) if event.broker_change.is_none() => String::new(),
                 _ => sentence(&event.cause),
             };
@@ -258,16 +265,19 @@ impl Incident {
         }
     }
 
-    /// Why it happened and what followed, in whole sentences. Empty if nothing is known.
+    /// The cause and the consequences in complete sentences; empty if they are unknown.
     pub fn details(&self) -> String {
         let mut sentences = vec![self.why.clone()];
-        if self.moves != (0, 0) {
-            let begun = counted(self.moves.0.into(), "move", "moves");
-            sentences.push(format!("{begun} started, {} finished.", self.moves.1));
+        if self.moves_started > 0 || self.moves_finished > 0 {
+            let moves = counted(self.moves_started.into(), "move", "moves");
+            sentences.push(format!(
+                "{moves} started, {} finished.",
+                self.moves_finished
+            ));
         } else if self.elections > 0 && self.kind != IncidentKind::Topic {
             let partitions = counted(self.elections.into(), "partition", "partitions");
             sentences.push(match self.kind {
-                // A partition may get a leader at once, and its preferred one later.
+                // Count elections, not partitions: one may get a leader at once and its preferred leader later.
                 IncidentKind::Returned => {
                     let elections = counted(self.elections.into(), "leader was", "leaders were");
                     format!("{elections} elected.")
@@ -275,54 +285,62 @@ impl Incident {
                 _ => format!("{partitions} got a new leader."),
             });
         }
+
         if self.offline > 0 {
             let partitions = counted(self.offline.into(), "partition", "partitions");
             sentences.push(format!("{partitions} had no eligible leader."));
         }
+
         sentences.retain(|sentence| !sentence.is_empty());
         sentences.join(" ")
     }
 }
 
-/// The newest incidents in the order of the metadata log, oldest first. Their times may have another order: an entry that
-/// was proposed before an outage is committed after it, and the nodes' clocks differ.
+/// The most recent incidents in metadata log order, oldest first. Their timestamps may be out of order, because an entry
+/// proposed before an outage can be committed after it, and because the nodes' clocks differ.
 #[derive(Debug, Default)]
 pub struct Incidents(VecDeque<Incident>);
 
 impl Incidents {
-    /// Adds an event. Events come in the order of the metadata log.
+    /// Adds an event. Events must be added in metadata log order.
     pub fn add(&mut self, event: &ClusterEvent) {
         let (kind, subject) = classify(event);
-        // A node that goes and returns again does so twice.
+        // Do not search past the opposite incident: a node that leaves, returns and leaves again has left twice.
         let is_opposite = |incident: &Incident| {
             use IncidentKind::{Left, Returned};
             let kinds = (incident.kind, kind);
             incident.subject == subject && matches!(kinds, (Left, Returned) | (Returned, Left))
         };
-        let newest = self.0.iter_mut().rev().take(COMPARED);
+
+        let newest = self.0.iter_mut().rev().take(MAX_COMPARED);
         let mut recent = newest.take_while(|incident| !is_opposite(incident));
-        let same = recent.find(|incident| {
+        let incident = recent.find(|incident| {
             let pause = event.time.millis().saturating_sub(incident.ended.millis());
             (incident.kind, &incident.subject) == (kind, &subject) && pause <= MAX_PAUSE_MS
         });
-        if let Some(incident) = same.filter(|_| !begins_anew(event)) {
+
+        if !starts_incident(event)
+            && let Some(incident) = incident
+        {
             incident.add(event);
             return;
         }
+
         let mut incident = Incident::new(event, kind, subject);
         incident.add(event);
         self.push(incident);
     }
 
-    /// Notes the begin and the end of an outage of the metadata quorum. `down` are the nodes without which it has no
-    /// leader, and `at` is the index of the last entry before.
+    /// Records the start or the end of an outage of the metadata quorum. `down` lists the nodes whose absence prevents
+    /// an election, and is empty if there is no outage. `at` is the index of the last applied entry.
     pub(crate) fn note_outage(&mut self, down: &[NodeId], at: RaftIndex, now: Timestamp) {
         use IncidentKind::{Outage, OutageEnd};
         let mut newest_first = self.0.iter().rev();
         let last = newest_first.find(|incident| matches!(incident.kind, Outage | OutageEnd));
-        let begun = last.filter(|incident| incident.kind == Outage);
-        let outage_at = begun.map(|incident| incident.first).unwrap_or_default();
-        let since = begun.map(|incident| incident.began);
+        let ongoing = last.filter(|incident| incident.kind == Outage);
+        let outage_at = ongoing.map(|incident| incident.first).unwrap_or_default();
+        let since = ongoing.map(|incident| incident.began);
+
         let mut time = now;
         let (kind, what, why) = match (since, down) {
             (None, [_, ..]) => {
@@ -334,20 +352,21 @@ impl Incidents {
                 (Outage, "The metadata quorum has no leader", why)
             }
             (Some(began), []) => {
-                // The leader has decided something before this node noticed it.
+                // The new leader may have committed entries before this node noticed it. End the outage before them.
                 let later = self.0.iter().filter(|incident| incident.first > outage_at);
-                let decided = later
+                let decision_times = later
                     .map(|incident| incident.began)
                     .filter(|time| *time > began);
                 let before = |time: Timestamp| Timestamp::from_millis(time.millis() - 1);
-                time = decided.min().map_or(time, before).min(time);
+                time = decision_times.min().map_or(time, before).min(time);
                 let elapsed = time.millis().saturating_sub(began.millis());
-                let lasted = Duration::from_millis(u64::try_from(elapsed).unwrap_or_default());
-                let why = format!("it was without a leader for {}", duration(lasted));
+                let length = Duration::from_millis(u64::try_from(elapsed).unwrap_or_default());
+                let why = format!("it was without a leader for {}", duration(length));
                 (OutageEnd, "The metadata quorum has a leader again", why)
             }
             _ => return,
         };
+
         self.push(Incident {
             first: at,
             last: at,
@@ -360,7 +379,8 @@ impl Incidents {
             events: 1,
             elections: 0,
             offline: 0,
-            moves: (0, 0),
+            moves_started: 0,
+            moves_finished: 0,
         });
     }
 
@@ -377,7 +397,7 @@ impl Incidents {
         last.max().unwrap_or_default()
     }
 
-    /// All incidents by the times of their begin, newest first.
+    /// All incidents by start time, newest first.
     pub fn newest_first(&self) -> impl DoubleEndedIterator<Item = &Incident> {
         let mut incidents: Vec<_> = self.0.iter().rev().collect();
         incidents.sort_by_key(|incident| Reverse(incident.began));

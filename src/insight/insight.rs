@@ -1,4 +1,4 @@
-//! What a node knows of itself and of the cluster.
+//! [`Insight`], the crate's entry point, and the state that its methods in the other modules share.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,16 +21,16 @@ use crate::history_query::{CachedHistories, HistoryQuery};
 use crate::incidents::Incidents;
 use crate::reports::{CachedReports, NodeReport};
 
-/// Asks other nodes, at their internal addresses.
+/// Queries other nodes at their internal addresses.
 #[async_trait]
 pub trait OtherNodes: LoadSource {
-    /// Asks a node about itself.
+    /// Fetches a node's report about itself.
     async fn describe_node(&self, node: NodeId, at: &Endpoint) -> Result<NodeReport, RequestError>;
 
-    /// Asks a node for the open transactions of the partitions that it leads.
+    /// Fetches the open transactions of the partitions that a node leads.
     async fn open_transactions(&self, at: &Endpoint) -> Option<Vec<PartitionTransaction>>;
 
-    /// Asks a node what it remembers.
+    /// Fetches a node's own history.
     async fn read_history(
         &self,
         node: NodeId,
@@ -50,42 +50,44 @@ pub(crate) struct InsightState {
     pub(crate) broker: Broker,
     pub(crate) quorum: QuorumHandle,
     pub(crate) others: Arc<dyn OtherNodes>,
-    /// The settings that were given to the node.
-    pub(crate) given: BTreeMap<String, Setting>,
+    /// The settings that were set explicitly for this node.
+    pub(crate) settings: BTreeMap<String, Setting>,
     pub(crate) security: Box<dyn Fn() -> SecurityReport + Send + Sync>,
     pub(crate) started: Timestamp,
     pub(crate) reports: Mutex<CachedReports>,
     pub(crate) disk_trend: Mutex<DiskTrend>,
     pub(crate) history: Mutex<History>,
     pub(crate) histories: Mutex<CachedHistories>,
-    /// The last loads of the brokers that take part in moves, and when they were asked for.
+    /// The latest loads of the brokers that take part in moves, and when they were fetched.
     pub(crate) loads: parking_lot::Mutex<Option<(tokio::time::Instant, Arc<Loads>)>>,
-    pub(crate) asks_loads: tokio::sync::Mutex<()>,
+    /// Held while the loads are fetched, so that concurrent requests share one fetch.
+    pub(crate) loads_refresh: tokio::sync::Mutex<()>,
     counts: CountsCache,
     incidents: Arc<Mutex<Incidents>>,
 }
 
 impl Insight {
-    /// Begins to observe. `given` are the settings that were given to the node. `security` tells its certificate and its
-    /// callers.
+    /// Starts observing the cluster. `settings` are those set explicitly for this node, and `security` reports on its
+    /// certificate and its callers.
     pub fn new(
         me: NodeId,
         broker: Broker,
         quorum: QuorumHandle,
         others: Arc<dyn OtherNodes>,
-        given: BTreeMap<String, Setting>,
+        settings: BTreeMap<String, Setting>,
         security: impl Fn() -> SecurityReport + Send + Sync + 'static,
     ) -> Self {
         let incidents = Arc::<Mutex<Incidents>>::default();
-        let noted = Arc::clone(&incidents);
-        quorum.listen_to_events(move |event| noted.lock().add(event));
+        let listener_incidents = Arc::clone(&incidents);
+        quorum.listen_to_events(move |event| listener_incidents.lock().add(event));
+
         Self {
             state: Arc::new(InsightState {
                 me,
                 broker,
                 quorum,
                 others,
-                given,
+                settings,
                 security: Box::new(security),
                 started: Timestamp::now(),
                 reports: Mutex::default(),
@@ -93,7 +95,7 @@ impl Insight {
                 history: Mutex::default(),
                 histories: Mutex::default(),
                 loads: parking_lot::Mutex::default(),
-                asks_loads: tokio::sync::Mutex::default(),
+                loads_refresh: tokio::sync::Mutex::default(),
                 counts: CountsCache::default(),
                 incidents,
             }),
@@ -111,7 +113,7 @@ impl Insight {
         self.state.counts.of(image, silent)
     }
 
-    /// What happened in the cluster, as far as this node knows. Do not keep the lock.
+    /// The incidents that this node has observed. Hold the lock only briefly.
     pub fn incidents(&self) -> &Mutex<Incidents> {
         &self.state.incidents
     }

@@ -1,5 +1,5 @@
-//! How far groups are behind in the partitions that this node leads. It knows their ends, and every node knows the
-//! committed offsets, so this takes no calls to others.
+//! Computes consumer group lag for the partitions that this node leads. The leader knows their end offsets and every
+//! node knows the committed offsets, so no other node has to be asked.
 
 use std::collections::BTreeMap;
 
@@ -7,10 +7,10 @@ use quorate_broker::{Broker, HostedPartition};
 use quorate_metadata::{CommittedPosition, MetadataImage};
 use quorate_types::{GroupId, Offset, TopicPartition};
 
-/// The most committed offsets that are examined.
+/// The maximum number of committed offsets that are examined.
 const MAX_OFFSETS: usize = 100_000;
 
-/// A group in one partition.
+/// The lag of one group in one partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PartitionLag<'a> {
     /// The group.
@@ -19,18 +19,20 @@ pub struct PartitionLag<'a> {
     pub partition: TopicPartition,
     /// The offset that the group reads next.
     pub next: Offset,
-    /// Offsets from there to the last record below the high watermark (TX-7).
+    /// The number of offsets from `next` to the last record below the high watermark (TX-7).
     pub lag: u64,
 }
 
 /// The logs that this node leads.
 pub fn led_logs(broker: &Broker) -> BTreeMap<TopicPartition, HostedPartition> {
     let hosted = broker.hosted().into_iter();
-    let led = hosted.filter(|partition| partition.leading);
-    led.map(|log| (log.id, log)).collect()
+    hosted
+        .filter(|log| log.leading)
+        .map(|log| (log.id, log))
+        .collect()
 }
 
-/// The committed offsets of all groups. Groups with members come first; of very many offsets, the rest is left out.
+/// The committed offsets of all groups, up to [`MAX_OFFSETS`]. Groups with members come first.
 pub(crate) fn offsets(
     image: &MetadataImage,
 ) -> impl Iterator<Item = (&GroupId, TopicPartition, CommittedPosition)> {
@@ -38,14 +40,14 @@ pub(crate) fn offsets(
         let groups = image.groups().iter();
         groups.filter(move |(_, group)| group.members.is_empty() != has_members)
     };
-    let each = groups(true).chain(groups(false)).flat_map(|(group, _)| {
+    let all_offsets = groups(true).chain(groups(false)).flat_map(|(group, _)| {
         let offsets = image.offsets(group).into_iter();
         offsets.map(move |(partition, committed)| (group, partition, committed.offset))
     });
-    each.take(MAX_OFFSETS)
+    all_offsets.take(MAX_OFFSETS)
 }
 
-/// The lag of every group in the partitions of `logs`, as far as [`offsets`] has them.
+/// The lag of every group in the partitions of `logs`, for the offsets that [`offsets`] returns.
 pub fn lags<'a>(
     image: &'a MetadataImage,
     logs: &'a BTreeMap<TopicPartition, HostedPartition>,

@@ -1,6 +1,8 @@
-//! Explains the cluster to people: its state, its problems with what to do about them, its incidents and its history. It
-//! only reads; `quorate-gateway` serves clients.
+//! Diagnostics for operators: the cluster's state, its current problems with advice, past incidents, and metric history.
+//!
+//! This crate never changes the cluster. Client requests are served by `quorate-gateway`.
 
+mod cluster_view;
 mod counts;
 mod disk_trend;
 mod disks;
@@ -16,8 +18,7 @@ mod read_history;
 mod read_reports;
 mod reports;
 mod sampler;
-mod seen;
-mod unknown;
+mod unknown_samples;
 
 pub use counts::{ClusterCounts, NodeCounts, OfflinePartitions, PartitionCounts};
 pub use disks::Disk;

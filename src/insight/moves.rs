@@ -1,4 +1,4 @@
-//! The moves that are under way with their progress, and what drains wait for.
+//! Reports the progress of replica moves and drains, and what is blocking them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,16 +16,16 @@ use tokio::time::Instant;
 
 use crate::insight::Insight;
 
-/// Loads are asked for again when they are this old.
+/// How long fetched loads are reused.
 const MAX_AGE: Duration = Duration::from_millis(500);
-/// Older loads do not explain a drain.
+/// The maximum age of loads that are used to explain a drain.
 const MAX_AGE_FOR_DRAINS: Duration = Duration::from_secs(60);
-/// How long a page waits for a node's load.
-const PATIENCE: Duration = Duration::from_millis(300);
-/// Partitions that are named for one obstacle.
-const NAMED: usize = 5;
+/// How long to wait for a node's load.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(300);
+/// The maximum number of partitions that are listed by name for one obstacle.
+const MAX_LISTED: usize = 5;
 
-/// One move.
+/// The progress of one partition's move.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs)] // Fields without a comment are named after what they hold.
 pub struct MoveProgress {
@@ -36,25 +36,25 @@ pub struct MoveProgress {
     pub reason: MoveReason,
     /// When its target was set.
     pub since: Timestamp,
-    /// What its added replicas need.
+    /// The total size that the new replicas must copy.
     pub bytes: u64,
     pub copied_bytes: u64,
-    /// Why nothing is copied at present.
+    /// Why the move is not copying at the moment.
     pub waits: Option<String>,
 }
 
-/// Moves, those that copy first.
+/// The current moves. Those that are copying come before those that are blocked.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Moves(pub Vec<MoveProgress>);
 
 impl Moves {
-    /// The bytes that are copied, and those that all moves need.
+    /// The bytes copied so far and the total bytes to copy, over all moves.
     pub fn bytes(&self) -> (u64, u64) {
-        let copied = self.0.iter().map(|it| it.copied_bytes).sum();
-        (copied, self.0.iter().map(|it| it.bytes).sum())
+        let copied = self.0.iter().map(|progress| progress.copied_bytes).sum();
+        (copied, self.0.iter().map(|progress| progress.bytes).sum())
     }
 
-    /// One line for each reason.
+    /// One summary line for each move reason.
     pub fn summary(&self) -> Vec<String> {
         let mut by_reason = BTreeMap::<MoveReason, Self>::new();
         for progress in &self.0 {
@@ -64,24 +64,25 @@ impl Moves {
                 .0
                 .push(progress.clone());
         }
+
         let lines = by_reason.iter().map(|(reason, moves)| {
             let count = counted(
                 moves.0.len() as u64,
                 "partition is moving",
                 "partitions are moving",
             );
-            let (copied, all) = moves.bytes();
+            let (copied, total) = moves.bytes();
             format!(
                 "{count} ({reason}): {} of {} copied",
                 ByteSize(copied),
-                ByteSize(all)
+                ByteSize(total)
             )
         });
         lines.collect()
     }
 }
 
-/// How far a broker is emptied.
+/// The progress of moving all replicas off a broker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs)] // Fields without a comment are named after what they hold.
 pub struct Drain {
@@ -89,15 +90,15 @@ pub struct Drain {
     pub mark: BrokerMark,
     /// The replicas that it still has.
     pub replicas: u32,
-    /// How many of them cannot leave at present.
+    /// The number of those replicas that cannot move at the moment.
     pub stuck: u32,
-    /// What it waits for, without full stops.
+    /// The reasons why the drain cannot finish, each without a final period.
     pub obstacles: Vec<String>,
     pub is_voter: bool,
 }
 
 impl Drain {
-    /// Its state in a few words.
+    /// Describes the drain in a few words.
     pub fn summary(&self) -> String {
         let verb = if self.mark == BrokerMark::Leaves {
             "leaving"
@@ -106,24 +107,24 @@ impl Drain {
         };
         match self.replicas {
             0 => format!("node {} is {verb} and has no replicas left", self.node),
-            left => format!(
+            replicas => format!(
                 "node {} is {verb}: {} left",
                 self.node,
-                counted(left.into(), "replica is", "replicas are")
+                counted(replicas.into(), "replica is", "replicas are")
             ),
         }
     }
 }
 
-/// Why the planner moves nothing off dead and draining brokers.
+/// Why the planner is not moving replicas off dead and draining brokers, if it is paused.
 fn repairs_wait_for(image: &MetadataImage) -> Option<Pause> {
-    let is_off = image.settings().balance == BalanceMode::Off;
-    is_off
-        .then_some(Pause::Off)
-        .or_else(|| Outage::of(image).map(Pause::Outage))
+    if image.settings().balance == BalanceMode::Off {
+        return Some(Pause::Off);
+    }
+    Outage::of(image).map(Pause::Outage)
 }
 
-/// Why a move copies nothing.
+/// Why a move is not copying, or `None` if it is.
 fn move_waits_for(
     image: &MetadataImage,
     loads: &Loads,
@@ -133,12 +134,13 @@ fn move_waits_for(
     let Some(leader) = registration.leader else {
         return Some("the partition has no leader".to_owned());
     };
-    let throttled = |throttle: Throttle, node: NodeId| {
+
+    let throttle_reason = |throttle: Throttle, node: NodeId| {
         let rate = image.throttle(throttle, id, node)?;
         let is_the_limit = rate < image.settings().move_bytes;
         is_the_limit.then(|| format!("node {node} is throttled by {}={rate}", throttle.name()))
     };
-    let why = |node: NodeId| match image.broker(node) {
+    let reason_of = |node: NodeId| match image.broker(node) {
         _ if !image.is_active(node) => Some(format!("node {node} is down")),
         Some(broker) if broker.disk != DiskState::HasSpace => {
             Some(format!("the disk of node {node} is almost full"))
@@ -147,27 +149,28 @@ fn move_waits_for(
             None => Some(format!(
                 "node {node} copies one partition at a time from node {leader}"
             )),
-            Some(_) if throttled(Throttle::Follower, node).is_some() => {
-                throttled(Throttle::Follower, node)
+            Some(_) if throttle_reason(Throttle::Follower, node).is_some() => {
+                throttle_reason(Throttle::Follower, node)
             }
-            // It has a window ahead of its limit, and holds back its last ack.
+            // The replica has copied everything in a burst, and delays its last acknowledgment to stay within the limit.
             Some(copy) if copy.bytes > 0 && copy.bytes >= loads.size(id, registration) => {
                 let limit = quorate_config::format_bytes(image.settings().move_bytes);
                 Some(format!("node {node} is throttled by move-bytes={limit}"))
             }
-            Some(_) => throttled(Throttle::Leader, leader),
+            Some(_) => throttle_reason(Throttle::Leader, leader),
         },
     };
-    let lacking = registration
+
+    let catching_up = registration
         .adding
         .iter()
         .copied()
         .filter(|node| !registration.isr.contains(node));
-    let mut reasons: Vec<_> = lacking.map(why).collect();
+    let mut reasons: Vec<_> = catching_up.map(reason_of).collect();
     if reasons.is_empty() {
         return Some("too few of the target replicas are in sync".to_owned());
     }
-    // One that copies comes first.
+    // `None` sorts first, so the move counts as copying if any of its new replicas is.
     reasons.sort();
     reasons.swap_remove(0)
 }
@@ -175,7 +178,7 @@ fn move_waits_for(
 fn progress(image: &MetadataImage, loads: &Loads, id: &TopicPartition) -> Option<MoveProgress> {
     let registration = image.partition(id)?;
     let size = loads.size(id, registration);
-    let copied = registration
+    let copies = registration
         .adding
         .iter()
         .filter_map(|node| loads.of_replica(*node, id));
@@ -187,26 +190,30 @@ fn progress(image: &MetadataImage, loads: &Loads, id: &TopicPartition) -> Option
         reason: registration.moving.as_ref()?.reason,
         since: registration.moved_at.unwrap_or_default(),
         bytes: size * registration.adding.len() as u64,
-        copied_bytes: copied.map(|replica| replica.bytes).sum(),
+        copied_bytes: copies.map(|replica| replica.bytes).sum(),
         waits: move_waits_for(image, loads, id, registration),
     })
 }
 
 impl Insight {
-    /// The moves in an image. It asks the brokers for their loads if there are any, or if a broker is still to be emptied.
+    /// The moves in an image. Fetches the brokers' loads only if there is a move or an unfinished drain.
     #[boxed]
     pub async fn moves(&self, image: &MetadataImage) -> Moves {
-        let mut marked = image.brokers().values().filter(|it| !it.mark.stays());
-        let drains = marked.any(|it| self.counts(image).node(it.node).replicas > 0);
-        if image.moves().is_empty() && !drains {
+        let mut marked = image
+            .brokers()
+            .values()
+            .filter(|broker| !broker.mark.stays());
+        let is_draining = marked.any(|broker| self.counts(image).node(broker.node).replicas > 0);
+        if image.moves().is_empty() && !is_draining {
             return Moves::default();
         }
-        let loads = self.recent_loads(image, drains).await;
-        let each = image
+        let loads = self.recent_loads(image, is_draining).await;
+
+        let mut moves: Vec<_> = image
             .moves()
             .iter()
-            .filter_map(|id| progress(image, &loads, id));
-        let mut moves: Vec<_> = each.collect();
+            .filter_map(|id| progress(image, &loads, id))
+            .collect();
         moves.sort_by(|a, b| (a.waits.is_some(), &a.topic).cmp(&(b.waits.is_some(), &b.topic)));
         Moves(moves)
     }
@@ -218,38 +225,38 @@ impl Insight {
             .map(|(_, loads)| loads)
     }
 
-    /// The loads of the brokers that take part in moves, or of all brokers.
+    /// The loads of the brokers that take part in moves, or of all brokers if `of_all` is set.
     async fn recent_loads(&self, image: &MetadataImage, of_all: bool) -> Arc<Loads> {
-        let _one_asks = self.state.asks_loads.lock().await;
+        let _guard = self.state.loads_refresh.lock().await;
         if let Some(loads) = self.cached_loads(MAX_AGE) {
             return loads;
         }
+
         let registrations = image.moves().iter().filter_map(|id| image.partition(id));
-        let nodes: BTreeSet<_> = registrations
-            .flat_map(|it| it.adding.iter().copied().chain(it.leader))
-            .chain(image.brokers().keys().copied().filter(|_| of_all))
+        let mut nodes: BTreeSet<_> = registrations
+            .flat_map(|partition| partition.adding.iter().copied().chain(partition.leader))
             .collect();
+        if of_all {
+            nodes.extend(image.brokers().keys().copied());
+        }
+
         let mut loads = Loads::default();
         gather_loads(
             &*self.state.others,
             image,
             nodes.into_iter().collect(),
-            PATIENCE,
+            REQUEST_TIMEOUT,
             &mut loads,
             Duration::ZERO,
         )
         .await;
-        Arc::clone(
-            &self
-                .state
-                .loads
-                .lock()
-                .insert((Instant::now(), Arc::new(loads)))
-                .1,
-        )
+
+        let loads = Arc::new(loads);
+        *self.state.loads.lock() = Some((Instant::now(), Arc::clone(&loads)));
+        loads
     }
 
-    /// The brokers that drain or leave. The room on disks is that of the last call of [`Self::moves`].
+    /// The brokers that are draining or leaving. Free disk space is as of the last call to [`Self::moves`].
     pub fn drains(&self, image: &MetadataImage) -> Vec<Drain> {
         let marked = image
             .brokers()
@@ -260,7 +267,7 @@ impl Insight {
             .collect()
     }
 
-    /// What a broker with this mark would still have.
+    /// The state of a broker's drain, assuming that it has the given mark.
     pub fn drain(&self, image: &MetadataImage, node: NodeId, mark: BrokerMark) -> Drain {
         let replicas = self.counts(image).node(node).replicas;
         let is_voter = self
@@ -268,6 +275,7 @@ impl Insight {
             .voters
             .iter()
             .any(|voter| voter.id.node == node);
+
         let stuck = if mark.stays() {
             Vec::new()
         } else {
@@ -277,16 +285,17 @@ impl Insight {
                 node,
             )
         };
+
         let mut by_obstacle = BTreeMap::<_, Vec<String>>::new();
         for (id, obstacle) in &stuck {
             let name = image
                 .topic(id.topic_id)
-                .map(|it| format!("{}-{}", it.name, id.partition));
+                .map(|topic| format!("{}-{}", topic.name, id.partition));
             by_obstacle.entry(*obstacle).or_default().extend(name);
         }
         let lines = by_obstacle.into_iter().map(|(obstacle, names)| {
-            let first = names[..names.len().min(NAMED)].join(", ");
-            match names.len().saturating_sub(NAMED) {
+            let first = names[..names.len().min(MAX_LISTED)].join(", ");
+            match names.len().saturating_sub(MAX_LISTED) {
                 0 if names.len() == 1 => format!("{first} cannot move: {obstacle}"),
                 0 => format!("{first} cannot move. For each of them, {obstacle}"),
                 more => format!(
@@ -295,15 +304,21 @@ impl Insight {
                 ),
             }
         });
+
         let mut obstacles: Vec<String> = lines.collect();
-        let pause = repairs_wait_for(image).filter(|_| replicas > 0 && !mark.stays());
+        let pause = if replicas > 0 && !mark.stays() {
+            repairs_wait_for(image)
+        } else {
+            None
+        };
         obstacles.extend(pause.as_ref().map(ToString::to_string));
         if is_voter && mark == BrokerMark::Leaves {
             obstacles.push(format!(
                 "node {node} is a controller, so it can be drained but not removed"
             ));
         }
-        let unmoved = if pause.is_some() {
+
+        let stuck_count = if pause.is_some() {
             replicas
         } else {
             stuck.len() as u32
@@ -312,7 +327,7 @@ impl Insight {
             node,
             mark,
             replicas,
-            stuck: unmoved,
+            stuck: stuck_count,
             obstacles,
             is_voter,
         }

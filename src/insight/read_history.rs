@@ -1,4 +1,4 @@
-//! Reads the history of all nodes as one.
+//! Reads the history of every node and merges the results.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,24 +13,26 @@ use crate::history::{HistoryPart, Quantity};
 use crate::history_query::{ClusterHistory, HistoryQuery};
 use crate::insight::Insight;
 
-/// How long a page waits for the other nodes. The part of a node that takes longer is missing.
-const PATIENCE: Duration = Duration::from_millis(150);
-/// Histories that are kept for the next page, and for how long.
-const MAX_KEPT: usize = 32;
-const FRESH: Duration = Duration::from_millis(900);
+/// How long to wait for another node. A node that times out is reported as missing.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(150);
+/// The maximum number of cached query results.
+const MAX_CACHED: usize = 32;
+/// How long a cached result is reused.
+const MAX_AGE: Duration = Duration::from_millis(900);
 
 impl Insight {
-    /// What this node remembers.
+    /// Reads this node's own history.
     pub fn history_here(&self, query: &HistoryQuery) -> HistoryPart {
         let wants = |quantity: &Quantity| query.wants(quantity);
         let mut part = self.state.history.lock().read(query.span, wants);
+
         if query.latest {
             part.series.values_mut().for_each(|samples| {
                 samples.drain(..samples.len().saturating_sub(1));
             });
             part.series
                 .retain(|_, samples| samples.last().is_some_and(|last| *last > 0.0));
-            // The nodes' last samples belong together, even if one of them is a step ahead.
+            // The nodes' last samples must be merged with each other, even if one node is a step ahead.
             part.end = 0;
             if query.sizes {
                 self.add_sizes(&mut part);
@@ -43,9 +45,9 @@ impl Insight {
     fn add_sizes(&self, part: &mut HistoryPart) {
         let image = self.state.quorum.image();
         let hosted = self.state.broker.hosted().into_iter();
-        for led in hosted.filter(|partition| partition.leading) {
-            if let Some(topic) = image.topic(led.id.topic_id)
-                && let Some(size @ 1..) = self.state.broker.log_size(&led.id)
+        for log in hosted.filter(|log| log.leading) {
+            if let Some(topic) = image.topic(log.id.topic_id)
+                && let Some(size @ 1..) = self.state.broker.log_size(&log.id)
             {
                 let quantity = Quantity::TopicSize(topic.name.clone());
                 let sizes = part.series.entry(quantity).or_insert_with(|| vec![0.0]);
@@ -58,19 +60,20 @@ impl Insight {
         if node == self.state.me {
             return Some(self.history_here(query));
         }
-        let at = self.state.quorum.image().broker(node)?.internal.clone();
-        let told = self.state.others.read_history(node, &at, query);
-        timeout(PATIENCE, told).await.ok()?.ok()
+        let endpoint = self.state.quorum.image().broker(node)?.internal.clone();
+        let request = self.state.others.read_history(node, &endpoint, query);
+        timeout(REQUEST_TIMEOUT, request).await.ok()?.ok()
     }
 
-    /// What all nodes remember, added up. It may be a second old.
+    /// The sum of all nodes' histories. The result may be up to a second old.
     #[boxed]
     pub async fn history(&self, query: HistoryQuery) -> Arc<ClusterHistory> {
-        if let Some((read, history)) = self.state.histories.lock().get(&query)
-            && read.elapsed() < FRESH
+        if let Some((read_at, history)) = self.state.histories.lock().get(&query)
+            && read_at.elapsed() < MAX_AGE
         {
             return Arc::clone(history);
         }
+
         let image = self.state.quorum.image();
         let active = image
             .brokers()
@@ -78,25 +81,28 @@ impl Insight {
             .filter(|broker| is_up(Some(broker)));
         let nodes: Vec<NodeId> = active.map(|broker| broker.node).collect();
         let parts = join_all(nodes.iter().map(|node| self.history_at(*node, &query))).await;
+
         let mut merged = ClusterHistory::default();
         for (node, part) in nodes.into_iter().zip(parts) {
             match part {
-                Some(known) => merged.part.merge(known),
+                Some(part) => merged.part.merge(part),
                 None => merged.missing.push(node),
             }
         }
+
         if query.latest {
             let down = self.state.quorum.outage().unwrap_or_default().silent;
             let counts = self.counts(&image);
             merged.part.mark_unknown(&image, &counts, &down);
         }
+
         let history = Arc::new(merged);
-        let mut cached = self.state.histories.lock();
-        if cached.len() >= MAX_KEPT {
-            cached.retain(|_, (read, _)| read.elapsed() < FRESH);
+        let mut cache = self.state.histories.lock();
+        if cache.len() >= MAX_CACHED {
+            cache.retain(|_, (read_at, _)| read_at.elapsed() < MAX_AGE);
         }
-        if cached.len() < MAX_KEPT {
-            cached.insert(query, (Instant::now(), Arc::clone(&history)));
+        if cache.len() < MAX_CACHED {
+            cache.insert(query, (Instant::now(), Arc::clone(&history)));
         }
         history
     }

@@ -1,4 +1,4 @@
-//! Asks the nodes about themselves.
+//! Builds this node's report and fetches those of the other nodes.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,14 +15,14 @@ use tokio::time::{Instant, timeout};
 use crate::insight::Insight;
 use crate::reports::{NodeReport, Storage};
 
-/// Reports are asked for again when they are this old.
+/// How long fetched reports are reused.
 const MAX_AGE: Duration = Duration::from_secs(1);
-/// How long a page waits for the other nodes. What comes later is missing until the next time.
-const PATIENCE: Duration = Duration::from_millis(50);
-/// Nodes that are asked. In larger clusters, the rest can be asked one by one.
-const MAX_ASKED: usize = 32;
+/// How long to wait for another node. A node that times out is missing until the next fetch.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(50);
+/// The maximum number of nodes that are queried together. In larger clusters, the rest can be queried individually.
+const MAX_NODES: usize = 32;
 
-/// The memory of this process, in bytes.
+/// The resident memory of this process, in bytes.
 fn resident_memory() -> u64 {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
@@ -30,7 +30,7 @@ fn resident_memory() -> u64 {
     kilobytes.unwrap_or_default() << 10
 }
 
-/// The disk with a directory: two machines may give theirs the same number.
+/// Identifies the disk that holds a directory. The boot ID is included because device numbers repeat across machines.
 fn disk_id(directory: &Path) -> Option<String> {
     let machine = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
     let disk = fs::metadata(directory).ok()?.dev();
@@ -38,7 +38,7 @@ fn disk_id(directory: &Path) -> Option<String> {
 }
 
 impl Insight {
-    /// This node about itself.
+    /// This node's report.
     pub fn own_report(&self) -> NodeReport {
         let broker = &self.state.broker;
         let (directory, space) = broker.log_directory();
@@ -46,6 +46,7 @@ impl Insight {
             let trend = self.state.disk_trend.lock();
             (trend.logs_per_hour(), trend.used_per_hour())
         };
+
         NodeReport {
             node: self.state.me,
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -61,20 +62,21 @@ impl Insight {
                 logs_per_hour,
                 used_per_hour,
             }),
-            settings: self.state.given.clone(),
+            settings: self.state.settings.clone(),
             security: (self.state.security)(),
         }
     }
 
-    /// A node about itself.
+    /// Fetches the report of one node.
     ///
     /// # Errors
-    /// `BROKER_NOT_AVAILABLE` if there is no such node, or if it does not answer.
+    /// `BROKER_NOT_AVAILABLE` if there is no such node, or if it does not respond.
     #[boxed]
     pub async fn report_of(&self, node: NodeId) -> Result<NodeReport, RequestError> {
         if node == self.state.me {
             return Ok(self.own_report());
         }
+
         let image = self.state.quorum.image();
         let broker = image.broker(node).ok_or_else(|| {
             let why = format!("there is no node {node}");
@@ -86,29 +88,31 @@ impl Insight {
             .await
     }
 
-    /// Why a node takes no part in the cluster, if it has said so lately.
-    pub(crate) fn known_reason(&self, node: NodeId) -> Option<String> {
+    /// Why a node is not ready, according to its cached report.
+    pub(crate) fn not_ready_reason(&self, node: NodeId) -> Option<String> {
         let cached = self.state.reports.lock();
         let (_, reports) = cached.as_ref()?;
         reports.get(&node)?.not_ready.clone()
     }
 
-    /// The reports of all nodes that run and answer at once, at most a second old.
+    /// The reports of all running nodes that respond promptly. They are at most a second old.
     #[boxed]
     pub async fn reports(&self) -> Arc<BTreeMap<NodeId, NodeReport>> {
-        if let Some((asked, reports)) = &*self.state.reports.lock()
-            && asked.elapsed() < MAX_AGE
+        if let Some((fetched_at, reports)) = &*self.state.reports.lock()
+            && fetched_at.elapsed() < MAX_AGE
         {
             return Arc::clone(reports);
         }
+
         let image = self.state.quorum.image();
         let brokers = image.brokers().values().filter(|broker| !broker.is_gone());
-        let asked = brokers.take(MAX_ASKED).map(|broker| async {
-            let report = timeout(PATIENCE, self.report_of(broker.node)).await;
+        let requests = brokers.take(MAX_NODES).map(|broker| async {
+            let report = timeout(REQUEST_TIMEOUT, self.report_of(broker.node)).await;
             Some((broker.node, report.ok()?.ok()?))
         });
-        let answers: BTreeMap<_, _> = join_all(asked).await.into_iter().flatten().collect();
-        let reports = Arc::new(answers);
+        let reports: BTreeMap<_, _> = join_all(requests).await.into_iter().flatten().collect();
+
+        let reports = Arc::new(reports);
         *self.state.reports.lock() = Some((Instant::now(), Arc::clone(&reports)));
         reports
     }

@@ -1,4 +1,4 @@
-//! What only a node itself knows: its version, memory and disk.
+//! Node reports: facts that only the node itself knows, such as its version, memory use and disk space.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,26 +8,26 @@ use quorate_config::Setting;
 use quorate_types::{NodeId, Timestamp};
 use tokio::time::Instant;
 
-/// The disk with a node's data directory, in bytes.
+/// The disk that holds a node's data directory. Sizes are in bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Storage {
-    /// All logs of partitions.
+    /// The total size of the partition logs.
     pub logs: u64,
     /// Free space.
     pub free: u64,
     /// Size of the disk.
     pub size: u64,
-    /// What records leave free for metadata and deletions.
+    /// The space that records may not use, which is reserved for metadata and deletions.
     pub reserve: u64,
-    /// Tells which nodes share the disk; empty if unknown.
+    /// An ID that is equal on nodes that share the disk; empty if unknown.
     pub disk: String,
-    /// Bytes an hour by which this node's logs grow.
+    /// The growth of this node's logs per hour.
     pub logs_per_hour: u64,
-    /// Bytes an hour by which the free space shrinks, whoever writes.
+    /// The decrease of the free space per hour, from all writers.
     pub used_per_hour: u64,
 }
 
-/// A node about itself.
+/// A node's report about itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeReport {
     /// The node.
@@ -36,17 +36,17 @@ pub struct NodeReport {
     pub version: String,
     /// When its process started.
     pub started: Timestamp,
-    /// Its resident memory in bytes; 0 if the system does not tell.
+    /// Its resident memory in bytes; 0 if the system does not report it.
     pub memory: u64,
-    /// Why it takes no part in the cluster, if it does not.
+    /// Why it is not taking part in the cluster, or `None` if it is ready.
     pub not_ready: Option<String>,
-    /// Its disk, if the file system tells its size.
+    /// Its disk, if the file system reports a size.
     pub storage: Option<Storage>,
-    /// The settings that were given to it, by name. All others have their defaults.
+    /// Its explicitly configured settings, by name. All others have their defaults.
     pub settings: BTreeMap<String, Setting>,
     /// Its certificate and its callers.
     pub security: SecurityReport,
 }
 
-/// The last reports of all nodes, and when they were asked for.
+/// The latest reports of all nodes, and when they were fetched.
 pub(crate) type CachedReports = Option<(Instant, Arc<BTreeMap<NodeId, NodeReport>>)>;

@@ -225,7 +225,7 @@ impl Gauges {
             &|partition| {
                 let registration = image.partition(&partition.id);
                 registration.map_or(0, |registration| {
-                    self.insight.as_seen(registration).isr.len() as u64
+                    self.insight.effective_registration(registration).isr.len() as u64
                 })
             },
         );

@@ -83,7 +83,10 @@ impl GrpcServices {
         let numbers: Vec<_> = (0..topic.partitions).map(PartitionId::new).collect();
         for (number, partition) in numbers.iter().zip(&mut description.partitions) {
             if let Some(registration) = image.partition(&TopicPartition::new(topic.id, *number)) {
-                *partition = describe::partition(*number, &self.insight().as_seen(registration));
+                *partition = describe::partition(
+                    *number,
+                    &self.insight().effective_registration(registration),
+                );
             }
         }
 

@@ -77,7 +77,7 @@ impl GrpcServices {
         history: bool,
         high_watermark: Option<Offset>,
     ) -> Option<v1::PartitionState> {
-        let registration = self.insight().as_seen(image.partition(&id)?);
+        let registration = self.insight().effective_registration(image.partition(&id)?);
         let min_isr = registration.effective_min_isr(&topic.settings);
         let events = if history {
             image.partition_history(&id)

@@ -1,4 +1,4 @@
-//! Findings about second processes of a node, and about nodes of other clusters (M32, M33).
+//! Findings about two processes with the same node ID, and about nodes that belong to another cluster (M32, M33).
 
 use quorate_quorum::ConflictKind;
 
@@ -17,9 +17,11 @@ impl Evidence<'_> {
                 ConflictKind::ForeignCaller => (Severity::Warning, Subject::Cluster),
                 ConflictKind::DuplicateNode => (Severity::Warning, Subject::Node(conflict.node)),
             };
-            let what = (conflict.headline(), Some(conflict.since));
+
+            let what = conflict.headline();
             let advice = conflict.advice();
-            self.add(severity, subject, what, conflict.why, &advice);
+            let finding = self.add(severity, subject, what, conflict.why, &advice);
+            finding.since = Some(conflict.since);
         }
     }
 }

@@ -6,102 +6,115 @@ use quorate_metadata::{DiskState, EventKind, MetadataImage};
 use quorate_types::words::{counted, duration, grouped, nodes};
 use quorate_types::{NodeId, Timestamp};
 
-use super::{Evidence, REMEMBERED_MS, Severity};
+use super::{Evidence, RECENT_MS, Severity};
 use crate::disks::Disk;
 use crate::incidents::Subject;
 
-/// A disk that will be full later is no finding.
-const FORECAST: Duration = Duration::from_secs(24 * 3_600);
-/// What helps against a full disk.
-const MAKE_ROOM: &str =
+/// A forecast is reported only if the disk will be full within this time.
+const FORECAST_WARNING: Duration = Duration::from_secs(24 * 3_600);
+/// The advice for a full disk.
+const FREE_SPACE_ADVICE: &str =
     "Delete topics, shorten their retention (retention.ms), or give the node a larger disk.";
 
 impl Evidence<'_> {
-    /// One finding for each disk, though several nodes may share it.
+    /// Adds at most one finding per disk, even if several nodes share it.
     pub(super) fn check_disks(&mut self) {
         let mut disks: Vec<(Vec<NodeId>, Option<Disk>)> = Disk::all(self.reports)
             .into_iter()
             .map(|disk| (disk.nodes.clone(), Some(disk)))
             .collect();
-        let known = self.image.brokers().keys();
-        let unseen = known.filter(|node| disks.iter().all(|(nodes, _)| !nodes.contains(node)));
-        let silent: Vec<_> = unseen.map(|node| (vec![*node], None)).collect();
-        disks.extend(silent);
-        for (nodes, seen) in disks {
+
+        // A node that has not reported is assumed to have a disk of its own.
+        let brokers = self.image.brokers().keys();
+        let unreported: Vec<_> = brokers
+            .filter(|node| disks.iter().all(|(nodes, _)| !nodes.contains(node)))
+            .map(|node| (vec![*node], None))
+            .collect();
+        disks.extend(unreported);
+
+        for (nodes, disk) in disks {
             let is_full = self.add_full_disk(&nodes, DiskState::Full)
                 || self.add_full_disk(&nodes, DiskState::Low);
-            if let Some(disk) = seen.filter(|_| !is_full) {
+            if !is_full && let Some(disk) = disk {
                 self.add_forecast(&disk);
             }
         }
     }
 
-    /// Adds a disk if some of its nodes have it in this state.
+    /// Reports the disk if any of the nodes that share it is in `state`, and returns whether it did.
     fn add_full_disk(&mut self, sharing: &[NodeId], state: DiskState) -> bool {
         let is_in_state = |node: &NodeId| {
             let broker = self.image.broker(*node);
-            broker.is_some_and(|known| known.disk == state)
+            broker.is_some_and(|broker| broker.disk == state)
         };
         let affected: Vec<NodeId> = sharing.iter().copied().filter(is_in_state).collect();
         let Some(first) = affected.first().copied() else {
             return false;
         };
+
         let is_disk = |kind: &EventKind| matches!(kind, EventKind::DiskStateChanged(_));
         let since = self.last_event(first, is_disk).map(|event| event.time);
-        let (severity, how, why) = match state {
+        let (severity, condition, why) = match state {
             DiskState::Full => (Severity::Critical, "full", "New records are rejected."),
             _ => (Severity::Warning, "almost full", "Producers are throttled."),
         };
-        let what = format!("The disk of {} is {how}", nodes(affected, "and"));
-        self.add_disk(severity, sharing, (what, since), why.to_owned(), MAKE_ROOM);
+        let what = format!("The disk of {} is {condition}", nodes(affected, "and"));
+        self.add_disk(
+            severity,
+            sharing,
+            what,
+            since,
+            why.to_owned(),
+            FREE_SPACE_ADVICE,
+        );
         true
     }
 
-    /// Adds what is wrong with a disk. The pages of all nodes on it show that.
+    /// Adds a finding about a disk, which is shown for every node that shares it.
     fn add_disk(
         &mut self,
         severity: Severity,
         sharing: &[NodeId],
-        what: (String, Option<Timestamp>),
+        what: String,
+        since: Option<Timestamp>,
         why: String,
         advice: &str,
     ) {
         let Some((first, others)) = sharing.split_first() else {
             return;
         };
-        self.add(severity, Subject::Node(*first), what, why, advice);
-        if let Some(added) = self.found.last_mut() {
-            added.also = others.to_vec();
-        }
+        let finding = self.add(severity, Subject::Node(*first), what, why, advice);
+        finding.since = since;
+        finding.also = others.to_vec();
     }
 
-    /// Adds a disk that will be full within a day.
+    /// Reports the disk if it will be full within a day.
     fn add_forecast(&mut self, disk: &Disk) {
         let names = nodes(disk.nodes.iter().copied(), "and");
-        let soon = |left: Option<Duration>| left.filter(|time| *time < FORECAST);
+        let soon = |left: Option<Duration>| left.filter(|time| *time < FORECAST_WARNING);
         let when = |left: Duration| match left.as_secs() {
             0..60 => "is about to fill up".to_owned(),
             _ => format!("will be full in {}", duration(left)),
         };
         let megabytes = |bytes: u64| format!("{} MB", grouped(bytes.div_ceil(1_000_000)));
+
         let (what, why, advice) = if let Some(left) = soon(disk.full_in()) {
             let what = format!("The disk of {names} {}", when(left));
             let rate = megabytes(disk.logs_per_hour);
             (
                 what,
                 format!("The partition logs on it are growing by {rate} per hour."),
-                MAKE_ROOM,
+                FREE_SPACE_ADVICE,
             )
         } else if let Some(left) = soon(disk.filled_by_others_in()) {
             let what = format!(
                 "The disk of {names} {} because other programs are writing to it",
                 when(left)
             );
-            let (others, own) = (disk.others_per_hour, disk.logs_per_hour);
             let why = format!(
                 "In the last hour, other programs wrote {} and Quorate wrote {}.",
-                megabytes(others),
-                megabytes(own)
+                megabytes(disk.others_per_hour),
+                megabytes(disk.logs_per_hour)
             );
             let advice =
                 "Find the program that is filling the disk, or give Quorate a dedicated disk.";
@@ -109,7 +122,8 @@ impl Evidence<'_> {
         } else {
             return;
         };
-        self.add_disk(Severity::Warning, &disk.nodes, (what, None), why, advice);
+
+        self.add_disk(Severity::Warning, &disk.nodes, what, None, why, advice);
     }
 
     pub(super) fn check_repairs(&mut self, node: NodeId) {
@@ -125,7 +139,7 @@ impl Evidence<'_> {
             self.add(
                 Severity::Warning,
                 Subject::Node(node),
-                (what, None),
+                what,
                 why,
                 "Replace the disk.",
             );
@@ -133,12 +147,12 @@ impl Evidence<'_> {
     }
 }
 
-/// Segments of a node that were repaired in the last 24 hours, as far as its history goes back.
+/// The number of a node's segments that were repaired in the last 24 hours, among the events that the image retains.
 pub fn count_repairs(image: &MetadataImage, node: NodeId, now: Timestamp) -> u32 {
     let events = image.broker_history(node).into_iter();
     let repairs = events.filter(|event| {
         matches!(event.kind, EventKind::DiskRepaired)
-            && now.millis() - event.time.millis() < REMEMBERED_MS
+            && now.millis() - event.time.millis() < RECENT_MS
     });
     u32::try_from(repairs.count()).unwrap_or(u32::MAX)
 }

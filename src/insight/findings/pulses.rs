@@ -1,4 +1,5 @@
-//! What the pulses between the nodes show: cut links, settings that differ, and when a vanished machine is noticed (M27).
+//! Findings from the pulses between nodes: broken links and mismatched session timeouts. This module also describes how
+//! quickly a vanished machine is detected (M27).
 
 use std::time::Duration;
 
@@ -12,25 +13,24 @@ use crate::insight::Insight;
 impl Evidence<'_> {
     pub(super) fn check_pulses(&mut self) {
         let state = &self.insight.state;
-        let (me, report) = (state.me, state.quorum.with_pulses(Pulses::report));
+        let me = state.me;
+        let report = state.quorum.with_pulses(Pulses::report);
+
         let links = &report.cut_links;
-        for (deaf, missed) in links.iter().copied() {
-            let what = match (links.contains(&(missed, deaf)), deaf < missed) {
-                (true, true) => format!("Nodes {deaf} and {missed} cannot reach each other"),
+        for (receiver, sender) in links.iter().copied() {
+            let what = match (links.contains(&(sender, receiver)), receiver < sender) {
+                (true, true) => format!("Nodes {receiver} and {sender} cannot reach each other"),
                 (true, false) => continue,
-                (false, _) => format!("Node {deaf} is not receiving heartbeats from node {missed}"),
+                (false, _) => {
+                    format!("Node {receiver} is not receiving heartbeats from node {sender}")
+                }
             };
             let why = "Both nodes are running, but they cannot keep each other's replicas in sync.";
             let advice = "Check the network and the firewalls between their internal addresses.";
-            let subject = Subject::Node(deaf);
-            self.add(
-                Severity::Warning,
-                subject,
-                (what, None),
-                why.to_owned(),
-                advice,
-            );
+            let subject = Subject::Node(receiver);
+            self.add(Severity::Warning, subject, what, why.to_owned(), advice);
         }
+
         let differing = report
             .peers
             .iter()
@@ -46,19 +46,13 @@ impl Evidence<'_> {
                 others.join(", ")
             );
             let advice = "Set the same value on all nodes.";
-            self.add(
-                Severity::Warning,
-                Subject::Cluster,
-                (what, None),
-                why,
-                advice,
-            );
+            self.add(Severity::Warning, Subject::Cluster, what, why, advice);
         }
     }
 }
 
 impl Insight {
-    /// When the cluster notices that a machine has vanished: one line, and one more for each node that has a longer limit.
+    /// Describes how soon a vanished machine is detected: one line, plus one for each node that has a longer limit.
     pub fn failure_detection(&self) -> Vec<String> {
         describe_limits(&self.state.quorum.with_pulses(Pulses::report))
     }
@@ -79,8 +73,9 @@ fn describe_limits(report: &PulseReport) -> Vec<String> {
             )];
         }
     };
-    let grown = report.peers.iter().filter(|peer| peer.limit > silence);
-    let lines = grown.map(|peer| {
+
+    let slower_peers = report.peers.iter().filter(|peer| peer.limit > silence);
+    let lines = slower_peers.map(|peer| {
         let why = if peer.had_false_alarm {
             "it was recently fenced while it was still running"
         } else if peer.limit == PulseTiming::new(peer.session).silence {

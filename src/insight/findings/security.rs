@@ -1,4 +1,4 @@
-//! Certificates that end or cannot be used, and clusters that are open to everybody (SEC-5, SEC-8, SEC-11).
+//! Findings about expiring or unusable certificates, and about clusters that allow anyone in (SEC-5, SEC-8, SEC-11).
 
 use std::time::Duration;
 
@@ -9,17 +9,19 @@ use quorate_types::words::{duration, sentence};
 use super::{Evidence, Severity};
 use crate::incidents::Subject;
 
-/// A certificate is a finding this long before it expires.
-const NOTICE: Duration = Duration::from_secs(30 * 86_400);
-const RENEW: &str = "Run `quorate cert create` again, and copy the node's new credentials directory to the node. No restart is needed.";
+/// How long before its expiry a certificate is reported.
+const EXPIRY_NOTICE: Duration = Duration::from_secs(30 * 86_400);
+const RENEW_ADVICE: &str = "Run `quorate cert create` again, and copy the node's new credentials directory to the node. No restart is needed.";
 
 impl Evidence<'_> {
     pub(super) fn check_security(&mut self) {
-        let (reports, now) = (self.reports, self.insight.state.broker.time());
+        let reports = self.reports;
+        let now = self.insight.state.broker.time();
         for (node, report) in reports {
-            let (subject, security) = (Subject::Node(*node), &report.security);
+            let subject = Subject::Node(*node);
+            let security = &report.security;
             for problem in &security.problems {
-                let what = (format!("Node {node} has a security problem"), None);
+                let what = format!("Node {node} has a security problem");
                 self.add(
                     Severity::Warning,
                     subject.clone(),
@@ -28,43 +30,37 @@ impl Evidence<'_> {
                     "",
                 );
             }
+
             let Some(certificate) = &security.certificate else {
                 continue;
             };
             match u64::try_from(certificate.ends.millis() - now.millis()).map(Duration::from_millis)
             {
-                Ok(left) if left > NOTICE => {}
-                Ok(left) => {
-                    let what = (
-                        format!(
-                            "The certificate of node {node} expires in {}",
-                            duration(left)
-                        ),
-                        None,
+                Ok(remaining) if remaining > EXPIRY_NOTICE => {}
+                Ok(remaining) => {
+                    let what = format!(
+                        "The certificate of node {node} expires in {}",
+                        duration(remaining)
                     );
                     let why = "After that, clients will refuse to connect to the node.".to_owned();
-                    self.add(Severity::Warning, subject, what, why, RENEW);
+                    self.add(Severity::Warning, subject, what, why, RENEW_ADVICE);
                 }
                 Err(_) => {
-                    let what = (
-                        format!("The certificate of node {node} has expired"),
-                        Some(certificate.ends),
-                    );
+                    let what = format!("The certificate of node {node} has expired");
                     let why =
                         "Clients refuse to connect to the node. Other nodes accept the certificate for 30 days \
                          after it expires.".to_owned();
-                    self.add(Severity::Critical, subject, what, why, RENEW);
+                    let finding = self.add(Severity::Critical, subject, what, why, RENEW_ADVICE);
+                    finding.since = Some(certificate.ends);
                 }
             }
         }
+
         let security = self.image.security();
         let is_undecided =
             security.policy_version == RaftIndex::ZERO && self.image.cluster_id().is_some();
         if is_undecided && security.policy.mode == Mode::Off {
-            let what = (
-                "The cluster accepts unauthenticated clients from any address".to_owned(),
-                None,
-            );
+            let what = "The cluster accepts unauthenticated clients from any address".to_owned();
             let why = "Anyone who can reach a port can read, write and delete all data.".to_owned();
             let advice = "Run `quorate security` to see how to secure the cluster.";
             self.add(Severity::Warning, Subject::Cluster, what, why, advice);

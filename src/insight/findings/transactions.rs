@@ -1,4 +1,4 @@
-//! Transactions that hold up committed readers.
+//! Findings about long-running transactions, which block `read_committed` consumers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,28 +15,30 @@ use super::{Finding, Severity};
 use crate::incidents::Subject;
 use crate::insight::Insight;
 
-/// A transaction is a finding when it has been open for this long.
-const LONG: Duration = Duration::from_secs(10);
-/// How long a page waits for a node's transactions.
-const PATIENCE: Duration = Duration::from_millis(200);
-/// The most transactions that are reported.
+/// A transaction is reported once it has been open for this long.
+const LONG_TRANSACTION: Duration = Duration::from_secs(10);
+/// How long to wait for a node to list its open transactions.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(200);
+/// The maximum number of transactions that are reported.
 const MAX_REPORTED: usize = 10;
 
-/// `parts` are the partitions of one transaction, the oldest first.
+/// Describes one transaction. `parts` has an entry for each of its partitions, the oldest first.
 fn finding(image: &MetadataImage, parts: &[PartitionTransaction]) -> Option<Finding> {
     let (key, age) = parts.first().map(|oldest| (oldest.key, oldest.age))?;
     let producer = image.transactions().producer(key.id)?;
-    let known = parts
+
+    let affected_topics = parts
         .iter()
         .filter_map(|part| image.topic(part.partition.topic_id));
-    let names: BTreeSet<_> = known.map(|topic| topic.name.clone()).collect();
-    let held = counted(
+    let names: BTreeSet<_> = affected_topics.map(|topic| topic.name.clone()).collect();
+    let blocked_records = counted(
         parts.iter().map(|part| part.held_back).sum(),
         "record",
         "records",
     );
-    let left = Duration::from_millis(producer.timeout_ms.into()).saturating_sub(age);
+    let remaining = Duration::from_millis(producer.timeout_ms.into()).saturating_sub(age);
     let name = producer.name.as_ref()?;
+
     Some(Finding {
         severity: Severity::Warning,
         subject: Subject::Topic(names.first()?.clone()),
@@ -47,11 +49,11 @@ fn finding(image: &MetadataImage, parts: &[PartitionTransaction]) -> Option<Find
             Timestamp::now().millis() - age.as_millis() as i64,
         )),
         why: format!(
-            "Client {} has not committed or aborted it, so consumers are waiting for {held} in {}. The cluster \
+            "Client {} has not committed or aborted it, so consumers are waiting for {blocked_records} in {}. The cluster \
              will abort it in {}.",
             producer.client,
             topics(names.iter()),
-            duration(left)
+            duration(remaining)
         ),
         advice: format!(
             "If the client is no longer running, abort the transaction now with `quorate transaction abort {name}`."
@@ -60,45 +62,50 @@ fn finding(image: &MetadataImage, parts: &[PartitionTransaction]) -> Option<Find
 }
 
 impl Insight {
-    /// The transactions that have been open for long, as the leaders know them.
+    /// Reports the long-running transactions that the partition leaders know of.
     pub(super) async fn long_transactions(&self, image: &MetadataImage) -> Vec<Finding> {
         let state = &self.state;
         let running = image
             .brokers()
             .values()
             .filter(|broker| !broker.is_gone() && image.transactions().are_used());
-        let asked = running.map(async |broker| {
-            let listed = async {
+        let requests = running.map(async |broker| {
+            let request = async {
                 if broker.node == state.me {
                     return state.broker.open_transactions().await;
                 }
                 state.others.open_transactions(&broker.internal).await
             };
-            timeout(PATIENCE, listed).await.ok()?
+            timeout(REQUEST_TIMEOUT, request).await.ok()?
         });
-        let mut open: Vec<_> = join_all(asked)
+        let mut open: Vec<_> = join_all(requests)
             .await
             .into_iter()
             .flatten()
             .flatten()
             .collect();
+
         open.sort_by_key(|part| std::cmp::Reverse(part.age));
         let mut by_key = BTreeMap::<_, Vec<_>>::new();
         for part in open {
-            if by_key.contains_key(&part.key) || part.age >= LONG && by_key.len() < MAX_REPORTED {
+            if by_key.contains_key(&part.key)
+                || part.age >= LONG_TRANSACTION && by_key.len() < MAX_REPORTED
+            {
                 by_key.entry(part.key).or_default().push(part);
             }
         }
+
         by_key
             .values()
             .filter_map(|parts| finding(image, parts))
             .collect()
     }
 
-    /// Sets the gauges of the transactions in the partitions that this node leads.
+    /// Updates the transaction gauges for the partitions that this node leads.
     pub(crate) async fn measure_transactions(&self) {
         if self.state.quorum.image().transactions().are_used()
-            && let Ok(Some(open)) = timeout(PATIENCE, self.state.broker.open_transactions()).await
+            && let Ok(Some(open)) =
+                timeout(REQUEST_TIMEOUT, self.state.broker.open_transactions()).await
         {
             let oldest = open.first().map(|part| part.age).unwrap_or_default();
             let keys: BTreeSet<_> = open.iter().map(|part| part.key).collect();

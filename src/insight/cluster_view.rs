@@ -1,5 +1,7 @@
-//! The nodes and partitions as they are while the metadata quorum has no leader. Nobody can then take dead nodes out of the
-//! metadata, which still has them as active, leading and in sync.
+//! This node's view of the quorum, the brokers and the partitions.
+//!
+//! While the quorum has no leader, dead nodes cannot be removed from the metadata, which still shows them as active,
+//! leading and in sync. The methods here correct for that.
 
 use std::sync::Arc;
 
@@ -22,7 +24,7 @@ impl Insight {
         self.state.quorum.describe()
     }
 
-    /// The nodes that do not answer during an outage of the quorum.
+    /// The nodes that are not responding during an outage of the quorum.
     pub fn silent_nodes(&self) -> Vec<NodeId> {
         self.state.quorum.outage().unwrap_or_default().silent
     }
@@ -35,17 +37,17 @@ impl Insight {
         self.state.broker.ready()
     }
 
-    /// The events that this node still has, the oldest first.
+    /// The events that this node has retained, oldest first.
     pub fn events(&self) -> Vec<ClusterEvent> {
         self.state.quorum.events()
     }
 
-    /// Follows the events from now on.
+    /// Subscribes to future events.
     pub fn subscribe_events(&self) -> broadcast::Receiver<ClusterEvent> {
         self.state.quorum.subscribe_events()
     }
 
-    /// The nodes without which no controller can be elected, if they have been down for some seconds.
+    /// The nodes whose absence prevents the election of a controller, once they have been down for a few seconds.
     pub fn missing_nodes(&self) -> Option<MissingNodes> {
         self.state.quorum.missing_nodes()
     }
@@ -56,34 +58,35 @@ impl Insight {
         self.state.quorum.outage_headline()
     }
 
-    /// The state of a broker. During an outage of the quorum, the metadata has dead ones as active.
+    /// The state of a broker. During an outage of the quorum, an unresponsive broker counts as fenced.
     pub fn state_of(&self, broker: &Broker) -> BrokerState {
         let outage = self.state.quorum.outage();
-        if outage.is_some_and(|known| known.silent.contains(&broker.node)) {
+        if outage.is_some_and(|outage| outage.silent.contains(&broker.node)) {
             BrokerState::Fenced
         } else {
             broker.state
         }
     }
 
-    /// Whether a node is up and may have any role.
+    /// Whether a node is up and eligible for any role.
     pub fn is_up(&self, image: &MetadataImage, node: NodeId) -> bool {
         let broker = image.broker(node);
-        broker.is_some_and(|known| self.state_of(known) == BrokerState::Active)
+        broker.is_some_and(|broker| self.state_of(broker) == BrokerState::Active)
     }
 
-    /// A partition as it is now. During an outage of the quorum, nobody can take dead nodes out of its registration.
-    pub fn as_seen(&self, registration: &Arc<Registration>) -> Arc<Registration> {
+    /// A partition's registration without the nodes that are unresponsive during an outage of the quorum.
+    pub fn effective_registration(&self, registration: &Arc<Registration>) -> Arc<Registration> {
         let down = self.state.quorum.outage().unwrap_or_default().silent;
         if down.is_empty() {
             return Arc::clone(registration);
         }
-        let mut seen = Registration::clone(registration);
-        seen.leader = leader_of(registration, &down);
-        if seen.leader.is_none() {
-            seen.last_known_leader = registration.leader.or(seen.last_known_leader);
+
+        let mut effective = Registration::clone(registration);
+        effective.leader = leader_of(registration, &down);
+        if effective.leader.is_none() {
+            effective.last_known_leader = registration.leader.or(effective.last_known_leader);
         }
-        seen.isr.retain(|node| !down.contains(node));
-        Arc::new(seen)
+        effective.isr.retain(|node| !down.contains(node));
+        Arc::new(effective)
     }
 }

@@ -1,5 +1,5 @@
-//! What nobody knows of topics and groups while partitions have no leader. The sum over the other partitions would look
-//! healthy.
+//! Marks the samples of topics and groups as unknown while some of their partitions have no leader. A sum over only the
+//! remaining partitions would look misleadingly healthy.
 
 use quorate_metadata::MetadataImage;
 use quorate_types::NodeId;
@@ -9,8 +9,8 @@ use crate::history::{HistoryPart, Quantity};
 use crate::lag::offsets;
 
 impl HistoryPart {
-    /// Replaces the last samples that are unknown, or from before the writes stopped, by NaN. The image may still have some
-    /// nodes that are `down` as leading.
+    /// Sets the last samples to NaN where they are unknown, or were taken before writes stopped. The nodes in `down` count
+    /// as dead even if the image still shows them as leaders.
     pub(crate) fn mark_unknown(
         &mut self,
         image: &MetadataImage,
@@ -18,24 +18,25 @@ impl HistoryPart {
         down: &[NodeId],
     ) {
         let mut mark = |quantity| self.series.insert(quantity, vec![f32::NAN]);
-        for (id, of_topic) in &counts.topics {
+        for (id, topic_counts) in &counts.topics {
             let Some(topic) = image.topic(*id) else {
                 continue;
             };
-            if of_topic.offline + of_topic.below_min_isr == of_topic.partitions {
+            if topic_counts.offline + topic_counts.below_min_isr == topic_counts.partitions {
                 mark(Quantity::TopicRecords(topic.name.clone()));
             }
-            if of_topic.offline > 0 {
+            if topic_counts.offline > 0 {
                 mark(Quantity::TopicLag(topic.name.clone()));
                 mark(Quantity::TopicSize(topic.name.clone()));
             }
         }
+
         if counts.all.offline == 0 {
             return;
         }
         for (group, partition, _) in offsets(image) {
             let registration = image.partition(&partition);
-            if registration.is_some_and(|known| leader_of(known, down).is_none()) {
+            if registration.is_some_and(|registration| leader_of(registration, down).is_none()) {
                 mark(Quantity::GroupLag(group.clone()));
                 mark(Quantity::GroupBehind(group.clone()));
             }
