@@ -9,13 +9,13 @@ use tokio::time::timeout;
 
 use crate::late_events::is_view;
 use crate::mailbox::{DiskWorkDone, Inbox, Mail};
-use crate::plane::Plane;
+use crate::replica_loop::ReplicaLoop;
 use crate::slot::Absence;
 
-/// How often the plane shows that it is alive while it waits for other threads at its end.
+/// How often the replica loop shows that it is alive while it waits for other threads at its end.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
-impl Plane {
+impl ReplicaLoop {
     /// Lets another thread handle an event. Until it returns the replica, all events of this replica wait.
     pub(crate) fn step_on_disk(&mut self, partition: TopicPartition, event: Event) {
         let Some(slot) = self.slots.remove(&partition) else {
@@ -93,7 +93,7 @@ impl Plane {
         let (partition, returned) = match done {
             DiskWorkDone::Other => return None,
             DiskWorkDone::Step(partition, returned) => (partition, returned),
-            // As if the plane had done the work itself.
+            // As if the replica loop had done the work itself.
             DiskWorkDone::Panicked(panic) => resume_unwind(panic),
         };
         self.host_again(partition, returned.slot);

@@ -121,7 +121,7 @@ struct BrokerInner {
     stays_fenced: watch::Receiver<Option<String>>,
     failure: watch::Receiver<Option<String>>,
     cancel: CancellationToken,
-    plane: Mutex<Option<std::thread::JoinHandle<()>>>,
+    replica_loop: Mutex<Option<std::thread::JoinHandle<()>>>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
@@ -305,8 +305,8 @@ impl Broker {
 
     /// The runtime of the thread that owns the replicas, for the connections of their followers (S25). `None` until the
     /// logs are recovered, and once the thread has stood still for a second: it would not close their connections.
-    pub fn plane_runtime(&self) -> Option<&Handle> {
-        self.inner.progress.running_plane()
+    pub fn replica_loop_runtime(&self) -> Option<&Handle> {
+        self.inner.progress.running_replica_loop()
     }
 
     /// Serves a follower's stream: passes its messages to the replicas and returns the queue of their

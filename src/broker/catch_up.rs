@@ -7,9 +7,9 @@ use quorate_replication::Event;
 use quorate_types::TopicPartition;
 
 use crate::late_events::StreamChange;
-use crate::plane::Plane;
+use crate::replica_loop::ReplicaLoop;
 
-/// Idle replicas that learn their events in one turn of the plane.
+/// Idle replicas that learn their events in one turn of the replica loop.
 const IDLE_PER_TURN: usize = 64;
 /// Idle replicas learn of a broken stream after this time. Until then a failover needs the processor.
 const AFTER_CLOSE: Duration = Duration::from_millis(100);
@@ -18,7 +18,7 @@ const AFTER_CLOSE: Duration = Duration::from_millis(100);
 const AFTER_MANY_VIEWS: Duration = Duration::from_millis(40);
 const MANY_VIEWS: usize = 256;
 
-impl Plane {
+impl ReplicaLoop {
     /// Tells all replicas what has happened to a stream.
     pub(crate) fn on_stream_change(&mut self, change: StreamChange) {
         let (now, late) = (self.clock.now(), &mut self.late);

@@ -9,9 +9,9 @@ use tracing::error;
 
 use crate::Disk;
 use crate::mailbox::{Inbox, Mail};
-use crate::plane::Plane;
+use crate::replica_loop::ReplicaLoop;
 
-impl Plane {
+impl ReplicaLoop {
     /// Closes every log and returns whether all closed without an error. Of the remaining mail only finished
     /// flushes count: the kernel reports a sync error once, so the final sync would not see it again (R13).
     pub(crate) fn stop(&mut self, remaining: Vec<Mail>, inbox: &mut Inbox) -> bool {

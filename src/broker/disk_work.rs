@@ -1,5 +1,5 @@
-//! Disk work of the plane, on other threads: reads for followers, new and deleted logs, and steps of replicas that sync
-//! files. The plane itself never waits for a disk (S1).
+//! Disk work of the replica loop, on other threads: reads for followers, new and deleted logs, and steps of replicas that sync
+//! files. The replica loop itself never waits for a disk (S1).
 
 use std::future::ready;
 use std::io;
@@ -129,7 +129,7 @@ impl DiskWork {
             match tokio::task::spawn_blocking(|| work(value)).await {
                 Ok(mail) => mailbox.notify(mail),
                 Err(error) => {
-                    // A cancelled task means that the runtime ends, and the plane with it.
+                    // A cancelled task means that the runtime ends, and the replica loop with it.
                     if let Ok(panic) = error.try_into_panic() {
                         mailbox.notify(Mail::DiskWorkDone(DiskWorkDone::Panicked(panic)));
                     }

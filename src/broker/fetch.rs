@@ -1,4 +1,4 @@
-//! Reads of the leader's log for one partition. They bypass the plane.
+//! Reads of the leader's log for one partition. They bypass the replica loop.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,7 +49,7 @@ pub(crate) async fn read(
             if let Some(damage) = read.as_ref().err().and_then(ReadError::damage)
                 && log.must_report_damage()
             {
-                // The plane repairs the segment, or gives up the leadership if another replica can lead.
+                // The replica loop repairs the segment, or gives up the leadership if another replica can lead.
                 sender.notify(Mail::Unreadable { partition, damage });
             }
             read
@@ -108,7 +108,7 @@ mod tests {
     use quorate_types::{LeaderEpoch, PartitionId, Timestamp, TopicId, TopicPartition};
 
     #[tokio::test(start_paused = true)]
-    async fn damage_is_reported_once_until_the_plane_has_handled_it() {
+    async fn damage_is_reported_once_until_the_replica_loop_has_handled_it() {
         let root = tempfile::tempdir().unwrap();
         let dir = Arc::new(SlowDir::new(OsDir::new(root.path()), Duration::ZERO));
         let (options, cx) = (LogOptions::default(), RecoveryContext::default());

@@ -59,11 +59,11 @@ impl Drop for ReadShare {
 #[derive(Debug, Default)]
 pub(crate) struct QueueLevel {
     bytes: AtomicUsize,
-    /// The plane found the queue full and waits until it has space again.
-    plane_waits: AtomicBool,
+    /// The replica loop found the queue full and waits until it has space again.
+    replica_loop_waits: AtomicBool,
 }
 
-/// The plane's end of the queue.
+/// The replica loop's end of the queue.
 #[derive(Debug)]
 pub(crate) struct FollowerQueue {
     pub(crate) follower: NodeId,
@@ -82,12 +82,12 @@ fn cost(message: &ToFollower) -> usize {
 }
 
 impl QueueLevel {
-    /// Subtracts a message that has left the queue. Returns true if the plane waits for space and half
+    /// Subtracts a message that has left the queue. Returns true if the replica loop waits for space and half
     /// of the queue is free.
     pub(crate) fn on_sent(&self, message: &ToFollower) -> bool {
         let bytes = cost(message);
         let before = self.bytes.fetch_sub(bytes, Ordering::AcqRel);
-        before - bytes < QUEUE_BYTES / 2 && self.plane_waits.swap(false, Ordering::AcqRel)
+        before - bytes < QUEUE_BYTES / 2 && self.replica_loop_waits.swap(false, Ordering::AcqRel)
     }
 }
 
@@ -106,12 +106,12 @@ impl FollowerQueue {
         }
     }
 
-    /// Bytes that may still be queued. If there are none, the plane waits until half of the
+    /// Bytes that may still be queued. If there are none, the replica loop waits until half of the
     /// queue is free again.
     pub(crate) fn free_bytes(&self) -> usize {
         let free = QUEUE_BYTES.saturating_sub(self.level.bytes.load(Ordering::Acquire));
         if free == 0 {
-            self.level.plane_waits.store(true, Ordering::Release);
+            self.level.replica_loop_waits.store(true, Ordering::Release);
         }
         free
     }

@@ -1,4 +1,4 @@
-//! What the plane publishes about each hosted partition, so that readers never wait for the plane.
+//! What the replica loop publishes about each hosted partition, so that readers never wait for the replica loop.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -40,7 +40,7 @@ pub(crate) struct HostedReplica {
     watching: Mutex<Vec<Arc<Changes>>>,
     /// Complete while this node leads.
     pub(crate) history: RwLock<ReadHistory>,
-    /// A reader has reported a damaged batch, and the plane has not handled the report yet.
+    /// A reader has reported a damaged batch, and the replica loop has not handled the report yet.
     damage_reported: AtomicBool,
     /// A damaged segment is being repaired.
     is_repairing: AtomicBool,
@@ -106,8 +106,8 @@ impl HostedReplica {
         }
     }
 
-    /// Whether a reader that has found a damaged batch must report it to the plane. Only the first one
-    /// must, until the plane calls [`Self::accept_damage_reports`].
+    /// Whether a reader that has found a damaged batch must report it to the replica loop. Only the first one
+    /// must, until the replica loop calls [`Self::accept_damage_reports`].
     pub(crate) fn must_report_damage(&self) -> bool {
         !self.damage_reported.swap(true, Ordering::AcqRel)
     }
@@ -125,7 +125,7 @@ impl HostedReplica {
         self.is_repairing.load(Ordering::Acquire)
     }
 
-    /// The plane has handled the last report. The next reader that finds damage sends a new one.
+    /// The replica loop has handled the last report. The next reader that finds damage sends a new one.
     pub(crate) fn accept_damage_reports(&self) {
         self.damage_reported.store(false, Ordering::Release);
     }

@@ -15,7 +15,7 @@ use tracing::{error, info, warn};
 
 use crate::Disk;
 use crate::mailbox::{Mail, OpenResult, OpenedLogs};
-use crate::plane::Plane;
+use crate::replica_loop::ReplicaLoop;
 use crate::slot::Slot;
 
 /// The registration lists every damaged replica, but explains the damage only for this many.
@@ -52,7 +52,7 @@ fn open_new(
     Ok(logs)
 }
 
-impl Plane {
+impl ReplicaLoop {
     /// Opens every partition in the data directory. Returns the damaged replicas (R9), including those whose
     /// directories have disappeared.
     pub(crate) fn open_existing(&mut self) -> Result<Vec<DamagedReplica>, LogError> {

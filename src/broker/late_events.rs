@@ -1,6 +1,6 @@
 //! Events that idle replicas learn later. When a broker dies, thousands of replicas lose a stream and get another leader
 //! at once. Those that were written to lately learn it first, so that clients do not wait for the idle ones. An idle
-//! replica learns it in a later turn of the plane, or before its next event.
+//! replica learns it in a later turn of the replica loop, or before its next event.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;

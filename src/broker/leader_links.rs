@@ -1,6 +1,6 @@
 //! Streams to the leaders of the partitions that this node follows, one per leader. A stream opens when a
 //! follower first sends a message. When it ends, the next message opens a new one; the followers' own
-//! backoff limits how often. Their tasks run on the plane's thread (S25).
+//! backoff limits how often. Their tasks run on the replica loop's thread (S25).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -2,9 +2,9 @@
 //! code. It knows nothing of gRPC services or codecs. For streams to leaders and the session with the
 //! controller it defines traits, which the crates above implement.
 //!
-//! One operating-system thread, the *plane*, owns every hosted replica and its log, without locks.
+//! One operating-system thread, the *replica loop*, owns every hosted replica and its log, without locks.
 //! Requests, stream messages, metadata images and finished flushes reach it through one mailbox.
-//! Reads bypass the plane: they see everything below the published high watermark.
+//! Reads bypass the replica loop: they see everything below the published high watermark.
 
 mod absences;
 mod accumulator;
@@ -33,12 +33,12 @@ mod lost_leaders;
 mod mailbox;
 mod metrics;
 mod offset_commits;
-mod plane;
-mod plane_streams;
-mod plane_transactions;
 mod progress;
 mod proposals;
 mod repairs;
+mod replica_loop;
+mod replica_loop_streams;
+mod replica_loop_transactions;
 mod scrubber;
 mod slot;
 mod stream;

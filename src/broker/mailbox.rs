@@ -1,4 +1,4 @@
-//! The plane's mailbox, and how much it may hold.
+//! The replica loop's mailbox, and how much it may hold.
 
 use std::any::Any;
 use std::fmt;
@@ -20,7 +20,7 @@ use crate::calls::{PartitionTransaction, ProduceCall};
 use crate::follower_queue::FollowerQueue;
 use crate::slot::ReturnedReplica;
 
-/// Requests and stream messages that may wait for the plane.
+/// Requests and stream messages that may wait for the replica loop.
 const CAPACITY: usize = 4_096;
 
 /// Requests and stream messages handled in one turn, before changes are published.
@@ -73,7 +73,7 @@ pub(crate) enum Inspection {
     Producers(TopicPartition, oneshot::Sender<Option<Vec<ProducerState>>>),
 }
 
-/// A message to the plane.
+/// A message to the replica loop.
 #[derive(Debug)]
 pub(crate) enum Mail {
     Image(Arc<MetadataImage>),
@@ -118,7 +118,7 @@ pub(crate) enum Mail {
         link: LinkId,
         message: ToFollower,
     },
-    /// A reader found a damaged batch on the disk. Not sent again before the plane has handled it.
+    /// A reader found a damaged batch on the disk. Not sent again before the replica loop has handled it.
     Unreadable {
         partition: TopicPartition,
         damage: Damage,
@@ -162,8 +162,8 @@ impl Mail {
     }
 }
 
-/// The two ways into the plane. Requests and stream messages wait while the queue is full. Notices never
-/// wait: a busy plane must not block their senders. Their number is bounded all the same: one flush, one
+/// The two ways into the replica loop. Requests and stream messages wait while the queue is full. Notices never
+/// wait: a busy replica loop must not block their senders. Their number is bounded all the same: one flush, one
 /// proposal and one damage report per partition, one end per stream.
 #[derive(Debug, Clone)]
 pub(crate) struct Mailbox {
@@ -178,7 +178,7 @@ pub(crate) struct Inbox {
 }
 
 impl Inbox {
-    /// Adds all waiting notices to `mail`, and as many requests as one turn of the plane takes.
+    /// Adds all waiting notices to `mail`, and as many requests as one turn of the replica loop takes.
     pub(crate) fn take_turn(&mut self, mail: &mut Vec<Mail>) {
         while let Ok(notice) = self.notices.try_recv() {
             mail.push(notice);
@@ -213,12 +213,12 @@ impl Mailbox {
         (limit - self.requests.capacity(), limit)
     }
 
-    /// Waits while the queue is full. `false` if the plane has stopped.
+    /// Waits while the queue is full. `false` if the replica loop has stopped.
     pub(crate) async fn send(&self, mail: Mail) -> bool {
         self.requests.send(mail).await.is_ok()
     }
 
-    /// Never waits. The notice is lost if the plane has stopped.
+    /// Never waits. The notice is lost if the replica loop has stopped.
     pub(crate) fn notify(&self, mail: Mail) {
         let _stopped = self.notices.send(mail);
     }

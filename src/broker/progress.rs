@@ -1,7 +1,7 @@
 //! Detects that something blocks the node, such as a hanging disk or a bug. Other threads still answer
 //! heartbeats and probes then, and must not report a healthy node.
 //!
-//! The plane runs its loop every few milliseconds, even without work, and notes the time in each turn.
+//! The replica loop runs its loop every few milliseconds, even without work, and notes the time in each turn.
 //! The metadata log reports how long its current write has taken: without that log the node does not
 //! learn what the cluster decides. Slow flushes have a rule of their own (R6).
 
@@ -24,9 +24,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Clone)]
 pub(crate) struct Progress {
     clock: Clock,
-    /// When the plane last made progress, in nanoseconds of `clock`.
-    plane_nanos: Arc<AtomicU64>,
-    plane_runtime: Arc<OnceLock<Handle>>,
+    /// When the replica loop last made progress, in nanoseconds of `clock`.
+    replica_loop_nanos: Arc<AtomicU64>,
+    replica_loop_runtime: Arc<OnceLock<Handle>>,
     /// See [`Self::set_disk_wait`]; `u64::MAX` if nothing waits.
     disk_nanos: Arc<AtomicU64>,
     quorum: QuorumHandle,
@@ -64,13 +64,13 @@ impl fmt::Display for Stall {
 }
 
 impl Progress {
-    /// The plane cannot stall before its first [`Self::record`]: until then it recovers the logs, which
+    /// The replica loop cannot stall before its first [`Self::record`]: until then it recovers the logs, which
     /// may take long.
     pub(crate) fn new(clock: Clock, quorum: QuorumHandle, metadata_write_max: Duration) -> Self {
         Self {
             clock,
-            plane_nanos: Arc::new(AtomicU64::new(u64::MAX)),
-            plane_runtime: Arc::default(),
+            replica_loop_nanos: Arc::new(AtomicU64::new(u64::MAX)),
+            replica_loop_runtime: Arc::default(),
             disk_nanos: Arc::new(AtomicU64::new(u64::MAX)),
             quorum,
             metadata_write_max,
@@ -101,17 +101,17 @@ impl Progress {
 
     /// Whether the start of the node still opens logs.
     pub(crate) fn is_recovering(&self) -> bool {
-        self.plane_nanos.load(Ordering::Relaxed) == u64::MAX
+        self.replica_loop_nanos.load(Ordering::Relaxed) == u64::MAX
     }
 
-    /// Notes that the plane has finished a turn of its loop, or one step of a long turn.
+    /// Notes that the replica loop has finished a turn of its loop, or one step of a long turn.
     pub(crate) fn record(&self) {
         self.record_at(self.clock.now());
     }
 
     /// [`Self::record`] for a caller that has just read the clock.
     pub(crate) fn record_at(&self, now: Duration) {
-        self.plane_nanos.store(nanos(now), Ordering::Relaxed);
+        self.replica_loop_nanos.store(nanos(now), Ordering::Relaxed);
     }
 
     /// Since when replicas have waited for the disk on other threads, and none of them has got on.
@@ -120,15 +120,15 @@ impl Progress {
         self.disk_nanos.store(started, Ordering::Relaxed);
     }
 
-    /// The plane begins to run.
-    pub(crate) fn set_plane_runtime(&self, runtime: Handle) {
-        self.plane_runtime.get_or_init(|| runtime);
+    /// The replica loop begins to run.
+    pub(crate) fn set_replica_loop_runtime(&self, runtime: Handle) {
+        self.replica_loop_runtime.get_or_init(|| runtime);
     }
 
-    /// The plane's runtime, unless the plane has not begun to run, or stands still.
-    pub(crate) fn running_plane(&self) -> Option<&Handle> {
-        let is_running = self.since(&self.plane_nanos) < Duration::from_secs(1);
-        self.plane_runtime.get().filter(|_| is_running)
+    /// The replica loop's runtime, unless the replica loop has not begun to run, or stands still.
+    pub(crate) fn running_replica_loop(&self) -> Option<&Handle> {
+        let is_running = self.since(&self.replica_loop_nanos) < Duration::from_secs(1);
+        self.replica_loop_runtime.get().filter(|_| is_running)
     }
 
     fn since(&self, nanos: &AtomicU64) -> Duration {
@@ -145,15 +145,18 @@ impl Progress {
                 duration: writing,
             };
         }
-        let (plane, disk) = (self.since(&self.plane_nanos), self.since(&self.disk_nanos));
-        let what = if plane >= disk {
+        let (replica_loop, disk) = (
+            self.since(&self.replica_loop_nanos),
+            self.since(&self.disk_nanos),
+        );
+        let what = if replica_loop >= disk {
             "the thread that owns this node's partitions has not responded"
         } else {
             "the disk has not finished changing a log"
         };
         Stall {
             what,
-            duration: plane.max(disk),
+            duration: replica_loop.max(disk),
         }
     }
 

@@ -20,7 +20,7 @@ const ISR_CHANGE_BYTES: usize = 400;
 /// What a leader proposes for its partition.
 type IsrChange = (TopicPartition, ProposalId, AlterPartition);
 
-/// Sends proposals and returns their outcomes to the plane, with one task per proposal. A replica has one
+/// Sends proposals and returns their outcomes to the replica loop, with one task per proposal. A replica has one
 /// in flight at a time, so the tasks and the waiting changes are bounded by the partitions of this node.
 pub(crate) struct Proposals {
     quorum: QuorumHandle,
@@ -91,7 +91,7 @@ impl Proposals {
         });
     }
 
-    /// Proposes a report that the plane makes again anyway.
+    /// Proposes a report that the replica loop makes again anyway.
     pub(crate) fn report(&self, command: Command) {
         let quorum = self.quorum.clone();
         self.runtime

@@ -1,4 +1,4 @@
-//! Checks the closed segments of all hosted logs, slowly and again and again (R13). The plane then repairs what is damaged.
+//! Checks the closed segments of all hosted logs, slowly and again and again (R13). The replica loop then repairs what is damaged.
 
 use std::sync::Arc;
 use std::thread;

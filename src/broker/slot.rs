@@ -1,4 +1,4 @@
-//! A replica as the plane keeps it, and as other threads borrow it.
+//! A replica as the replica loop keeps it, and as other threads borrow it.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,9 +13,9 @@ use crate::hosted::HostedReplica;
 pub(crate) struct Slot {
     pub(crate) replica: Replica<Disk>,
     pub(crate) hosted: Arc<HostedReplica>,
-    /// Its entry among the plane's deadlines that counts.
+    /// Its entry among the replica loop's deadlines that counts.
     pub(crate) wakes_at: Option<Duration>,
-    /// How many of the plane's changes of streams the replica knows.
+    /// How many of the replica loop's changes of streams the replica knows.
     pub(crate) known_changes: u64,
 }
 

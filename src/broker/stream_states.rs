@@ -1,4 +1,4 @@
-//! What the plane's replicas may know about the streams to other nodes.
+//! What the replica loop's replicas may know about the streams to other nodes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,20 +9,20 @@ use quorate_types::NodeId;
 
 use crate::follower_queue::FollowerQueue;
 
-/// A plane that has not run for this long has stood still (R6).
+/// A replica loop that has not run for this long has stood still (R6).
 const MIN_PAUSE: Duration = Duration::from_millis(500);
 
 /// The queues to the followers, and what the beats have shown.
-pub(crate) struct PlaneStreams {
+pub(crate) struct ReplicaLoopStreams {
     pub(crate) followers: BTreeMap<StreamId, FollowerQueue>,
     pub(crate) beats: Beats,
     quorum: QuorumHandle,
-    /// When the plane last ran.
+    /// When the replica loop last ran.
     awake_at: Duration,
     resumed_at: Option<Duration>,
 }
 
-impl PlaneStreams {
+impl ReplicaLoopStreams {
     pub(crate) fn new(timing: &Timing, quorum: QuorumHandle, now: Duration) -> Self {
         Self {
             followers: BTreeMap::new(),
@@ -33,7 +33,7 @@ impl PlaneStreams {
         }
     }
 
-    /// Call it before each step of a replica, and in each turn of the plane.
+    /// Call it before each step of a replica, and in each turn of the replica loop.
     pub(crate) fn note_awake(&mut self, now: Duration) {
         if now > std::mem::replace(&mut self.awake_at, now) + MIN_PAUSE {
             self.resumed_at = Some(now);
@@ -41,7 +41,7 @@ impl PlaneStreams {
     }
 }
 
-impl Streams for PlaneStreams {
+impl Streams for ReplicaLoopStreams {
     fn resumed_at(&self) -> Option<Duration> {
         self.resumed_at
     }

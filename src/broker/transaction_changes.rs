@@ -34,7 +34,7 @@ struct PendingChange {
     memory: SharedPermit,
 }
 
-/// Proposes changes of transactions for the plane and for clients.
+/// Proposes changes of transactions for the replica loop and for clients.
 pub(crate) struct TransactionChanges {
     quorum: QuorumHandle,
     runtime: Handle,

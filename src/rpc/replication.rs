@@ -139,10 +139,12 @@ impl ReplicationService {
         Self { me, broker, quorum }
     }
 
-    /// Chooses the plane's runtime for the connection of a replication stream (S25).
+    /// Chooses the replica loop's runtime for the connection of a replication stream (S25).
     pub fn runtime_choice(&self) -> RuntimeChoice {
         let broker = self.broker.clone();
-        Arc::new(move |path| (path == STREAM_PATH).then(|| broker.plane_runtime().cloned())?)
+        Arc::new(move |path| {
+            (path == STREAM_PATH).then(|| broker.replica_loop_runtime().cloned())?
+        })
     }
 
     /// The routes of the service's methods.
@@ -171,7 +173,7 @@ impl ReplicationService {
     }
 
     async fn stream(&self, body: Body) -> Result<Response, Status> {
-        if self.broker.plane_runtime().map(Handle::id) != Some(Handle::current().id()) {
+        if self.broker.replica_loop_runtime().map(Handle::id) != Some(Handle::current().id()) {
             return Err(Status::unavailable(
                 "this node is recovering its logs or is blocked",
             ));

@@ -1,4 +1,4 @@
-//! Blocked planes: the thread that owns a node's partitions stands still, as on a hanging disk, while
+//! Blocked replica loops: the thread that owns a node's partitions stands still, as on a hanging disk, while
 //! the rest of the process runs and sends heartbeats.
 
 use std::collections::VecDeque;
@@ -7,43 +7,43 @@ use std::time::Duration;
 use quorate_types::NodeId;
 
 use super::events::SimEvent;
-use super::node::BlockedPlane;
+use super::node::BlockedReplicaLoop;
 use super::plan::LastingFault;
 use super::trace::note;
 use super::world::World;
 
 impl World {
-    pub(super) fn block_plane(&mut self, node: NodeId) {
+    pub(super) fn block_replica_loop(&mut self, node: NodeId) {
         let since = self.clock_of(node);
         let Some(process) = self.process_mut(node).filter(|p| p.blocked.is_none()) else {
             return;
         };
-        process.blocked = Some(BlockedPlane {
+        process.blocked = Some(BlockedReplicaLoop {
             since,
             mail: VecDeque::new(),
         });
-        note!(self, None, "node {node}: its plane is blocked");
+        note!(self, None, "node {node}: its replica loop is blocked");
     }
 
-    pub(super) fn block_plane_for(&mut self, node: NodeId, time: Duration) {
-        self.block_plane(node);
+    pub(super) fn block_replica_loop_for(&mut self, node: NodeId, time: Duration) {
+        self.block_replica_loop(node);
         let life = self.life(node);
-        self.after(time, SimEvent::UnblockPlane { node, life });
+        self.after(time, SimEvent::UnblockReplicaLoop { node, life });
     }
 
-    /// Resumes a plane: it handles the waiting events, then the latest image.
-    pub(super) fn unblock_plane(&mut self, node: NodeId) {
+    /// Resumes a replica loop: it handles the waiting events, then the latest image.
+    pub(super) fn unblock_replica_loop(&mut self, node: NodeId) {
         if self.is_blocked_for_good(node) {
             return;
         }
         let Some(blocked) = self.process_mut(node).and_then(|p| p.blocked.take()) else {
             return;
         };
-        note!(self, None, "node {node}: its plane goes on");
+        note!(self, None, "node {node}: its replica loop goes on");
         for (id, event) in blocked.mail {
             self.run_replica(node, id, event);
         }
-        self.plane_catches_up(node);
+        self.replica_loop_catches_up(node);
         self.tick_within(node, Duration::ZERO);
     }
 
@@ -56,7 +56,7 @@ impl World {
         self.settling && self.plan.lasting_fault == LastingFault::Blocked(node)
     }
 
-    /// How long the plane has stood still, or a step has waited for the disk, as the node's heartbeats report it.
+    /// How long the replica loop has stood still, or a step has waited for the disk, as the node's heartbeats report it.
     pub(super) fn stalled_for(&self, node: NodeId) -> Duration {
         let Some(process) = self.process(node) else {
             return Duration::ZERO;

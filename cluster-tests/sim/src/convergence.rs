@@ -125,7 +125,7 @@ impl World {
             }
             LastingFault::Stalled(node) => self.node_mut(node).stalled_until = Plan::FOREVER,
             LastingFault::Unfollowed(node) => self.cut_off(node, Some(Traffic::Replication)),
-            LastingFault::Blocked(node) => self.block_plane(node),
+            LastingFault::Blocked(node) => self.block_replica_loop(node),
             LastingFault::CutOff(node) => {
                 self.cut_off(node, None);
                 if self.quorum.election.leader == Some(node) {

@@ -1,4 +1,4 @@
-//! Disk work beside the planes, and processes that are killed in the middle of it (S1).
+//! Disk work beside the replica loops, and processes that are killed in the middle of it (S1).
 
 use std::ops::Range;
 
@@ -41,7 +41,7 @@ impl World {
 
     pub(super) fn run_disk_step(&mut self, node: NodeId, id: TopicPartition) {
         if self.is_blocked(node) {
-            // The plane cannot take the replica back.
+            // The replica loop cannot take the replica back.
             let life = self.life(node);
             return self.after(ms(5), SimEvent::RunDiskStep { node, life, id });
         }

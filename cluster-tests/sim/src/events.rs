@@ -40,7 +40,7 @@ pub(super) enum SimEvent {
         life: u64,
         pause: Duration,
     },
-    UnblockPlane {
+    UnblockReplicaLoop {
         node: NodeId,
         life: u64,
     },

@@ -98,7 +98,7 @@ impl World {
             Fault::PowerLoss => self.schedule_power_loss(node),
             Fault::PowerLossOfAll => self.power_fails_everywhere(),
             Fault::Pause => self.pause(node, until - self.now),
-            Fault::BlockPlane => self.block_plane_for(node, until - self.now),
+            Fault::BlockReplicaLoop => self.block_replica_loop_for(node, until - self.now),
             Fault::Shutdown => self.begin_shutdown(node),
             Fault::BreakStream => {
                 if let Some(stream) = self.any_stream() {

@@ -59,7 +59,7 @@ impl DiskStep {
         }
     }
 
-    /// As the broker's plane does, keeps only the newest view.
+    /// As the broker's replica loop does, keeps only the newest view.
     pub(super) fn keep(&mut self, event: Option<Event>) {
         let is_view = |event: &Option<Event>| matches!(event, Some(Event::View(_)));
         match self.waiting.iter_mut().find(|event| is_view(event)) {

@@ -237,8 +237,8 @@ impl World {
         self.groups_take_image(node);
     }
 
-    /// Passes the newest image and the process's registration to the plane, unless that is blocked.
-    pub(super) fn plane_catches_up(&mut self, node: NodeId) {
+    /// Passes the newest image and the process's registration to the replica loop, unless that is blocked.
+    pub(super) fn replica_loop_catches_up(&mut self, node: NodeId) {
         let Some(process) = self.process(node) else {
             return;
         };
@@ -252,7 +252,7 @@ impl World {
         });
     }
 
-    /// Lets the plane's [`Hosting`] decide, and carries out its decisions.
+    /// Lets the replica loop's [`Hosting`] decide, and carries out its decisions.
     pub(super) fn change_hosting(
         &mut self,
         node: NodeId,

@@ -133,7 +133,7 @@ pub(super) struct Process {
     /// Stopped by a signal: events wait in `stash`.
     pub(super) paused: bool,
     pub(super) stash: VecDeque<SimEvent>,
-    pub(super) blocked: Option<BlockedPlane>,
+    pub(super) blocked: Option<BlockedReplicaLoop>,
     pub(super) counters: Arc<NodeCounters>,
     /// The latest election of the quorum that the process has heard of.
     pub(super) known_election: Election,
@@ -177,15 +177,15 @@ pub(super) struct ActiveController {
     pub(super) planning: Planning,
 }
 
-/// A plane whose thread stands still, and the work that waits for it.
-pub(super) struct BlockedPlane {
+/// A replica loop whose thread stands still, and the work that waits for it.
+pub(super) struct BlockedReplicaLoop {
     /// By the node's clock.
     pub(super) since: Duration,
     /// Events by replica; none stands for a call to settle.
     pub(super) mail: VecDeque<(TopicPartition, Option<Event>)>,
 }
 
-impl BlockedPlane {
+impl BlockedReplicaLoop {
     pub(super) fn push(&mut self, id: TopicPartition, event: Option<Event>) {
         self.mail.push_back((id, event));
     }

@@ -98,7 +98,7 @@ pub(super) enum Fault {
     PowerLoss,
     PowerLossOfAll,
     Pause,
-    BlockPlane,
+    BlockReplicaLoop,
     Shutdown,
     BreakStream,
     ResetSession,
@@ -127,7 +127,7 @@ const FAULTS: [Fault; 24] = [
     Fault::PowerLoss,
     Fault::PowerLossOfAll,
     Fault::Pause,
-    Fault::BlockPlane,
+    Fault::BlockReplicaLoop,
     Fault::Shutdown,
     Fault::BreakStream,
     Fault::ResetSession,
@@ -159,7 +159,7 @@ pub(super) enum LastingFault {
     CutOff(NodeId),
     /// One node's replicas are cut off from the others, but the node reaches the quorum.
     Unfollowed(NodeId),
-    /// One node's plane never moves again, but the node still sends heartbeats.
+    /// One node's replica loop never moves again, but the node still sends heartbeats.
     Blocked(NodeId),
 }
 

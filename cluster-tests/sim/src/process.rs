@@ -32,7 +32,7 @@ impl World {
         }
         let life = self.life(node);
         let image = self.process(node).map_or(0, |process| process.image);
-        self.plane_catches_up(node);
+        self.replica_loop_catches_up(node);
         let (latest, mut at) = (self.quorum.index(), image);
         let mut lag = Duration::ZERO;
         while at < latest {
@@ -48,7 +48,7 @@ impl World {
         self.groups_start(node);
         self.tick_within(node, Duration::ZERO);
         if self.is_blocked_for_good(node) {
-            self.block_plane(node);
+            self.block_replica_loop(node);
         }
         // Leader restore is off: a new process never leads in the term of the old one.
         let mut election = self.quorum.election;

@@ -18,7 +18,7 @@ use super::network::NodeStreams;
 use super::trace::note;
 use super::world::World;
 
-/// Interval of a plane's ticks, as in the broker.
+/// Interval of a replica loop's ticks, as in the broker.
 const TICK: Duration = ms(10);
 
 impl World {
@@ -164,7 +164,10 @@ impl World {
             self.tick_within(node, ms(1));
         }
         if synced {
-            self.report_violation(Some(id), "S1 the plane has waited for the disk".to_owned());
+            self.report_violation(
+                Some(id),
+                "S1 the replica loop has waited for the disk".to_owned(),
+            );
         }
         self.actions_taken += out.len() as u64;
         for action in out.drain(..) {

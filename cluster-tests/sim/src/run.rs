@@ -66,7 +66,7 @@ impl World {
         match event {
             SimEvent::Register { node, life }
             | SimEvent::Tick { node, life, .. }
-            | SimEvent::UnblockPlane { node, life }
+            | SimEvent::UnblockReplicaLoop { node, life }
             | SimEvent::Settle { node, life, .. }
             | SimEvent::RunFlush { node, life, .. }
             | SimEvent::CompleteFlush { node, life, .. }
@@ -145,7 +145,7 @@ impl World {
                 self.resume(node);
             }
             SimEvent::Resume { .. } => {}
-            SimEvent::UnblockPlane { node, .. } => self.unblock_plane(node),
+            SimEvent::UnblockReplicaLoop { node, .. } => self.unblock_replica_loop(node),
             SimEvent::RunFlush {
                 node, id, flush, ..
             } => self.run_flush(node, id, flush),

@@ -76,7 +76,7 @@ impl World {
         state.seen = seen;
         state.replaced = false;
         state.may_be_marked = state.disk_failed;
-        self.plane_catches_up(node);
+        self.replica_loop_catches_up(node);
     }
 
     pub(super) fn schedule_heartbeat(&mut self, node: NodeId) {
@@ -164,7 +164,7 @@ impl World {
         self.count_contact(node);
         if stops {
             if self.is_blocked(node) {
-                // A blocked plane cannot close its logs.
+                // A blocked replica loop cannot close its logs.
                 self.kill(node);
                 self.start_later(node);
             } else {

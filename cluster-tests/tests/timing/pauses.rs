@@ -1,4 +1,4 @@
-//! A node, or only its plane, is frozen for longer than a session. The others go on without it, and it does
+//! A node, or only its replica loop, is frozen for longer than a session. The others go on without it, and it does
 //! no harm when it resumes.
 
 use std::collections::BTreeMap;
@@ -141,7 +141,7 @@ async fn a_frozen_node_is_replaced_and_does_no_harm_when_it_goes_on() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_a_blocked_thread_is_replaced_comes_back_and_stops() {
     let _machine = MachineLock::exclusive();
-    const PLANE: &str = "quorate-plane";
+    const REPLICA_LOOP: &str = "quorate-plane";
     const METADATA: &str = "raft-log-writer";
     const FLUSHER: &str = "quorate-flush";
     let binary = Path::new(BINARY);
@@ -155,10 +155,10 @@ async fn a_node_with_a_blocked_thread_is_replaced_comes_back_and_stops() {
         StoppedThread::stop(process, thread).unwrap()
     };
     let mut unknown = Vec::new();
-    for thread in [PLANE, METADATA, FLUSHER] {
+    for thread in [REPLICA_LOOP, METADATA, FLUSHER] {
         let at = Instant::now();
         let blocked = block(&cluster, thread);
-        if thread == PLANE {
+        if thread == REPLICA_LOOP {
             let number = 1_000_000_000;
             let to = (TOPIC, 0);
             let timeout = Duration::from_secs(1);
@@ -203,7 +203,7 @@ async fn a_node_with_a_blocked_thread_is_replaced_comes_back_and_stops() {
     // After SIGTERM the node ends and says why it could not close its logs. After a second one it ends
     // at once.
     for twice in [false, true] {
-        let blocked = block(&cluster, PLANE);
+        let blocked = block(&cluster, REPLICA_LOOP);
         cluster.processes.terminate(node).unwrap();
         // Signals that come close together count as one.
         let apart = Duration::from_millis(400);

@@ -114,10 +114,10 @@ impl Broker {
         self.is_registered()
     }
 
-    /// Waits for `work`, which depends on the plane, and gives up early if other nodes may lead by now.
+    /// Waits for `work`, which depends on the replica loop, and gives up early if other nodes may lead by now.
     ///
     /// # Errors
-    /// [`ProduceError::LeadershipLost`] if the plane is blocked, or if the controller has been silent for
+    /// [`ProduceError::LeadershipLost`] if the replica loop is blocked, or if the controller has been silent for
     /// a session and `work` has taken as long. [`ProduceError::TimedOut`] at `until`.
     pub(crate) async fn unless_blocked<T>(
         &self,
@@ -218,9 +218,11 @@ impl Broker {
         for task in tasks {
             let _cancelled = task.await;
         }
-        let handle = self.inner.plane.lock().take();
+        let handle = self.inner.replica_loop.lock().take();
         let joined = match handle {
-            Some(plane) => tokio::task::spawn_blocking(move || plane.join().is_ok()).await,
+            Some(replica_loop) => {
+                tokio::task::spawn_blocking(move || replica_loop.join().is_ok()).await
+            }
             None => Ok(false),
         };
         let epoch = *self.inner.epoch.borrow();
@@ -237,8 +239,11 @@ impl Broker {
             if let Some(failure) = self.inner.failure.borrow().clone() {
                 return failure;
             }
-            let plane = self.inner.plane.lock();
-            if plane.as_ref().is_some_and(|thread| thread.is_finished()) {
+            let replica_loop = self.inner.replica_loop.lock();
+            if replica_loop
+                .as_ref()
+                .is_some_and(|thread| thread.is_finished())
+            {
                 return "the thread that owns the logs has ended unexpectedly".to_owned();
             }
             let tasks = self.inner.tasks.lock();

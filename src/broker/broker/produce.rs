@@ -1,4 +1,4 @@
-//! Produce requests on their way to the plane: memory, a look at the records, the topic's codec, and the wait for the answer.
+//! Produce requests on their way to the replica loop: memory, a look at the records, the topic's codec, and the wait for the answer.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ const DECOMPRESSED_MAX: usize = 64 << 20;
 const CHECKED_MAX: usize = 256 << 20;
 /// Larger records are checked on a thread of their own. This takes a few milliseconds.
 const CHECKED_AT_ONCE: usize = 4 << 20;
-/// The leader answers a produce at its timeout. If no answer has come this long after it, the plane is
+/// The leader answers a produce at its timeout. If no answer has come this long after it, the replica loop is
 /// blocked.
 const ANSWER_GRACE: Duration = Duration::from_millis(500);
 
@@ -147,7 +147,7 @@ impl Broker {
                     permit,
                     sent: inner.clock.now(),
                 };
-                // If the plane has stopped, or its mailbox stays full, the mail is dropped together with
+                // If the replica loop has stopped, or its mailbox stays full, the mail is dropped together with
                 // `answer`, and the caller gets an error.
                 let _dropped = self.unless_blocked(until, inner.mailbox.send(mail)).await;
             }

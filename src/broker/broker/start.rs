@@ -28,8 +28,8 @@ use crate::leader_links::LeaderLinks;
 use crate::lifecycle::Lifecycle;
 use crate::mailbox::{Inbox, Mail, Mailbox, mailbox};
 use crate::metrics::{FetchMetrics, memory_wait};
-use crate::plane::{Plane, PlaneParts};
 use crate::progress::Progress;
+use crate::replica_loop::{ReplicaLoop, ReplicaLoopParts};
 use crate::scrubber::Scrubber;
 use crate::totals::TotalCounters;
 use crate::transaction_changes::TransactionChanges;
@@ -67,7 +67,7 @@ impl Broker {
         let lost_leaders = links.lost.clone();
         let totals = Arc::<TotalCounters>::default();
         let transaction_changes = TransactionChanges::new(quorum.clone(), runtime.clone());
-        let parts = PlaneParts {
+        let parts = ReplicaLoopParts {
             transaction_changes: Arc::clone(&transaction_changes),
             totals: Arc::clone(&totals),
             me: config.node,
@@ -83,7 +83,7 @@ impl Broker {
             contact: contact.clone(),
             progress: progress.clone(),
         };
-        let (plane, recovery) = start_plane(parts, inbox)?;
+        let (replica_loop, recovery) = start_replica_loop(parts, inbox)?;
         let (failed, failure) = watch::channel(None);
         let (epoch, epoch_seen) = watch::channel(None);
         let (wants_shutdown, shutdown_wanted) = watch::channel(false);
@@ -187,7 +187,7 @@ impl Broker {
                 stays_fenced: fenced_because,
                 failure,
                 cancel,
-                plane: Mutex::new(Some(plane)),
+                replica_loop: Mutex::new(Some(replica_loop)),
                 tasks: Mutex::new(tasks),
             }),
         })
@@ -197,19 +197,22 @@ impl Broker {
 /// The damaged replicas, once the logs are recovered.
 type Recovery = oneshot::Receiver<Result<Vec<DamagedReplica>, BrokerError>>;
 
-/// Starts the thread that recovers the logs and then runs the plane.
-fn start_plane(parts: PlaneParts, inbox: Inbox) -> io::Result<(thread::JoinHandle<()>, Recovery)> {
+/// Starts the thread that recovers the logs and then runs the replica loop.
+fn start_replica_loop(
+    parts: ReplicaLoopParts,
+    inbox: Inbox,
+) -> io::Result<(thread::JoinHandle<()>, Recovery)> {
     let progress = parts.progress.clone();
     let (recovered, recovery) = oneshot::channel();
     let run = move || {
         let built = Builder::new_current_thread().enable_all().build();
         let started = built.map_err(BrokerError::from);
-        match started.and_then(|runtime| Ok((runtime, Plane::recover(parts)?))) {
-            Ok((runtime, (plane, damaged))) => {
-                progress.set_plane_runtime(runtime.handle().clone());
+        match started.and_then(|runtime| Ok((runtime, ReplicaLoop::recover(parts)?))) {
+            Ok((runtime, (replica_loop, damaged))) => {
+                progress.set_replica_loop_runtime(runtime.handle().clone());
                 let _gone = recovered.send(Ok(damaged));
                 // As a task: whatever wakes the future of `block_on` makes a system call, even on this thread.
-                let ended = runtime.block_on(runtime.spawn(plane.run(inbox)));
+                let ended = runtime.block_on(runtime.spawn(replica_loop.run(inbox)));
                 // The lookup of a host may still block.
                 runtime.shutdown_background();
                 if let Err(error) = ended {
@@ -242,7 +245,7 @@ fn registration(config: &BrokerConfig, directory: &DataDirectory) -> RegisterBro
     }
 }
 
-/// Sends the plane each new metadata image, and this broker's epoch once it is registered. The plane
+/// Sends the replica loop each new metadata image, and this broker's epoch once it is registered. The replica loop
 /// compares each image with the last one it got, so it misses nothing if images are skipped under load.
 async fn follow_metadata(
     quorum: QuorumHandle,

@@ -28,7 +28,7 @@ impl Broker {
         self.inner.transaction_changes.propose(change, tenant).await
     }
 
-    /// Lets the plane answer a question. `None` if it is blocked or has stopped.
+    /// Lets the replica loop answer a question. `None` if it is blocked or has stopped.
     async fn inspect<T>(
         &self,
         ask: impl FnOnce(oneshot::Sender<Option<T>>) -> Inspection,

@@ -1,7 +1,7 @@
 //! I9: within a bound of simulated time after faults stop, each partition with a running member of its
 //! ISR or ELR has a leader, accepts writes if enough replicas run, and all running replicas are in sync
 //! and equal. This also holds while one node stays down, cut off, with a disk that never syncs or with a
-//! blocked plane; that node is then left out. Losses of unclean elections are reported (R7), and
+//! blocked replica loop; that node is then left out. Losses of unclean elections are reported (R7), and
 //! replicas of deleted topics are set aside (R14).
 //!
 //! Not verified: partitions that have lost all members of ISR and ELR, how long writes were refused, and

@@ -1,4 +1,4 @@
-//! What the gateway and the plane of a node do for transactions, around the shipped code that decides.
+//! What the gateway and the replica loop of a node do for transactions, around the shipped code that decides.
 
 use quorate_metadata::{Command, Outcome, TransactionChange, TransactionResult};
 use quorate_record::ProducerTag;

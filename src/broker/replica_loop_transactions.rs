@@ -1,4 +1,4 @@
-//! The plane's part in transactions: images that are new enough (TX-4), and its reports of settled outcomes (TX-11).
+//! The replica loop's part in transactions: images that are new enough (TX-4), and its reports of settled outcomes (TX-11).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,13 +8,13 @@ use quorate_replication::Settlement;
 
 use crate::calls::PartitionTransaction;
 use crate::mailbox::Inspection;
-use crate::plane::Plane;
+use crate::replica_loop::ReplicaLoop;
 
 /// How often a node reports what it has settled, while the image remembers at least [`SETTLED_FROM`] aborts.
 const SETTLE_INTERVAL: Duration = Duration::from_secs(10);
 const SETTLED_FROM: usize = 1_000;
 
-impl Plane {
+impl ReplicaLoop {
     /// Takes an image unless it has a newer one. A transactional batch may have brought that ahead of its mail.
     pub(crate) fn on_image(&mut self, image: Arc<MetadataImage>) {
         if image.applied().index >= self.hosting.image().applied().index

@@ -1,4 +1,4 @@
-//! The plane's streams to the followers and leaders on other nodes.
+//! The replica loop's streams to the followers and leaders on other nodes.
 
 use metrics::counter;
 use quorate_replication::{
@@ -9,9 +9,9 @@ use tracing::warn;
 
 use crate::late_events::StreamChange;
 use crate::leader_links::SendResult;
-use crate::plane::Plane;
+use crate::replica_loop::ReplicaLoop;
 
-impl Plane {
+impl ReplicaLoop {
     pub(crate) fn on_follower_message(
         &mut self,
         stream: StreamId,

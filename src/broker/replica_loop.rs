@@ -1,9 +1,9 @@
-//! The plane: the one thread that owns every hosted replica and its log.
+//! The replica loop: the one thread that owns every hosted replica and its log.
 //!
 //! In each turn it takes a limited number of messages from its mailbox and passes them to the replicas.
-//! Each replica then settles once. The plane carries out the resulting actions, publishes the changed
+//! Each replica then settles once. The replica loop carries out the resulting actions, publishes the changed
 //! state and answers the produces. It appends to the page cache only. The flusher's thread syncs, and
-//! reports back by mail. Between two turns the plane's thread reads and writes the replication streams (S25).
+//! reports back by mail. Between two turns the replica loop's thread reads and writes the replication streams (S25).
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -40,7 +40,7 @@ use crate::progress::Progress;
 use crate::proposals::Proposals;
 use crate::repairs::Repairer;
 use crate::slot::{Absence, Slot};
-use crate::stream_states::PlaneStreams;
+use crate::stream_states::ReplicaLoopStreams;
 use crate::totals::TotalCounters;
 use crate::transaction_changes::TransactionChanges;
 
@@ -50,7 +50,7 @@ const MIN_TICK: Duration = Duration::from_millis(1);
 /// How long to wait before another try to open a log.
 const OPEN_RETRY: Duration = Duration::from_secs(1);
 
-/// The longest sleep. The heartbeats to the controller tell how long ago the plane was last awake.
+/// The longest sleep. The heartbeats to the controller tell how long ago the replica loop was last awake.
 const MAX_SLEEP: Duration = Duration::from_millis(100);
 
 /// A produce, with any `acks`, until its answer is sent.
@@ -58,13 +58,13 @@ pub(crate) struct UnansweredProduce {
     pub(crate) answer: oneshot::Sender<Result<Produced, ProduceError>>,
     /// Bytes and records, for the metrics.
     size: (usize, u32),
-    /// When the plane took it from the mailbox, for the metrics.
+    /// When the replica loop took it from the mailbox, for the metrics.
     started: Duration,
     _permit: SharedPermit,
 }
 
-/// Everything that [`Plane::recover`] needs.
-pub(crate) struct PlaneParts {
+/// Everything that [`ReplicaLoop::recover`] needs.
+pub(crate) struct ReplicaLoopParts {
     pub(crate) totals: Arc<TotalCounters>,
     pub(crate) me: NodeId,
     pub(crate) timing: Timing,
@@ -81,7 +81,7 @@ pub(crate) struct PlaneParts {
     pub(crate) transaction_changes: Arc<TransactionChanges>,
 }
 
-pub(crate) struct Plane {
+pub(crate) struct ReplicaLoop {
     pub(crate) me: NodeId,
     pub(crate) timing: Timing,
     pub(crate) directory: Arc<DataDirectory>,
@@ -98,7 +98,7 @@ pub(crate) struct Plane {
     pub(crate) progress: Progress,
     pub(crate) hosting: Hosting,
     pub(crate) slots: BTreeMap<TopicPartition, Slot>,
-    pub(crate) streams: PlaneStreams,
+    pub(crate) streams: ReplicaLoopStreams,
     /// Answers to beats. They follow the acks that the replicas owe.
     pub(crate) beat_answers: Vec<(NodeId, BeatAnswer)>,
     /// When replicas need a tick, the earliest first. An entry whose time is not [`Slot::wakes_at`] is void.
@@ -132,10 +132,12 @@ pub(crate) struct Plane {
     pub(crate) settled_at: Duration,
 }
 
-impl Plane {
+impl ReplicaLoop {
     /// Opens every partition in the data directory. Also returns the damaged replicas, for the registration
     /// (R9).
-    pub(crate) fn recover(parts: PlaneParts) -> Result<(Self, Vec<DamagedReplica>), BrokerError> {
+    pub(crate) fn recover(
+        parts: ReplicaLoopParts,
+    ) -> Result<(Self, Vec<DamagedReplica>), BrokerError> {
         let completions = parts.mailbox.clone();
         let flusher = Flusher::start(parts.directory.dir(), move |done| {
             completions.notify(Mail::Flushed(done));
@@ -151,7 +153,7 @@ impl Plane {
             quorum: parts.quorum.clone(),
             runtime: parts.runtime,
         };
-        let mut plane = Self {
+        let mut replica_loop = Self {
             me: parts.me,
             timing: parts.timing,
             directory: parts.directory,
@@ -167,7 +169,11 @@ impl Plane {
             progress: parts.progress,
             hosting: Hosting::new(parts.me, OPEN_RETRY),
             slots: BTreeMap::new(),
-            streams: PlaneStreams::new(&parts.timing, parts.quorum.clone(), parts.clock.now()),
+            streams: ReplicaLoopStreams::new(
+                &parts.timing,
+                parts.quorum.clone(),
+                parts.clock.now(),
+            ),
             beat_answers: Vec::new(),
             deadlines: BinaryHeap::new(),
             unanswered: BTreeMap::new(),
@@ -190,8 +196,8 @@ impl Plane {
             settlement: None,
             settled_at: Duration::ZERO,
         };
-        let damaged = plane.open_existing()?;
-        Ok((plane, damaged))
+        let damaged = replica_loop.open_existing()?;
+        Ok((replica_loop, damaged))
     }
 
     /// Runs until [`Mail::Stop`] arrives or every [`Mailbox`] is dropped.
@@ -522,7 +528,7 @@ impl Plane {
         }
     }
 
-    /// How long the plane may sleep if no mail comes.
+    /// How long the replica loop may sleep if no mail comes.
     fn time_to_sleep(&self, last_tick: Duration) -> Duration {
         let deadline = self.deadlines.peek().map(|Reverse((at, _))| *at);
         let beat = self.streams.beats.next_at();
