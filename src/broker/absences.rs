@@ -1,4 +1,5 @@
-//! Events that wait: for replicas that another thread has, or whose logs it opens or deletes.
+//! Queues the events of *absent* replicas. A replica is absent while it is lent to another thread for a step that syncs
+//! files, or while another thread opens or deletes its log (S1).
 
 use std::panic::resume_unwind;
 use std::time::Duration;
@@ -7,45 +8,58 @@ use quorate_replication::{Event, Hosting, HostingAction, ProduceError};
 use quorate_types::TopicPartition;
 use tokio::time::timeout;
 
-use crate::late_events::is_view;
+use crate::deferred_events::is_view;
 use crate::mailbox::{DiskWorkDone, Inbox, Mail};
 use crate::replica_loop::ReplicaLoop;
 use crate::slot::Absence;
 
-/// How often the replica loop shows that it is alive while it waits for other threads at its end.
+/// How often the replica loop records progress while it waits for other threads during shutdown.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 impl ReplicaLoop {
-    /// Lets another thread handle an event. Until it returns the replica, all events of this replica wait.
+    /// Lends a replica to another thread to handle one event. Its later events are queued until it returns.
     pub(crate) fn step_on_disk(&mut self, partition: TopicPartition, event: Event) {
         let Some(slot) = self.slots.remove(&partition) else {
             return;
         };
+
         let absence = Absence {
             is_stepping: true,
             ..Absence::default()
         };
-        self.absent.insert(partition, absence);
-        let clocks = (self.clock, self.contact.clone());
+        let previous = self.absent.insert(partition, absence);
+        assert!(
+            previous.is_none(),
+            "{partition} still had queued events while it was hosted"
+        );
+
         if self.disk_work.steps == 0 {
             self.progress.set_disk_wait(Some(self.clock.now()));
         }
-        self.disk_work.step(partition, slot, event, clocks);
+        self.disk_work
+            .step(partition, slot, event, self.clock, self.contact.clone());
     }
 
-    /// Whether another thread has the replica, or opens or deletes its log.
+    /// Whether another thread has the replica, or is opening or deleting its log.
     pub(crate) fn is_absent(&self, partition: &TopicPartition) -> bool {
         self.absent.contains_key(partition) || self.hosting.is_changing(partition)
     }
 
-    /// Keeps an event of an absent replica. Of the views, only the newest counts. If this node does not host the
-    /// replica, clients get an answer, and nobody else needs one.
+    /// Whether another thread has the replica itself.
+    pub(crate) fn is_lent(&self, partition: &TopicPartition) -> bool {
+        self.absent
+            .get(partition)
+            .is_some_and(|absence| absence.is_stepping)
+    }
+
+    /// Queues an event for an absent replica, keeping only the newest view. If this node does not host the replica at
+    /// all, a produce request is rejected and any other event is dropped.
     pub(crate) fn keep_event(&mut self, partition: TopicPartition, event: Event) {
         if self.is_absent(&partition) {
-            let waiting = &mut self.absent.entry(partition).or_default().events;
-            match waiting.iter_mut().find(|kept| is_view(kept)) {
-                Some(older) if is_view(&event) => *older = event,
-                _ => waiting.push(event),
+            let queue = &mut self.absent.entry(partition).or_default().events;
+            match queue.iter_mut().find(|event| is_view(event)) {
+                Some(older_view) if is_view(&event) => *older_view = event,
+                _ => queue.push(event),
             }
         } else if let Event::Produce(produce) = event {
             let answer = (produce.id, Err(ProduceError::NotLeader));
@@ -53,17 +67,17 @@ impl ReplicaLoop {
         }
     }
 
-    /// Other threads are done with these logs. Lets [`Hosting`] decide what follows, then passes on the events that
-    /// have waited.
+    /// Called when other threads have finished with these logs. Lets [`Hosting`] decide what to do next, then delivers the
+    /// queued events.
     pub(crate) fn end_absence(
         &mut self,
         ids: &[TopicPartition],
         decide: impl FnOnce(&mut Hosting, Duration, &mut Vec<HostingAction>),
     ) {
-        let absent: Vec<_> = ids.iter().map(|id| (*id, self.absent.remove(id))).collect();
+        let absences: Vec<_> = ids.iter().map(|id| (*id, self.absent.remove(id))).collect();
         self.change_hosting(decide);
-        for (id, known) in absent {
-            for event in known.into_iter().flat_map(|absence| absence.events) {
+        for (id, absence) in absences {
+            for event in absence.into_iter().flat_map(|absence| absence.events) {
                 self.feed(id, event);
             }
         }
@@ -73,29 +87,40 @@ impl ReplicaLoop {
         let Some(partition) = self.take_back(done) else {
             return;
         };
-        let removed = self
+        let removal = self
             .absent
             .get(&partition)
             .and_then(|absence| absence.removed);
         self.end_absence(&[partition], |_, _, _| {});
-        if let Some(why) = removed {
+        if let Some(why) = removal {
             self.remove_replicas([partition].into(), why);
         }
     }
 
-    /// Takes back the replica of a step that has ended, and carries out its actions.
+    /// Accounts for finished disk work. If it was a step, takes back the replica and carries out its actions.
     fn take_back(&mut self, done: DiskWorkDone) -> Option<TopicPartition> {
-        let work = &mut self.disk_work;
-        work.writes -= 1;
-        work.steps -= usize::from(matches!(done, DiskWorkDone::Step(..)));
-        let waits = work.steps > 0;
-        self.progress.set_disk_wait(waits.then(|| self.clock.now()));
-        let (partition, returned) = match done {
-            DiskWorkDone::Other => return None,
-            DiskWorkDone::Step(partition, returned) => (partition, returned),
-            // As if the replica loop had done the work itself.
+        let step = match done {
+            DiskWorkDone::Other => None,
+            DiskWorkDone::Step(partition, returned) => Some((partition, returned)),
+            // Fail as if the replica loop had done the work itself.
             DiskWorkDone::Panicked(panic) => resume_unwind(panic),
         };
+
+        // A clean shutdown relies on this count to know that no other thread is changing a log.
+        let work = &mut self.disk_work;
+        assert!(work.writes > 0, "disk work finished that was never started");
+        work.writes -= 1;
+        work.steps -= usize::from(step.is_some());
+        let is_waiting = work.steps > 0;
+        self.progress
+            .set_disk_wait(is_waiting.then(|| self.clock.now()));
+
+        let (partition, returned) = step?;
+        assert!(
+            self.is_lent(&partition),
+            "the queued events of {partition} were released before it returned"
+        );
+
         self.host_again(partition, returned.slot);
         for action in returned.actions {
             self.carry_out(partition, action);
@@ -103,41 +128,41 @@ impl ReplicaLoop {
         Some(partition)
     }
 
-    /// Waits until no other thread changes a log. Returns all other mail that came meanwhile.
+    /// Waits until no other thread is changing a log. Returns all other mail that arrived in the meantime.
     pub(crate) async fn finish_disk_work(
         &mut self,
-        received: impl Iterator<Item = Mail>,
+        batch: impl Iterator<Item = Mail>,
         inbox: &mut Inbox,
     ) -> Vec<Mail> {
-        let mut rest = Vec::new();
-        let mut mail: Vec<Mail> = received.collect();
+        let mut remaining = Vec::new();
+        let mut mail: Vec<Mail> = batch.collect();
         loop {
             for mail in mail.drain(..) {
                 let Mail::DiskWorkDone(done) = mail else {
-                    rest.push(mail);
+                    remaining.push(mail);
                     continue;
                 };
-                let partition = self.take_back(done);
-                let events = partition
-                    .and_then(|id| Some((id, self.absent.remove(&id)?)))
-                    .into_iter()
-                    .flat_map(|(id, absence)| {
-                        let events = absence.events.into_iter();
-                        events.map(move |event| (id, event))
-                    });
-                // The result of a flush counts even now (R13).
-                rest.extend(events.filter_map(|(id, event)| match event {
-                    Event::Flushed(done) => Some(Mail::Flushed(vec![(id, done)])),
-                    _ => None,
-                }));
+
+                let Some(partition) = self.take_back(done) else {
+                    continue;
+                };
+                let absence = self.absent.remove(&partition).unwrap_or_default();
+                for event in absence.events {
+                    // The result of a flush must not be lost, even during shutdown (R13).
+                    if let Event::Flushed(flush) = event {
+                        remaining.push(Mail::Flushed(vec![(partition, flush)]));
+                    }
+                }
             }
+
             if self.disk_work.writes == 0 {
-                return rest;
+                return remaining;
             }
+
             self.progress.record();
             match timeout(PROGRESS_INTERVAL, inbox.notices.recv()).await {
                 Ok(Some(notice)) => mail.push(notice),
-                Ok(None) => return rest,
+                Ok(None) => return remaining,
                 Err(_elapsed) => {}
             }
         }

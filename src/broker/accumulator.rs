@@ -1,18 +1,18 @@
-//! Batches many small changes into few proposals. While enough proposals are in flight, new changes
-//! accumulate and go out with the next one. So under load proposals grow in size, not in number.
+//! Batches many small changes into few proposals. While the maximum number of proposals is in flight, new changes
+//! accumulate for the next one, so under load proposals grow in size rather than in number.
 //!
-//! Bounded here: the proposals in flight, and the items and bytes of each. The caller bounds the waiting
-//! changes. Tenants take turns, so a tenant with a long queue does not delay the others (SEC-31).
+//! This module bounds the proposals in flight and the size of each; the caller must bound the waiting changes. Tenants
+//! are served round-robin, so a tenant with a long queue does not delay the others (SEC-31).
 
 use std::collections::{BTreeMap, VecDeque};
 
 use quorate_auth::Tenant;
 
-/// Proposals of one kind in flight, if their order does not matter.
+/// The maximum number of proposals of one kind in flight, if their order does not matter.
 pub(crate) const MAX_IN_FLIGHT: usize = 4;
-/// Limits of one proposal. A single change that is larger goes alone.
+/// The maximum number of items in one proposal. A single change that exceeds a limit is proposed on its own.
 const MAX_ITEMS: usize = 5_000;
-/// Approximate, like [`Size::bytes`].
+/// The maximum size of one proposal, as estimated by [`Size::bytes`].
 const MAX_BYTES: usize = 512 << 10;
 
 /// The size of a change.
@@ -23,10 +23,10 @@ pub(crate) struct Size {
     pub(crate) bytes: usize,
 }
 
-/// Changes that wait for their proposal. Those of one tenant keep their order.
+/// Changes that are waiting to be proposed. The changes of one tenant keep their order.
 #[derive(Debug)]
 pub(crate) struct Accumulator<T> {
-    /// No queue is empty.
+    /// The queue of each tenant. Empty queues are removed.
     waiting: BTreeMap<Tenant, VecDeque<(T, Size)>>,
     /// The keys of `waiting`, in the order of their next turns.
     turns: VecDeque<Tenant>,
@@ -59,28 +59,28 @@ impl<T> Accumulator<T> {
         queue.push_back((change, size));
     }
 
-    /// Takes the changes of the next proposal, or `None` if nothing waits or enough proposals are in flight.
-    /// Drops changes for which `is_wanted` is false. Call [`Self::on_outcome`] when the proposal has an
-    /// outcome.
+    /// Takes the changes for the next proposal, or returns `None` if there are none or too many proposals are in flight.
+    /// Changes for which `is_wanted` is false are dropped. Call [`Self::on_outcome`] when the proposal has ended.
     pub(crate) fn next_batch(&mut self, is_wanted: impl Fn(&T) -> bool) -> Option<Vec<T>> {
         if self.in_flight >= self.max_in_flight {
             return None;
         }
+
         let mut batch = Vec::new();
         let mut size = Size::default();
         while let Some(tenant) = self.turns.front()
             && let Some(queue) = self.waiting.get_mut(tenant)
-            && let Some((change, next)) = queue.pop_front()
+            && let Some((change, change_size)) = queue.pop_front()
         {
             if is_wanted(&change) {
-                let full =
-                    size.items + next.items > MAX_ITEMS || size.bytes + next.bytes > MAX_BYTES;
-                if full && !batch.is_empty() {
-                    queue.push_front((change, next));
+                let is_full = size.items + change_size.items > MAX_ITEMS
+                    || size.bytes + change_size.bytes > MAX_BYTES;
+                if is_full && !batch.is_empty() {
+                    queue.push_front((change, change_size));
                     break;
                 }
-                size.items += next.items;
-                size.bytes += next.bytes;
+                size.items += change_size.items;
+                size.bytes += change_size.bytes;
                 batch.push(change);
             }
 
@@ -91,6 +91,7 @@ impl<T> Accumulator<T> {
                 self.turns.rotate_left(1);
             }
         }
+
         if batch.is_empty() {
             return None;
         }
@@ -98,9 +99,14 @@ impl<T> Accumulator<T> {
         Some(batch)
     }
 
-    /// Frees the place of a proposal that is no longer in flight.
+    /// Records that a proposal is no longer in flight.
     pub(crate) fn on_outcome(&mut self) {
-        self.in_flight = self.in_flight.saturating_sub(1);
+        // Miscounting would let proposals overtake each other that must be applied in order.
+        assert!(
+            self.in_flight > 0,
+            "a proposal ended that was not in flight"
+        );
+        self.in_flight -= 1;
     }
 }
 

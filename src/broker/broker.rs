@@ -4,8 +4,8 @@ mod copy;
 mod deletions;
 mod describe;
 mod fetch_set;
+mod health;
 mod lease;
-mod life;
 mod produce;
 mod start;
 mod transactions;
@@ -72,9 +72,8 @@ pub struct BrokerConfig {
     pub listeners: BTreeMap<String, Endpoint>,
     /// The rack, if configured.
     pub rack: Option<String>,
-    /// Limit on the bytes of unacknowledged batches. Further produce requests wait for memory. Waiting
-    /// requests that did not come over a produce stream may hold as many bytes again; beyond that they
-    /// are refused.
+    /// The limit on the bytes of unacknowledged batches. Further produce requests wait for memory. Waiting requests that
+    /// did not arrive on a produce stream may hold the same amount again, and are rejected beyond that.
     pub produce_bytes: usize,
     /// Limit on the bytes of fetch responses in memory. Near the limit, responses first become smaller,
     /// then wait.
@@ -83,7 +82,7 @@ pub struct BrokerConfig {
     pub tail_cache_bytes: usize,
     /// Timings and limits of consumer groups.
     pub groups: GroupTiming,
-    /// When and how fast to check the logs.
+    /// How often and how fast to check the logs for damage.
     pub scrub: ScrubConfig,
 }
 
@@ -98,11 +97,11 @@ struct BrokerInner {
     quorum: QuorumHandle,
     clock: Clock,
     contact: ControllerContact,
-    /// When the first and the last write found no lease, unless one has found it since.
+    /// The times of the first and the latest write that found no lease. Cleared when a write finds one.
     without_lease: Mutex<Option<Range<Duration>>>,
     progress: Progress,
     produce_memory: SharedLimit,
-    /// Bytes of produces that wait for memory and that no connection accounts for.
+    /// The bytes of produce requests that are waiting for memory and that no connection accounts for.
     produce_waiting: SharedLimit,
     memory_wait: metrics::Histogram,
     fetch_metrics: FetchMetrics,
@@ -132,22 +131,24 @@ pub struct Broker {
 }
 
 impl Broker {
-    /// Time since this node sent the last heartbeat that the controller has answered.
+    /// The time since this node sent the last heartbeat to which the controller has responded.
     fn silence(&self) -> Duration {
         let inner = &self.inner;
         inner.clock.now().saturating_sub(inner.contact.last())
     }
 
-    /// The time for records that come without one: the cluster's, so that a wrong clock of this node does no harm.
+    /// The timestamp for records that have none. It is the cluster's time if known, in case this node's clock is wrong.
     pub fn time(&self) -> Timestamp {
         let inner = &self.inner;
         let time = inner.contact.cluster_time(inner.clock.now());
         time.unwrap_or_else(Clock::wall)
     }
 
-    /// Tells the cluster's time (R15), or `None` while this node does not know it. It does not keep the broker alive.
+    /// Returns a clock for the cluster's time (R15), which reads `None` while this node does not know that time. The clock
+    /// does not keep the broker alive.
     pub fn cluster_clock(&self) -> impl Fn() -> Option<Timestamp> + Send + Sync + use<> {
-        let (contact, clock) = (self.inner.contact.clone(), self.inner.clock);
+        let contact = self.inner.contact.clone();
+        let clock = self.inner.clock;
         move || contact.cluster_time(clock.now())
     }
 
@@ -164,7 +165,7 @@ impl Broker {
         storage_result(self.inner.timestamp_lookups.run(search).await)
     }
 
-    /// Looks an offset up.
+    /// Looks up an offset by position or by timestamp.
     ///
     /// # Errors
     /// [`FetchError`].
@@ -179,10 +180,12 @@ impl Broker {
         let hosted = self.hosted_replica(&partition)?;
         let state = hosted.state();
         state.check_leading(current_epoch)?;
-        let found = match position {
+
+        let record = match position {
             OffsetPosition::Earliest | OffsetPosition::Latest | OffsetPosition::RecordsEnd => None,
             OffsetPosition::Timestamp(_) | OffsetPosition::MaxTimestamp => {
-                let (reader, up_to) = (hosted.reader.clone(), state.end_for(isolation));
+                let reader = hosted.reader.clone();
+                let up_to = state.end_for(isolation);
                 let look_up = move || match position {
                     OffsetPosition::Timestamp(at) => reader.offset_for_timestamp(at, up_to),
                     _ => reader.offset_of_max_timestamp(up_to),
@@ -191,11 +194,12 @@ impl Broker {
                 self.search_log(look_up).await?
             }
         };
-        state.listed(position, isolation, found)
+
+        state.listed(position, isolation, record)
     }
 
-    /// Where the records of a leader epoch end: the largest epoch of the log that is not above `epoch`, and its end
-    /// offset (KIP-320). `None` if every epoch is newer, or if the leader has not reached `epoch`.
+    /// Finds the largest leader epoch in the log that is not above `epoch`, and its end offset (KIP-320). Returns `None`
+    /// if every epoch in the log is newer, or if the leader has not reached `epoch`.
     ///
     /// # Errors
     /// [`FetchError`].
@@ -251,7 +255,7 @@ impl Broker {
         &self.inner.groups
     }
 
-    /// The partitions hosted here, as they are now.
+    /// A snapshot of the partitions that this node hosts.
     pub fn hosted(&self) -> Vec<HostedPartition> {
         self.inner.hosted.list()
     }
@@ -261,13 +265,13 @@ impl Broker {
         Some(self.inner.hosted.get(partition)?.reader.size())
     }
 
-    /// The data directory's path, and the space of its disk if the file system tells it.
+    /// The data directory's path, and the space on its disk if the file system reports it.
     pub fn log_directory(&self) -> (&Path, Option<Space>) {
         let directory = &self.inner.directory;
         (directory.root(), directory.space().measure())
     }
 
-    /// What this broker has done since its start.
+    /// This broker's traffic counters since it started.
     pub fn totals(&self) -> Totals {
         self.inner.totals.get()
     }
@@ -303,8 +307,8 @@ impl Broker {
         ]
     }
 
-    /// The runtime of the thread that owns the replicas, for the connections of their followers (S25). `None` until the
-    /// logs are recovered, and once the thread has stood still for a second: it would not close their connections.
+    /// The replica loop's runtime, on which the connections of followers are to run (S25). `None` until the logs are
+    /// recovered, and while the loop has been stalled for a second or more, because it could not close the connections.
     pub fn replica_loop_runtime(&self) -> Option<&Handle> {
         self.inner.progress.running_replica_loop()
     }
@@ -321,24 +325,24 @@ impl Broker {
         let mailbox = inner.mailbox.clone();
         let (outgoing, replies) = follower_stream(stream, from, mailbox.clone());
         mailbox.notify(Mail::FollowerStreamOpened { stream, outgoing });
+
         let cancel = inner.cancel.child_token();
         let pump = async move {
             let mut messages = pin!(incoming);
             while let Some(message) = messages.next().await {
-                if !mailbox
-                    .send(Mail::FromFollower {
-                        stream,
-                        from,
-                        message,
-                    })
-                    .await
-                {
+                let mail = Mail::FromFollower {
+                    stream,
+                    from,
+                    message,
+                };
+                if !mailbox.send(mail).await {
                     break;
                 }
             }
             mailbox.notify(Mail::FollowerStreamClosed { stream });
         };
-        // Ends with `incoming`, or with the broker.
+
+        // The task ends when `incoming` does, or when the broker stops.
         tokio::spawn(async move { cancel.run_until_cancelled(pump).await });
         replies
     }

@@ -20,20 +20,19 @@ pub struct ProduceCall {
     pub partition: TopicPartition,
     /// The records. The leader replaces the base offset and the leader epoch.
     pub batch: Batch,
-    /// When to answer (R3).
+    /// The acknowledgments that the response waits for (R3).
     pub acks: Acks,
-    /// How long to wait for the acknowledgement.
+    /// How long to wait for the acknowledgment.
     pub timeout: Duration,
-    /// The leader epoch that the caller knows; another one is refused (R1).
+    /// The leader epoch that the caller expects. The batch is rejected if the leader has a different one (R1).
     pub current_epoch: Option<LeaderEpoch>,
-    /// Where the batch's producer may begin if the partition does not know it (R11).
+    /// The sequence numbers at which a producer may start if the partition has no state for it (R11).
     pub first_sequence: FirstSequence,
 }
 
-/// A streamed produce reserves at least this much memory with its leader. With the default of `produce-bytes`, 4,096
-/// single records may wait for their acknowledgements. More of them, spread over thousands of partitions, would wait
-/// longer than the followers may lag behind: an overloaded cluster would lose its in-sync replicas instead of slowing
-/// its producers.
+/// The minimum memory that a streamed produce request reserves on its leader. With the default `produce-bytes`, this
+/// allows 4,096 single-record batches to await acknowledgment. More of them, spread over thousands of partitions, would
+/// queue for longer than followers may lag, so an overloaded cluster would shrink its ISRs instead of slowing its producers.
 pub const MIN_STREAMED_PRODUCE: usize = 32 << 10;
 
 /// The party that accounts for the bytes of a produce request that waits for memory.
@@ -41,11 +40,11 @@ pub const MIN_STREAMED_PRODUCE: usize = 32 << 10;
 pub enum AccountedBy {
     /// The connection: at most one request of the caller waits for memory at a time.
     Connection,
-    /// The broker. It refuses the request at once if too many bytes wait already.
+    /// The broker, which rejects the request immediately if too many bytes are already waiting.
     Broker,
 }
 
-/// What the fetched bytes are for. This decides how much memory the fetch must reserve.
+/// The kind of request that will hold the fetched bytes, which determines how much memory the fetch must reserve.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Holder {
     /// A response to a single request. All its bytes must be reserved.
@@ -60,20 +59,20 @@ pub enum Holder {
 /// How much a fetch returns, and how long it waits for records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FetchLimits {
-    /// Answer as soon as this many bytes are available.
+    /// Respond as soon as this many bytes are available.
     pub min_bytes: usize,
     /// Limit on the bytes of all partitions together. One larger batch is returned whole.
     pub max_bytes: usize,
-    /// Answer after this time even with fewer bytes.
+    /// Respond after this time even with fewer bytes.
     pub max_wait: Duration,
 }
 
-/// What a fetch has read from one partition.
+/// The result of a fetch from one partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fetched {
     /// Whole batches. The first may begin below the requested offset.
     pub bytes: Bytes,
-    /// The offset to read next. Offsets below it without a record have none.
+    /// The offset to read next. Offsets below it that are missing from `bytes` have no record.
     pub next: Offset,
     /// The leader epoch of the offset before `next`, if `bytes` ends earlier.
     pub last_epoch: Option<LeaderEpoch>,
@@ -81,14 +80,14 @@ pub struct Fetched {
     pub high_watermark: Offset,
     /// Every transaction with records below it has ended (TX-6).
     pub last_stable: Offset,
-    /// For a committed reader: the aborted transactions that `bytes` may have batches of. `None` if the log has no markers.
+    /// For `read_committed`: the aborted transactions that may have batches in `bytes`. `None` if the log has no markers.
     pub aborted: Option<Vec<AbortedTransaction>>,
     /// First offset of the log.
     pub log_start: Offset,
     /// The leader's epoch.
     pub leader_epoch: LeaderEpoch,
-    /// Set, with empty `bytes`, if the caller has read records that this log does not have: the last
-    /// epoch that both have, and its end offset here (KIP-320).
+    /// Set if the caller has read records that this log does not have, in which case `bytes` is empty. It holds the last
+    /// epoch that both have, and that epoch's end offset in this log (KIP-320).
     pub diverging: Option<(LeaderEpoch, Offset)>,
 }
 
@@ -101,19 +100,18 @@ pub struct PartitionTransaction {
     pub key: TransactionKey,
     /// The offset of its first record.
     pub first_offset: Offset,
-    /// The number of offsets from there to the high watermark. Committed readers wait for them.
+    /// The number of offsets from there to the high watermark, which `read_committed` consumers cannot read yet.
     pub held_back: u64,
-    /// For how long the leader has known it.
+    /// How long the leader has known of it.
     pub age: Duration,
 }
 
-/// The answer of a fetch set.
+/// The result of reading a fetch set.
 #[derive(Debug)]
 pub struct FetchedSet {
     /// The result of every partition of the set.
     pub partitions: BTreeMap<TopicPartition, Result<Fetched, FetchError>>,
-    /// The memory reserved for the records: keep it as long as their bytes. `None` for small reads of a
-    /// stream.
+    /// The memory reserved for the records. Hold it for as long as their bytes. `None` for a stream's small reads.
     pub memory: Option<SharedPermit>,
 }
 
@@ -124,13 +122,13 @@ pub struct LogDescription {
     pub log_start: Offset,
     /// The high watermark.
     pub high_watermark: Offset,
-    /// In bytes.
+    /// The size of the log in bytes.
     pub size: u64,
     /// The time of the oldest committed record.
     pub oldest: Option<Timestamp>,
-    /// When the oldest segment expires by its age; `None` if it does not.
+    /// When the oldest segment will be deleted by time-based retention; `None` if it will not.
     pub next_expiry: Option<Timestamp>,
-    /// Where the records of the present leader epoch begin.
+    /// The first offset of the current leader epoch.
     pub epoch_start: Offset,
 }
 

@@ -1,5 +1,5 @@
-//! Tells a fetch set which of its partitions have changed, so that the cost of waiting depends on what
-//! happens and not on the number of partitions.
+//! Tells a fetch set which of its partitions have changed, so that the cost of waiting depends on the number of changes
+//! rather than on the number of partitions.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use quorate_types::TopicPartition;
 use tokio::sync::Notify;
 
-/// Partitions that a fetch set has to look at again. Bounded by the partitions of the set.
+/// The partitions that a fetch set must check again. Bounded by the size of the set.
 #[derive(Default)]
 pub(crate) struct Changes {
     due: Mutex<BTreeSet<TopicPartition>>,
@@ -25,7 +25,7 @@ impl Changes {
         std::mem::take(&mut *self.due.lock())
     }
 
-    /// Returns when a partition was added since the last call. May also return without one.
+    /// Waits until a partition has been added since the last call. May also return spuriously.
     pub(crate) async fn wait(&self) {
         self.wake.notified().await;
     }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use quorate_types::Timestamp;
 
-/// Monotonic time since the start of the node, as pulses count it; the pure replication code takes time in this form.
+/// Monotonic time since the node started. Pulses and the replication code use the same time base.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Clock {
     start: Instant,
@@ -33,8 +33,8 @@ fn millis(time: Duration) -> i64 {
     i64::try_from(time.as_millis()).unwrap_or(i64::MAX)
 }
 
-/// The time at which the last answered heartbeat was *sent*: the session with the controller runs from
-/// then. Also what the controller says of the time.
+/// The time at which this node *sent* the last heartbeat that the controller responded to, which is when the current
+/// session timeout started. Also holds the cluster's time, as reported by the controller.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ControllerContact {
     nanos: Arc<AtomicU64>,
@@ -53,14 +53,14 @@ impl ControllerContact {
     }
 
     pub(crate) fn set_cluster_time(&self, now: Duration, cluster_time: Option<Timestamp>) {
-        // A new controller does not know the clocks yet.
+        // A new controller does not know the brokers' clocks yet, so keep the previous offset in that case.
         if let Some(time) = cluster_time {
             let ahead = time.millis() - millis(now);
             self.cluster_ahead.store(ahead, Ordering::Release);
         }
     }
 
-    /// The middle one of the brokers' wall clocks, as the controller last knew them (R15).
+    /// The median of the brokers' wall clocks, extrapolated from the controller's last report (R15).
     pub(crate) fn cluster_time(&self, now: Duration) -> Option<Timestamp> {
         let ahead = self.cluster_ahead.load(Ordering::Acquire);
         (ahead != 0).then(|| Timestamp::from_millis(ahead + millis(now)))

@@ -12,7 +12,7 @@ use quorate_metadata::MetadataImage;
 use quorate_types::TopicId;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
-/// The topics whose passes run one at a time.
+/// A set of topics whose compaction passes run one at a time.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum CompactionOwner {
     /// All topics that are charged to a tenant (SEC-36), or all topics while ACLs are not enforced.

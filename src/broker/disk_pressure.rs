@@ -1,15 +1,15 @@
-//! Slows producers down while the disk is almost full (R19), so that retention and people have time before the node refuses
-//! records.
+//! Throttles producers while the disk is almost full (R19), which gives retention and operators time to free space before
+//! the node starts rejecting records.
 
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
-/// Records may take this long at least to use up the space that is left.
-const LASTS: Duration = Duration::from_secs(10);
+/// Writes are throttled to the rate at which the remaining space would last this long.
+const MIN_TIME_TO_FILL: Duration = Duration::from_secs(10);
 
-/// The longest pause of one produce.
+/// The longest delay of one produce request.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
@@ -19,19 +19,19 @@ pub(crate) struct DiskPressure {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The bytes that are left for records; `None` while there are enough.
+    /// The bytes that remain for records; `None` while there is enough space.
     left: Option<u64>,
-    /// When the next produce may be appended.
+    /// When the next batch may be appended.
     next: Option<Instant>,
 }
 
 impl DiskPressure {
-    /// Sets how many bytes are left for records; `None` if there are enough.
+    /// Sets the bytes that remain for records; `None` if there is enough space.
     pub(crate) fn set_left(&self, left: Option<u64>) {
         self.state.lock().left = left;
     }
 
-    /// Waits until a produce of this many bytes may be appended.
+    /// Waits until a batch of this size may be appended.
     pub(crate) async fn wait(&self, bytes: usize) {
         if let Some(until) = self.reserve(bytes, Instant::now()) {
             sleep_until(until).await;
@@ -40,12 +40,12 @@ impl DiskPressure {
 
     fn reserve(&self, bytes: usize, now: Instant) -> Option<Instant> {
         let mut state = self.state.lock();
-        let left = state.left?;
-        let begins = state.next.map_or(now, |next| next.max(now));
-        let takes = LASTS.mul_f64((bytes as f64 / left.max(1) as f64).min(1.0));
+        let remaining = state.left?;
+        let start = state.next.map_or(now, |next| next.max(now));
+        let delay = MIN_TIME_TO_FILL.mul_f64((bytes as f64 / remaining.max(1) as f64).min(1.0));
         let latest = now + PAUSE_MAX;
-        state.next = Some((begins + takes).min(latest));
-        Some(begins.min(latest))
+        state.next = Some((start + delay).min(latest));
+        Some(start.min(latest))
     }
 }
 

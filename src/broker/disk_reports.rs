@@ -1,4 +1,4 @@
-//! Tells the cluster about this node's disk: how much space records have left (R19), and what was repaired (R13).
+//! Reports the state of this node's disk to the cluster: its free space (R19), and repaired segments (R13).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::disk_pressure::DiskPressure;
 /// How often the disk's space is measured.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long a report is tried.
+/// The timeout for proposing a report.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Reports something about the disk of this node to the cluster. Others only show it, except that a
@@ -41,7 +41,7 @@ pub(crate) async fn report_disk(
     }
 }
 
-/// Watches the disk, and reports when records have more or less space.
+/// Monitors the free space, throttles producers when it is low, and reports changes of the disk's state.
 pub(crate) async fn watch_space(
     quorum: QuorumHandle,
     node: NodeId,
@@ -49,11 +49,11 @@ pub(crate) async fn watch_space(
     pressure: Arc<DiskPressure>,
 ) {
     let mut ticks = aligned_interval(INTERVAL);
-    let mut before = DiskState::HasSpace;
+    let mut previous_state = DiskState::HasSpace;
     loop {
         ticks.tick().await;
         let Some((space, space_state)) = directory.space().check() else {
-            // The file system does not tell its size.
+            // The file system does not report its size.
             return;
         };
         let state = match space_state {
@@ -61,10 +61,12 @@ pub(crate) async fn watch_space(
             SpaceState::Low => DiskState::Low,
             SpaceState::Full => DiskState::Full,
         };
+
         let Space { free, reserve, .. } = space;
         let is_low = state == DiskState::Low;
         pressure.set_left(is_low.then(|| free.saturating_sub(reserve)));
-        if std::mem::replace(&mut before, state) != state {
+
+        if std::mem::replace(&mut previous_state, state) != state {
             match state {
                 DiskState::HasSpace => info!(free, reserve, "the disk has space again"),
                 DiskState::Low => warn!(free, reserve, "the disk is almost full"),
@@ -74,6 +76,7 @@ pub(crate) async fn watch_space(
                 ),
             }
         }
+
         let image = quorum.image();
         if image
             .broker(node)

@@ -1,5 +1,5 @@
-//! Disk work of the replica loop, on other threads: reads for followers, new and deleted logs, and steps of replicas that sync
-//! files. The replica loop itself never waits for a disk (S1).
+//! Runs the replica loop's disk work on other threads, so that the loop never waits for a disk (S1). This includes reads
+//! for followers, creating and deleting logs, compaction, repairs, and replica steps that sync files.
 
 use std::future::ready;
 use std::io;
@@ -30,57 +30,57 @@ const WRITERS: usize = 8;
 /// Threads that read for followers.
 const READERS: usize = 4;
 
-/// Passes of compaction that run at a time, each for a different owner.
+/// The maximum number of concurrent compaction passes, each for a different owner.
 const COMPACTORS: usize = 4;
 
-/// Keys that a pass of compaction can compare, in about 20 bytes each.
+/// The number of keys that one compaction pass can track, at about 20 bytes each.
 const COMPACTED_KEYS: usize = 1_800_000;
 
-/// After each block, compaction rests this many times as long as it has worked. So it takes at most a fifth of the disk and
-/// of a processor, and less of a busy disk. At a fixed rate, it made the slowest produces take 1.6 times as long.
-const REST: u32 = 4;
+/// After each block, compaction pauses for this multiple of the time that the block took. It therefore uses at most a
+/// fifth of the disk and of a CPU, and less if the disk is busy. A fixed rate made the slowest writes 1.6 times slower.
+const PAUSE_FACTOR: u32 = 4;
 
-/// A pass also rests after its last block if that took longer than this.
+/// A pass also pauses after its last block if that block took longer than this.
 const SLOW_BLOCK: Duration = Duration::from_secs(1);
 
-/// How often a rest is interrupted to find out whether the node stops.
-const NAP: Duration = Duration::from_millis(250);
+/// How often a pause is interrupted to check whether the node is stopping.
+const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How much a thread of compaction stands back, as in `nice`: it gets about a quarter of a busy processor.
+/// The `nice` value of compaction threads, which gives them about a quarter of a busy CPU.
 const NICE: i32 = 5;
 
-/// How long one of `passes` concurrent passes rests after `work`, so that together they take no more than one pass would.
-fn rest_time(work: Duration, passes: usize) -> Duration {
-    work * ((REST + 1) * passes as u32).saturating_sub(1)
+/// How long each of `passes` concurrent passes pauses after `work`, so that together they use no more than one would.
+fn pause_time(work: Duration, passes: usize) -> Duration {
+    work * ((PAUSE_FACTOR + 1) * passes as u32).saturating_sub(1)
 }
 
 /// Sleeps for `time`, or until the node stops.
-fn rest(mut time: Duration, has_stopped: &AtomicBool) {
+fn pause(mut time: Duration, has_stopped: &AtomicBool) {
     while !time.is_zero() && !has_stopped.load(Ordering::Acquire) {
-        let nap = time.min(NAP);
-        thread::sleep(nap);
-        time -= nap;
+        let interval = time.min(STOP_CHECK_INTERVAL);
+        thread::sleep(interval);
+        time -= interval;
     }
 }
 
-/// Runs long work on a thread that leaves processors to requests.
+/// Runs long work on a low-priority thread, so that requests get the CPU first.
 ///
 /// # Errors
-/// An error of the system if it cannot start a thread.
+/// The operating system's error if the thread cannot be started.
 fn with_low_priority<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
     let run = || {
-        // On Linux, this concerns only the thread.
+        // On Linux, this affects only the calling thread.
         let _unchanged = rustix::process::nice(NICE);
         work()
     };
     thread::scope(|threads| {
         let thread = thread::Builder::new().name("quorate-compact".to_owned());
-        let done = thread.spawn_scoped(threads, run)?.join();
-        Ok(done.unwrap_or_else(|panic| resume_unwind(panic)))
+        let result = thread.spawn_scoped(threads, run)?.join();
+        Ok(result.unwrap_or_else(|panic| resume_unwind(panic)))
     })
 }
 
-/// Runs disk work, as much at once as there are threads for it.
+/// Runs disk work on blocking threads, with a concurrency limit for each kind of work.
 pub(crate) struct DiskWork {
     runtime: Handle,
     mailbox: Mailbox,
@@ -92,9 +92,9 @@ pub(crate) struct DiskWork {
     repairs: Arc<Semaphore>,
     repairer: Repairer,
     has_stopped: Arc<AtomicBool>,
-    /// Work that changes logs and has not ended.
+    /// The number of unfinished jobs that change logs.
     pub(crate) writes: usize,
-    /// Steps of replicas among it.
+    /// The number of those jobs that are replica steps.
     pub(crate) steps: usize,
 }
 
@@ -115,21 +115,22 @@ impl DiskWork {
         }
     }
 
-    /// Runs work when `ready` has ended and a thread is free.
+    /// Runs `work` once `ready` has completed and a thread is free, then sends its result to the replica loop.
     fn run<T: Send + 'static>(
         &self,
         limit: &Arc<Semaphore>,
         ready: impl Future<Output = T> + Send + 'static,
         work: impl FnOnce(T) -> Mail + Send + 'static,
     ) {
-        let (threads, mailbox) = (Arc::clone(limit), self.mailbox.clone());
+        let threads = Arc::clone(limit);
+        let mailbox = self.mailbox.clone();
         self.runtime.spawn(async move {
             let value = ready.await;
             let _thread = threads.acquire_owned().await;
             match tokio::task::spawn_blocking(|| work(value)).await {
                 Ok(mail) => mailbox.notify(mail),
                 Err(error) => {
-                    // A cancelled task means that the runtime ends, and the replica loop with it.
+                    // A cancelled task means that the runtime is shutting down, and the replica loop with it.
                     if let Ok(panic) = error.try_into_panic() {
                         mailbox.notify(Mail::DiskWorkDone(DiskWorkDone::Panicked(panic)));
                     }
@@ -147,19 +148,19 @@ impl DiskWork {
         });
     }
 
-    /// Reads batches for a follower when it has a share for that.
+    /// Reads batches for a follower, once its share of the read budget is available.
     pub(crate) fn read(
         &self,
         partition: TopicPartition,
         ticket: ReadTicket<Disk>,
         share: impl Future<Output = ReadShare> + Send + 'static,
     ) {
-        self.run(&self.readers, share, move |granted| {
-            Mail::Read(partition, ticket.run(|bytes| granted.shrink_to(bytes)))
+        self.run(&self.readers, share, move |share| {
+            Mail::Read(partition, ticket.run(|bytes| share.shrink_to(bytes)))
         });
     }
 
-    /// Runs a pass of compaction when no other pass of its owner runs and a thread is free.
+    /// Runs a compaction pass, once no other pass of its owner is running and a thread is free.
     pub(crate) fn compact(
         &self,
         partition: TopicPartition,
@@ -171,30 +172,30 @@ impl DiskWork {
         let turn = self.compaction_turns.clone().wait(owner);
 
         self.run(&self.compactors, turn, move |_turn| {
-            let rest_after = |work: Duration| {
+            let pause_after = |work: Duration| {
                 let passes = COMPACTORS - compactors.available_permits();
-                rest(rest_time(work, passes), &has_stopped);
+                pause(pause_time(work, passes), &has_stopped);
             };
-            let mut begun = Instant::now();
-            let goes_on = || {
-                rest_after(begun.elapsed());
-                begun = Instant::now();
+            let mut block_start = Instant::now();
+            let should_continue = || {
+                pause_after(block_start.elapsed());
+                block_start = Instant::now();
                 !has_stopped.load(Ordering::Acquire)
             };
 
-            let pass = || ticket.run(OffsetMap::new(COMPACTED_KEYS), goes_on);
-            let done = with_low_priority(pass)
+            let pass = || ticket.run(OffsetMap::new(COMPACTED_KEYS), should_continue);
+            let result = with_low_priority(pass)
                 .unwrap_or_else(|error| Err(LogError::Failed(error.to_string())));
 
-            let last_block = begun.elapsed();
+            let last_block = block_start.elapsed();
             if last_block > SLOW_BLOCK {
-                rest_after(last_block);
+                pause_after(last_block);
             }
 
-            if let Ok(Some(compacted)) = &done {
+            if let Ok(Some(compacted)) = &result {
                 counter!("quorate_compacted_bytes_total").increment(compacted.removed_bytes);
             }
-            Mail::Compacted(partition, done.map(|compacted| compacted.is_some()))
+            Mail::Compacted(partition, result.map(|compacted| compacted.is_some()))
         });
     }
 
@@ -213,19 +214,25 @@ impl DiskWork {
         });
     }
 
-    /// Ends the passes of compaction and the repair that run, and begins no others.
+    /// Stops the running compaction passes and repair, and prevents new ones.
     pub(crate) fn stop_compaction(&self) {
         self.has_stopped.store(true, Ordering::Release);
     }
 
-    /// Lets a replica handle an event.
+    /// Lets a replica handle one event on another thread, then returns the replica to the replica loop.
     pub(crate) fn step(
         &mut self,
         partition: TopicPartition,
         mut slot: Slot,
         event: Event,
-        (clock, contact): (Clock, ControllerContact),
+        clock: Clock,
+        contact: ControllerContact,
     ) {
+        assert!(
+            !matches!(event, Event::Produce(_)),
+            "a batch for {partition} would be appended without checking its transaction"
+        );
+
         self.writes += 1;
         self.steps += 1;
         self.run(&self.writers, ready(()), move |()| {
@@ -236,10 +243,11 @@ impl DiskWork {
                 controller_contact: contact.last(),
                 cluster_time: contact.cluster_time(now),
                 streams: &NoStreams,
-                // Only produces and settling look at them.
+                // Only produce requests and settling use the transactions, and neither happens here.
                 transactions: &Default::default(),
                 confirmed_image: None,
             };
+
             let mut actions = Vec::new();
             slot.replica.handle(&cx, event, &mut actions);
             let returned = Box::new(ReturnedReplica { slot, actions });
@@ -256,7 +264,7 @@ mod tests {
     fn concurrent_passes_together_work_a_fifth_of_the_time() {
         let work = Duration::from_secs(1);
         for passes in 1..=COMPACTORS {
-            let cycle = work + rest_time(work, passes);
+            let cycle = work + pause_time(work, passes);
             assert_eq!(work * passes as u32, cycle / 5);
         }
     }

@@ -1,5 +1,6 @@
-//! Reads of the leader's log for one partition. They bypass the replica loop.
+//! Reads one partition's log for a consumer, without involving the replica loop.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,56 +18,64 @@ use crate::metrics::FetchMetrics;
 /// How long a fetch waits for the repair of damaged segments (R13). Then the client gets a retriable error.
 pub(crate) const REPAIR_WAIT: Duration = Duration::from_secs(1);
 
-/// How often it looks.
+/// The polling interval while waiting for a repair.
 pub(crate) const REPAIR_CHECK: Duration = Duration::from_millis(5);
 
-/// Reads whole batches from the one that contains `from`, at least one if there is one. The only way from a client's fetch to
-/// the log. If a segment is damaged, it waits for the repair until `repairs_until` at the latest.
+/// Reads whole batches, starting with the one that contains `range.start`, and at least one if there is any. Every client
+/// fetch reads the log through this function. If a segment is damaged, waits for its repair until `repairs_until`.
 pub(crate) async fn read(
     hosted: &Arc<HostedReplica>,
     metrics: &FetchMetrics,
     mailbox: &Mailbox,
     partition: TopicPartition,
-    (from, up_to): (Offset, Offset),
+    range: Range<Offset>,
     max_bytes: usize,
     repairs_until: Option<Instant>,
 ) -> Result<LogSlice, FetchError> {
+    let Range {
+        start: from,
+        end: up_to,
+    } = range;
     if let Some(slice) = hosted.reader.read_cached(from, up_to, max_bytes) {
         metrics.record_read(slice.bytes.len(), true);
         hosted.count_read(slice.bytes.len());
         return Ok(slice);
     }
-    let mut is_last = false;
+
+    let mut is_last_attempt = false;
     let slice = loop {
-        let (log, sender) = (Arc::clone(hosted), mailbox.clone());
+        let log = Arc::clone(hosted);
+        let sender = mailbox.clone();
         let read = blocking(move || {
-            let read = log.reader.read(from, up_to, max_bytes);
-            if read.as_ref().err().and_then(ReadError::damage).is_none() {
-                return read;
+            let result = log.reader.read(from, up_to, max_bytes);
+            if result.as_ref().err().and_then(ReadError::damage).is_none() {
+                return result;
             }
+
             // The log may have been truncated during the first read, so only a second failure counts.
-            let read = log.reader.read(from, up_to, max_bytes);
-            if let Some(damage) = read.as_ref().err().and_then(ReadError::damage)
+            let result = log.reader.read(from, up_to, max_bytes);
+            if let Some(damage) = result.as_ref().err().and_then(ReadError::damage)
                 && log.must_report_damage()
             {
                 // The replica loop repairs the segment, or gives up the leadership if another replica can lead.
                 sender.notify(Mail::Unreadable { partition, damage });
             }
-            read
+            result
         });
         match read.await {
             Ok(slice) => break slice,
-            Err(error) if is_last => return Err(error),
-            // The repair may have ended before this read has looked.
-            Err(_) => is_last = !wait_for_repair(hosted, repairs_until).await,
+            Err(error) if is_last_attempt => return Err(error),
+            // Retry once even if no repair is running, because one may have finished since the read failed.
+            Err(_) => is_last_attempt = !wait_for_repair(hosted, repairs_until).await,
         }
     };
+
     metrics.record_read(slice.bytes.len(), false);
     hosted.count_read(slice.bytes.len());
     Ok(slice)
 }
 
-/// Waits for the end of a repair. Returns `false` if there is none, or at the deadline.
+/// Waits for a repair to finish. Returns `false` if there is no repair, or if the deadline passes.
 async fn wait_for_repair(hosted: &HostedReplica, until: Option<Instant>) -> bool {
     let mut was_repaired = false;
     while hosted.may_be_repaired() {
@@ -88,12 +97,12 @@ pub(crate) async fn blocking<T: Send + 'static, E: std::fmt::Display + Send + 's
 
 /// The result of a disk read that ran on another thread.
 pub(crate) fn storage_result<T, E: std::fmt::Display>(
-    joined: Result<Result<T, E>, JoinError>,
+    result: Result<Result<T, E>, JoinError>,
 ) -> Result<T, FetchError> {
-    match joined {
+    match result {
         Ok(Ok(result)) => Ok(result),
         Ok(Err(error)) => Err(FetchError::Storage(error.to_string())),
-        Err(panicked) => Err(FetchError::Storage(panicked.to_string())),
+        Err(panic) => Err(FetchError::Storage(panic.to_string())),
     }
 }
 
@@ -130,10 +139,19 @@ mod tests {
 
         let (mailbox, mut inbox) = mailbox();
         let metrics = FetchMetrics::new(Arc::default());
-        let range = (Offset::ZERO, Offset::new(1));
+        let range = Offset::ZERO..Offset::new(1);
         for report in 1..=2 {
             for _ in 0..3 {
-                let read = read(&hosted, &metrics, &mailbox, partition, range, 1 << 20, None).await;
+                let read = read(
+                    &hosted,
+                    &metrics,
+                    &mailbox,
+                    partition,
+                    range.clone(),
+                    1 << 20,
+                    None,
+                )
+                .await;
                 assert!(matches!(read, Err(FetchError::Storage(_))), "{read:?}");
             }
             let notice = inbox.notices.try_recv();

@@ -1,12 +1,10 @@
-//! The memory budget for fetch responses, from the read until the client has them. Under pressure
-//! responses first become smaller. Then they wait up to [`PATIENCE`], without holding memory. Then they
-//! are refused.
+//! The memory budget for fetch responses, which covers them from the read until the client has received them. Under
+//! pressure, responses first become smaller, then wait up to [`MAX_WAIT`] without holding memory, and finally fail.
 //!
-//! Slow readers with large responses must not shut out the others. So a quarter of the budget is reserved
-//! for small responses, and a quarter of the rest for responses that cannot become smaller: one large batch
-//! or record. When only these reserves are left ([`FetchBudget::is_scarce`]), streams do not keep a large
-//! batch in memory for their clients. They still keep a single record above 64 KiB, and a batch for a
-//! client that wants it whole.
+//! Slow readers with large responses must not starve the others. A quarter of the budget is therefore reserved for small
+//! responses, and a quarter of the rest for responses that cannot shrink because they are one large batch or record. When
+//! only these reserves remain ([`FetchBudget::is_scarce`]), streams stop holding large batches in memory for their
+//! clients. They still hold a single record above 64 KiB, and a batch for a client that wants it whole.
 //!
 //! Both parts of the budget are divided among tenants (SEC-31), and "a quarter of the rest" refers to the tenant's share.
 
@@ -18,10 +16,10 @@ use tokio::time::timeout;
 
 use crate::calls::{FetchError, Holder};
 
-/// Bytes of the largest response that counts as small.
+/// The size of the largest response that counts as small.
 const SMALL: usize = 64 << 10;
 /// How long a response waits for memory.
-const PATIENCE: Duration = Duration::from_secs(5);
+const MAX_WAIT: Duration = Duration::from_secs(5);
 
 /// The fetch memory of one node, as one tenant uses it.
 pub struct FetchBudget {
@@ -33,8 +31,8 @@ pub struct FetchBudget {
 }
 
 /// Releases all but `size` bytes.
-pub(crate) fn shrink(held: &mut Option<SharedPermit>, size: usize) {
-    if let Some(permit) = held {
+pub(crate) fn shrink(permit: &mut Option<SharedPermit>, size: usize) {
+    if let Some(permit) = permit {
         permit.shrink_to(size);
     }
 }
@@ -73,42 +71,45 @@ impl FetchBudget {
         self.general.available(&self.tenant).saturating_sub(reserve)
     }
 
-    /// Reserves up to `wanted` bytes and returns how many were granted. If only a small response is left,
-    /// a single request waits for its memory; a stream uses its own share. [`Holder::ReservedStream`] needs no
-    /// memory and is granted one byte, which makes the read return one batch.
+    /// Reserves up to `max_bytes` and returns the number of bytes granted. If there is room only for a small response, a
+    /// single request waits for that memory, whereas a stream uses its own share. [`Holder::ReservedStream`] needs no
+    /// memory and is granted one byte, which makes the read return exactly one batch.
     ///
     /// # Errors
     /// [`FetchError::Throttled`] if no memory is free in time.
     pub(crate) async fn reserve(
         &self,
-        wanted: usize,
+        max_bytes: usize,
         holder: Holder,
     ) -> Result<(usize, Option<SharedPermit>), FetchError> {
         if holder == Holder::ReservedStream {
             return Ok((1, None));
         }
-        let (granted, permit) = self.try_reserve(wanted);
+
+        let (granted_bytes, permit) = self.try_reserve(max_bytes);
         if permit.is_some() || holder == Holder::Stream {
-            return Ok((granted, permit));
+            return Ok((granted_bytes, permit));
         }
-        Ok((granted, self.reserve_exact(granted, holder).await?))
+        Ok((
+            granted_bytes,
+            self.reserve_exact(granted_bytes, holder).await?,
+        ))
     }
 
-    /// Reserves `wanted` bytes, or fewer, without waiting, and returns how many. It grants at least 64 KiB, the share that
-    /// every stream has: for these it reserves nothing.
-    pub fn try_reserve(&self, wanted: usize) -> (usize, Option<SharedPermit>) {
-        let mut wanted = wanted;
-        while wanted > SMALL {
-            if let Some(permit) = self.reserve_shrinkable(wanted) {
-                return (wanted, Some(permit));
+    /// Reserves up to `max_bytes` without waiting, and returns the number of bytes granted. Up to 64 KiB are always
+    /// granted without a reservation, because every stream has that much as its own share.
+    pub fn try_reserve(&self, mut max_bytes: usize) -> (usize, Option<SharedPermit>) {
+        while max_bytes > SMALL {
+            if let Some(permit) = self.reserve_shrinkable(max_bytes) {
+                return (max_bytes, Some(permit));
             }
-            wanted /= 2;
+            max_bytes /= 2;
         }
-        (wanted, None)
+        (max_bytes, None)
     }
 
-    /// Reserves memory for a response of `size` bytes, without waiting. One that is larger than the tenant's whole share
-    /// takes all of it.
+    /// Reserves memory for a response of `size` bytes without waiting. A response that is larger than the tenant's share
+    /// takes the whole share.
     pub fn try_reserve_exact(&self, size: usize) -> Option<SharedPermit> {
         if size <= SMALL {
             let permit = self.small.try_acquire(&self.tenant, size);
@@ -117,7 +118,7 @@ impl FetchBudget {
         self.general.try_acquire(&self.tenant, size)
     }
 
-    /// Reserves `size` bytes if that leaves the reserve for responses that cannot become smaller.
+    /// Reserves `size` bytes, unless that would cut into the reserve for responses that cannot shrink.
     fn reserve_shrinkable(&self, size: usize) -> Option<SharedPermit> {
         // Another task may reserve memory between the check and the acquire. Then this takes a part of
         // the reserve, which does no harm.
@@ -127,23 +128,26 @@ impl FetchBudget {
         self.general.try_acquire(&self.tenant, size)
     }
 
-    /// Reserves up to `wanted` bytes more for a response that has reserved memory already, and leaves the reserves of
-    /// others alone. Never waits: two responses that each keep memory while they wait for more would block each other.
-    /// Returns how many bytes were granted.
-    pub(crate) fn grow(&self, held: &mut Option<SharedPermit>, wanted: usize) -> usize {
-        let Some(permit) = held else { return 0 };
+    /// Adds up to `max_bytes` to an existing reservation without touching the reserves, and returns the number of bytes
+    /// granted. It never waits, because two responses that each hold memory while they wait for more could deadlock.
+    pub(crate) fn grow(&self, permit: &mut Option<SharedPermit>, max_bytes: usize) -> usize {
+        let Some(permit) = permit else { return 0 };
         let room = if permit.belongs_to(&self.general) {
             self.shrinkable_room()
         } else {
             SMALL.saturating_sub(permit.units())
         };
 
-        let granted = wanted.min(room);
-        if permit.try_grow(granted) { granted } else { 0 }
+        let granted_bytes = max_bytes.min(room);
+        if permit.try_grow(granted_bytes) {
+            granted_bytes
+        } else {
+            0
+        }
     }
 
-    /// Whether too little is left for another response of `size` bytes that cannot become smaller. Then a stream keeps
-    /// only its own share while its client is slow to read.
+    /// Whether too little memory remains for another response of `size` bytes that cannot shrink. If so, a stream holds
+    /// only its own share while it waits for a slow client.
     pub fn is_scarce(&self, size: usize) -> bool {
         let share = self.general.share(&self.tenant);
         self.general.available(&self.tenant) < size.max(share / 4).min(share).max(1)
@@ -171,7 +175,7 @@ impl FetchBudget {
         } else {
             &self.general
         };
-        match timeout(PATIENCE, part.acquire(&self.tenant, size)).await {
+        match timeout(MAX_WAIT, part.acquire(&self.tenant, size)).await {
             Ok(permit) => Ok(Some(permit)),
             Err(_elapsed) => Err(FetchError::Throttled),
         }

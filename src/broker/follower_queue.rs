@@ -10,24 +10,25 @@ use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, sleep};
 
-/// Bytes that may wait in one queue: the memory that one slow follower can cost.
+/// The maximum number of bytes in one queue, which is the memory that one slow follower can cost.
 const QUEUE_BYTES: usize = 16 << 20;
 
-/// Bytes that may be read from disk for one follower's node and not be acknowledged yet (S9). What a node that comes back
-/// has missed must not delay the records that producers wait for: both take the same way.
+/// The maximum number of unacknowledged bytes read from disk for one follower node (S9). Catch-up traffic shares the stream
+/// with new records, and must not delay those that producers are waiting for.
 const READ_BYTES: usize = 2 << 20;
 
-/// The same for the copies that moves add. They hold back their acks, which must not delay a replica that returns (OPS-9).
+/// The same limit for replicas that a move adds. They have a separate budget because they throttle themselves by delaying
+/// their acknowledgments, which must not slow down a returning replica (OPS-9).
 const PACED_READ_BYTES: usize = 1 << 20;
 
 /// The longest pause after a read.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
-/// Bytes that a message counts in addition to its payload.
+/// The bytes that a message is charged in addition to its payload.
 const MESSAGE_OVERHEAD: usize = 64;
 
-/// A share of [`READ_BYTES`]. Dropping it gives it back after as long again as it was held: catching up takes half of the
-/// time at most, and leaves the rest to others if they share the processors or the disk.
+/// A share of [`READ_BYTES`]. When dropped, it is released after a pause as long as the time for which it was held. Catching
+/// up therefore takes at most half of the time, and leaves the rest of the CPU and the disk to other work.
 pub(crate) struct ReadShare {
     bytes: Option<OwnedSemaphorePermit>,
     since: Instant,
@@ -35,11 +36,11 @@ pub(crate) struct ReadShare {
 }
 
 impl ReadShare {
-    /// Gives back what a read did not need.
+    /// Releases the part of the share that a read did not need.
     pub(crate) fn shrink_to(mut self, bytes: usize) -> ReadPermit {
-        if let Some(held) = &mut self.bytes {
-            let surplus = held.num_permits().saturating_sub(bytes.max(1));
-            drop(held.split(surplus));
+        if let Some(permit) = &mut self.bytes {
+            let surplus = permit.num_permits().saturating_sub(bytes.max(1));
+            drop(permit.split(surplus));
         }
         Box::new(self)
     }
@@ -47,19 +48,20 @@ impl ReadShare {
 
 impl Drop for ReadShare {
     fn drop(&mut self) {
-        let (bytes, held) = (self.bytes.take(), self.since.elapsed());
+        let bytes = self.bytes.take();
+        let pause = self.since.elapsed().min(PAUSE_MAX);
         self.runtime.spawn(async move {
-            sleep(held.min(PAUSE_MAX)).await;
+            sleep(pause).await;
             drop(bytes);
         });
     }
 }
 
-/// How full the queue is. Both ends share it.
+/// The fill level of the queue, shared by both ends.
 #[derive(Debug, Default)]
 pub(crate) struct QueueLevel {
     bytes: AtomicUsize,
-    /// The replica loop found the queue full and waits until it has space again.
+    /// Whether the replica loop found the queue full and is waiting to be notified of free space.
     replica_loop_waits: AtomicBool,
 }
 
@@ -82,8 +84,8 @@ fn cost(message: &ToFollower) -> usize {
 }
 
 impl QueueLevel {
-    /// Subtracts a message that has left the queue. Returns true if the replica loop waits for space and half
-    /// of the queue is free.
+    /// Subtracts a message that has left the queue. Returns `true` if the replica loop must be notified, because it is
+    /// waiting for space and half of the queue is now free.
     pub(crate) fn on_sent(&self, message: &ToFollower) -> bool {
         let bytes = cost(message);
         let before = self.bytes.fetch_sub(bytes, Ordering::AcqRel);
@@ -106,8 +108,7 @@ impl FollowerQueue {
         }
     }
 
-    /// Bytes that may still be queued. If there are none, the replica loop waits until half of the
-    /// queue is free again.
+    /// The bytes that may still be queued. If there are none, the replica loop is notified when half of the queue is free.
     pub(crate) fn free_bytes(&self) -> usize {
         let free = QUEUE_BYTES.saturating_sub(self.level.bytes.load(Ordering::Acquire));
         if free == 0 {
@@ -116,7 +117,7 @@ impl FollowerQueue {
         free
     }
 
-    /// Ends when this many bytes may be read from disk for the follower.
+    /// Waits until `bytes` may be read from disk for the follower.
     pub(crate) fn share_for_read(
         &self,
         bytes: usize,
@@ -139,7 +140,7 @@ impl FollowerQueue {
 
     /// Queues a message. `false` if the stream has ended or the queue holds twice its limit.
     pub(crate) fn send(&self, message: ToFollower) -> bool {
-        let queued = self.level.bytes.fetch_add(cost(&message), Ordering::AcqRel);
-        queued < 2 * QUEUE_BYTES && self.sender.send(message).is_ok()
+        let queued_bytes = self.level.bytes.fetch_add(cost(&message), Ordering::AcqRel);
+        queued_bytes < 2 * QUEUE_BYTES && self.sender.send(message).is_ok()
     }
 }

@@ -1,9 +1,8 @@
-//! The task that owns this node's group coordinator. It passes heartbeats, metadata images, time and
-//! proposal outcomes to the coordinator and carries out its actions. It ends with the broker; waiting
-//! callers get an error then.
+//! The task that owns this node's group coordinator. It passes heartbeats, metadata images, the time and proposal outcomes
+//! to the coordinator, and carries out its actions. When the broker stops, waiting callers get an error.
 //!
-//! Bounded are the inbox, the proposals in flight, and the size of each ([`Accumulator`]). The gRPC server's
-//! limit on requests bounds the heartbeats that wait for an answer.
+//! The inbox, the number of proposals in flight and the size of each ([`Accumulator`]) are bounded here. The number of
+//! heartbeats that await a response is bounded by the gRPC server's request limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -30,14 +29,13 @@ use crate::accumulator::{Accumulator, MAX_IN_FLIGHT, Size};
 use crate::clock::{Clock, ControllerContact};
 use crate::offset_commits::{self, AcceptedPart, CommitOutcome, CommitPart};
 
-/// Requests that may wait for the runner.
+/// The maximum number of requests that wait for the runner.
 pub(crate) const CAPACITY: usize = 4_096;
-/// Requests handled in one turn. Deadlines and outcomes are checked between turns.
+/// The maximum number of requests per turn. Deadlines and outcomes are checked between turns.
 const MAX_BATCH: usize = 256;
 /// The longest pause between two ticks of the coordinator.
 const TICK: Duration = Duration::from_millis(100);
-/// How long a change of groups is proposed. After that its outcome is unknown, and the coordinator decides
-/// what to do.
+/// The timeout for proposing group changes. After it, the outcome is unknown and the coordinator decides what to do.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) enum GroupMail {
@@ -57,7 +55,7 @@ pub(crate) enum GroupMail {
     Rebalancing(oneshot::Sender<BTreeSet<GroupId>>),
 }
 
-/// What a member of a classic group is told.
+/// The response to a member of a classic group.
 pub(crate) type ClassicResult = Result<ClassicAnswer, GroupError>;
 
 /// The coordinator of each group shard, by the shard's number.
@@ -95,7 +93,7 @@ struct RunnerState {
     /// The number of the last commit that its client did not number.
     last_arrival: u64,
     proposals: JoinSet<ProposalOutcome>,
-    /// Whether the log says that there are almost too many groups.
+    /// Whether the warning about approaching `max-groups` has been logged.
     has_warned: bool,
     metrics: GroupMetrics,
 }
@@ -111,7 +109,7 @@ struct GroupMetrics {
 
 impl GroupRunner {
     pub(crate) async fn run(self, inbox: mpsc::Receiver<GroupMail>, cancel: CancellationToken) {
-        // Callers that still wait get an error, because their channels close.
+        // Callers that are still waiting get an error, because their channels close.
         cancel.run_until_cancelled(self.run_loop(inbox)).await;
     }
 
@@ -132,15 +130,18 @@ impl GroupRunner {
             has_warned: false,
             metrics: GroupMetrics::new(),
         };
+
         let mut mail = Vec::with_capacity(MAX_BATCH);
-        let (mut last_tick, mut ticks) = (self.clock.now(), aligned_interval(TICK));
+        let mut last_tick = self.clock.now();
+        let mut ticks = aligned_interval(TICK);
         self.on_image(&mut runner);
+
         loop {
             let deadline = runner.core.next_deadline();
-            let mut due = deadline.unwrap_or(Duration::MAX).min(last_tick + TICK);
-            let pause = due.saturating_sub(self.clock.now());
+            let mut tick_at = deadline.unwrap_or(Duration::MAX).min(last_tick + TICK);
+            let pause = tick_at.saturating_sub(self.clock.now());
             tokio::select! {
-                received = inbox.recv_many(&mut mail, MAX_BATCH) => if received == 0 { return },
+                count = inbox.recv_many(&mut mail, MAX_BATCH) => if count == 0 { return },
                 changed = images.changed() => {
                     if changed.is_err() {
                         return;
@@ -149,25 +150,27 @@ impl GroupRunner {
                     self.on_image(&mut runner);
                 }
                 Some(outcome) = runner.proposals.join_next() => match outcome {
-                    Ok(decided) => self.step(&mut runner, |state, cx, out| {
-                        state.on_outcome(decided, cx, out);
+                    Ok(outcome) => self.step(&mut runner, |state, cx, out| {
+                        state.on_outcome(outcome, cx, out);
                     }),
-                    // The panic is in the log already, and the callers get an error from their channels.
+                    // The panic has been logged, and the callers get an error when their channels close.
                     Err(_panicked) => return,
                 },
-                _ = ticks.tick() => due = Duration::ZERO,
-                () = async { sleep(pause).await }, if deadline == Some(due) => {}
+                _ = ticks.tick() => tick_at = Duration::ZERO,
+                () = async { sleep(pause).await }, if deadline == Some(tick_at) => {}
             }
+
             for mail in mail.drain(..) {
                 self.step(&mut runner, |state, cx, out| state.on_mail(mail, cx, out));
             }
-            // Checked in every turn: under constant load, sessions must still end in time.
-            if self.clock.now() >= due {
+            // Check in every turn, so that sessions expire on time even under constant load.
+            if self.clock.now() >= tick_at {
                 last_tick = self.clock.now();
                 self.step(&mut runner, |state, cx, out| state.core.tick(cx, out));
                 let groups = runner.core.active_groups();
                 runner.metrics.groups.set(groups as f64);
             }
+
             runner.propose();
         }
     }
@@ -176,14 +179,15 @@ impl GroupRunner {
     fn on_image(&self, runner: &mut RunnerState) {
         self.step(runner, |state, cx, out| state.core.take_image(cx, out));
         runner.warn_of_many_groups();
+
         let image = &runner.image;
-        self.coordinators.send_if_modified(|known| {
-            let now = (0..GROUP_SHARDS).map(|shard| image.shard(GroupShard::new(shard)));
-            let changed = !now.clone().eq(known.iter().copied());
-            if changed {
-                *known = Arc::new(now.collect());
+        self.coordinators.send_if_modified(|coordinators| {
+            let shards = (0..GROUP_SHARDS).map(|shard| image.shard(GroupShard::new(shard)));
+            let has_changed = !shards.clone().eq(coordinators.iter().copied());
+            if has_changed {
+                *coordinators = Arc::new(shards.collect());
             }
-            changed
+            has_changed
         });
     }
 
@@ -207,7 +211,8 @@ impl GroupRunner {
 
 impl RunnerState {
     fn warn_of_many_groups(&mut self) {
-        let (groups, limit) = (self.image.groups().len(), self.timing.max_groups);
+        let groups = self.image.groups().len();
+        let limit = self.timing.max_groups;
         let percent = self.timing.groups_percent(groups);
         if percent >= MANY_GROUPS_PERCENT && !self.has_warned {
             self.has_warned = true;
@@ -218,7 +223,7 @@ impl RunnerState {
                  empty group of the same user or of the user with the most groups, along with its committed offsets"
             );
         }
-        // Not again for each group that comes and goes.
+        // Warn again only after the count has dropped well below the threshold.
         self.has_warned &= percent > MANY_GROUPS_PERCENT * 9 / 10;
     }
 
@@ -331,8 +336,8 @@ impl RunnerState {
                     let result = match &refused {
                         None => ProposalResult::Unknown,
                         Some(items) => {
-                            let own = items.iter().find(|item| item.group == group);
-                            own.map_or(ProposalResult::Applied, |item| {
+                            let refusal = items.iter().find(|item| item.group == group);
+                            refusal.map_or(ProposalResult::Applied, |item| {
                                 ProposalResult::Refused(item.code)
                             })
                         }
@@ -348,8 +353,8 @@ impl RunnerState {
     }
 }
 
-/// The error for a group that another node coordinates. It names that node, unless the image still shows
-/// this one: then the new coordinator is not known here yet.
+/// The error for a group that another node coordinates. It names that node, unless the image still shows this one, in
+/// which case the new coordinator is not known yet.
 pub(crate) fn not_coordinator(image: &MetadataImage, me: NodeId, group: &GroupId) -> GroupError {
     let coordinator = image.coordinator(group).coordinator;
     GroupError::NotCoordinator {
@@ -360,47 +365,50 @@ pub(crate) fn not_coordinator(image: &MetadataImage, me: NodeId, group: &GroupId
 /// Proposes changes of several groups as one command.
 async fn propose_changes(
     quorum: QuorumHandle,
-    proposed: Vec<(ProposalId, AlterGroup)>,
+    proposals: Vec<(ProposalId, AlterGroup)>,
 ) -> ProposalOutcome {
-    let (ids, changes): (Vec<_>, Vec<_>) = proposed.into_iter().unzip();
+    let (ids, changes): (Vec<_>, Vec<_>) = proposals.into_iter().unzip();
     let command = Command::AlterGroups { changes };
-    let first = quorum
+    let outcome = quorum
         .propose(vec![command], PROPOSE_TIMEOUT)
         .await
         .map(|outcomes| outcomes.into_iter().next());
-    let refused = match first {
+
+    let refused = match outcome {
         Ok(Some(Outcome::Judged { refused })) => Some(refused),
         // The whole command was refused, and so was every change in it.
         Ok(Some(Outcome::Refused(refusal))) => {
             let code = refusal.code;
-            let all = (0..).take(ids.len()).map(|group| RefusedItem {
+            let items = (0..).take(ids.len()).map(|group| RefusedItem {
                 group,
                 item: 0,
                 code,
             });
-            Some(all.collect())
+            Some(items.collect())
         }
         Ok(_) | Err(_) => None,
     };
     ProposalOutcome::Changes { ids, refused }
 }
 
-/// Logs which members join and leave; of many, only the first ones by name.
+/// Logs the members that join and leave. Only the first few are named.
 fn log_change(change: &AlterGroup) {
-    const NAMED: usize = 4;
+    const MAX_NAMES: usize = 4;
     let group = &change.group;
     if change.delete {
         tracing::info!(%group, "deleting the group");
         return;
     }
+
     let names = |members: Vec<&MemberId>| {
-        let named = members.iter().take(NAMED).map(ToString::to_string);
-        let mut names: Vec<String> = named.collect();
-        if members.len() > NAMED {
-            names.push(format!("{} more", members.len() - NAMED));
+        let first_names = members.iter().take(MAX_NAMES).map(ToString::to_string);
+        let mut names: Vec<String> = first_names.collect();
+        if members.len() > MAX_NAMES {
+            names.push(format!("{} more", members.len() - MAX_NAMES));
         }
         names.join(", ")
     };
+
     let has_profile = |member: &&MemberChange| member.profile.is_some();
     let joiners = change.members.iter().filter(has_profile);
     let joining = names(joiners.map(|change| &change.member).collect());
@@ -425,6 +433,7 @@ fn change_size(change: &AlterGroup) -> Size {
         let lists = member.release.len() + member.revoke.len() + member.assign.len();
         MEMBER + PARTITION * lists + member.profile.as_ref().map_or(0, profile)
     });
+
     Size {
         items: change.gone.len() + change.members.len().max(1),
         bytes: MEMBER * (1 + change.gone.len())

@@ -1,5 +1,5 @@
-//! The API of the consumer groups that this node coordinates: heartbeats, commits, deletions. The metadata image
-//! says which groups these are.
+//! The API of the consumer groups that this node coordinates: heartbeats, offset commits and deletions. The metadata image
+//! determines which groups those are.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -37,7 +37,7 @@ struct GroupsInner {
 }
 
 impl Groups {
-    /// Returns the API with the task behind it; the caller must run that task on the receiver.
+    /// Returns the API, the runner behind it, and the runner's inbox. The caller must spawn the runner.
     pub(crate) fn new(
         quorum: QuorumHandle,
         clock: Clock,
@@ -53,6 +53,7 @@ impl Groups {
             timing,
             coordinators: coordinators_sender,
         };
+
         let inner = GroupsInner {
             timing,
             mail,
@@ -70,11 +71,11 @@ impl Groups {
         &self.inner.timing
     }
 
-    /// Handles a member's heartbeat. The answer comes within the time that the heartbeat allows. A member
-    /// that joins or leaves may have to wait for the quorum, up to 5 s.
+    /// Handles a member's heartbeat. The response arrives within the time that the heartbeat allows. A member that joins
+    /// or leaves may have to wait up to 5 s for the quorum.
     ///
     /// # Errors
-    /// [`GroupError`]; [`GroupError::NotCoordinator`] without a node also if the broker stops.
+    /// [`GroupError`]. If the broker stops, it is [`GroupError::NotCoordinator`] without a node.
     #[boxed]
     pub async fn heartbeat(&self, beat: Heartbeat) -> Result<Answer, GroupError> {
         let (answer, receiver) = oneshot::channel();
@@ -86,7 +87,7 @@ impl Groups {
     /// leader's assignments; both end at the members' rebalance timeout.
     ///
     /// # Errors
-    /// [`GroupError`]; [`GroupError::NotCoordinator`] without a node also if the broker stops.
+    /// [`GroupError`]. If the broker stops, it is [`GroupError::NotCoordinator`] without a node.
     #[boxed]
     pub async fn classic(&self, event: ClassicRequest) -> Result<ClassicAnswer, GroupError> {
         let (answer, receiver) = oneshot::channel();
@@ -108,7 +109,7 @@ impl Groups {
         }
     }
 
-    /// The classic groups of this coordinator that wait for their members to join; none if the broker stops.
+    /// The classic groups of this coordinator that are waiting for their members to join; empty if the broker stops.
     #[boxed]
     pub async fn rebalancing(&self) -> BTreeSet<GroupId> {
         let (answer, receiver) = oneshot::channel();
@@ -121,10 +122,10 @@ impl Groups {
         mail: GroupMail,
         answer: oneshot::Receiver<Result<T, GroupError>>,
     ) -> Result<T, GroupError> {
-        // A runner that has stopped drops the mail with the sender of the answer.
+        // If the runner has stopped, the mail is dropped, which closes the response channel.
         let _stopped = self.inner.mail.send(mail).await;
-        let stopped = GroupError::NotCoordinator { coordinator: None };
-        answer.await.unwrap_or(Err(stopped))
+        let error = GroupError::NotCoordinator { coordinator: None };
+        answer.await.unwrap_or(Err(error))
     }
 
     /// Commits offsets. Returns those that were refused; all others are committed.
@@ -140,6 +141,8 @@ impl Groups {
             .commit_budget
             .try_acquire(&call.tenant, size.bytes)
             .ok_or(GroupError::Throttled)?;
+
+        let offset_count = call.offsets.len();
         let parts = split(call.offsets);
         let mut answers = Vec::with_capacity(parts.len());
         let mut first = 0;
@@ -157,28 +160,38 @@ impl Groups {
             };
             let _stopped = inner.mail.send(GroupMail::Commit(part)).await;
         }
-        let all = async {
-            let mut refused = RefusedOffsets::new();
+
+        // An offset that is not reported as refused counts as committed.
+        assert_eq!(
+            first, offset_count,
+            "every offset of a commit must be in one of its parts"
+        );
+
+        let collect = async {
+            let mut refusals = RefusedOffsets::new();
             for (first, answer) in answers {
                 // If the broker stops meanwhile, the part may already have been proposed.
                 let part = answer.await.unwrap_or(Err(GroupError::Undecided))?;
-                refused.extend(part.into_iter().map(|(item, code)| (first + item, code)));
+                refusals.extend(part.into_iter().map(|(item, code)| (first + item, code)));
             }
-            Ok(refused)
+            Ok(refusals)
         };
-        timeout(call.timeout, all)
+        timeout(call.timeout, collect)
             .await
             .unwrap_or(Err(GroupError::Undecided))
     }
 
-    /// Returns when a group gets a newer coordinator epoch than `known` has: another node coordinates it, or
-    /// the same one again.
+    /// Waits until the group's coordinator epoch is newer than that of `previous`. The new coordinator may be the same node.
     #[boxed]
-    pub async fn wait_for_new_coordinator(&self, group: &GroupId, known: Shard) {
+    pub async fn wait_for_new_coordinator(&self, group: &GroupId, previous: Shard) {
         let shard = group_shard(group).get() as usize;
         let mut coordinators = self.inner.coordinators.clone();
-        let other = |all: &Coordinators| all.get(shard).is_some_and(|now| now.epoch > known.epoch);
-        if coordinators.wait_for(other).await.is_err() {
+        let is_newer = |shards: &Coordinators| {
+            shards
+                .get(shard)
+                .is_some_and(|current| current.epoch > previous.epoch)
+        };
+        if coordinators.wait_for(is_newer).await.is_err() {
             // The broker has stopped, so no change will be seen here.
             std::future::pending::<()>().await;
         }

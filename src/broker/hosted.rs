@@ -1,4 +1,4 @@
-//! What the replica loop publishes about each hosted partition, so that readers never wait for the replica loop.
+//! The state that the replica loop publishes for each hosted partition, so that readers never wait for the loop.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -38,11 +38,11 @@ pub(crate) struct HostedReplica {
     state: RwLock<ReadView>,
     /// The fetch sets that contain the partition.
     watching: Mutex<Vec<Arc<Changes>>>,
-    /// Complete while this node leads.
+    /// The log's leader epochs and losses. It is complete only while this node leads.
     pub(crate) history: RwLock<ReadHistory>,
-    /// A reader has reported a damaged batch, and the replica loop has not handled the report yet.
+    /// Whether a reader has reported a damaged batch that the replica loop has not handled yet.
     damage_reported: AtomicBool,
-    /// A damaged segment is being repaired.
+    /// Whether a damaged segment is being repaired.
     is_repairing: AtomicBool,
     written_bytes: AtomicU64,
     read_bytes: AtomicU64,
@@ -100,7 +100,7 @@ impl HostedReplica {
         let mut watching = self.watching.lock();
         let position = watching
             .iter()
-            .position(|known| Arc::ptr_eq(known, changes));
+            .position(|watcher| Arc::ptr_eq(watcher, changes));
         if let Some(at) = position {
             watching.swap_remove(at);
         }
@@ -116,7 +116,7 @@ impl HostedReplica {
         self.is_repairing.store(is_repairing, Ordering::Release);
     }
 
-    /// Whether a read that has met damage may succeed soon.
+    /// Whether a read that failed because of damage may succeed soon.
     pub(crate) fn may_be_repaired(&self) -> bool {
         self.damage_reported.load(Ordering::Acquire) || self.is_repairing()
     }
@@ -125,7 +125,7 @@ impl HostedReplica {
         self.is_repairing.load(Ordering::Acquire)
     }
 
-    /// The replica loop has handled the last report. The next reader that finds damage sends a new one.
+    /// Records that the replica loop has handled the last report, so the next reader that finds damage sends a new one.
     pub(crate) fn accept_damage_reports(&self) {
         self.damage_reported.store(false, Ordering::Release);
     }
@@ -142,7 +142,7 @@ impl HostedReplicas {
         self.partitions.read().get(id).cloned()
     }
 
-    /// The first partition after this one.
+    /// The first partition after `last`, or the very first one if `last` is `None`.
     pub(crate) fn next_after(
         &self,
         last: Option<TopicPartition>,
@@ -193,9 +193,9 @@ impl HostedReplicas {
     /// The number of partitions that this node leads.
     pub(crate) fn count_led(&self) -> u32 {
         let partitions = self.partitions.read();
-        let led = partitions
+        let leaders = partitions
             .values()
             .filter(|hosted| hosted.state().leading.is_some());
-        u32::try_from(led.count()).unwrap_or(u32::MAX)
+        u32::try_from(leaders.count()).unwrap_or(u32::MAX)
     }
 }

@@ -1,4 +1,4 @@
-//! Opens the logs of a node at its start, and carries out what [`Hosting`] decides after that.
+//! Opens a node's logs at startup, and afterward carries out the decisions of [`Hosting`] to create and delete logs.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,10 +18,10 @@ use crate::mailbox::{Mail, OpenResult, OpenedLogs};
 use crate::replica_loop::ReplicaLoop;
 use crate::slot::Slot;
 
-/// The registration lists every damaged replica, but explains the damage only for this many.
+/// The registration lists every damaged replica, but describes the damage for at most this many.
 const MAX_EXPLAINED: usize = 100;
 
-/// Whether the disk works and only this replica's files are damaged. The node can go on without them.
+/// Whether the error affects only this replica's files, so that the node can continue without them.
 fn is_damaged_file(error: &LogError) -> bool {
     /// The medium cannot read a sector.
     const EIO: i32 = 5;
@@ -32,9 +32,9 @@ fn is_damaged_file(error: &LogError) -> bool {
     }
 }
 
-/// Opens logs that are new in this directory, or could not be opened before. They are listed durably before any of them
-/// takes a role. If a directory disappears later, the next start knows that a log was lost and does not take the
-/// replica for a new one (R9).
+/// Opens logs that are new to this directory, or that could not be opened before. They are durably added to the list of
+/// hosted logs before any of them takes a role. If a log's directory disappears later, the next start then knows that
+/// records were lost, and does not mistake the replica for a new one (R9).
 fn open_new(
     directory: &DataDirectory,
     ids: &[TopicPartition],
@@ -47,8 +47,10 @@ fn open_new(
         directory.recovery_context(),
         || {},
     )?;
-    let opened = ids.iter().zip(&logs).filter(|(_, log)| log.is_ok());
-    directory.note_hosted(opened.map(|(id, _)| *id))?;
+    assert_eq!(logs.len(), ids.len(), "every new log must have a result");
+
+    let open_logs = ids.iter().zip(&logs).filter(|(_, log)| log.is_ok());
+    directory.note_hosted(open_logs.map(|(id, _)| *id))?;
     Ok(logs)
 }
 
@@ -58,36 +60,43 @@ impl ReplicaLoop {
     pub(crate) fn open_existing(&mut self) -> Result<Vec<DamagedReplica>, LogError> {
         let mut damaged: Vec<DamagedReplica> = Vec::new();
         let mut add_damaged = |partition, had, gone, text: &str| {
-            let explained = damaged.len() < MAX_EXPLAINED;
-            let found = if explained { text } else { "" }.to_owned();
+            let is_explained = damaged.len() < MAX_EXPLAINED;
+            let description = if is_explained { text } else { "" };
             damaged.push(DamagedReplica {
                 partition,
                 had,
                 gone,
-                found,
+                found: description.to_owned(),
             });
         };
+
         let mut lost = self.directory.hosted();
-        let found = self.directory.partitions()?;
-        self.progress.begin_recovery(found.len());
+        let partitions = self.directory.partitions()?;
+        self.progress.begin_recovery(partitions.len());
         let logs = PartitionLog::open_all(
             &self.directory.dir(),
-            found.iter().map(|replica| replica.path.clone()).collect(),
+            partitions
+                .iter()
+                .map(|replica| replica.path.clone())
+                .collect(),
             log_options(&TopicSettings::default()),
             self.directory.recovery_context(),
             || self.progress.on_log_opened(),
         )?;
-        for (
-            FoundPartition {
+        assert_eq!(
+            logs.len(),
+            partitions.len(),
+            "every log on disk must have a recovery result"
+        );
+
+        for (partition, result) in partitions.into_iter().zip(logs) {
+            let FoundPartition {
                 topic: name,
                 id,
                 path,
-            },
-            opened,
-        ) in found.into_iter().zip(logs)
-        {
+            } = partition;
             lost.remove(&id);
-            let (log, report) = match opened {
+            let (log, report) = match result {
                 Err(failure) if is_damaged_file(&failure) => {
                     let partition = id.partition;
                     error!(topic = %name, %partition, error = %failure, "cannot read the replica's log");
@@ -96,8 +105,9 @@ impl ReplicaLoop {
                     self.hosting.add_unreadable(id, self.clock.now(), why);
                     continue;
                 }
-                opened => opened?,
+                result => result?,
             };
+
             if let Some(why) = &report.damaged {
                 error!(topic = %name, partition = %id.partition, why, "replica is damaged");
                 add_damaged(id, report.previous_end, false, why);
@@ -106,6 +116,7 @@ impl ReplicaLoop {
             self.host(id, log);
             self.hosting.add_open(id);
         }
+
         self.directory.note_hosted(self.slots.keys().copied())?;
         self.directory.mark_logs_opened()?;
         for id in lost {
@@ -116,12 +127,14 @@ impl ReplicaLoop {
         Ok(damaged)
     }
 
-    /// Clears the damage marks of all replicas that the registration has reported.
+    /// Clears the damage markers of all replicas that the registration has reported.
     pub(crate) fn on_damage_reported(&mut self) {
-        let (damaged, dir) = (std::mem::take(&mut self.damaged), self.directory.dir());
+        let damaged = std::mem::take(&mut self.damaged);
+        let dir = self.directory.dir();
         if damaged.is_empty() {
             return;
         }
+
         self.disk_work.write(move || {
             for path in damaged {
                 if let Err(error) = clear_damage_mark(&*dir, &path) {
@@ -137,7 +150,7 @@ impl ReplicaLoop {
         let hosted = self.hosted.insert(id, log.reader());
         let replica = Replica::new(self.me, id, log, self.timing, Arc::clone(&self.counters));
         self.slots
-            .insert(id, Slot::new(replica, hosted, self.late.change_count()));
+            .insert(id, Slot::new(replica, hosted, self.deferred.change_count()));
         self.touched.insert(id);
     }
 
@@ -146,9 +159,12 @@ impl ReplicaLoop {
         &mut self,
         decide: impl FnOnce(&mut Hosting, Duration, &mut Vec<HostingAction>),
     ) {
-        let (mut actions, began) = (Vec::new(), self.clock.now());
-        decide(&mut self.hosting, began, &mut actions);
-        let (mut views, mut producers) = (Vec::new(), Vec::new());
+        let start = self.clock.now();
+        let mut actions = Vec::new();
+        decide(&mut self.hosting, start, &mut actions);
+
+        let mut views = Vec::new();
+        let mut producers = Vec::new();
         for action in actions {
             match action {
                 HostingAction::Open(logs) => self.open_logs(logs),
@@ -162,21 +178,31 @@ impl ReplicaLoop {
                 } => self.proposals.propose(partition, id, *command),
             }
         }
+
         self.on_new_views(views);
         let markers = producers.len();
         for (partition, id) in producers {
             self.feed(partition, Event::ProducerChanged(id));
         }
         if markers > 0 {
-            let took = self.clock.now().saturating_sub(began);
+            let elapsed = self.clock.now().saturating_sub(start);
             ::metrics::histogram!("quorate_transaction_marker_duration_seconds")
-                .record_many(took, markers);
+                .record_many(elapsed, markers);
         }
     }
 
-    /// Opens new logs on other threads: thousands take seconds.
+    /// Opens new logs on other threads, because thousands of them take seconds.
     fn open_logs(&mut self, logs: Vec<(TopicPartition, TopicName)>) {
-        let (directory, mailbox) = (Arc::clone(&self.directory), self.mailbox.clone());
+        // Opening a log runs recovery, which must never touch the files of a live replica.
+        for (id, _) in &logs {
+            assert!(
+                !self.slots.contains_key(id) && !self.is_lent(id),
+                "the log of {id} is already open"
+            );
+        }
+
+        let directory = Arc::clone(&self.directory);
+        let mailbox = self.mailbox.clone();
         self.disk_work.write(move || {
             let with_path = |(id, name)| (id, directory.partition_path(&name, &id));
             let (ids, paths): (Vec<_>, Vec<_>) = logs.into_iter().map(with_path).unzip();
@@ -185,10 +211,10 @@ impl ReplicaLoop {
         });
     }
 
-    /// Hosts the replicas whose logs are open now.
+    /// Hosts the replicas whose logs have just been opened.
     pub(crate) fn on_opened(&mut self, opened: OpenedLogs) {
-        let OpenedLogs { ids, logs: opening } = opened;
-        let results: Vec<_> = match opening {
+        let OpenedLogs { ids, logs } = opened;
+        let results: Vec<_> = match logs {
             Err(error) => {
                 error!(%error, "cannot create new replicas; retrying");
                 let failure = OpenFailure {
@@ -203,18 +229,23 @@ impl ReplicaLoop {
                 .map(|(id, log)| (*id, self.host_new(*id, log)))
                 .collect(),
         };
+
         self.end_absence(&ids, |hosting, now, out| {
             hosting.on_opened(results, now, out);
         });
     }
 
-    fn host_new(&mut self, id: TopicPartition, opened: OpenResult) -> Result<(), OpenFailure> {
-        let (can_retry, reason) = match opened {
+    fn host_new(&mut self, id: TopicPartition, result: OpenResult) -> Result<(), OpenFailure> {
+        let (can_retry, reason) = match result {
             Ok((log, RecoveryReport { damaged: None, .. })) => {
+                assert!(
+                    !self.slots.contains_key(&id),
+                    "{id} would have two replicas that write to one log"
+                );
                 self.host(id, log);
                 return Ok(());
             }
-            // The log has its damage mark: the next start reports the replica and hosts what is left of it.
+            // The log now has a damage marker, so the next start will report the replica and host what remains of it.
             Ok((log, report)) => {
                 let partition = log.name();
                 error!(%partition, "replica is damaged; restart this node to recover it");
@@ -228,16 +259,17 @@ impl ReplicaLoop {
         Err(OpenFailure { can_retry, reason })
     }
 
-    /// Gives up these replicas, then marks their logs as deleted on another thread.
+    /// Stops hosting these replicas, then marks their logs as deleted on another thread.
     pub(crate) fn remove_replicas(&mut self, mut ids: BTreeSet<TopicPartition>, why: &'static str) {
         let mut logs = Vec::new();
         ids.retain(|id| {
-            self.late.written_at.remove(id);
+            self.deferred.written_at.remove(id);
             let Some(mut slot) = self.slots.remove(id) else {
-                // A step on another thread must end first.
-                let known = self.absent.get_mut(id);
-                return !known.is_some_and(|absence| absence.remove_later(why));
+                // A replica that is lent to another thread is removed when it returns.
+                let absence = self.absent.get_mut(id);
+                return !absence.is_some_and(|absence| absence.remove_later(why));
             };
+
             self.hosted.remove(id);
             self.streams.beats.remove(id);
             info!(partition = %slot.replica.log().name(), why, "replica removed");
@@ -254,7 +286,9 @@ impl ReplicaLoop {
         if ids.is_empty() {
             return;
         }
-        let (directory, mailbox) = (Arc::clone(&self.directory), self.mailbox.clone());
+
+        let directory = Arc::clone(&self.directory);
+        let mailbox = self.mailbox.clone();
         self.disk_work.write(move || {
             for (cancel_tickets, reader) in logs {
                 cancel_tickets();

@@ -1,6 +1,6 @@
-//! Streams to the leaders of the partitions that this node follows, one per leader. A stream opens when a
-//! follower first sends a message. When it ends, the next message opens a new one; the followers' own
-//! backoff limits how often. Their tasks run on the replica loop's thread (S25).
+//! The streams to the leaders of the partitions that this node follows, one per leader node. A stream is opened when a
+//! follower first sends a message, and reopened by the next message after it ends; the followers' own backoff limits how
+//! often that happens. The streams' tasks run on the replica loop's thread (S25).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -105,6 +105,7 @@ impl LeaderLinks {
             self.lost.clone(),
             cancel.clone(),
         );
+
         // The task always reports its own end. The guard below stops it when the link is dropped.
         tokio::spawn(task.instrument(info_span!("leader-link", %leader)));
         self.links.insert(
@@ -117,7 +118,7 @@ impl LeaderLinks {
         );
     }
 
-    /// Uses a stream that has opened. `false` if a newer link has replaced it.
+    /// Starts using a stream that has opened. Returns `false` if a newer link has replaced it.
     pub(crate) fn on_opened(
         &mut self,
         leader: NodeId,
@@ -133,13 +134,13 @@ impl LeaderLinks {
         }
     }
 
-    /// Drops a link that has ended. `false` if a newer link has replaced it.
+    /// Drops a link that has ended. Returns `false` if a newer link has replaced it.
     pub(crate) fn on_closed(&mut self, leader: NodeId, id: LinkId) -> bool {
-        let current = self.links.get(&leader).is_some_and(|link| link.id == id);
-        if current {
+        let is_current = self.links.get(&leader).is_some_and(|link| link.id == id);
+        if is_current {
             self.links.remove(&leader);
         }
-        current
+        is_current
     }
 
     pub(crate) fn is_current(&self, leader: NodeId, id: LinkId) -> bool {
@@ -163,21 +164,21 @@ async fn run_link(
             link: id,
             outgoing: stream.outgoing,
         });
+
         while let Some(message) = stream.incoming.next().await {
-            if !mailbox
-                .send(Mail::FromLeader {
-                    from: leader,
-                    link: id,
-                    message,
-                })
-                .await
-            {
+            let mail = Mail::FromLeader {
+                from: leader,
+                link: id,
+                message,
+            };
+            if !mailbox.send(mail).await {
                 return Ok(());
             }
         }
         lost.on_lost(leader);
         Ok::<_, crate::transport::TransportError>(())
     };
+
     if let Some(Err(error)) = cancel.run_until_cancelled(pump).await {
         debug!(%leader, %error, "could not open a replication stream to the leader");
     }

@@ -1,10 +1,10 @@
-//! Hosts the partitions of one data directory and carries out the decisions of the pure replication
-//! code. It knows nothing of gRPC services or codecs. For streams to leaders and the session with the
-//! controller it defines traits, which the crates above implement.
+//! Hosts the partitions of one data directory and carries out the decisions of the pure replication code. This crate
+//! knows nothing about gRPC services or codecs. It defines traits for the streams to leaders and for the session with
+//! the controller, which higher layers implement.
 //!
-//! One operating-system thread, the *replica loop*, owns every hosted replica and its log, without locks.
-//! Requests, stream messages, metadata images and finished flushes reach it through one mailbox.
-//! Reads bypass the replica loop: they see everything below the published high watermark.
+//! One operating system thread, the *replica loop*, owns every hosted replica and its log, so they need no locks.
+//! Requests, stream messages, metadata images and completed flushes reach it through one mailbox. Reads bypass the
+//! replica loop, and see everything below the published high watermark.
 
 mod absences;
 mod accumulator;
@@ -15,6 +15,7 @@ mod changes;
 mod clock;
 mod closing;
 mod compaction_turns;
+mod deferred_events;
 mod disk_pressure;
 mod disk_reports;
 mod disk_work;
@@ -26,7 +27,6 @@ mod group_runner;
 mod groups;
 mod hosted;
 mod hosting;
-mod late_events;
 mod leader_links;
 mod lifecycle;
 mod lost_leaders;
@@ -63,7 +63,7 @@ pub use offset_commits::{CommitCall, RefusedOffsets};
 pub use quorate_log::Space;
 pub use scrubber::ScrubConfig;
 pub use stream::MessagesToFollower;
-pub use totals::{LATENCY_CLASSES, Totals, latency_class_start};
+pub use totals::{LATENCY_BUCKETS, Totals, latency_bucket_start};
 pub use transport::{
     ControllerLink, ControllerSession, Heartbeat, HeartbeatReply, ImageDifference, LeaderStream,
     ReplicationTransport, TransportError,

@@ -1,5 +1,4 @@
-//! A broker's relation to the controller: registration, the session with its heartbeats, and the
-//! controlled shutdown.
+//! A broker's lifecycle with the controller: registration, the session with its heartbeats, and controlled shutdown.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,14 +21,16 @@ use crate::hosted::HostedReplicas;
 use crate::progress::Progress;
 use crate::transport::{ControllerLink, ControllerSession, Heartbeat, ImageDifference};
 
-/// How long one proposal is tried before a new one is made.
+/// The timeout of one proposal, after which a new one is made.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Pause between attempts: the first, and the longest.
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(250));
-/// How often a data directory notes how far it has seen the metadata log. Only a copy that is older than
-/// the last note can be recognized as a copy (R9).
+/// The first pause between attempts.
+const MIN_BACKOFF: Duration = Duration::from_millis(20);
+/// The longest pause between attempts.
+const MAX_BACKOFF: Duration = Duration::from_millis(250);
+/// How often the data directory records its seen index. A restored backup can be recognized only if it is older than the
+/// last such record (R9).
 const NOTE_SEEN_INTERVAL: Duration = Duration::from_secs(60);
-/// Heartbeats in flight that are remembered. An answer to an older one does not count as contact.
+/// The maximum number of heartbeats in flight that are tracked. A response to an older one does not count as contact.
 const MAX_UNANSWERED: usize = 64;
 
 /// Timings of a broker's session, and where to find the controllers.
@@ -46,11 +47,11 @@ pub struct LifecycleConfig {
 /// How a controlled shutdown ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ShutdownOutcome {
-    /// This broker leads nothing any more, and the other brokers know.
+    /// This broker no longer leads any partition, and the other brokers know that.
     Released,
     /// The controller did not release this broker in time.
     TimedOut,
-    /// No controller has answered for a session.
+    /// No controller has responded for a session timeout.
     NoController,
 }
 
@@ -73,17 +74,17 @@ pub(crate) struct Lifecycle {
     pub(crate) stays_fenced: watch::Sender<Option<String>>,
 }
 
-/// The next pause; each one is twice as long as the one before.
+/// An exponential backoff, which holds the length of the next pause.
 struct Backoff(Duration);
 
 impl Backoff {
     fn new() -> Self {
-        Self(BACKOFF.0)
+        Self(MIN_BACKOFF)
     }
 
     async fn wait(&mut self) {
         sleep(self.0).await;
-        self.0 = (self.0 * 2).min(BACKOFF.1);
+        self.0 = (self.0 * 2).min(MAX_BACKOFF);
     }
 }
 
@@ -92,7 +93,7 @@ impl Lifecycle {
     pub(crate) async fn run(mut self, damaged: Vec<DamagedReplica>) {
         self.registration.damaged = damaged;
         let cancel = self.cancel.clone();
-        let life = async {
+        let lifecycle = async {
             let epoch = self.register().await;
             self.note_seen(RaftIndex::new(epoch.get())).await;
             self.epoch.send_replace(Some(epoch));
@@ -102,7 +103,7 @@ impl Lifecycle {
                 () = self.note_seen_regularly(epoch) => {}
             }
         };
-        cancel.run_until_cancelled(life).await;
+        cancel.run_until_cancelled(lifecycle).await;
     }
 
     async fn register(&self) -> BrokerEpoch {
@@ -121,7 +122,7 @@ impl Lifecycle {
                         debug!(%refusal.message, "registration waits until the old session has ended");
                     }
                     Some(Outcome::Refused(refusal))
-                        // A proposal is stale if a copy of this directory was started more often.
+                        // A proposal is stale if a copy of this directory has been started more often than this one.
                         if matches!(refusal.code, ErrorCode::StaleBrokerEpoch | ErrorCode::StaleProposal) =>
                     {
                         self.quorum.mark_older_copy(refusal.message);
@@ -134,26 +135,25 @@ impl Lifecycle {
         }
     }
 
-    /// Notes durably how far the directory has seen the metadata log (R9). This comes before the broker
-    /// takes a role: otherwise an older copy, which lacks later appends, could pass for this directory.
+    /// Durably records the seen index in the data directory (R9). This must happen before the broker takes a role, or an
+    /// older copy that lacks later appends could be mistaken for this directory.
     async fn note_seen(&self, index: RaftIndex) {
         let mut backoff = Backoff::new();
         loop {
             let directory = Arc::clone(&self.directory);
-            let noted = tokio::task::spawn_blocking(move || directory.note_seen(index)).await;
-            let error = match noted {
+            let result = tokio::task::spawn_blocking(move || directory.note_seen(index)).await;
+            let error = match result {
                 Ok(Ok(())) => return self.quorum.note_seen(index),
                 Ok(Err(error)) => error.to_string(),
-                Err(panicked) => panicked.to_string(),
+                Err(panic) => panic.to_string(),
             };
             warn!(%error, "cannot write to the data directory; waiting until it becomes writable");
             backoff.wait().await;
         }
     }
 
-    /// Notes regularly, here and in the cluster's metadata, how far the directory has seen the metadata
-    /// log. So a copy made while this process runs is recognized as well, unless it is younger than the
-    /// last note.
+    /// Periodically records the seen index, both in the data directory and in the cluster's metadata. A copy made while this
+    /// process is running is then recognized too, unless it is newer than the last record.
     async fn note_seen_regularly(&self, epoch: BrokerEpoch) {
         let node = self.registration.node;
         loop {
@@ -179,16 +179,19 @@ impl Lifecycle {
             if let Some((leader, endpoint)) = target {
                 match self.link.open(leader, &endpoint).await {
                     Ok(session) => {
-                        let began = self.clock.now();
-                        let heard = self.contact.last();
+                        let start = self.clock.now();
+                        let previous_contact = self.contact.last();
                         hint = self.send_heartbeats(session, epoch, leader).await;
-                        if self.contact.last() > heard && self.clock.now() > began + BACKOFF.1 {
+                        if self.contact.last() > previous_contact
+                            && self.clock.now() > start + MAX_BACKOFF
+                        {
                             backoff = Backoff::new();
                         }
                     }
                     Err(error) => debug!(%error, "no session with the controller"),
                 }
             }
+
             tokio::select! {
                 () = backoff.wait() => {}
                 changed = leadership.changed() => match changed {
@@ -203,23 +206,23 @@ impl Lifecycle {
     fn update_stays_fenced(&self, why: Option<String>) {
         let internal = &self.registration.internal;
         let current = why.map(|reason| format!("{reason} (internal address {internal})"));
-        self.stays_fenced.send_if_modified(|known| {
-            let changed = *known != current;
-            if changed && let Some(why) = &current {
+        self.stays_fenced.send_if_modified(|previous| {
+            let has_changed = *previous != current;
+            if has_changed && let Some(why) = &current {
                 warn!(why, "the controller is keeping this node fenced");
             }
-            *known = current;
-            changed
+            *previous = current;
+            has_changed
         });
     }
 
-    /// Returns the reason to stop once another process has registered under this node's id (M14).
+    /// Waits until another process has registered with this node's ID, and returns the reason to stop (M14).
     async fn wait_until_replaced(&self, epoch: BrokerEpoch) -> String {
         let mut images = self.quorum.images();
         loop {
             let image = images.borrow_and_update().clone();
-            if let Some(registered) = image.broker(self.registration.node)
-                && let Some(why) = replaced_by(&self.registration, epoch, registered)
+            if let Some(broker) = image.broker(self.registration.node)
+                && let Some(why) = replaced_by(&self.registration, epoch, broker)
             {
                 return why;
             }
@@ -233,14 +236,14 @@ impl Lifecycle {
     }
 
     fn endpoint(&self, node: NodeId) -> Option<Endpoint> {
-        let registered = self
+        let endpoint = self
             .quorum
             .image()
             .broker(node)
             .map(|broker| broker.internal.clone());
-        registered.or_else(|| {
-            let listed = self.config.controllers.iter().find(|(id, _)| *id == node);
-            listed.map(|(_, endpoint)| endpoint.clone())
+        endpoint.or_else(|| {
+            let controller = self.config.controllers.iter().find(|(id, _)| *id == node);
+            controller.map(|(_, endpoint)| endpoint.clone())
         })
     }
 
@@ -263,15 +266,16 @@ impl Lifecycle {
         let mut early_answers = EarlyAnswers::default();
         let mut number = 0;
         let mut has_reported_epoch = false;
+
         loop {
             let image = self.quorum.image();
-            let reached = image.applied().index.get() >= epoch.get();
+            let has_reached_epoch = image.applied().index.get() >= epoch.get();
             let shutting_down = *wants_shutdown.borrow();
             tokio::select! {
                 _ = tick.tick() => {}
-                // The lease waits for the answer (M29).
+                // The lease depends on the response, so send the heartbeat right away (M29).
                 Ok(()) = new_echoes.changed() => {}
-                // The controller waits for these changes, so they do not wait for the next heartbeat.
+                // The controller is waiting for these changes, so report them without waiting for the next tick.
                 changed = wants_shutdown.changed() => if changed.is_err() { return None },
                 changed = images.changed(), if !has_reported_epoch || shutting_down => {
                     if changed.is_err() {
@@ -287,12 +291,12 @@ impl Lifecycle {
                         debug!(%controller, why, "heartbeat refused");
                         return answer.not_controller;
                     }
-                    if let Some(differs) = &answer.image_differs {
-                        self.quorum.fail(image_differs(controller, differs));
+                    if let Some(difference) = &answer.image_differs {
+                        self.quorum.fail(image_differs(controller, difference));
                         return None;
                     }
-                    while let Some((_, sent)) = unanswered.front().copied().filter(|(n, _)| *n <= answer.number) {
-                        early_answers.push(sent, answer.applied);
+                    while let Some((_, sent_at)) = unanswered.front().copied().filter(|(n, _)| *n <= answer.number) {
+                        early_answers.push(sent_at, answer.applied);
                         unanswered.pop_front();
                     }
                     let applied = images_to_confirm.borrow_and_update().applied().index;
@@ -317,19 +321,21 @@ impl Lifecycle {
                         return None;
                     }
                     let leader = leadership.borrow_and_update().leader;
-                    if leader.is_some_and(|known| known != controller) {
+                    if leader.is_some_and(|leader| leader != controller) {
                         return leader;
                     }
                     continue;
                 }
             }
+
             number += 1;
             let image = self.quorum.image();
-            has_reported_epoch = reached || image.applied().index.get() >= epoch.get();
+            has_reported_epoch = has_reached_epoch || image.applied().index.get() >= epoch.get();
             if unanswered.len() == MAX_UNANSWERED {
                 unanswered.pop_front();
             }
             unanswered.push_back((number, self.clock.now()));
+
             let heartbeat = Heartbeat {
                 node: self.registration.node,
                 incarnation: self.registration.incarnation,
@@ -343,8 +349,9 @@ impl Lifecycle {
                 stalled_for: self.progress.stall().duration,
                 wall: Clock::wall(),
             };
-            let sent = session.outgoing.send(heartbeat);
-            match timeout(self.config.session_timeout, sent).await {
+
+            let send = session.outgoing.send(heartbeat);
+            match timeout(self.config.session_timeout, send).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) | Err(_) => return None,
             }
@@ -352,45 +359,46 @@ impl Lifecycle {
     }
 }
 
-/// Answers that do not count as contact yet, because the controller's image was ahead of this node's. A
-/// node that was frozen gets answers as soon as it runs again, before its own image shows that it was
-/// replaced (R6).
+/// Heartbeat responses that do not count as contact yet, because the controller's image was ahead of this node's. A node
+/// that was frozen gets responses as soon as it resumes, before its own image shows that it has been replaced (R6).
 #[derive(Default)]
 struct EarlyAnswers(VecDeque<(Duration, RaftIndex)>);
 
 impl EarlyAnswers {
-    /// Adds an answer to the heartbeat sent at `sent`. Drops the oldest one if too many wait.
-    fn push(&mut self, sent: Duration, applied: RaftIndex) {
+    /// Adds the response to the heartbeat sent at `sent_at`. Drops the oldest response if too many are waiting.
+    fn push(&mut self, sent_at: Duration, applied: RaftIndex) {
         if self.0.len() == MAX_UNANSWERED {
             self.0.pop_front();
         }
-        self.0.push_back((sent, applied));
+        self.0.push_back((sent_at, applied));
     }
 
     fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Records as contact all answers whose index this node has applied.
+    /// Records as contact all responses whose index this node has applied.
     fn record_up_to(&mut self, applied: RaftIndex, contact: &ControllerContact) {
-        while let Some((sent, needed)) = self.0.front().copied()
-            && needed <= applied
+        while let Some((sent_at, required_index)) = self.0.front().copied()
+            && required_index <= applied
         {
-            contact.record(sent);
+            contact.record(sent_at);
             self.0.pop_front();
         }
     }
 }
 
-/// The reason to stop if the node has a newer registration than `epoch`, with what to do.
+/// If the node has a newer registration than `epoch`, returns the reason to stop, with advice.
 ///
 /// The newer one may have this process's incarnation: a delayed first attempt can be applied after the registration of
 /// another process. `epoch` is no longer valid then either.
-fn replaced_by(mine: &RegisterBroker, epoch: BrokerEpoch, now: &Registered) -> Option<String> {
-    if now.epoch <= epoch {
+fn replaced_by(mine: &RegisterBroker, epoch: BrokerEpoch, current: &Registered) -> Option<String> {
+    if current.epoch <= epoch {
         return None;
     }
-    let (node, directory) = (mine.node, now.directory);
+
+    let node = mine.node;
+    let directory = current.directory;
     Some(format!(
         "another process has registered as node {node}, with data directory {directory} (this process has {}). \
          Make sure that only one process uses this node id. If no other process is running, the registration \
@@ -399,13 +407,13 @@ fn replaced_by(mine: &RegisterBroker, epoch: BrokerEpoch, now: &Registered) -> O
     ))
 }
 
-/// The reason to stop, with what to do.
-fn image_differs(controller: NodeId, differs: &ImageDifference) -> String {
+/// The reason to stop when this node's image differs from the controller's, with advice.
+fn image_differs(controller: NodeId, difference: &ImageDifference) -> String {
     let ImageDifference {
         index,
         controller: theirs,
         broker: ours,
-    } = differs;
+    } = difference;
     format!(
         "this node's metadata differs from that of the active controller, node {controller}: at entry {index} \
          its hash is {ours:016x}, but the controller has {theirs:016x}. Make sure that all nodes run the same \
@@ -415,13 +423,13 @@ fn image_differs(controller: NodeId, differs: &ImageDifference) -> String {
     )
 }
 
-/// Whether the image shows this very process as an active broker.
+/// Whether the image shows this exact process as an active broker.
 pub(crate) fn is_active(
-    registered: Option<&Registered>,
+    broker: Option<&Registered>,
     incarnation: Incarnation,
     epoch: Option<BrokerEpoch>,
 ) -> bool {
-    registered.is_some_and(|broker| {
+    broker.is_some_and(|broker| {
         broker.incarnation == incarnation
             && Some(broker.epoch) == epoch
             && broker.state == BrokerState::Active

@@ -1,5 +1,5 @@
-//! Leaders whose connection has just broken, or that have just become silent. Until the controller has decided about them, the image still says that
-//! they lead.
+//! Tracks leaders whose connection has just broken, or that have just gone silent. The image still shows them as leaders
+//! until the controller has decided whether to fence them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use quorate_quorum::QuorumHandle;
 use quorate_types::NodeId;
 use tokio::time::{Instant, timeout_at};
 
-/// How long to wait for the controller's decision. A killed broker is fenced sooner.
+/// How long to wait for the controller's decision. A killed broker is fenced well within this time.
 const DECISION_TIME: Duration = Duration::from_millis(500);
 
 /// When the connection to each leader broke. Bounded by the number of nodes.
@@ -23,7 +23,7 @@ impl LostLeaders {
         self.0.lock().insert(leader, Instant::now());
     }
 
-    /// Until when to wait for a decision about one of the brokers; `None` if there is nothing to wait for.
+    /// The deadline for a decision about any of the lost leaders; `None` if there is nothing to wait for.
     fn undecided_until(&self, image: &MetadataImage) -> Option<Instant> {
         let mut lost = self.0.lock();
         lost.retain(|leader, since| {
@@ -35,22 +35,21 @@ impl LostLeaders {
         lost.values().max().map(|since| *since + DECISION_TIME)
     }
 
-    /// Waits until the image shows that the controller has decided about all of these brokers, or until the time for
-    /// it is over.
+    /// Waits until the image shows that all lost leaders have been fenced, or until the time for a decision has passed.
     pub(crate) async fn wait_for_decision(&self, quorum: &QuorumHandle) {
         let silent: Vec<_> = quorum.with_pulses(|pulses, now| pulses.silent(now).collect());
-        for (node, lasts) in silent
-            .into_iter()
-            .filter(|(_, lasts)| *lasts < DECISION_TIME)
-        {
-            self.0.lock().insert(node, Instant::now() - lasts);
+        for (node, silence) in silent {
+            if silence < DECISION_TIME {
+                self.0.lock().insert(node, Instant::now() - silence);
+            }
         }
+
         let mut images = quorum.images();
         let image = images.borrow_and_update().clone();
-        // More connections that break meanwhile do not make it wait longer.
+        // Connections that break during the wait do not extend it.
         if let Some(until) = self.undecided_until(&image) {
-            let decided = images.wait_for(|image| self.undecided_until(image).is_none());
-            let _late = timeout_at(until, decided).await;
+            let decision = images.wait_for(|image| self.undecided_until(image).is_none());
+            let _late = timeout_at(until, decision).await;
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The replica loop's mailbox, and how much it may hold.
+//! The replica loop's mailbox, its limits, and the messages that it carries.
 
 use std::any::Any;
 use std::fmt;
@@ -20,13 +20,13 @@ use crate::calls::{PartitionTransaction, ProduceCall};
 use crate::follower_queue::FollowerQueue;
 use crate::slot::ReturnedReplica;
 
-/// Requests and stream messages that may wait for the replica loop.
+/// The maximum number of requests and stream messages that wait for the replica loop.
 const CAPACITY: usize = 4_096;
 
-/// Requests and stream messages handled in one turn, before changes are published.
+/// The maximum number of requests and stream messages per turn, after which changes are published.
 const MAIL_PER_TURN: usize = 512;
 
-/// Bytes of batches handled in one turn, unless one batch is larger. Longer turns would delay the ends of flushes.
+/// The maximum bytes of batches per turn, unless one batch is larger. Longer turns would delay completed flushes.
 const BYTES_PER_TURN: usize = 1 << 20;
 
 /// Distinguishes successive streams to one leader.
@@ -35,7 +35,7 @@ pub(crate) struct LinkId(pub(crate) u64);
 
 pub(crate) type OpenResult = Result<(PartitionLog<Disk>, RecoveryReport), LogError>;
 
-/// The logs of new replicas; an error if none of them may be used.
+/// The logs of new replicas, or an error if none of them may be used.
 pub(crate) struct OpenedLogs {
     pub(crate) ids: Vec<TopicPartition>,
     pub(crate) logs: Result<Vec<OpenResult>, LogError>,
@@ -51,21 +51,21 @@ impl fmt::Debug for OpenedLogs {
 #[derive(Debug)]
 pub(crate) struct EndedProposals {
     pub(crate) results: Vec<(TopicPartition, ProposalId, ProposalResult)>,
-    /// They shared one proposal to the quorum.
+    /// Whether they were batched into one proposal to the quorum.
     pub(crate) is_shared: bool,
 }
 
-/// The end of some disk work.
+/// The completion of a job on a disk thread.
 #[derive(Debug)]
 pub(crate) enum DiskWorkDone {
-    /// Other work, whose own mail has arrived before.
+    /// A job that is not a step. It has already sent its result as separate mail.
     Other,
     Step(TopicPartition, Box<ReturnedReplica>),
     /// The thread panicked with this value.
     Panicked(Box<dyn Any + Send>),
 }
 
-/// A question about transactions, with the channel for its answer.
+/// A query about transactions or producers, with the channel for its response.
 #[derive(Debug)]
 pub(crate) enum Inspection {
     OpenTransactions(oneshot::Sender<Option<Vec<PartitionTransaction>>>),
@@ -83,7 +83,7 @@ pub(crate) enum Mail {
         call: ProduceCall,
         deadline: std::time::Duration,
         answer: oneshot::Sender<Result<Produced, ProduceError>>,
-        /// Held until the answer: it bounds the bytes of unanswered produces.
+        /// Held until the response, which bounds the bytes of pending produce requests.
         permit: SharedPermit,
         /// When it was put into the mailbox, by the broker's clock.
         sent: std::time::Duration,
@@ -134,22 +134,22 @@ pub(crate) enum Mail {
     Opened(OpenedLogs),
     /// The logs of these replicas are marked as deleted.
     Deleted(Vec<TopicPartition>),
-    /// A pass of compaction has ended, or was not possible. `false` if it has not reached its end.
+    /// A compaction pass has ended or failed. The value is `false` if the pass did not run to completion.
     Compacted(TopicPartition, Result<bool, LogError>),
     /// A repair has ended.
     Repaired(TopicPartition, Result<Repaired, String>),
     /// Batches for a follower were read.
     Read(TopicPartition, ReadDone),
     DiskWorkDone(DiskWorkDone),
-    /// The quorum has decided on proposals of replicas, or did not answer in time.
+    /// The quorum has decided on the replicas' proposals, or did not respond in time.
     ProposalsEnded(EndedProposals),
     Inspect(Inspection),
-    /// Flush and close every log, then answer whether all of them closed without an error.
+    /// Flush and close every log, then report whether all of them closed without an error.
     Stop(oneshot::Sender<bool>),
 }
 
 impl Mail {
-    /// The size of the batches that it brings.
+    /// The size of the batches in the message.
     fn bytes(&self) -> usize {
         match self {
             Self::Produce { call, .. } => call.batch.size(),
@@ -162,9 +162,9 @@ impl Mail {
     }
 }
 
-/// The two ways into the replica loop. Requests and stream messages wait while the queue is full. Notices never
-/// wait: a busy replica loop must not block their senders. Their number is bounded all the same: one flush, one
-/// proposal and one damage report per partition, one end per stream.
+/// The two channels into the replica loop. Senders of requests and stream messages wait while their queue is full. Senders
+/// of notices never wait, because a busy replica loop must not block them. Notices are bounded nonetheless: there is at
+/// most one flush, one proposal and one damage report per partition, and one close per stream.
 #[derive(Debug, Clone)]
 pub(crate) struct Mailbox {
     requests: mpsc::Sender<Mail>,
@@ -178,11 +178,12 @@ pub(crate) struct Inbox {
 }
 
 impl Inbox {
-    /// Adds all waiting notices to `mail`, and as many requests as one turn of the replica loop takes.
+    /// Adds all waiting notices to `mail`, and as many requests as fit into one turn of the replica loop.
     pub(crate) fn take_turn(&mut self, mail: &mut Vec<Mail>) {
         while let Ok(notice) = self.notices.try_recv() {
             mail.push(notice);
         }
+
         let mut bytes: usize = mail.iter().map(Mail::bytes).sum();
         while mail.len() < MAIL_PER_TURN
             && bytes < BYTES_PER_TURN
@@ -195,19 +196,19 @@ impl Inbox {
 }
 
 pub(crate) fn mailbox() -> (Mailbox, Inbox) {
-    let (requests, incoming) = mpsc::channel(CAPACITY);
-    let (notices, noticed) = mpsc::unbounded_channel();
+    let (requests, request_receiver) = mpsc::channel(CAPACITY);
+    let (notices, notice_receiver) = mpsc::unbounded_channel();
     (
         Mailbox { requests, notices },
         Inbox {
-            requests: incoming,
-            notices: noticed,
+            requests: request_receiver,
+            notices: notice_receiver,
         },
     )
 }
 
 impl Mailbox {
-    /// Requests and stream messages that wait, and their limit.
+    /// The number of waiting requests and stream messages, and their limit.
     pub(crate) fn usage(&self) -> (usize, usize) {
         let limit = self.requests.max_capacity();
         (limit - self.requests.capacity(), limit)

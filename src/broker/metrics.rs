@@ -18,7 +18,7 @@ pub struct Queue {
     pub name: &'static str,
     /// Entries, or bytes if the name ends in `_bytes`.
     pub used: usize,
-    /// The most that `used` can reach, in the same unit.
+    /// The upper limit of `used`, in the same unit.
     pub limit: usize,
 }
 
@@ -152,23 +152,24 @@ impl ProduceMetrics {
         }
     }
 
-    pub(crate) fn record_queue_time(&self, waited: Duration) {
-        self.queue.record(waited.as_secs_f64());
+    pub(crate) fn record_queue_time(&self, queue_time: Duration) {
+        self.queue.record(queue_time.as_secs_f64());
     }
 
     pub(crate) fn record_answer(
         &self,
         result: &Result<Produced, ProduceError>,
-        (bytes, records): (usize, u32),
-        took: Duration,
+        bytes: usize,
+        records: u32,
+        latency: Duration,
     ) {
-        self.commit.record(took.as_secs_f64());
+        self.commit.record(latency.as_secs_f64());
         match result {
             Ok(_) => {
                 self.batches.increment(1);
                 self.records.increment(records.into());
                 self.bytes.increment(bytes as u64);
-                self.totals.add_written(bytes, records, took);
+                self.totals.add_written(bytes, records, latency);
             }
             Err(error) => count_error(error),
         }
@@ -179,7 +180,7 @@ pub(crate) fn count_error(error: &ProduceError) {
     counter!("quorate_produce_errors_total", "code" => error.code().name()).increment(1);
 }
 
-/// The time that produces wait for memory.
+/// The histogram of the time that produce requests wait for memory.
 pub(crate) fn memory_wait() -> Histogram {
     stage("memory")
 }

@@ -1,5 +1,5 @@
-//! Offset commits on their way to the metadata quorum: split into parts that fit a proposal, batched, and
-//! answered offset by offset.
+//! The path of offset commits to the metadata quorum. A commit is split into parts that fit into a proposal, the parts of
+//! many commits are proposed together, and each caller gets a result for each of its offsets.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,12 +15,12 @@ use tokio::sync::oneshot;
 
 use crate::accumulator::Size;
 
-/// Limits of one part; a proposal takes several parts.
+/// The limits of one part. A proposal holds several parts.
 const PART_ITEMS: usize = 1_000;
 const PART_BYTES: usize = 128 << 10;
 /// Approximate size of a commit in the metadata log, without its names and offsets.
 const COMMIT_OVERHEAD: usize = 160;
-/// How long a proposal of commits is tried. A caller with a shorter timeout does not wait for its end.
+/// The timeout for proposing commits. A caller with a shorter timeout stops waiting earlier.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A commit of offsets for one consumer group.
@@ -28,7 +28,7 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct CommitCall {
     /// The group.
     pub group: GroupId,
-    /// The member that commits. `None` for a client outside the group, which must have no members then.
+    /// The committing member. `None` for a client outside the group, which is allowed only if the group is empty.
     pub by: Option<Committer>,
     /// The offsets, at most one per partition.
     pub offsets: Vec<OffsetToCommit>,
@@ -47,7 +47,7 @@ pub(crate) struct CommitPart {
     pub(crate) by: Option<Committer>,
     pub(crate) offsets: Vec<OffsetToCommit>,
     pub(crate) answer: oneshot::Sender<Result<RefusedOffsets, GroupError>>,
-    /// Held until the answer: it bounds the bytes of waiting commits, and names their tenant.
+    /// Held until the response. It bounds the bytes of pending commits, and identifies their tenant.
     pub(crate) memory: SharedPermit,
 }
 
@@ -66,7 +66,7 @@ pub(crate) struct CommitOutcome {
     pub(crate) outcome: Result<Vec<RefusedItem>, ProposeError>,
 }
 
-/// What remains of a part when it is proposed: enough to answer its caller.
+/// The information about a proposed part that is needed to respond to its caller.
 pub(crate) struct ProposedPart {
     pub(crate) group: GroupId,
     member: Option<MemberId>,
@@ -75,7 +75,7 @@ pub(crate) struct ProposedPart {
     _memory: SharedPermit,
 }
 
-/// The most bytes that an offset takes in the metadata log.
+/// An upper bound on the size of an offset in the metadata log.
 fn offset_bytes(offset: &OffsetToCommit) -> usize {
     quorate_metadata::offset_bytes(&offset.metadata) as usize
 }
@@ -93,21 +93,22 @@ pub(crate) fn commit_size(
     }
 }
 
-/// Splits offsets into parts that fit a proposal, in their order.
+/// Splits offsets into parts that fit into a proposal, preserving their order.
 pub(crate) fn split(offsets: Vec<OffsetToCommit>) -> Vec<Vec<OffsetToCommit>> {
     let mut parts = vec![Vec::new()];
-    let mut filled = 0;
+    let mut part_bytes = 0;
     for offset in offsets {
-        let more = offset_bytes(&offset);
-        let full = |last: &Vec<_>| last.len() >= PART_ITEMS || filled + more > PART_BYTES;
+        let bytes = offset_bytes(&offset);
+        let is_full = |last: &Vec<_>| last.len() >= PART_ITEMS || part_bytes + bytes > PART_BYTES;
         if parts
             .last()
-            .is_some_and(|last| !last.is_empty() && full(last))
+            .is_some_and(|last| !last.is_empty() && is_full(last))
         {
             parts.push(Vec::new());
-            filled = 0;
+            part_bytes = 0;
         }
-        filled += more;
+
+        part_bytes += bytes;
         if let Some(last) = parts.last_mut() {
             last.push(offset);
         }
@@ -141,11 +142,13 @@ pub(crate) async fn propose(quorum: QuorumHandle, accepted: Vec<AcceptedPart>) -
             claim,
         }
     });
+
     let command = Command::CommitOffsets {
         commits: commits.collect(),
     };
+
     let outcomes = quorum.propose(vec![command], PROPOSE_TIMEOUT).await;
-    let outcome = outcomes.map(|decided| match decided.into_iter().next() {
+    let outcome = outcomes.map(|outcomes| match outcomes.into_iter().next() {
         Some(Outcome::Judged { refused }) => refused,
         // The whole command was refused, and so was every offset in it.
         Some(Outcome::Refused(refusal)) => refuse_all(&parts, refusal.code),
@@ -155,15 +158,15 @@ pub(crate) async fn propose(quorum: QuorumHandle, accepted: Vec<AcceptedPart>) -
 }
 
 fn refuse_all(parts: &[ProposedPart], code: ErrorCode) -> Vec<RefusedItem> {
-    let refused = (0..).zip(parts).flat_map(|(group, part)| {
+    let refusals = (0..).zip(parts).flat_map(|(group, part)| {
         let items = (0..).take(part.items);
         items.map(move |item| RefusedItem { group, item, code })
     });
-    refused.collect()
+    refusals.collect()
 }
 
 impl CommitOutcome {
-    /// Answers every caller. `not_coordinator` makes the error for a group that another node coordinates.
+    /// Responds to every caller. `not_coordinator` builds the error for a group that another node coordinates.
     pub(crate) fn answer(self, not_coordinator: impl Fn(&GroupId) -> GroupError) {
         let refused = match self.outcome {
             Ok(refused) => refused,
@@ -174,6 +177,7 @@ impl CommitOutcome {
                 return;
             }
         };
+
         let mut by_part: BTreeMap<u32, RefusedOffsets> = BTreeMap::new();
         for RefusedItem { group, item, code } in refused {
             by_part
@@ -181,9 +185,10 @@ impl CommitOutcome {
                 .or_default()
                 .push((item as usize, code));
         }
+
         for (number, part) in (0..).zip(self.parts) {
             let refused = by_part.remove(&number).unwrap_or_default();
-            let result = match error_of_whole(&part, &refused, &not_coordinator) {
+            let result = match whole_commit_error(&part, &refused, &not_coordinator) {
                 Some(error) => Err(error),
                 None => Ok(refused),
             };
@@ -192,9 +197,8 @@ impl CommitOutcome {
     }
 }
 
-/// The error if a commit was refused because of its sender or its coordinator, and not because of single
-/// offsets.
-fn error_of_whole(
+/// The error for a commit that was refused as a whole, because of its sender or its coordinator rather than its offsets.
+fn whole_commit_error(
     part: &ProposedPart,
     refused: &RefusedOffsets,
     not_coordinator: impl Fn(&GroupId) -> GroupError,

@@ -1,9 +1,9 @@
-//! Detects that something blocks the node, such as a hanging disk or a bug. Other threads still answer
-//! heartbeats and probes then, and must not report a healthy node.
+//! Detects stalls of the node, such as those caused by a hung disk or a bug. Other threads still respond to heartbeats and
+//! probes during a stall, and must not report the node as healthy.
 //!
-//! The replica loop runs its loop every few milliseconds, even without work, and notes the time in each turn.
-//! The metadata log reports how long its current write has taken: without that log the node does not
-//! learn what the cluster decides. Slow flushes have a rule of their own (R6).
+//! The replica loop takes a turn regularly even when it is idle, and records the time of each. The metadata log reports
+//! how long its current write has taken, because the node cannot follow the cluster's decisions without it. Slow flushes
+//! are handled by a separate rule (R6).
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -17,10 +17,10 @@ use tracing::{error, info};
 
 use crate::clock::Clock;
 
-/// How often [`Progress::log_stalls`] looks for a stall.
+/// How often [`Progress::log_stalls`] checks for a stall.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Knows when the node last made progress. Cheap to clone.
+/// Tracks when the node last made progress. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Progress {
     clock: Clock,
@@ -30,7 +30,7 @@ pub(crate) struct Progress {
     /// See [`Self::set_disk_wait`]; `u64::MAX` if nothing waits.
     disk_nanos: Arc<AtomicU64>,
     quorum: QuorumHandle,
-    /// A metadata write may take this long before it counts as a stall: a disk may be slow.
+    /// How long a metadata write may take before it counts as a stall, which allows for a slow disk.
     metadata_write_max: Duration,
     recovery: Arc<OpenedCount>,
 }
@@ -39,7 +39,7 @@ fn nanos(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// How many logs the start of the node has opened.
+/// The number of logs that recovery has opened at startup.
 #[derive(Default)]
 struct OpenedCount {
     opened: AtomicUsize,
@@ -48,7 +48,7 @@ struct OpenedCount {
     logged_at: AtomicU64,
 }
 
-/// The part of the node that has gone longest without progress. Only a long stall means trouble.
+/// The part of the node that has gone the longest without progress. Only a long stall indicates a problem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Stall {
     what: &'static str,
@@ -64,8 +64,7 @@ impl fmt::Display for Stall {
 }
 
 impl Progress {
-    /// The replica loop cannot stall before its first [`Self::record`]: until then it recovers the logs, which
-    /// may take long.
+    /// The replica loop does not count as stalled before its first [`Self::record`], because log recovery can take long.
     pub(crate) fn new(clock: Clock, quorum: QuorumHandle, metadata_write_max: Duration) -> Self {
         Self {
             clock,
@@ -82,29 +81,30 @@ impl Progress {
         self.recovery.all.store(logs, Ordering::Relaxed);
     }
 
-    /// Another log is open. Logs the progress once a second.
+    /// Counts a recovered log, and logs the progress once a second.
     pub(crate) fn on_log_opened(&self) {
         self.recovery.opened.fetch_add(1, Ordering::Relaxed);
         let now = self.clock.now().as_secs();
-        let before = self.recovery.logged_at.swap(now, Ordering::Relaxed);
-        if before != now && before != 0 {
+        let logged_at = self.recovery.logged_at.swap(now, Ordering::Relaxed);
+        if logged_at != now && logged_at != 0 {
             info!("{}", self.recovery());
         }
     }
 
-    /// For people who wait for the node.
+    /// Describes the progress of log recovery for operators.
     pub(crate) fn recovery(&self) -> String {
         let load = |count: &AtomicUsize| count.load(Ordering::Relaxed);
-        let (opened, all) = (load(&self.recovery.opened), load(&self.recovery.all));
+        let opened = load(&self.recovery.opened);
+        let all = load(&self.recovery.all);
         format!("recovering the logs: {opened} of {all} partitions")
     }
 
-    /// Whether the start of the node still opens logs.
+    /// Whether the node is still recovering its logs.
     pub(crate) fn is_recovering(&self) -> bool {
         self.replica_loop_nanos.load(Ordering::Relaxed) == u64::MAX
     }
 
-    /// Notes that the replica loop has finished a turn of its loop, or one step of a long turn.
+    /// Records that the replica loop has finished a turn, or one step of a long turn.
     pub(crate) fn record(&self) {
         self.record_at(self.clock.now());
     }
@@ -114,21 +114,25 @@ impl Progress {
         self.replica_loop_nanos.store(nanos(now), Ordering::Relaxed);
     }
 
-    /// Since when replicas have waited for the disk on other threads, and none of them has got on.
+    /// Sets the time since which replica steps on other threads have been waiting for the disk without any finishing.
     pub(crate) fn set_disk_wait(&self, since: Option<Duration>) {
         let started = since.map_or(u64::MAX, nanos);
         self.disk_nanos.store(started, Ordering::Relaxed);
     }
 
-    /// The replica loop begins to run.
+    /// Stores the replica loop's runtime when the loop starts.
     pub(crate) fn set_replica_loop_runtime(&self, runtime: Handle) {
         self.replica_loop_runtime.get_or_init(|| runtime);
     }
 
-    /// The replica loop's runtime, unless the replica loop has not begun to run, or stands still.
+    /// The replica loop's runtime, unless the loop has not started yet or is stalled.
     pub(crate) fn running_replica_loop(&self) -> Option<&Handle> {
         let is_running = self.since(&self.replica_loop_nanos) < Duration::from_secs(1);
-        self.replica_loop_runtime.get().filter(|_| is_running)
+        if is_running {
+            self.replica_loop_runtime.get()
+        } else {
+            None
+        }
     }
 
     fn since(&self, nanos: &AtomicU64) -> Duration {
@@ -136,19 +140,18 @@ impl Progress {
         self.clock.now().saturating_sub(at)
     }
 
-    /// How long nothing has moved. Some milliseconds are normal.
+    /// The longest current stall. A few milliseconds are normal.
     pub(crate) fn stall(&self) -> Stall {
-        let writing = self.quorum.write_stall();
-        if writing > self.metadata_write_max {
+        let write_stall = self.quorum.write_stall();
+        if write_stall > self.metadata_write_max {
             return Stall {
                 what: "a write to the metadata log has not finished",
-                duration: writing,
+                duration: write_stall,
             };
         }
-        let (replica_loop, disk) = (
-            self.since(&self.replica_loop_nanos),
-            self.since(&self.disk_nanos),
-        );
+
+        let replica_loop = self.since(&self.replica_loop_nanos);
+        let disk = self.since(&self.disk_nanos);
         let what = if replica_loop >= disk {
             "the thread that owns this node's partitions has not responded"
         } else {
@@ -163,17 +166,17 @@ impl Progress {
     /// Logs when the node has been blocked for `limit`, and when it runs again.
     pub(crate) async fn log_stalls(self, limit: Duration) {
         let mut check = aligned_interval(CHECK_INTERVAL);
-        let mut stalled = false;
+        let mut is_stalled = false;
         loop {
             check.tick().await;
             let stall = self.stall();
-            if !stalled && stall.duration > limit {
+            if !is_stalled && stall.duration > limit {
                 error!(why = %stall, "this node is blocked, so the controller will fence it and other nodes \
                      will take over its partitions");
-            } else if stalled && stall.duration <= limit {
+            } else if is_stalled && stall.duration <= limit {
                 info!("this node is no longer blocked");
             }
-            stalled = stall.duration > limit;
+            is_stalled = stall.duration > limit;
         }
     }
 }

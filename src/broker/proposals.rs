@@ -11,27 +11,27 @@ use tokio::runtime::Handle;
 use crate::accumulator::{Accumulator, Size};
 use crate::mailbox::{EndedProposals, Mail, Mailbox};
 
-/// How long one proposal is tried. After that its outcome is unknown, and the replica decides what to do.
+/// The timeout of one proposal. After it, the outcome is unknown and the replica decides what to do.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Approximate size of an ISR change in the metadata log.
 const ISR_CHANGE_BYTES: usize = 400;
 
-/// What a leader proposes for its partition.
+/// An ISR change that a leader proposes for its partition.
 type IsrChange = (TopicPartition, ProposalId, AlterPartition);
 
-/// Sends proposals and returns their outcomes to the replica loop, with one task per proposal. A replica has one
-/// in flight at a time, so the tasks and the waiting changes are bounded by the partitions of this node.
+/// Sends proposals and returns their outcomes to the replica loop, with one task per proposal. Each replica has at most one
+/// proposal in flight, so the tasks and the waiting changes are bounded by the number of partitions on this node.
 pub(crate) struct Proposals {
     quorum: QuorumHandle,
     runtime: Handle,
     mailbox: Mailbox,
-    /// Changes of ISRs. Those that come while one proposal is in flight share the next.
+    /// ISR changes. Those that arrive while a proposal is in flight are batched into the next one.
     isr_changes: Accumulator<IsrChange>,
 }
 
 fn result_of(outcomes: Result<Vec<Outcome>, ProposeError>) -> ProposalResult {
-    match outcomes.map(|decided| decided.into_iter().next()) {
+    match outcomes.map(|outcomes| outcomes.into_iter().next()) {
         Ok(Some(Outcome::Refused(refusal))) => ProposalResult::Refused(refusal.code),
         Ok(Some(_)) => ProposalResult::Applied,
         Ok(None) | Err(_) => ProposalResult::Unknown,
@@ -47,11 +47,12 @@ fn results_of(
         Ok([Outcome::Judged { refused }]) => refused.clone(),
         _ => Vec::new(),
     };
-    let of_all = result_of(outcomes);
+    let overall_result = result_of(outcomes);
     let mut results: Vec<_> = changes
         .into_iter()
-        .map(|(partition, id, _)| (partition, id, of_all))
+        .map(|(partition, id, _)| (partition, id, overall_result))
         .collect();
+
     for refusal in refused {
         if let Some((_, _, result)) = results.get_mut(refusal.group as usize) {
             *result = ProposalResult::Refused(refusal.code);
@@ -70,7 +71,7 @@ impl Proposals {
         }
     }
 
-    /// Proposes a command. A change of an ISR waits for [`Self::send_isr_changes`].
+    /// Proposes a command. An ISR change is held back until [`Self::send_isr_changes`].
     pub(crate) fn propose(&mut self, partition: TopicPartition, id: ProposalId, command: Command) {
         if let Command::AlterPartition(alter) = command {
             let size = Size {
@@ -81,7 +82,8 @@ impl Proposals {
             return;
         }
 
-        let (quorum, mailbox) = (self.quorum.clone(), self.mailbox.clone());
+        let quorum = self.quorum.clone();
+        let mailbox = self.mailbox.clone();
         self.runtime.spawn(async move {
             let result = result_of(quorum.propose(vec![command], TIMEOUT).await);
             mailbox.notify(Mail::ProposalsEnded(EndedProposals {
@@ -91,24 +93,25 @@ impl Proposals {
         });
     }
 
-    /// Proposes a report that the replica loop makes again anyway.
+    /// Proposes a report without waiting for the outcome, because the replica loop repeats it periodically.
     pub(crate) fn report(&self, command: Command) {
         let quorum = self.quorum.clone();
         self.runtime
             .spawn(async move { quorum.propose(vec![command], TIMEOUT).await });
     }
 
-    /// Proposes the changes of ISRs that have gathered, unless enough proposals are in flight.
+    /// Proposes the accumulated ISR changes, unless a proposal is already in flight.
     pub(crate) fn send_isr_changes(&mut self) {
-        while let Some(gathered) = self.isr_changes.next_batch(|_| true) {
-            let (quorum, mailbox) = (self.quorum.clone(), self.mailbox.clone());
+        while let Some(batch) = self.isr_changes.next_batch(|_| true) {
+            let quorum = self.quorum.clone();
+            let mailbox = self.mailbox.clone();
             self.runtime.spawn(async move {
-                let changes = gathered.iter().map(|(_, _, change)| change.clone());
+                let changes = batch.iter().map(|(_, _, change)| change.clone());
                 let command = Command::AlterPartitions {
                     changes: changes.collect(),
                 };
                 let outcomes = quorum.propose(vec![command], TIMEOUT).await;
-                let results = results_of(gathered, outcomes);
+                let results = results_of(batch, outcomes);
                 mailbox.notify(Mail::ProposalsEnded(EndedProposals {
                     results,
                     is_shared: true,
@@ -117,7 +120,7 @@ impl Proposals {
         }
     }
 
-    /// Call it with each [`Mail::ProposalsEnded`].
+    /// Must be called for each [`Mail::ProposalsEnded`].
     pub(crate) fn on_ended(&mut self, ended: &EndedProposals) {
         if ended.is_shared {
             self.isr_changes.on_outcome();

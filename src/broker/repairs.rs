@@ -17,11 +17,11 @@ use crate::Disk;
 use crate::disk_reports::report_disk;
 use crate::transport::ReplicationTransport;
 
-/// How long a repair asks for the same batches. A follower learns up to a second later what is committed.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// How long a repair retries the same range. A follower may learn up to a second late what is committed.
+const COPY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Pause before the next attempt.
-const RETRY: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs the repairs of a node's logs.
 #[derive(Clone)]
@@ -33,7 +33,7 @@ pub(crate) struct Repairer {
 }
 
 impl Repairer {
-    /// Repairs a segment, and tells the cluster. Blocks.
+    /// Repairs a segment and reports the repair to the cluster. Blocks the calling thread.
     pub(crate) fn run(
         &self,
         partition: TopicPartition,
@@ -48,6 +48,7 @@ impl Repairer {
                 self.copy(partition, sources, range, has_stopped)
             }
         })?;
+
         if !repaired.copied.is_empty() {
             counter!("quorate_repaired_segments_total").increment(1);
             let ranges: Vec<String> = repaired
@@ -62,7 +63,7 @@ impl Repairer {
         Ok(repaired)
     }
 
-    /// Reads from the first of these nodes that has something of the range.
+    /// Reads from the first of `sources` that has the start of the range.
     fn copy(
         &self,
         partition: TopicPartition,
@@ -70,7 +71,7 @@ impl Repairer {
         range: Range<Offset>,
         has_stopped: &AtomicBool,
     ) -> Result<Copied, String> {
-        let begun = Instant::now();
+        let start = Instant::now();
         loop {
             let mut errors = Vec::new();
             for source in sources {
@@ -78,23 +79,24 @@ impl Repairer {
                 let Some(broker) = image.broker(*source) else {
                     continue;
                 };
-                let copying =
+                let request =
                     self.transport
                         .copy(*source, &broker.internal, partition, range.clone());
-                match self.runtime.block_on(copying) {
+                match self.runtime.block_on(request) {
                     Ok(copied) if copied.slice.to > range.start => return Ok(copied),
                     Ok(_) => errors.push(format!("node {source} has no records from that offset")),
                     Err(error) => errors.push(error.to_string()),
                 }
             }
-            if begun.elapsed() >= PATIENCE || has_stopped.load(Ordering::Acquire) {
+
+            if start.elapsed() >= COPY_TIMEOUT || has_stopped.load(Ordering::Acquire) {
                 let from = range.start;
                 return Err(format!(
                     "no other replica has offset {from}: {}",
                     errors.join("; ")
                 ));
             }
-            thread::sleep(RETRY);
+            thread::sleep(RETRY_INTERVAL);
         }
     }
 }

@@ -1,9 +1,11 @@
 //! The replica loop: the one thread that owns every hosted replica and its log.
 //!
-//! In each turn it takes a limited number of messages from its mailbox and passes them to the replicas.
-//! Each replica then settles once. The replica loop carries out the resulting actions, publishes the changed
-//! state and answers the produces. It appends to the page cache only. The flusher's thread syncs, and
-//! reports back by mail. Between two turns the replica loop's thread reads and writes the replication streams (S25).
+//! In each turn, the loop takes a limited number of messages from its mailbox and passes them to the replicas as events.
+//! Each affected replica then *settles* once, which means that it decides what follows from all those events together.
+//! The loop carries out the resulting actions, publishes the new state to readers, and responds to produce requests.
+//!
+//! The loop must never wait for a disk (S1), so it only appends to the page cache. The flusher thread calls fsync and
+//! reports back through the mailbox. Between turns, the loop's thread also drives the replication streams (S25).
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -29,10 +31,10 @@ use crate::Disk;
 use crate::calls::ProduceCall;
 use crate::clock::{Clock, ControllerContact};
 use crate::compaction_turns::CompactionOwner;
+use crate::deferred_events::{DeferredEvents, StreamChange, brings_records, is_view};
 use crate::disk_work::DiskWork;
 use crate::error::BrokerError;
 use crate::hosted::HostedReplicas;
-use crate::late_events::{LateEvents, StreamChange, brings_records, is_view};
 use crate::leader_links::LeaderLinks;
 use crate::mailbox::{Inbox, Mail, Mailbox};
 use crate::metrics::ProduceMetrics;
@@ -47,17 +49,18 @@ use crate::transaction_changes::TransactionChanges;
 /// The shortest time between two checks of the deadlines.
 const MIN_TICK: Duration = Duration::from_millis(1);
 
-/// How long to wait before another try to open a log.
+/// The initial delay before retrying a log that could not be opened.
 const OPEN_RETRY: Duration = Duration::from_secs(1);
 
-/// The longest sleep. The heartbeats to the controller tell how long ago the replica loop was last awake.
+/// The longest sleep. It is short because heartbeats to the controller report how long ago the loop last ran.
 const MAX_SLEEP: Duration = Duration::from_millis(100);
 
-/// A produce, with any `acks`, until its answer is sent.
+/// A produce request that is waiting for its response, whatever its `acks`.
 pub(crate) struct UnansweredProduce {
     pub(crate) answer: oneshot::Sender<Result<Produced, ProduceError>>,
-    /// Bytes and records, for the metrics.
-    size: (usize, u32),
+    /// The batch's size and number of records, for the metrics.
+    bytes: usize,
+    records: u32,
     /// When the replica loop took it from the mailbox, for the metrics.
     started: Duration,
     _permit: SharedPermit,
@@ -99,35 +102,35 @@ pub(crate) struct ReplicaLoop {
     pub(crate) hosting: Hosting,
     pub(crate) slots: BTreeMap<TopicPartition, Slot>,
     pub(crate) streams: ReplicaLoopStreams,
-    /// Answers to beats. They follow the acks that the replicas owe.
+    /// Responses to the leaders' beats. They are held back so that they follow the replicas' pending acknowledgments.
     pub(crate) beat_answers: Vec<(NodeId, BeatAnswer)>,
-    /// When replicas need a tick, the earliest first. An entry whose time is not [`Slot::wakes_at`] is void.
+    /// When replicas need a tick, earliest first. An entry is stale unless its time equals [`Slot::wakes_at`].
     deadlines: BinaryHeap<Reverse<(Duration, TopicPartition)>>,
     pub(crate) unanswered: BTreeMap<RequestId, UnansweredProduce>,
-    /// Sent only after the state is published, so that acknowledged records can be read at once.
+    /// Produce responses. They are sent after the state is published, so that acknowledged records are readable.
     pub(crate) answers: Vec<(RequestId, Result<Produced, ProduceError>)>,
     next_request: u64,
     metrics: ProduceMetrics,
     pub(crate) counters: Arc<NodeCounters>,
     /// Replicas that have handled events since the last [`Self::publish`].
     pub(crate) touched: BTreeSet<TopicPartition>,
-    /// Replicas that have taken events and have not settled yet.
+    /// Replicas that have handled events but have not settled yet.
     unsettled: BTreeSet<TopicPartition>,
-    /// Bytes of the batches in those events.
+    /// The total size of the batches in those events.
     pub(crate) unsettled_bytes: usize,
     actions: Vec<Action<Disk>>,
-    /// Leaders whose link broke while sending. This node's replicas are told after the step.
+    /// Leaders whose link broke during a send. The local replicas are notified at the end of the turn.
     pub(crate) broken_links: BTreeSet<NodeId>,
-    /// The directories of logs that recovery found damaged, until the registration that reports them is applied.
+    /// The directories of logs that recovery found damaged, kept until the registration has reported them.
     pub(crate) damaged: Vec<String>,
     pub(crate) disk_work: DiskWork,
-    pub(crate) late: LateEvents,
-    /// Replicas that another thread has, or whose logs it opens or deletes.
+    pub(crate) deferred: DeferredEvents,
+    /// Replicas that are lent to another thread, or whose logs another thread is opening or deleting.
     pub(crate) absent: BTreeMap<TopicPartition, Absence>,
     pub(crate) mailbox: Mailbox,
     quorum: QuorumHandle,
     transaction_changes: Arc<TransactionChanges>,
-    /// What the node is about to report as settled (TX-11), and since when.
+    /// The settlement that this node will report next (TX-11), and when it started.
     pub(crate) settlement: Option<Settlement>,
     pub(crate) settled_at: Duration,
 }
@@ -139,8 +142,8 @@ impl ReplicaLoop {
         parts: ReplicaLoopParts,
     ) -> Result<(Self, Vec<DamagedReplica>), BrokerError> {
         let completions = parts.mailbox.clone();
-        let flusher = Flusher::start(parts.directory.dir(), move |done| {
-            completions.notify(Mail::Flushed(done));
+        let flusher = Flusher::start(parts.directory.dir(), move |flushes| {
+            completions.notify(Mail::Flushed(flushes));
         })?;
         let proposals = Proposals::new(
             parts.quorum.clone(),
@@ -153,6 +156,7 @@ impl ReplicaLoop {
             quorum: parts.quorum.clone(),
             runtime: parts.runtime,
         };
+
         let mut replica_loop = Self {
             me: parts.me,
             timing: parts.timing,
@@ -188,7 +192,7 @@ impl ReplicaLoop {
             broken_links: BTreeSet::new(),
             damaged: Vec::new(),
             disk_work: DiskWork::new(parts.mailbox.clone(), repairer),
-            late: LateEvents::default(),
+            deferred: DeferredEvents::default(),
             absent: BTreeMap::new(),
             mailbox: parts.mailbox,
             quorum: parts.quorum,
@@ -196,6 +200,7 @@ impl ReplicaLoop {
             settlement: None,
             settled_at: Duration::ZERO,
         };
+
         let damaged = replica_loop.open_existing()?;
         Ok((replica_loop, damaged))
     }
@@ -207,54 +212,60 @@ impl ReplicaLoop {
         let mut timer = pin!(tokio::time::sleep(Duration::ZERO));
         loop {
             self.progress.record();
-            // A timer that fires too early costs a turn now and then. Setting it would cost something in each.
+            // Resetting the timer in every turn would cost more than an occasional early wakeup.
             let wakes_at = Instant::now() + self.time_to_sleep(last_tick);
             if timer.is_elapsed() || wakes_at + MIN_TICK / 2 < timer.deadline() {
                 timer.as_mut().reset(wakes_at);
             }
+
             if !inbox.requests.is_empty() || !inbox.notices.is_empty() {
-                // Lets the streams send what the last turn has queued.
+                // Let the streams send what the previous turn has queued.
                 tokio::task::yield_now().await;
             }
+
             let first = tokio::select! {
                 biased;
                 notice = inbox.notices.recv() => match notice {
-                    Some(received) => Some(received),
+                    Some(notice) => Some(notice),
                     None => return,
                 },
                 request = inbox.requests.recv() => match request {
-                    Some(received) => Some(received),
+                    Some(request) => Some(request),
                     None => return,
                 },
                 () = &mut timer => None,
             };
             mail.extend(first);
             inbox.take_turn(&mut mail);
+
             let mut batch = mail.drain(..);
             while let Some(mail) = batch.next() {
-                if let Mail::Stop(stopped) = mail {
+                if let Mail::Stop(reply) = mail {
                     self.disk_work.stop_compaction();
-                    let rest = self.finish_disk_work(batch, &mut inbox).await;
+                    let remaining = self.finish_disk_work(batch, &mut inbox).await;
                     self.settle();
-                    // The streams send their last messages.
+                    // Let the streams send their last messages.
                     tokio::task::yield_now().await;
-                    let _gone = stopped.send(self.stop(rest, &mut inbox));
+                    let _gone = reply.send(self.stop(remaining, &mut inbox));
                     return;
                 }
                 self.on_mail(mail);
             }
             drop(batch);
-            self.pass_late_events();
+
+            self.pass_deferred_events();
             self.settle();
             self.flusher.submit();
             self.answer_beats();
-            // Under constant mail, the branch of the sleep never runs.
+
+            // Check the deadlines in every turn, because the timer never fires while mail keeps arriving.
             let now = self.clock.now();
             self.streams.note_awake(now);
             if now.saturating_sub(last_tick) >= MIN_TICK {
                 last_tick = now;
                 self.tick(now);
             }
+
             self.close_broken_links();
             self.flusher.submit();
             self.proposals.send_isr_changes();
@@ -282,7 +293,8 @@ impl ReplicaLoop {
                 self.metrics.record_queue_time(now.saturating_sub(sent));
                 let unanswered = UnansweredProduce {
                     answer,
-                    size: (call.batch.size(), call.batch.header().record_count),
+                    bytes: call.batch.size(),
+                    records: call.batch.header().record_count,
                     started: now,
                     _permit: permit,
                 };
@@ -302,7 +314,7 @@ impl ReplicaLoop {
                 from,
                 message,
             } => {
-                // The notice that a stream has closed can overtake its last messages. They no longer count.
+                // The notice that a stream has closed can overtake its last messages, which must then be ignored.
                 if self.streams.followers.contains_key(&stream) {
                     self.on_follower_message(stream, from, message);
                 }
@@ -338,22 +350,22 @@ impl ReplicaLoop {
                 epoch,
                 start,
             } => self.step(partition, Event::DeleteBefore { epoch, start }),
-            Mail::Flushed(done) => {
-                for (partition, done) in done {
-                    self.feed(partition, Event::Flushed(done));
+            Mail::Flushed(flushes) => {
+                for (partition, flush) in flushes {
+                    self.feed(partition, Event::Flushed(flush));
                 }
             }
-            Mail::Read(partition, done) => self.feed(partition, Event::Read(done)),
+            Mail::Read(partition, read) => self.feed(partition, Event::Read(read)),
             Mail::Compacted(partition, result) => self.feed(partition, Event::Compacted(result)),
             Mail::Repaired(partition, result) => self.step(partition, Event::Repaired(result)),
-            Mail::DiskWorkDone(done) => self.on_disk_work_done(done),
+            Mail::DiskWorkDone(work) => self.on_disk_work_done(work),
             Mail::Opened(logs) => self.on_opened(logs),
             Mail::Deleted(ids) => self.end_absence(&ids, |hosting, now, out| {
                 hosting.on_deleted(&ids, now, out);
             }),
-            Mail::ProposalsEnded(ended) => {
-                self.proposals.on_ended(&ended);
-                for (partition, id, result) in ended.results {
+            Mail::ProposalsEnded(proposals) => {
+                self.proposals.on_ended(&proposals);
+                for (partition, id, result) in proposals.results {
                     self.hosting.on_proposal_ended(&partition, id, &result);
                     self.step(partition, Event::ProposalEnded { id, result });
                 }
@@ -368,17 +380,21 @@ impl ReplicaLoop {
         deadline: Duration,
         unanswered: UnansweredProduce,
     ) {
+        // A transactional batch must be checked against the newest image, which may still be in the mailbox (TX-4).
         if call.batch.header().is_transactional {
             self.on_image(self.quorum.image());
         }
+
         let partition = call.partition;
         self.next_request += 1;
         let id = RequestId(self.next_request);
         self.unanswered.insert(id, unanswered);
+
         self.unsettled_bytes += call.batch.size();
         if let Some(slot) = self.slots.get(&partition) {
             slot.hosted.count_written(call.batch.size());
         }
+
         let produce = Produce {
             id,
             batch: call.batch,
@@ -390,14 +406,14 @@ impl ReplicaLoop {
         self.feed(partition, Event::Produce(produce));
     }
 
-    /// Passes an event to a replica, which settles at once. For rare events.
+    /// Passes an event to a replica and settles it immediately. Use this for infrequent events.
     pub(crate) fn step(&mut self, partition: TopicPartition, event: Event) {
         self.unsettled.remove(&partition);
         self.act(partition, Some(event), true);
     }
 
-    /// Passes an event to a replica, which settles later. For the frequent events of the data path: a
-    /// replica settles once for all events of a turn, or as soon as they fill a message to its followers.
+    /// Passes an event to a replica and defers settling. Use this for the frequent events of the data path: a replica
+    /// settles once per turn, or earlier if the pending batches are enough to fill a message to its followers.
     pub(crate) fn feed(&mut self, partition: TopicPartition, event: Event) {
         self.act(partition, Some(event), false);
         self.unsettled.insert(partition);
@@ -416,29 +432,32 @@ impl ReplicaLoop {
     /// Passes an event to a replica, lets it settle, or both, and carries out the resulting actions.
     fn act(&mut self, partition: TopicPartition, event: Option<Event>, settles: bool) {
         let has_newest_view = self.catch_up(partition);
-        // An older registration may have waited while another thread had the replica.
-        let arrived = event.filter(|given| !(has_newest_view && is_view(given)));
+        // A view that was queued while another thread had the replica is older than the one just delivered.
+        let event = event.filter(|event| !(has_newest_view && is_view(event)));
         let Some(slot) = self.slots.get_mut(&partition) else {
-            if let Some(unseen) = arrived {
-                self.keep_event(partition, unseen);
+            if let Some(event) = event {
+                self.keep_event(partition, event);
             }
             return;
         };
+
         let now = self.clock.now();
-        if let Some(Event::View(view)) = &arrived {
+        if let Some(Event::View(view)) = &event {
             slot.replica.set_log_options(log_options(&view.settings));
         }
-        let ready = match arrived {
-            Some(slow) if slot.replica.waits_for_disk(now, &slow) => {
-                return self.step_on_disk(partition, slow);
+        let event = match event {
+            Some(event) if slot.replica.waits_for_disk(now, &event) => {
+                return self.step_on_disk(partition, event);
             }
-            quick => quick,
+            event => event,
         };
+
         self.progress.record_at(now);
         self.streams.note_awake(now);
-        if ready.as_ref().is_some_and(brings_records) {
-            self.late.on_records(partition, now);
+        if event.as_ref().is_some_and(brings_records) {
+            self.deferred.on_records(partition, now);
         }
+
         let cx = Context {
             now,
             wall: Clock::wall(),
@@ -454,20 +473,22 @@ impl ReplicaLoop {
                     as_of: *as_of,
                 }),
         };
-        if let Some(event) = ready {
+        if let Some(event) = event {
             slot.replica.handle(&cx, event, &mut self.actions);
         }
         if settles {
             slot.replica.settle(&cx, &mut self.actions);
         }
+
         self.streams.beats.update(&mut slot.replica);
         if let Some(at) = slot.replica.next_deadline()
-            && slot.wakes_at.is_none_or(|known| at < known)
+            && slot.wakes_at.is_none_or(|wakes_at| at < wakes_at)
         {
             slot.wakes_at = Some(at);
             self.deadlines.push(Reverse((at, partition)));
         }
         self.touched.insert(partition);
+
         let mut actions = std::mem::take(&mut self.actions);
         for action in actions.drain(..) {
             self.carry_out(partition, action);
@@ -475,13 +496,17 @@ impl ReplicaLoop {
         self.actions = actions;
     }
 
-    /// Takes back a replica that another thread had.
+    /// Takes back a replica that was lent to another thread.
     pub(crate) fn host_again(&mut self, partition: TopicPartition, mut slot: Slot) {
-        // Its deadline may have passed meanwhile.
+        // Its deadline may have passed in the meantime, so it is scheduled again when it settles.
         slot.wakes_at = None;
-        // The changes of streams are among the events that have waited for it.
-        slot.known_changes = self.late.change_count();
-        self.slots.insert(partition, slot);
+        // The stream changes that it missed are already among its queued events.
+        slot.known_changes = self.deferred.change_count();
+        let previous = self.slots.insert(partition, slot);
+        assert!(
+            previous.is_none(),
+            "{partition} was hosted again while another thread had its replica"
+        );
         self.touched.insert(partition);
         self.unsettled.insert(partition);
     }
@@ -521,7 +546,7 @@ impl ReplicaLoop {
         }
     }
 
-    /// Tells this node's replicas that their stream to a leader broke. They reconnect after their backoff.
+    /// Notifies the local replicas of broken streams to their leaders. They reconnect after a backoff.
     fn close_broken_links(&mut self) {
         for leader in std::mem::take(&mut self.broken_links) {
             self.on_leader_stream_closed(leader);
@@ -534,17 +559,17 @@ impl ReplicaLoop {
         let beat = self.streams.beats.next_at();
         let next = deadline.map_or(beat, |at| at.min(beat));
         let tick = next.max(last_tick + MIN_TICK);
-        let wakes_at = self.late.next_at().map_or(tick, |at| at.min(tick));
+        let wakes_at = self.deferred.next_at().map_or(tick, |at| at.min(tick));
         wakes_at.saturating_sub(self.clock.now()).min(MAX_SLEEP)
     }
 
     /// Ticks the replicas that need it, and sends the beats that are due.
     fn tick(&mut self, now: Duration) {
-        // Read the contact first: a heartbeat counts as contact only after the node's image has caught up with the answer.
+        // Read the contact before the image. A response counts as contact only once the image has caught up with it.
         let contact = self.contact.last();
         self.confirmed_image = Some((self.quorum.image(), contact));
 
-        let mut due = BTreeSet::new();
+        let mut due_partitions = BTreeSet::new();
         while let Some(Reverse((at, partition))) = self.deadlines.peek().copied()
             && at <= now
         {
@@ -553,21 +578,25 @@ impl ReplicaLoop {
                 && slot.wakes_at == Some(at)
             {
                 slot.wakes_at = None;
-                due.insert(partition);
+                due_partitions.insert(partition);
             }
         }
+
         let DueBeats { beats, silent } = self.streams.beats.due(now);
-        due.extend(silent);
+        due_partitions.extend(silent);
         for (stream, beat) in beats {
             self.send_to_follower(stream, ToFollower::Beat(beat));
         }
-        for partition in due {
+
+        for partition in due_partitions {
             self.step(partition, Event::Tick);
         }
+
         self.change_hosting(Hosting::tick);
         self.settle_outcomes(now);
     }
 
+    /// Makes the current state of all touched replicas visible to readers.
     pub(crate) fn publish(&mut self) {
         for partition in std::mem::take(&mut self.touched) {
             let Some(slot) = self.slots.get(&partition) else {
@@ -578,7 +607,7 @@ impl ReplicaLoop {
         }
     }
 
-    /// A reader has met damage. It may wait for the repair.
+    /// Handles damage that a reader has found. The reader may be waiting for the repair.
     fn on_unreadable(&mut self, partition: TopicPartition, damage: Damage) {
         self.step(partition, Event::Unreadable(damage));
         if let Some(slot) = self.slots.get(&partition) {
@@ -590,11 +619,17 @@ impl ReplicaLoop {
     }
 
     pub(crate) fn send_answers(&mut self) {
+        assert!(
+            self.touched.is_empty(),
+            "records must be published to readers before they are acknowledged"
+        );
+
         let now = self.clock.now();
         for (id, result) in self.answers.drain(..) {
             if let Some(produce) = self.unanswered.remove(&id) {
-                let took = now.saturating_sub(produce.started);
-                self.metrics.record_answer(&result, produce.size, took);
+                let latency = now.saturating_sub(produce.started);
+                self.metrics
+                    .record_answer(&result, produce.bytes, produce.records, latency);
                 let _gone = produce.answer.send(result);
             }
         }

@@ -1,4 +1,4 @@
-//! The replica loop's streams to the followers and leaders on other nodes.
+//! Handles the messages on the replica loop's streams to followers and leaders on other nodes.
 
 use metrics::counter;
 use quorate_replication::{
@@ -7,7 +7,7 @@ use quorate_replication::{
 use quorate_types::{ErrorCode, NodeId};
 use tracing::warn;
 
-use crate::late_events::StreamChange;
+use crate::deferred_events::StreamChange;
 use crate::leader_links::SendResult;
 use crate::replica_loop::ReplicaLoop;
 
@@ -16,14 +16,14 @@ impl ReplicaLoop {
         &mut self,
         stream: StreamId,
         from: NodeId,
-        received: ToLeader,
+        message: ToLeader,
     ) {
-        match received {
+        match message {
             ToLeader::Replica(FollowerMessage::Subscribe(subscribe))
                 if !self.slots.contains_key(&subscribe.partition)
                     && !self.is_absent(&subscribe.partition) =>
             {
-                // This replica may be about to be created. The follower tries again soon.
+                // The replica may be about to be created, and the follower will retry shortly.
                 let error = LeaderMessage::Error(SubscriptionError {
                     partition: subscribe.partition,
                     subscription: subscribe.subscription,
@@ -48,15 +48,15 @@ impl ReplicaLoop {
         }
     }
 
-    /// The queue to a follower was full, and half of it is free again.
+    /// Resumes pushing to a follower whose queue was full and is now half empty.
     pub(crate) fn on_stream_writable(&mut self, stream: StreamId) {
         for partition in self.streams.beats.subscribed(Peer::Follower(stream)) {
             self.feed(partition, Event::StreamWritable { stream });
         }
     }
 
-    pub(crate) fn on_leader_message(&mut self, from: NodeId, received: ToFollower) {
-        match received {
+    pub(crate) fn on_leader_message(&mut self, from: NodeId, message: ToFollower) {
+        match message {
             ToFollower::Replica(message) => {
                 if let LeaderMessage::Batches(batches) = &message {
                     self.unsettled_bytes += batches.bytes.len();
@@ -64,11 +64,12 @@ impl ReplicaLoop {
                     if image.moves().contains(&batches.partition)
                         && image
                             .partition(&batches.partition)
-                            .is_some_and(|it| it.is_added_copy(self.me))
+                            .is_some_and(|partition| partition.is_added_copy(self.me))
                     {
                         counter!("quorate_moved_bytes_total").increment(batches.bytes.len() as u64);
                     }
                 }
+
                 self.feed(message.partition(), Event::FromLeader { from, message });
             }
             ToFollower::Beat(beat) => {
@@ -108,7 +109,7 @@ impl ReplicaLoop {
                 follower = %outgoing.follower,
                 "closed a follower's stream because the follower disconnected or is reading too slowly"
             );
-            // The other end sees that no more messages come, and reports the close.
+            // Dropping the queue ends the stream, and its receiving end then reports the close.
             self.streams.followers.remove(&stream);
         }
     }

@@ -1,4 +1,5 @@
-//! The replica loop's part in transactions: images that are new enough (TX-4), and its reports of settled outcomes (TX-11).
+//! The replica loop's part in transactions: keeping its image current (TX-4), listing open transactions, and reporting
+//! which outcomes it has settled (TX-11).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,12 +11,13 @@ use crate::calls::PartitionTransaction;
 use crate::mailbox::Inspection;
 use crate::replica_loop::ReplicaLoop;
 
-/// How often a node reports what it has settled, while the image remembers at least [`SETTLED_FROM`] aborts.
+/// How often a node reports the transaction outcomes that it has settled.
 const SETTLE_INTERVAL: Duration = Duration::from_secs(10);
-const SETTLED_FROM: usize = 1_000;
+/// Nothing is reported while the image holds fewer aborted transactions than this.
+const MIN_ABORTS_TO_SETTLE: usize = 1_000;
 
 impl ReplicaLoop {
-    /// Takes an image unless it has a newer one. A transactional batch may have brought that ahead of its mail.
+    /// Adopts an image, unless a transactional batch has already made the loop fetch a newer one.
     pub(crate) fn on_image(&mut self, image: Arc<MetadataImage>) {
         if image.applied().index >= self.hosting.image().applied().index
             && !Arc::ptr_eq(&image, self.hosting.image())
@@ -30,21 +32,22 @@ impl ReplicaLoop {
                 drop(answer.send(Some(self.open_transactions())))
             }
             Inspection::Producers(partition, answer) => {
-                let hosted = self.slots.get(&partition).map(|slot| &slot.replica);
-                let led = hosted.filter(|replica| replica.read_view().leading.is_some());
-                drop(answer.send(led.map(|replica| replica.log().producers().iter().collect())));
+                let replica = self.slots.get(&partition).map(|slot| &slot.replica);
+                let leader = replica.filter(|replica| replica.read_view().leading.is_some());
+                drop(answer.send(leader.map(|replica| replica.log().producers().iter().collect())));
             }
         }
     }
 
     fn open_transactions(&self) -> Vec<PartitionTransaction> {
-        let (now, mut all) = (self.clock.now(), Vec::new());
+        let now = self.clock.now();
+        let mut transactions = Vec::new();
         for partition in self.hosting.watched_partitions() {
             let Some(replica) = self.slots.get(&partition).map(|slot| &slot.replica) else {
                 continue;
             };
-            let each = replica.open_transactions().into_iter();
-            all.extend(each.map(|(open, since)| PartitionTransaction {
+            let entries = replica.open_transactions().into_iter();
+            transactions.extend(entries.map(|(open, since)| PartitionTransaction {
                 partition,
                 key: open.key,
                 first_offset: open.first_offset,
@@ -52,20 +55,23 @@ impl ReplicaLoop {
                 age: now.saturating_sub(since),
             }));
         }
-        all
+        transactions
     }
 
-    /// Reports the settlement that began one interval ago, and begins the next.
+    /// Reports the settlement that started one interval ago, and starts the next one.
     pub(crate) fn settle_outcomes(&mut self, now: Duration) {
         let image = self.hosting.image();
-        if now < self.settled_at + SETTLE_INTERVAL || image.transactions().aborts() < SETTLED_FROM {
+        if now < self.settled_at + SETTLE_INTERVAL
+            || image.transactions().aborts() < MIN_ABORTS_TO_SETTLE
+        {
             return;
         }
+
         self.settled_at = now;
         let replica_of = |id: &_| self.slots.get(id).map(|slot| &slot.replica);
         let next = Settlement::begin(self.me, image, replica_of);
-        let last = std::mem::replace(&mut self.settlement, next);
-        if let Some(report) = last.and_then(|begun| begun.finish(replica_of)) {
+        let previous = std::mem::replace(&mut self.settlement, next);
+        if let Some(report) = previous.and_then(|settlement| settlement.finish(replica_of)) {
             self.proposals.report(report);
         }
     }

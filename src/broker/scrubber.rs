@@ -1,4 +1,5 @@
-//! Checks the closed segments of all hosted logs, slowly and again and again (R13). The replica loop then repairs what is damaged.
+//! Periodically reads the closed segments of all hosted logs at a limited rate to find damage (R13). The replica loop then
+//! repairs any damaged segments.
 
 use std::sync::Arc;
 use std::thread;
@@ -15,21 +16,21 @@ use crate::fetch::REPAIR_CHECK;
 use crate::hosted::{HostedReplica, HostedReplicas};
 use crate::mailbox::{Mail, Mailbox};
 
-/// How often to look whether the next round is due. Wall clocks jump.
-const LOOK: Duration = Duration::from_secs(60);
+/// How often to check whether the next round is due. One long sleep would miss jumps of the wall clock.
+const POLL_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How often to note the progress.
-const NOTE: Duration = Duration::from_secs(10);
+/// How often to save the progress.
+const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long to wait for a repair before the next segment is checked.
 const REPAIR_WAIT: Duration = Duration::from_secs(600);
 
-/// When and how fast to check the logs.
+/// How often and how fast to check the logs.
 #[derive(Debug, Clone, Copy)]
 pub struct ScrubConfig {
-    /// A round begins this long after the last one.
+    /// The time from the start of one round to the start of the next.
     pub interval: Duration,
-    /// Bytes to read in a second.
+    /// The maximum read rate.
     pub bytes_per_second: u64,
 }
 
@@ -53,7 +54,7 @@ impl Scrubber {
         let mut progress = self.directory.scrub_progress();
         loop {
             while progress.has_ended && !self.is_due(progress.began) {
-                sleep(LOOK.min(self.config.interval)).await;
+                sleep(POLL_INTERVAL.min(self.config.interval)).await;
             }
             if progress.has_ended {
                 progress = ScrubProgress {
@@ -61,32 +62,35 @@ impl Scrubber {
                     ..ScrubProgress::default()
                 };
             }
-            let mut noted = Instant::now();
+
+            let mut saved_at = Instant::now();
             while let Some((id, hosted)) = self.hosted.next_after(progress.checked) {
                 self.check(id, &hosted, &bytes).await;
                 progress.checked = Some(id);
-                if noted.elapsed() >= NOTE {
-                    self.note(progress);
-                    noted = Instant::now();
+                if saved_at.elapsed() >= SAVE_INTERVAL {
+                    self.save(progress);
+                    saved_at = Instant::now();
                 }
             }
-            (progress.checked, progress.has_ended) = (None, true);
-            self.note(progress);
+
+            progress.checked = None;
+            progress.has_ended = true;
+            self.save(progress);
             debug!(took = ?Timestamp::now().millis() - progress.began.millis(), "all closed segments are checked");
         }
     }
 
-    /// Whether the next round begins, by a clock that may have jumped.
+    /// Whether the next round is due, allowing for a wall clock that has jumped.
     fn is_due(&self, began: Timestamp) -> bool {
         let elapsed = Timestamp::now().millis() - began.millis();
-        // The clock was ahead when the round began.
+        // A negative time means that the clock was ahead when the round began.
         let Ok(since) = u64::try_from(elapsed) else {
             return true;
         };
         Duration::from_millis(since) >= self.config.interval
     }
 
-    fn note(&self, progress: ScrubProgress) {
+    fn save(&self, progress: ScrubProgress) {
         if let Err(error) = self.directory.note_scrubbed(progress) {
             warn!(%error, "cannot save the progress of the log check, so some segments will be checked again \
                  at the next start");
@@ -100,34 +104,39 @@ impl Scrubber {
             last = Some(next);
             let Some(damage) = finding else { continue };
             info!(partition = %id, why = damage.why, "a closed segment is damaged");
+
             if hosted.must_report_damage() {
                 let partition = id;
                 self.mailbox.notify(Mail::Unreadable { partition, damage });
             }
-            let begun = Instant::now();
-            while hosted.may_be_repaired() && begun.elapsed() < REPAIR_WAIT {
+
+            let start = Instant::now();
+            while hosted.may_be_repaired() && start.elapsed() < REPAIR_WAIT {
                 sleep(REPAIR_CHECK).await;
             }
         }
     }
 
-    /// Checks the first closed segment after `last`. Returns where it begins, and its damage.
+    /// Checks the first closed segment after `last`. Returns its base offset and any damage.
     async fn check_next(
         &self,
         hosted: &Arc<HostedReplica>,
         last: Option<Offset>,
         counter: &Counter,
     ) -> Option<(Offset, Option<quorate_log::Damage>)> {
-        let (reader, cancel, bytes) = (hosted.reader.clone(), self.cancel.clone(), counter.clone());
+        let reader = hosted.reader.clone();
+        let cancel = self.cancel.clone();
+        let bytes = counter.clone();
         let rate = self.config.bytes_per_second.max(1) as f64;
-        let checked = tokio::task::spawn_blocking(move || {
-            reader.check_segment_after(last, |read| {
-                bytes.increment(read as u64);
-                thread::sleep(Duration::from_secs_f64(read as f64 / rate));
+        let check = tokio::task::spawn_blocking(move || {
+            reader.check_segment_after(last, |block_bytes| {
+                bytes.increment(block_bytes as u64);
+                thread::sleep(Duration::from_secs_f64(block_bytes as f64 / rate));
                 !cancel.is_cancelled()
             })
         });
-        match checked.await.ok()? {
+
+        match check.await.ok()? {
             Ok(next) => Some((next?, None)),
             Err(error) => {
                 let damage = ReadError::damage(&error)?;

@@ -1,4 +1,4 @@
-//! A replica as the replica loop keeps it, and as other threads borrow it.
+//! The replica loop's state for each replica, both while it has the replica and while another thread does.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,9 +13,9 @@ use crate::hosted::HostedReplica;
 pub(crate) struct Slot {
     pub(crate) replica: Replica<Disk>,
     pub(crate) hosted: Arc<HostedReplica>,
-    /// Its entry among the replica loop's deadlines that counts.
+    /// The time of its current entry in the replica loop's deadline queue. Any other entries are stale.
     pub(crate) wakes_at: Option<Duration>,
-    /// How many of the replica loop's changes of streams the replica knows.
+    /// The number of stream changes that the replica has been told about.
     pub(crate) known_changes: u64,
 }
 
@@ -34,10 +34,10 @@ impl Slot {
     }
 }
 
-/// A replica whose step on another thread has ended.
+/// A replica that another thread returns after a step.
 pub(crate) struct ReturnedReplica {
     pub(crate) slot: Slot,
-    /// What the step has decided.
+    /// The actions that the step produced.
     pub(crate) actions: Vec<Action<Disk>>,
 }
 
@@ -47,19 +47,19 @@ impl fmt::Debug for ReturnedReplica {
     }
 }
 
-/// What waits while another thread has a replica, or opens or deletes its log.
+/// The pending work of a replica while another thread has it, or is opening or deleting its log.
 #[derive(Default)]
 pub(crate) struct Absence {
-    /// Events, in their order.
+    /// The queued events, in arrival order.
     pub(crate) events: Vec<Event>,
-    /// Another thread has the replica itself.
+    /// Whether another thread has the replica itself.
     pub(crate) is_stepping: bool,
-    /// Why the replica is removed when it is back.
+    /// If set, the replica is removed for this reason when it returns.
     pub(crate) removed: Option<&'static str>,
 }
 
 impl Absence {
-    /// Has the replica removed when it is back. `false` if nobody has it.
+    /// Schedules the replica's removal for when it returns. Returns `false` if no other thread has it.
     pub(crate) fn remove_later(&mut self, why: &'static str) -> bool {
         self.removed = self.is_stepping.then_some(why);
         self.is_stepping

@@ -25,8 +25,8 @@ pub(crate) fn follower_stream(
     mailbox: Mailbox,
 ) -> (FollowerQueue, MessagesToFollower) {
     let level = Arc::new(QueueLevel::default());
-    // The channel is bounded by other means. A replica checks the free bytes before it pushes batches.
-    // Every other message answers one from the follower, and those pass through the bounded mailbox.
+    // The channel is bounded by other means. A replica checks the free space before it pushes batches, and every other
+    // message responds to one from the follower, which had to pass through the bounded mailbox. As a last resort,
     // `FollowerQueue::send` ends a stream whose queue holds twice the limit.
     let (sender, receiver) = mpsc::unbounded_channel();
     (
@@ -43,14 +43,14 @@ pub(crate) fn follower_stream(
 impl MessagesToFollower {
     /// The next message to the follower; `None` when the stream has ended.
     pub fn poll_recv(&mut self, cx: &mut Context<'_>) -> Poll<Option<ToFollower>> {
-        let polled = self.receiver.poll_recv(cx);
-        if let Poll::Ready(Some(message)) = &polled
+        let poll = self.receiver.poll_recv(cx);
+        if let Poll::Ready(Some(message)) = &poll
             && self.level.on_sent(message)
         {
             self.mailbox
                 .notify(Mail::FollowerStreamWritable { stream: self.id });
         }
-        polled
+        poll
     }
 
     /// The next message to the follower; `None` when the stream has ended.

@@ -1,4 +1,4 @@
-//! What the replica loop's replicas may know about the streams to other nodes.
+//! The state of the streams to other nodes, which replicas query through the [`Streams`] trait.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,10 +9,10 @@ use quorate_types::NodeId;
 
 use crate::follower_queue::FollowerQueue;
 
-/// A replica loop that has not run for this long has stood still (R6).
+/// If the replica loop has not run for this long, it counts as having been paused (R6).
 const MIN_PAUSE: Duration = Duration::from_millis(500);
 
-/// The queues to the followers, and what the beats have shown.
+/// The queues to the followers, and the liveness information from the streams' beats.
 pub(crate) struct ReplicaLoopStreams {
     pub(crate) followers: BTreeMap<StreamId, FollowerQueue>,
     pub(crate) beats: Beats,
@@ -33,7 +33,7 @@ impl ReplicaLoopStreams {
         }
     }
 
-    /// Call it before each step of a replica, and in each turn of the replica loop.
+    /// Must be called before each step of a replica, and in each turn of the replica loop.
     pub(crate) fn note_awake(&mut self, now: Duration) {
         if now > std::mem::replace(&mut self.awake_at, now) + MIN_PAUSE {
             self.resumed_at = Some(now);

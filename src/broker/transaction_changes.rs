@@ -1,5 +1,5 @@
-//! Changes of transactions on their way to the metadata quorum. Those that come while proposals are in flight share the next
-//! one.
+//! The path of transaction changes to the metadata quorum. Changes that arrive while proposals are in flight are batched
+//! into the next one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,19 +17,19 @@ use crate::accumulator::{Accumulator, Size};
 use crate::offset_commits::commit_size;
 
 const MAX_IN_FLIGHT: usize = 2;
-/// Approximate size of a change without offsets in the metadata log. The image keeps the results of recent proposals, and
-/// this keeps a proposal below 1,000 changes.
+/// The size that a change without offsets is charged. It limits a proposal to fewer than 1,000 changes, which matters
+/// because the image retains the results of recent proposals.
 const CHANGE_BYTES: usize = 600;
-/// The largest change.
+/// The maximum size of one change.
 const MAX_CHANGE_BYTES: usize = 2 << 20;
-/// Bytes of all changes that wait for their results.
+/// The maximum total size of the changes that are waiting for their results.
 const WAITING_BYTES: usize = 16 << 20;
-/// How long a proposal is tried.
+/// The timeout of one proposal.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 struct PendingChange {
     change: TransactionChange,
-    /// `None` if nobody waits.
+    /// `None` if no caller is waiting for the result.
     answer: Option<oneshot::Sender<TransactionResult>>,
     memory: SharedPermit,
 }
@@ -50,16 +50,16 @@ fn size_of(change: &TransactionChange) -> Size {
         | TransactionChange::Begin { .. }
         | TransactionChange::Abort(_) => None,
     };
-    let more = offsets.map_or(Size::default(), |it| {
-        commit_size(&it.group, it.by.as_ref(), &it.offsets)
+    let offsets_size = offsets.map_or(Size::default(), |commit| {
+        commit_size(&commit.group, commit.by.as_ref(), &commit.offsets)
     });
     Size {
-        items: 1 + more.items,
-        bytes: CHANGE_BYTES + more.bytes,
+        items: 1 + offsets_size.items,
+        bytes: CHANGE_BYTES + offsets_size.bytes,
     }
 }
 
-/// The label of a change that ends a transaction if it is done.
+/// The metric label for a change that ends a transaction when it succeeds.
 fn outcome_of(change: &TransactionChange) -> Option<&'static str> {
     match change {
         TransactionChange::End(end) if end.commits => Some("committed"),
@@ -94,7 +94,7 @@ impl TransactionChanges {
         }
     }
 
-    /// Proposes an abort for a leader, which asks again as long as the transaction is open (TX-9).
+    /// Proposes an abort on behalf of a leader, which repeats the request for as long as the transaction is open (TX-9).
     pub(crate) fn abort(self: &Arc<Self>, key: TransactionKey) {
         let _full = self.queue(TransactionChange::Abort(key), &Tenant::Privileged, None);
     }
@@ -109,8 +109,10 @@ impl TransactionChanges {
         if size.bytes > MAX_CHANGE_BYTES {
             return Err(ErrorCode::InvalidCommitOffsetSize);
         }
-        let reserved = self.memory.try_acquire(tenant, size.bytes);
-        let memory = reserved.ok_or(ErrorCode::CoordinatorLoadInProgress)?;
+
+        let memory = self.memory.try_acquire(tenant, size.bytes);
+        let memory = memory.ok_or(ErrorCode::CoordinatorLoadInProgress)?;
+
         self.waiting.lock().push_for(
             tenant.clone(),
             PendingChange {
@@ -125,32 +127,40 @@ impl TransactionChanges {
     }
 
     fn send(self: &Arc<Self>) {
-        let is_wanted = |it: &PendingChange| it.answer.as_ref().is_none_or(|to| !to.is_closed());
+        let is_wanted = |pending: &PendingChange| {
+            pending
+                .answer
+                .as_ref()
+                .is_none_or(|sender| !sender.is_closed())
+        };
         while let Some(batch) = self.waiting.lock().next_batch(is_wanted) {
             self.runtime.spawn(Arc::clone(self).propose_together(batch));
         }
     }
 
     async fn propose_together(self: Arc<Self>, batch: Vec<PendingChange>) {
-        let split = |it: PendingChange| {
-            let caller = (it.answer, outcome_of(&it.change), it.memory);
-            (it.change, caller)
+        let split = |pending: PendingChange| {
+            let caller = (pending.answer, outcome_of(&pending.change), pending.memory);
+            (pending.change, caller)
         };
         let (changes, callers): (_, Vec<_>) = batch.into_iter().map(split).unzip();
         let command = Command::AlterTransactions { changes };
         let outcomes = self.quorum.propose(vec![command], PROPOSE_TIMEOUT).await;
-        let results = match outcomes.ok().and_then(|mut all| all.pop()) {
+
+        let results = match outcomes.ok().and_then(|mut outcomes| outcomes.pop()) {
             Some(Outcome::Transactions { results }) => results,
             Some(Outcome::Refused(refusal)) if refusal.code == ErrorCode::UnsupportedVersion => {
                 vec![TransactionResult::Refused(refusal.code); callers.len()]
             }
             _ => Vec::new(),
         };
+
         self.waiting.lock().on_outcome();
         self.send();
-        for ((answer, wanted, _memory), result) in callers.into_iter().zip(results) {
+
+        for ((answer, intended_outcome, _memory), result) in callers.into_iter().zip(results) {
             let outcome = match result {
-                TransactionResult::Done(_) => wanted,
+                TransactionResult::Done(_) => intended_outcome,
                 TransactionResult::Repeated(_) | TransactionResult::OffsetsRefused(_) => {
                     Some("aborted_by_cluster")
                 }
@@ -159,7 +169,7 @@ impl TransactionChanges {
             if let Some(label) = outcome {
                 counter!("quorate_transactions_total", "outcome" => label).increment(1);
             }
-            let _gone = answer.map(|to| to.send(result));
+            let _gone = answer.map(|sender| sender.send(result));
         }
     }
 }

@@ -37,14 +37,14 @@ pub trait ReplicationTransport: Send + Sync + 'static {
     /// incarnation. Must end within a bounded time. The caller's runtime drives the stream (S25).
     ///
     /// # Errors
-    /// [`TransportError`] if no node answers at `endpoint`, or another one does.
+    /// [`TransportError`] if no node responds at `endpoint`, or if a different node does.
     async fn open(&self, to: NodeId, endpoint: &Endpoint) -> Result<LeaderStream, TransportError>;
 
     /// Reads batches of a range from another replica for a repair ([`crate::Broker::copy_for_repair`]). Must end within a
     /// bounded time.
     ///
     /// # Errors
-    /// [`TransportError`] if the node does not answer or cannot read them.
+    /// [`TransportError`] if the node does not respond or cannot read the batches.
     async fn copy(
         &self,
         from: NodeId,
@@ -71,17 +71,17 @@ pub struct Heartbeat {
     pub wants_shutdown: bool,
     /// The logs are recovered, and the image has reached the broker epoch.
     pub ready: bool,
-    /// The reply repeats it.
+    /// A sequence number, which the reply echoes.
     pub number: u64,
-    /// Partitions that the broker leads.
+    /// The number of partitions that the broker leads.
     pub led: u32,
-    /// Time since the broker last made progress. Some milliseconds are normal.
+    /// The time since the broker last made progress. A few milliseconds are normal.
     pub stalled_for: Duration,
     /// The sender's wall clock.
     pub wall: Timestamp,
 }
 
-/// The controller's answer to a heartbeat.
+/// The controller's response to a heartbeat.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HeartbeatReply {
     /// The number of that heartbeat.
@@ -92,14 +92,14 @@ pub struct HeartbeatReply {
     pub not_controller: Option<NodeId>,
     /// The reason if the heartbeat was refused.
     pub refused: Option<String>,
-    /// Last entry that the controller had applied. The answer counts as contact once the broker has
-    /// applied it, too (R6).
+    /// The last entry that the controller had applied. The response counts as contact once the broker has applied that
+    /// entry too (R6).
     pub applied: RaftIndex,
     /// Set if the broker's metadata image differs from the controller's: the broker must stop.
     pub image_differs: Option<ImageDifference>,
     /// Why the broker stays fenced although it is ready.
     pub stays_fenced: Option<String>,
-    /// The middle one of the brokers' wall clocks (R15).
+    /// The median of the brokers' wall clocks (R15).
     pub cluster_time: Option<Timestamp>,
 }
 

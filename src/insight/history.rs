@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use quorate_broker::{LATENCY_CLASSES, latency_class_start};
+use quorate_broker::{LATENCY_BUCKETS, latency_bucket_start};
 use quorate_types::{GroupId, TopicName};
 
 /// The number of series at which no more are created for topics and groups.
@@ -293,18 +293,18 @@ impl HistoryPart {
 
     /// A latency percentile in ms for each step, where `share` is between 0 and 1. NaN if nothing was written in a step.
     pub fn latency(&self, share: f32) -> Samples {
-        let classes: Vec<&[f32]> = (0..LATENCY_CLASSES)
-            .map(|class| self.samples(&Quantity::Latency(class)))
+        let buckets: Vec<&[f32]> = (0..LATENCY_BUCKETS)
+            .map(|bucket| self.samples(&Quantity::Latency(bucket)))
             .collect();
         let percentile_at = |at: usize| {
-            let count = |class: &&[f32]| {
-                class
+            let count = |bucket: &&[f32]| {
+                bucket
                     .get(at)
                     .copied()
                     .filter(|value| !value.is_nan())
                     .unwrap_or_default()
             };
-            let counts: Vec<f32> = classes.iter().map(count).collect();
+            let counts: Vec<f32> = buckets.iter().map(count).collect();
             percentile(&counts, share)
         };
         (0..self.length()).map(percentile_at).collect()
@@ -315,10 +315,10 @@ impl HistoryPart {
 fn percentile(counts: &[f32], share: f32) -> f32 {
     let rank = counts.iter().sum::<f32>() * share;
     let mut below = 0.0;
-    for (class, count) in counts.iter().enumerate() {
+    for (bucket, count) in counts.iter().enumerate() {
         if *count > 0.0 && below + count >= rank {
-            let from = latency_class_start(class) as f32;
-            let to = latency_class_start(class + 1) as f32;
+            let from = latency_bucket_start(bucket) as f32;
+            let to = latency_bucket_start(bucket + 1) as f32;
             return from + (to - from) * ((rank - below) / count).clamp(0.0, 1.0);
         }
         below += count;
@@ -403,18 +403,18 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_come_from_the_classes() {
-        let mut counts = [0.0; LATENCY_CLASSES];
+    fn percentiles_come_from_the_buckets() {
+        let mut counts = [0.0; LATENCY_BUCKETS];
         assert!(percentile(&counts, 0.99).is_nan());
         counts[5] = 98.0;
         counts[12] = 2.0;
         let [median, slowest] = [0.5, 0.99].map(|share| f64::from(percentile(&counts, share)));
         assert!(
-            (latency_class_start(5)..latency_class_start(6)).contains(&median),
+            (latency_bucket_start(5)..latency_bucket_start(6)).contains(&median),
             "{median}"
         );
         assert!(
-            (latency_class_start(12)..latency_class_start(13)).contains(&slowest),
+            (latency_bucket_start(12)..latency_bucket_start(13)).contains(&slowest),
             "{slowest}"
         );
     }

@@ -48,9 +48,9 @@ fn rates(before: &Totals, now: &Totals, seconds: f32) -> NewSamples {
         ),
         (Quantity::ReadBytes, rate(before.read_bytes, now.read_bytes)),
     ]);
-    let classes = before.latencies.iter().zip(&now.latencies).enumerate();
+    let buckets = before.latencies.iter().zip(&now.latencies).enumerate();
     samples.extend(
-        classes.map(|(class, (before, now))| (Quantity::Latency(class), rate(*before, *now))),
+        buckets.map(|(bucket, (before, now))| (Quantity::Latency(bucket), rate(*before, *now))),
     );
     samples
 }

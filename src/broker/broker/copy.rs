@@ -1,4 +1,4 @@
-//! Reads batches for the repairs of other replicas (R13).
+//! Serves batches to other replicas that are repairing a damaged segment (R13).
 
 use std::ops::Range;
 
@@ -10,11 +10,11 @@ use super::Broker;
 use crate::calls::FetchError;
 use crate::fetch::blocking;
 
-/// Bytes to copy at a time, unless one batch is larger.
-const BLOCK: usize = 1 << 20;
+/// The maximum number of bytes per read, unless a single batch is larger.
+const BLOCK_BYTES: usize = 1 << 20;
 
 impl Broker {
-    /// Reads committed batches of a range, at least one if there is one, for the repair of another replica.
+    /// Reads committed batches from `range` for another replica's repair. Returns at least one batch if there is any.
     ///
     /// # Errors
     /// [`FetchError::NotLeader`] if this node has no such replica, or a disk error.
@@ -27,7 +27,8 @@ impl Broker {
         let hosted = self.hosted_replica(&partition)?;
         let up_to = range.end.min(hosted.state().high_watermark);
         let reader = hosted.reader.clone();
-        let slice = blocking(move || reader.read(range.start, up_to, BLOCK)).await?;
+        let slice = blocking(move || reader.read(range.start, up_to, BLOCK_BYTES)).await?;
+
         let mut compacted = hosted.reader.compacted();
         let image = self.inner.quorum.image();
         let registration = image.partition(&partition).ok_or(FetchError::NotLeader)?;

@@ -14,7 +14,7 @@ use crate::changes::Changes;
 use crate::hosted::HostedReplica;
 use crate::mailbox::Mail;
 
-/// Watches a partition until it is dropped.
+/// Subscribes to the state changes of a partition, until this value is dropped.
 struct Watch {
     hosted: Arc<HostedReplica>,
     changes: Arc<Changes>,
@@ -35,35 +35,37 @@ impl Drop for Watch {
 }
 
 impl Broker {
-    /// Deletes the records of a partition before an offset, or all committed ones. Returns the log start once every
-    /// replica that may lead has deleted them, so that no later leader shows them again (R15).
+    /// Deletes the records of a partition below `before`, or all committed records. Returns the new log start once every
+    /// replica that could become leader has deleted them, so that they cannot reappear after a failover (R15).
     ///
     /// # Errors
     /// [`FetchError::OutOfRange`] for an offset above the high watermark, [`FetchError::NotDeletedYet`] if the replicas do
-    /// not answer within `patience`, and those of a lookup.
+    /// not confirm within `max_wait`, and the errors of an offset lookup.
     #[boxed]
     pub async fn delete_records(
         &self,
         partition: TopicPartition,
         before: Option<Offset>,
-        patience: Duration,
+        max_wait: Duration,
     ) -> Result<Offset, FetchError> {
         let hosted = self.hosted_replica(&partition)?;
         let state = hosted.state();
         let (epoch, _) = state.check_leading(None)?;
+
         // A new leader may not know the latest offset yet, but everything below its high watermark is committed (R10).
-        let committed = match before {
+        let committed_end = match before {
             Some(offset) if offset <= state.high_watermark => state.high_watermark,
             _ => state.latest()?,
         };
-        let offset = before.unwrap_or(committed);
-        if offset > committed {
+        let offset = before.unwrap_or(committed_end);
+        if offset > committed_end {
             return Err(FetchError::OutOfRange {
                 offset,
                 log_start: state.log_start,
-                log_end: committed,
+                log_end: committed_end,
             });
         }
+
         let mut start = None;
         if offset > state.log_start {
             let reader = hosted.reader.clone();
@@ -72,20 +74,25 @@ impl Broker {
                 .await?;
             start = Some(LogStart { offset, batch });
         }
+
         let watch = Watch::new(hosted);
-        let settled = async {
-            if let Some(log_start) = start {
+        let deletion = async {
+            if let Some(start) = start {
                 let mail = Mail::DeleteBefore {
                     partition,
                     epoch,
-                    start: log_start,
+                    start,
                 };
                 self.inner.mailbox.send(mail).await;
             }
+
             loop {
                 watch.changes.take();
                 let state = watch.hosted.state();
-                if state.leading.is_none_or(|(now, _)| now != epoch) {
+                if state
+                    .leading
+                    .is_none_or(|(current_epoch, _)| current_epoch != epoch)
+                {
                     return Err(FetchError::NotLeader);
                 }
                 if state.settled_start >= offset {
@@ -94,7 +101,7 @@ impl Broker {
                 watch.changes.wait().await;
             }
         };
-        timeout(patience, settled)
+        timeout(max_wait, deletion)
             .await
             .unwrap_or(Err(FetchError::NotDeletedYet))
     }

@@ -1,4 +1,4 @@
-//! The sizes and ages of logs, for people.
+//! Reports the sizes and ages of logs, for operators and for the balancer.
 
 use quorate_balance::{BrokerLoad, DiskUse};
 use quorate_types::{Timestamp, TopicPartition};
@@ -19,28 +19,32 @@ impl Broker {
         let state = hosted.state();
         let (_, epoch_start) = state.check_leading(None)?;
         let high_watermark = state.latest()?;
+
         let reader = hosted.reader.clone();
-        let first = Timestamp::from_millis(i64::MIN);
-        // Damage must not hide the rest.
+        let earliest = Timestamp::from_millis(i64::MIN);
+        // Ignore a failed lookup, so that a damaged log can still be described.
         let lookup = self
             .search_log(move || reader.offset_for_timestamp(first, high_watermark))
             .await;
         let oldest = lookup.ok().flatten().map(|(_, time)| time);
+
         let image = self.inner.quorum.image();
-        let keeps = image
+        let retention_ms = image
             .topic(partition.topic_id)
             .filter(|topic| topic.settings.cleanup.deletes)
             .and_then(|topic| i64::try_from(topic.settings.retention_ms?).ok());
         let segments = hosted.reader.segments(self.time());
         let newest = segments.first().and_then(|first| first.newest);
-        let next_expiry = newest.zip(keeps);
+        let next_expiry = newest.zip(retention_ms);
+
         Ok(LogDescription {
             log_start: hosted.state().log_start,
             high_watermark,
             size: segments.iter().map(|segment| segment.size).sum(),
             oldest,
-            next_expiry: next_expiry
-                .map(|(newest, keep)| Timestamp::from_millis(newest.millis().saturating_add(keep))),
+            next_expiry: next_expiry.map(|(newest, retention_ms)| {
+                Timestamp::from_millis(newest.millis().saturating_add(retention_ms))
+            }),
             epoch_start,
         })
     }
@@ -48,14 +52,15 @@ impl Broker {
     /// This node's disk, and the size and traffic of each of its logs (OPS-4).
     pub fn load(&self) -> BrokerLoad {
         let hosted = &self.inner.hosted;
-        let each =
-            std::iter::successors(hosted.next_after(None), |it| hosted.next_after(Some(it.0)));
+        let replicas = std::iter::successors(hosted.next_after(None), |previous| {
+            hosted.next_after(Some(previous.0))
+        });
         let disk = self.log_directory().1.map(|space| DiskUse {
             size: space.size,
             free: space.free,
             reserve: space.reserve,
         });
-        let replicas = each.map(|(id, replica)| (id, replica.load())).collect();
+        let replicas = replicas.map(|(id, replica)| (id, replica.load())).collect();
         BrokerLoad { disk, replicas }
     }
 

@@ -1,5 +1,5 @@
-//! Reads from many partitions at once, and waits until any of them has records. Single fetches are sets of
-//! one partition.
+//! Reads from many partitions at once, and waits until any of them has records. A fetch from a single partition uses a
+//! set of one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -25,19 +25,19 @@ use crate::hosted::HostedReplica;
 
 /// Bytes that [`FetchSet::find_batch`] reads at a time.
 const SEARCH_BLOCK: usize = 256 << 10;
-/// The most blocks that one call of it reads.
+/// The maximum number of blocks that one call of [`FetchSet::find_batch`] reads.
 const MAX_SEARCH_BLOCKS: usize = 64;
 
-/// The partitions that one client reads. Keep it from fetch to fetch: only partitions that are new to the
-/// set cost anything then.
+/// The partitions that one client reads. Reuse the set between fetches, so that only newly added partitions have to be
+/// subscribed to.
 pub struct FetchSet {
     broker: Broker,
     holder: Holder,
     budget: FetchBudget,
     partitions: BTreeMap<TopicPartition, Reader>,
     changes: Arc<Changes>,
-    /// The partition at which the last answer stopped. The next one begins after it, so that the first
-    /// partitions do not starve the others.
+    /// The partition at which the last response stopped. The next one starts after it, so that the first partitions do
+    /// not starve the others.
     last: Option<TopicPartition>,
 }
 
@@ -48,17 +48,17 @@ struct Reader {
     hosted: Option<Arc<HostedReplica>>,
 }
 
-/// What the current fetch has read so far.
+/// The data that the current fetch has read so far.
 #[derive(Default)]
-struct Answer {
+struct Response {
     partitions: BTreeMap<TopicPartition, Result<Read, FetchError>>,
     bytes: usize,
     memory: Option<SharedPermit>,
-    /// Waiting for more records would not help: something else has to be told, or no more fits.
+    /// Waiting for more records would not help, because there is an error or a divergence to report, or nothing more fits.
     is_complete: bool,
     /// No more records fit, or there is no memory for them.
     is_full: bool,
-    /// How long to wait for the repair of damaged segments, while there is nothing to return.
+    /// The deadline for waiting on the repair of damaged segments. It applies only while there is nothing to return.
     repairs_until: Option<Instant>,
 }
 
@@ -72,7 +72,7 @@ struct Read {
 }
 
 impl Broker {
-    /// An empty set. `holder` is what its answers are for.
+    /// Creates an empty set. `holder` determines how much memory its reads must reserve.
     pub fn fetch_set(&self, holder: Holder) -> FetchSet {
         FetchSet {
             broker: self.clone(),
@@ -99,12 +99,12 @@ impl Broker {
         let mut set = self.fetch_set(holder);
         set.charge_to(tenant);
         set.replace(BTreeMap::from([(partition, position)]));
-        let mut answer = set.read(limits).await;
-        let fetched = answer
+        let mut response = set.read(limits).await;
+        let fetched = response
             .partitions
             .remove(&partition)
             .unwrap_or(Err(FetchError::NotLeader))?;
-        Ok((fetched, answer.memory))
+        Ok((fetched, response.memory))
     }
 }
 
@@ -114,7 +114,7 @@ impl FetchSet {
         self.budget = self.broker.fetch_memory(tenant);
     }
 
-    /// Sets the partitions to read, and where.
+    /// Replaces the set's partitions and their fetch positions.
     pub fn replace(&mut self, positions: BTreeMap<TopicPartition, FetchPosition>) {
         let changes = &self.changes;
         self.partitions.retain(|id, reader| {
@@ -124,15 +124,16 @@ impl FetchSet {
             }
             stays
         });
+
         for (id, position) in positions {
             let hosted = self.broker.inner.hosted.get(&id);
-            let known = self
+            let previous = self
                 .partitions
                 .get(&id)
                 .and_then(|partition| partition.hosted.as_ref());
-            if known.map(Arc::as_ptr) != hosted.as_ref().map(Arc::as_ptr) {
-                if let Some(gone) = known {
-                    gone.unwatch(changes);
+            if previous.map(Arc::as_ptr) != hosted.as_ref().map(Arc::as_ptr) {
+                if let Some(previous) = previous {
+                    previous.unwatch(changes);
                 }
                 if let Some(replica) = &hosted {
                     replica.watch(changes);
@@ -142,7 +143,7 @@ impl FetchSet {
         }
     }
 
-    /// Where the next read of a partition begins; `None` if the partition is not in the set.
+    /// The position of a partition's next read; `None` if the partition is not in the set.
     pub fn position(&self, id: &TopicPartition) -> Option<FetchPosition> {
         self.partitions.get(id).map(|reader| reader.position)
     }
@@ -154,7 +155,7 @@ impl FetchSet {
         }
     }
 
-    /// An answer for a partition that has its watermarks, but no records.
+    /// A partition's result with its watermarks but no records.
     ///
     /// # Errors
     /// [`FetchError::NotLeader`], also if the partition is not in the set.
@@ -162,11 +163,11 @@ impl FetchSet {
         let reader = self.partitions.get(id).ok_or(FetchError::NotLeader)?;
         let state = reader.hosted.as_ref().ok_or(FetchError::NotLeader)?.state();
         state.check_leading(None)?;
-        Ok(Read::nothing(state, reader.position.offset).into_fetched())
+        Ok(Read::empty(state, reader.position.offset).into_fetched())
     }
 
-    /// The offset of the first batch in `range` for which `is_wanted` holds. If there is none, returns how far the search
-    /// has come: to the end of the range, or about 16 MiB.
+    /// Returns the offset of the first batch in `range` for which `is_wanted` holds. If there is none, returns the offset
+    /// at which the search stopped, which is the end of the range or about 16 MiB into it.
     ///
     /// # Errors
     /// [`FetchError::NotLeader`] if this node does not host the partition, or [`FetchError::Storage`].
@@ -179,6 +180,7 @@ impl FetchSet {
         if range.is_empty() {
             return Ok(range.start);
         }
+
         let reader = self.broker.hosted_replica(id)?.reader.clone();
         let search = move || -> Result<Offset, ReadError> {
             let mut next = range.start;
@@ -198,176 +200,205 @@ impl FetchSet {
         self.broker.search_log(search).await
     }
 
-    /// Reads from all partitions of the set, and waits for records as the limits say. An error of a
-    /// partition is returned at once. The answer has at least one batch if there is any, however small the
-    /// limits are.
+    /// Reads from all partitions of the set, and waits for records within the limits. Does not wait if any partition has an
+    /// error. The response contains at least one batch if any is available, however small the limits are.
     #[boxed]
     pub async fn read(&mut self, limits: FetchLimits) -> FetchedSet {
         let deadline = Instant::now() + limits.max_wait;
-        let mut answer = Answer {
+        let mut response = Response {
             repairs_until: Some(Instant::now() + REPAIR_WAIT),
             ..Answer::default()
         };
-        // The positions are new, so every partition may have something to read.
-        let mut due: BTreeSet<TopicPartition> = self.partitions.keys().copied().collect();
+
+        // The positions are new, so any partition may have records to read.
+        let mut candidates: BTreeSet<TopicPartition> = self.partitions.keys().copied().collect();
         self.changes.take();
         loop {
-            self.read_due(&due, &limits, &mut answer).await;
-            let enough = answer.bytes >= limits.min_bytes.min(limits.max_bytes);
-            if enough || answer.is_complete || Instant::now() >= deadline {
+            self.read_candidates(&candidates, &limits, &mut response)
+                .await;
+            let has_enough = response.bytes >= limits.min_bytes.min(limits.max_bytes);
+            if has_enough || response.is_complete || Instant::now() >= deadline {
                 break;
             }
             if timeout_at(deadline, self.changes.wait()).await.is_err() {
                 break;
             }
-            due = self.changes.take();
+            candidates = self.changes.take();
         }
-        self.finish(answer)
+        self.finish(response)
     }
 
-    /// Reads from the partitions that may have something new, beginning after the one where the last answer
-    /// stopped.
-    async fn read_due(
+    /// Reads from the partitions that may have new records, starting after the one at which the last response stopped.
+    async fn read_candidates(
         &mut self,
-        due: &BTreeSet<TopicPartition>,
+        candidates: &BTreeSet<TopicPartition>,
         limits: &FetchLimits,
-        answer: &mut Answer,
+        response: &mut Response,
     ) {
-        let (first, then) = match self.last {
-            Some(last) => (Excluded(last), Some(last)),
-            None => (Unbounded, None),
-        };
-        let rest = then.map(|last| due.range(..=last)).into_iter().flatten();
-        for id in due.range((first, Unbounded)).chain(rest) {
+        let start = self.last.map_or(Unbounded, Excluded);
+        let wraparound = self
+            .last
+            .map(|last| candidates.range(..=last))
+            .into_iter()
+            .flatten();
+        for id in candidates.range((start, Unbounded)).chain(wraparound) {
             let Some(reader) = self.partitions.get(id) else {
                 continue;
             };
-            let bytes_before = answer.bytes;
-            if let Err(error) = self.read_partition(id, reader, limits, answer).await {
-                answer.is_full |= error == FetchError::Throttled;
-                answer.partitions.insert(*id, Err(error));
-                answer.is_complete = true;
+            let bytes_before = response.bytes;
+            if let Err(error) = self.read_partition(id, reader, limits, response).await {
+                response.is_full |= error == FetchError::Throttled;
+                response.partitions.insert(*id, Err(error));
+                response.is_complete = true;
             }
-            if answer.bytes > bytes_before {
+            if response.bytes > bytes_before {
                 self.last = Some(*id);
             }
-            answer.is_full |= answer.bytes > 0 && answer.bytes >= limits.max_bytes;
-            if answer.is_full {
-                answer.is_complete = true;
+            response.is_full |= response.bytes > 0 && response.bytes >= limits.max_bytes;
+            if response.is_full {
+                response.is_complete = true;
                 return;
             }
         }
     }
 
-    /// Reads on in one partition. What is there already stays in the answer.
+    /// Continues reading one partition, and adds to what the response already has for it.
     async fn read_partition(
         &self,
         id: &TopicPartition,
         reader: &Reader,
         limits: &FetchLimits,
-        answer: &mut Answer,
+        response: &mut Response,
     ) -> Result<(), FetchError> {
         let position = &reader.position;
         let hosted = reader.hosted.as_ref().ok_or(FetchError::NotLeader)?;
         let state = hosted.state();
         let readable = state.readable(position, || hosted.history.read())?;
-        let entry = answer.partitions.remove(id).and_then(Result::ok);
-        let mut so_far = entry.unwrap_or(Read::nothing(state, position.offset));
-        so_far.state = state;
+
+        let entry = response.partitions.remove(id).and_then(Result::ok);
+        let mut partition_read = entry.unwrap_or(Read::empty(state, position.offset));
+        partition_read.state = state;
         let up_to = match readable {
-            Readable::UpTo(end) => end,
+            Readable::UpTo(end) => {
+                assert!(
+                    end <= state.end_for(position.isolation),
+                    "a consumer of {id} would read uncommitted records"
+                );
+                end
+            }
             Readable::Diverging(epoch, end) => {
-                so_far.diverging = Some((epoch, end)).filter(|_| so_far.pieces.is_empty());
-                answer.is_complete = true;
+                partition_read.diverging = partition_read.pieces.is_empty().then_some((epoch, end));
+                response.is_complete = true;
                 position.offset
             }
         };
-        if so_far.next < up_to {
-            let size = so_far.pieces.iter().map(Bytes::len).sum::<usize>();
-            let room = position.max_bytes.saturating_sub(size);
-            let left = limits.max_bytes - answer.bytes;
-            let wanted = room.min(left);
-            let range = (so_far.next, up_to);
+
+        if partition_read.next < up_to {
+            let size = partition_read.pieces.iter().map(Bytes::len).sum::<usize>();
+            let partition_room = position.max_bytes.saturating_sub(size);
+            let response_room = limits.max_bytes - response.bytes;
+            let max_bytes = partition_room.min(response_room);
+            let range = partition_read.next..up_to;
             let rewrites = hosted.reader.rewrites();
-            let mut read = self
-                .read_records(hosted, *id, range, wanted, answer)
+            let mut slice = self
+                .read_records(hosted, *id, range, max_bytes, response)
                 .await?;
+
             if position.isolation == Isolation::Committed
                 && state.has_markers
-                && !read.bytes.is_empty()
+                && !slice.bytes.is_empty()
             {
-                let aborted = hosted.reader.aborted(read.from..read.to);
-                // Markers may be gone since the batches were read, and aborted records would look committed (TX-6).
+                let aborted = hosted.reader.aborted(slice.from..slice.to);
+                // A truncation or compaction since the read may have removed markers, and aborted records would then look
+                // committed. Discard what was read in that case (TX-6).
                 if hosted.state().leading != state.leading || hosted.reader.rewrites() != rewrites {
-                    (read.bytes, read.to) = (Bytes::new(), so_far.next);
+                    slice.bytes = Bytes::new();
+                    slice.to = partition_read.next;
                 } else {
-                    so_far.aborted.extend(aborted);
+                    partition_read.aborted.extend(aborted);
                     // Some clients rely on this order.
-                    so_far
+                    partition_read
                         .aborted
                         .sort_by_key(|transaction| transaction.first_offset);
                 }
-                answer.is_complete |= !so_far.aborted.is_empty();
+                response.is_complete |= !partition_read.aborted.is_empty();
             }
+
             // Batches are returned whole and rarely fill the limits exactly. If the log has more records,
             // the next one did not fit, and waiting would not help.
-            answer.is_complete |= read.to < state.end_for(position.isolation);
-            // The partition's own limit leaves room for others.
-            answer.is_full |= read.to == so_far.next && left <= room;
-            if read.to > so_far.next {
-                so_far.next = read.to;
-                let last = Offset::new(read.to.get() - 1);
+            response.is_complete |= slice.to < state.end_for(position.isolation);
+            // If only the partition's own limit was reached, there is still room for other partitions.
+            response.is_full |= slice.to == partition_read.next && response_room <= partition_room;
+            if slice.to > partition_read.next {
+                partition_read.next = slice.to;
+                let last = Offset::new(slice.to.get() - 1);
                 let epoch = || hosted.history.read().epochs.epoch_at(last);
-                so_far.last_epoch = read.bytes.is_empty().then(epoch).flatten();
+                partition_read.last_epoch = slice.bytes.is_empty().then(epoch).flatten();
             }
-            so_far
-                .pieces
-                .extend(Some(read.bytes).filter(|bytes| !bytes.is_empty()));
+
+            if !slice.bytes.is_empty() {
+                partition_read.pieces.push(slice.bytes);
+            }
         }
-        answer.partitions.insert(*id, Ok(so_far));
+        response.partitions.insert(*id, Ok(partition_read));
         Ok(())
     }
 
-    /// Reads up to `wanted` bytes, and reserves memory for them. The first read of an answer returns at
-    /// least one batch; later ones only what fits.
+    /// Reads up to `max_bytes` and reserves memory for them. The first read of a response returns at least one batch, and
+    /// later reads return only what fits.
     async fn read_records(
         &self,
         hosted: &Arc<HostedReplica>,
         id: TopicPartition,
-        range: (Offset, Offset),
-        wanted: usize,
-        answer: &mut Answer,
+        range: Range<Offset>,
+        max_bytes: usize,
+        response: &mut Response,
     ) -> Result<LogSlice, FetchError> {
         let inner = &self.broker.inner;
         let budget = &self.budget;
-        let (metrics, mailbox) = (&inner.fetch_metrics, &inner.mailbox);
-        let until = answer.repairs_until.filter(|_| answer.bytes == 0);
-        let read = |max_bytes| read(hosted, metrics, mailbox, id, range, max_bytes, until);
-        if answer.bytes > 0 {
-            let granted = budget.grow(&mut answer.memory, wanted);
-            let records = if granted > 0 {
-                Some(read(granted).await?)
+        let until = if response.bytes == 0 {
+            response.repairs_until
+        } else {
+            None
+        };
+        let read = |limit| {
+            read(
+                hosted,
+                &inner.fetch_metrics,
+                &inner.mailbox,
+                id,
+                range.clone(),
+                limit,
+                until,
+            )
+        };
+
+        if response.bytes > 0 {
+            let granted_bytes = budget.grow(&mut response.memory, max_bytes);
+            let records = if granted_bytes > 0 {
+                Some(read(granted_bytes).await?)
             } else {
                 None
             };
-            let nothing = LogSlice {
-                from: range.0,
-                to: range.0,
+            let empty = LogSlice {
+                from: range.start,
+                to: range.start,
                 bytes: Bytes::new(),
             };
             let slice = records
-                .filter(|slice| slice.bytes.len() <= granted)
-                .unwrap_or(nothing);
-            answer.bytes += slice.bytes.len();
-            shrink(&mut answer.memory, answer.bytes);
+                .filter(|slice| slice.bytes.len() <= granted_bytes)
+                .unwrap_or(empty);
+            response.bytes += slice.bytes.len();
+            shrink(&mut response.memory, response.bytes);
             return Ok(slice);
         }
-        let (granted, mut permit) = budget.reserve(wanted, self.holder).await?;
-        let mut slice = read(granted).await?;
+
+        let (granted_bytes, mut permit) = budget.reserve(max_bytes, self.holder).await?;
+        let mut slice = read(granted_bytes).await?;
         let size = slice.bytes.len();
-        if size > granted && self.holder != Holder::ReservedStream {
-            // The first batch is larger than the granted memory. If it has to wait for more, its bytes
-            // are dropped and read again.
+        if size > granted_bytes && self.holder != Holder::ReservedStream {
+            // The first batch is larger than the granted memory. If more is not available right away, drop the batch while
+            // waiting, and read it again.
             drop(permit.take());
             permit = budget.try_reserve_exact(size);
             if permit.is_none() {
@@ -376,26 +407,28 @@ impl FetchSet {
                 slice = read(size).await?;
             }
         }
-        answer.bytes = slice.bytes.len();
-        shrink(&mut permit, answer.bytes);
-        answer.memory = permit;
+
+        response.bytes = slice.bytes.len();
+        shrink(&mut permit, response.bytes);
+        response.memory = permit;
         Ok(slice)
     }
 
-    /// The results of all partitions, also of those without records.
-    fn finish(&self, mut answer: Answer) -> FetchedSet {
+    /// Collects the results of all partitions, including those without records.
+    fn finish(&self, mut response: Response) -> FetchedSet {
         let is_silent = || self.broker.silence() > self.broker.inner.session_timeout;
-        let cut_off = answer.bytes == 0 && !answer.is_complete && is_silent();
+        let is_cut_off = answer.bytes == 0 && !answer.is_complete && is_silent();
         let result = |id: &TopicPartition| {
             let fetched = match answer.partitions.remove(id) {
                 Some(Err(error)) => Err(error),
                 // There may be a new leader with more records (R6).
-                _ if cut_off => Err(FetchError::ControllerSilent),
+                _ if is_cut_off => Err(FetchError::ControllerSilent),
                 Some(Ok(read)) => Ok(read.into_fetched()),
                 None => self.without_records(id),
             };
             (*id, fetched)
         };
+
         let partitions = self.partitions.keys().map(result).collect();
         let memory = answer.memory;
         FetchedSet { partitions, memory }
@@ -412,7 +445,7 @@ impl Drop for FetchSet {
 }
 
 impl Read {
-    fn nothing(state: ReadView, next: Offset) -> Self {
+    fn empty(state: ReadView, next: Offset) -> Self {
         Self {
             state,
             pieces: Vec::new(),
@@ -428,13 +461,14 @@ impl Read {
             0 | 1 => self.pieces.pop().unwrap_or_default(),
             _ => {
                 let size = self.pieces.iter().map(Bytes::len).sum();
-                let mut joined = BytesMut::with_capacity(size);
+                let mut buffer = BytesMut::with_capacity(size);
                 self.pieces
                     .iter()
-                    .for_each(|piece| joined.extend_from_slice(piece));
-                joined.freeze()
+                    .for_each(|piece| buffer.extend_from_slice(piece));
+                buffer.freeze()
             }
         };
+
         Fetched {
             bytes,
             next: self.next,

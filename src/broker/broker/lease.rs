@@ -1,5 +1,5 @@
-//! The lease that writes with `acks=0/1` need (M29). Without it, a leader that was replaced because of its silence would
-//! acknowledge records that its successor never sees.
+//! The lease that writes with `acks=0` or `acks=1` require (M29). Without it, a leader that was replaced for missing its
+//! pulses could acknowledge records that its successor will never have.
 
 use std::time::Duration;
 
@@ -9,34 +9,37 @@ use tokio::time::sleep;
 
 use super::Broker;
 
-/// How often a write that waits for the lease looks at it again.
+/// The polling interval while a write waits for the lease.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
-/// This broker leads a partition at this epoch, and silence cannot have ended that before this time.
+/// Proof that this broker leads a partition at `epoch`, and cannot be replaced for missed pulses before `until`.
 pub(super) struct Lease {
     pub(super) epoch: LeaderEpoch,
     pub(super) until: Duration,
 }
 
 impl Broker {
-    /// Waits for the lease until `deadline`. Writes wait for a session at most, counted from the first one that had to.
+    /// Waits for the lease until `deadline`. Writes stop waiting one session timeout after the first of them found the
+    /// lease missing.
     pub(super) async fn wait_for_lease(
         &self,
         partition: &TopicPartition,
         deadline: Duration,
     ) -> Result<Lease, ProduceError> {
-        let (inner, session) = (&self.inner, self.inner.session_timeout);
+        let inner = &self.inner;
+        let session = inner.session_timeout;
         loop {
-            // In this order, the image is at least as new as the one that the controller's answer required.
+            // Read the contact before the image, so that the image is at least as new as the controller's response.
             let contact = inner.contact.last();
             let (until, now) = inner
                 .quorum
                 .with_pulses(|pulses, now| (pulses.leased_until(contact), now));
             let image = inner.quorum.image();
-            let led = image
+            let registration = image
                 .partition(partition)
-                .filter(|known| known.leader == Some(inner.node));
-            let epoch = led.ok_or(ProduceError::NotLeader)?.leader_epoch;
+                .filter(|registration| registration.leader == Some(inner.node));
+            let epoch = registration.ok_or(ProduceError::NotLeader)?.leader_epoch;
+
             if now <= until {
                 *inner.without_lease.lock() = None;
                 return Ok(Lease { epoch, until });
@@ -44,12 +47,15 @@ impl Broker {
             if now > contact + session {
                 return Err(ProduceError::ControllerSilent);
             }
+
             let since = {
-                let mut missing = inner.without_lease.lock();
-                let ongoing = missing.take().filter(|times| now <= times.end + session);
-                missing
-                    .insert(ongoing.map_or(now, |times| times.start)..now)
-                    .start
+                let mut without_lease = inner.without_lease.lock();
+                let start = match without_lease.take() {
+                    Some(period) if now <= period.end + session => period.start,
+                    _ => now,
+                };
+                *without_lease = Some(start..now);
+                start
             };
             if now > deadline.min(since + session) {
                 return Err(ProduceError::NoLease);

@@ -1,4 +1,5 @@
-//! Produce requests on their way to the replica loop: memory, a look at the records, the topic's codec, and the wait for the answer.
+//! The path of a produce request to the replica loop: reserving memory, validating the records, recompressing them with
+//! the topic's codec, and waiting for the response.
 
 use std::time::Duration;
 
@@ -17,47 +18,60 @@ use crate::clock::Clock;
 use crate::mailbox::Mail;
 use crate::metrics::count_error;
 
-/// The most bytes that the records of a batch may have uncompressed, if it is to be recompressed.
+/// The maximum uncompressed size of a batch that is recompressed.
 const DECOMPRESSED_MAX: usize = 64 << 20;
-/// The same if its records are only checked: as much as consumers decompress.
-const CHECKED_MAX: usize = 256 << 20;
-/// Larger records are checked on a thread of their own. This takes a few milliseconds.
-const CHECKED_AT_ONCE: usize = 4 << 20;
-/// The leader answers a produce at its timeout. If no answer has come this long after it, the replica loop is
+/// The maximum uncompressed size of a batch that is only validated. Consumers have the same limit.
+const VALIDATED_MAX: usize = 256 << 20;
+/// The maximum uncompressed size that is validated inline, which takes a few milliseconds. Larger batches are validated
+/// on a blocking thread.
+const VALIDATED_INLINE_MAX: usize = 4 << 20;
+/// The leader responds to a produce request by its timeout. If there is no response this much later, the replica loop is
 /// blocked.
 const ANSWER_GRACE: Duration = Duration::from_millis(500);
 
-/// A produce that is queued for the leader.
+/// A produce request that has been queued for the leader.
 pub struct PendingProduce {
     answer: oneshot::Receiver<Result<Produced, ProduceError>>,
-    /// The leader has answered by then, unless it is blocked.
+    /// The time by which the leader will have responded, unless it is blocked.
     until: Instant,
     broker: Broker,
-    /// The lease under which a write with `acks=1` was queued: its partition, its end, and the write's deadline.
-    lease: Option<(TopicPartition, Duration, Duration)>,
+    /// Set for a write with `acks=1`.
+    lease: Option<WriteLease>,
     invalid_records: Vec<InvalidRecord>,
 }
 
+/// The lease under which a write was queued.
+struct WriteLease {
+    partition: TopicPartition,
+    expires_at: Duration,
+    /// The write's deadline, which limits the wait for a renewal.
+    deadline: Duration,
+}
+
 impl PendingProduce {
-    /// The records to blame if the answer is [`ProduceError::InvalidRecord`] or [`ProduceError::InvalidTimestamp`] (KIP-467).
-    /// Empty if the batch as a whole is malformed.
+    /// The offending records if the result is [`ProduceError::InvalidRecord`] or [`ProduceError::InvalidTimestamp`]
+    /// (KIP-467). Empty if the batch as a whole is malformed.
     pub fn take_invalid_records(&mut self) -> Vec<InvalidRecord> {
         std::mem::take(&mut self.invalid_records)
     }
 
-    /// Waits for the answer, not much longer than the call's timeout.
+    /// Waits for the response, for at most slightly longer than the call's timeout.
     ///
     /// # Errors
     /// [`ProduceError`]; [`ProduceError::LeadershipLost`] if the broker stops meanwhile.
     pub async fn wait(self) -> Result<Produced, ProduceError> {
         let answer = self.broker.unless_blocked(self.until, self.answer).await?;
         let produced = answer.unwrap_or(Err(ProduceError::LeadershipLost))?;
-        // The process may have stood still with the batch in its queue (M29).
-        if let Some((partition, ends, deadline)) = self.lease
-            && self.broker.inner.clock.now() > ends
+
+        // The process may have been paused with the batch in its queue until after the lease expired (M29).
+        if let Some(lease) = self.lease
+            && self.broker.inner.clock.now() > lease.expires_at
         {
-            let renewed = self.broker.wait_for_lease(&partition, deadline).await;
-            if !renewed.is_ok_and(|lease| lease.epoch == produced.leader_epoch) {
+            let renewal = self
+                .broker
+                .wait_for_lease(&lease.partition, lease.deadline)
+                .await;
+            if !renewal.is_ok_and(|lease| lease.epoch == produced.leader_epoch) {
                 return Err(ProduceError::LeadershipLost);
             }
         }
@@ -66,24 +80,24 @@ impl PendingProduce {
 }
 
 impl Broker {
-    /// Reserves memory for a produce of `size` bytes that this node appends or forwards. Hold the permit
-    /// until the produce is answered. A tenant gets at most its share of the memory, and waits behind no other (SEC-31).
+    /// Reserves memory for a batch of `size` bytes that this node appends or forwards. Hold the permit until the response.
+    /// A tenant gets at most its share of the memory, and never waits behind another tenant (SEC-31).
     ///
     /// # Errors
-    /// [`ProduceError::Throttled`] if no memory is free within `patience`, or if too many bytes wait for
-    /// it already.
+    /// [`ProduceError::Throttled`] if no memory becomes free within `max_wait`, or if too many bytes are already waiting.
     pub async fn reserve_produce_memory(
         &self,
         tenant: &Tenant,
         size: usize,
-        patience: Duration,
+        max_wait: Duration,
         accounted_by: AccountedBy,
     ) -> Result<SharedPermit, ProduceError> {
         let inner = &self.inner;
         if let Some(permit) = inner.produce_memory.try_acquire(tenant, size) {
             return Ok(permit);
         }
-        let refused = |error| {
+
+        let reject = |error| {
             count_error(&error);
             Err(error)
         };
@@ -91,37 +105,39 @@ impl Broker {
             AccountedBy::Connection => None,
             AccountedBy::Broker => match inner.produce_waiting.try_acquire(tenant, size) {
                 Some(waiting) => Some(waiting),
-                None => return refused(ProduceError::Throttled),
+                None => return reject(ProduceError::Throttled),
             },
         };
-        let begun = inner.clock.now();
-        let acquiring = inner.produce_memory.acquire(tenant, size);
-        let memory = timeout(patience, acquiring).await;
-        let waited = inner.clock.now().saturating_sub(begun);
-        inner.memory_wait.record(waited.as_secs_f64());
+
+        let start = inner.clock.now();
+        let acquire = inner.produce_memory.acquire(tenant, size);
+        let memory = timeout(max_wait, acquire).await;
+        let wait_time = inner.clock.now().saturating_sub(start);
+        inner.memory_wait.record(wait_time.as_secs_f64());
+
         match memory {
             Ok(permit) => Ok(permit),
-            Err(_elapsed) => refused(ProduceError::Throttled),
+            Err(_elapsed) => reject(ProduceError::Throttled),
         }
     }
 
-    /// Waits before a request with batches of this size is appended here, if the disk is almost full: at most a second.
+    /// Throttles a request with `bytes` of batches for up to a second if the disk is almost full.
     pub async fn wait_for_disk(&self, bytes: usize) {
         self.inner.disk_pressure.wait(bytes).await;
     }
 
-    /// Queues a batch for the partition's leader on this node. Batches keep their order if one task
-    /// awaits each call before it makes the next. `memory` is the memory reserved for the batch. The answer
-    /// comes within the call's timeout (R3).
+    /// Queues a batch for the partition's leader on this node. Batches keep their order if one task awaits each call
+    /// before it makes the next. `memory` is the batch's reservation. The response arrives within the call's timeout (R3).
     pub async fn submit(&self, mut call: ProduceCall, memory: SharedPermit) -> PendingProduce {
         let inner = &self.inner;
-        let (answer, pending) = oneshot::channel();
+        let (answer, receiver) = oneshot::channel();
         let deadline = inner.clock.now() + call.timeout;
         let until = Instant::now() + call.timeout + ANSWER_GRACE;
+
         let mut lease = None;
         let mut invalid_records = Vec::new();
-        let prepared = async {
-            let ready = self
+        let preparation = async {
+            let batch_and_memory = self
                 .prepare(
                     &call.partition,
                     call.batch,
@@ -131,13 +147,19 @@ impl Broker {
                 )
                 .await?;
             if call.acks != Acks::All {
-                let held = self.wait_for_lease(&call.partition, deadline).await?;
-                lease =
-                    (call.acks == Acks::Leader).then_some((call.partition, held.until, deadline));
+                let expires_at = self.wait_for_lease(&call.partition, deadline).await?.until;
+                if call.acks == Acks::Leader {
+                    lease = Some(WriteLease {
+                        partition: call.partition,
+                        expires_at,
+                        deadline,
+                    });
+                }
             }
-            Ok(ready)
+            Ok(batch_and_memory)
         };
-        match prepared.await {
+
+        match preparation.await {
             Ok((batch, permit)) => {
                 call.batch = batch;
                 let mail = Mail::Produce {
@@ -156,8 +178,9 @@ impl Broker {
                 let _gone = answer.send(Err(error));
             }
         }
+
         PendingProduce {
-            answer: pending,
+            answer: receiver,
             until,
             broker: self.clone(),
             lease,
@@ -165,31 +188,33 @@ impl Broker {
         }
     }
 
-    /// Checks the records of a batch, and corrects the batch's highest timestamp. Recompresses it if the topic's
-    /// `compression.type` names another codec, and reserves more memory if the batch has grown.
+    /// Validates the records of a batch and corrects its maximum timestamp. If the topic's `compression.type` names another
+    /// codec, recompresses the batch and reserves more memory if it has grown.
     async fn prepare(
         &self,
         partition: &TopicPartition,
-        received: Batch,
-        held: SharedPermit,
+        batch: Batch,
+        memory: SharedPermit,
         deadline: Duration,
         invalid_records: &mut Vec<InvalidRecord>,
     ) -> Result<(Batch, SharedPermit), ProduceError> {
-        let (batch, found) = self.check_records(received).await?;
+        let (batch, summary) = self.check_records(batch).await?;
         let image = self.inner.quorum.image();
         let Some(topic) = image.topic(partition.topic_id) else {
-            return Ok((batch, held));
+            return Ok((batch, memory));
         };
+
         let limit = topic.settings.max_message_bytes;
-        self.check_for_topic(&batch, found, &topic.settings, invalid_records)
+        self.check_for_topic(&batch, summary, &topic.settings, invalid_records)
             .await?;
         let codec = topic
             .settings
             .compression
             .unwrap_or(batch.header().compression);
         if codec == batch.header().compression {
-            return Ok((batch, held));
+            return Ok((batch, memory));
         }
+
         let level = topic.settings.compression_level();
         let recompress = move || batch.recompressed(codec, level, DECOMPRESSED_MAX);
         let batch = self.run_blocking(recompress).await?;
@@ -197,21 +222,23 @@ impl Broker {
         if size > limit as usize {
             return Err(ProduceError::TooLarge { size, limit });
         }
+
         let inner = &self.inner;
-        let tenant = held.tenant().clone();
-        let permit = match grow(held, size) {
+        let tenant = memory.tenant().clone();
+        let permit = match grow(memory, size) {
             Some(permit) => permit,
             None => {
-                let patience = deadline.saturating_sub(inner.clock.now());
-                self.reserve_produce_memory(&tenant, size, patience, AccountedBy::Broker)
+                let max_wait = deadline.saturating_sub(inner.clock.now());
+                self.reserve_produce_memory(&tenant, size, max_wait, AccountedBy::Broker)
                     .await?
             }
         };
         Ok((batch, permit))
     }
 
-    /// Refuses a batch with records that are too old or lack a key that the topic needs. Lists these records, and those with
-    /// a timestamp too far in the future. The leader refuses the latter, because it acknowledges a duplicate whatever its time.
+    /// Rejects a batch whose records are too old or lack a key that the topic requires, and lists those records. Records
+    /// with a timestamp too far in the future are listed too, but rejecting them is left to the leader, which must
+    /// acknowledge a duplicate regardless of its timestamp.
     async fn check_for_topic(
         &self,
         batch: &Batch,
@@ -246,7 +273,7 @@ impl Broker {
         };
         let batch = batch.clone();
         let list = move || batch.invalid_records(DECOMPRESSED_MAX, find_defect);
-        // The answer does not depend on the list, so a batch that is too large to decompress gets none.
+        // The list is optional, so it stays empty for a batch that is too large to decompress.
         *invalid_records = self.run_blocking(list).await.unwrap_or_default();
 
         // As in Kafka, an invalid timestamp determines the error code.
@@ -259,34 +286,33 @@ impl Broker {
         Ok(())
     }
 
-    async fn check_records(&self, received: Batch) -> Result<(Batch, RecordSummary), ProduceError> {
-        let (batch, found) = match received.check_records(CHECKED_AT_ONCE) {
+    async fn check_records(&self, batch: Batch) -> Result<(Batch, RecordSummary), ProduceError> {
+        let (summary, batch) = match batch.check_records(VALIDATED_INLINE_MAX) {
             Err(BatchError::TooLarge { .. }) => {
-                let check = move || Ok((received.check_records(CHECKED_MAX)?, received));
-                let (found, batch) = self.run_blocking(check).await?;
-                (batch, found)
+                let check = move || Ok((batch.check_records(VALIDATED_MAX)?, batch));
+                self.run_blocking(check).await?
             }
-            found => (received, found.map_err(|error| invalid(&error))?),
+            result => (result.map_err(|error| invalid(&error))?, batch),
         };
-        Ok((batch.with_max_timestamp(found.max_timestamp), found))
+        Ok((batch.with_max_timestamp(summary.max_timestamp), summary))
     }
 
-    /// Runs what would keep the other tasks of this thread waiting. Only a few batches take up time and memory at once.
+    /// Runs CPU-intensive work on a blocking thread. Only a few batches are processed at once, which bounds the memory.
     async fn run_blocking<T: Send + 'static>(
         &self,
         run: impl FnOnce() -> Result<T, BatchError> + Send + 'static,
     ) -> Result<T, ProduceError> {
-        let done = self
+        let result = self
             .inner
             .recompressions
             .run(run)
             .await
             .map_err(|_panicked| ProduceError::LeadershipLost)?;
-        done.map_err(|error| invalid(&error))
+        result.map_err(|error| invalid(&error))
     }
 }
 
-/// Refuses a batch whose oldest record is older than `message.timestamp.before.max.ms` allows (KIP-937).
+/// Rejects a batch whose oldest record is older than `message.timestamp.before.max.ms` allows (KIP-937).
 fn check_age(
     settings: &TopicSettings,
     now: Timestamp,
@@ -310,8 +336,8 @@ fn invalid(error: &BatchError) -> ProduceError {
     ProduceError::InvalidRecord(error.to_string())
 }
 
-/// Grows a permit to `size` bytes. If the memory is not free, releases the permit and returns `None`:
-/// two produces that each keep memory while they wait for more would block each other.
+/// Grows a permit to `size` bytes. If the memory is not free, releases the permit and returns `None`, because two
+/// requests that each hold memory while they wait for more could deadlock.
 fn grow(mut permit: SharedPermit, size: usize) -> Option<SharedPermit> {
     let missing = size.saturating_sub(permit.units());
     permit.try_grow(missing).then_some(permit)

@@ -1,4 +1,4 @@
-//! Puts a broker together and starts its threads and tasks.
+//! Assembles a broker and starts its threads and tasks.
 
 use std::panic::resume_unwind;
 use std::sync::Arc;
@@ -35,9 +35,9 @@ use crate::totals::TotalCounters;
 use crate::transaction_changes::TransactionChanges;
 use crate::transport::{ControllerLink, ReplicationTransport};
 
-/// Batches that may be recompressed at the same time.
+/// The maximum number of batches that are recompressed concurrently.
 const MAX_RECOMPRESSIONS: usize = 4;
-/// Timestamp lookups that may run at the same time: each may decompress a batch.
+/// The maximum number of concurrent timestamp lookups, each of which may decompress a batch.
 const MAX_TIMESTAMP_LOOKUPS: usize = 4;
 
 impl Broker {
@@ -67,6 +67,7 @@ impl Broker {
         let lost_leaders = links.lost.clone();
         let totals = Arc::<TotalCounters>::default();
         let transaction_changes = TransactionChanges::new(quorum.clone(), runtime.clone());
+
         let parts = ReplicaLoopParts {
             transaction_changes: Arc::clone(&transaction_changes),
             totals: Arc::clone(&totals),
@@ -84,11 +85,12 @@ impl Broker {
             progress: progress.clone(),
         };
         let (replica_loop, recovery) = start_replica_loop(parts, inbox)?;
-        let (failed, failure) = watch::channel(None);
-        let (epoch, epoch_seen) = watch::channel(None);
-        let (wants_shutdown, shutdown_wanted) = watch::channel(false);
-        let (may_stop, released) = watch::channel(false);
-        let (stays_fenced, fenced_because) = watch::channel(None);
+
+        let (failure_sender, failure) = watch::channel(None);
+        let (epoch, epoch_receiver) = watch::channel(None);
+        let (wants_shutdown, shutdown_receiver) = watch::channel(false);
+        let (may_stop, may_stop_receiver) = watch::channel(false);
+        let (stays_fenced, fenced_receiver) = watch::channel(None);
         let lifecycle = Lifecycle {
             registration: registration(&config, &directory),
             directory: Arc::clone(&directory),
@@ -100,11 +102,12 @@ impl Broker {
             progress: progress.clone(),
             cancel: cancel.clone(),
             epoch,
-            wants_shutdown: shutdown_wanted,
+            wants_shutdown: shutdown_receiver,
             may_stop,
             stays_fenced,
             config: config.lifecycle.clone(),
         };
+
         let scrubber = Scrubber {
             config: config.scrub,
             hosted: hosted.clone(),
@@ -112,29 +115,34 @@ impl Broker {
             mailbox: mailbox.clone(),
             cancel: cancel.clone(),
         };
-        let live = async move {
+
+        let run_lifecycle = async move {
             match recovery.await {
                 Ok(Ok(damaged)) => {
                     tokio::join!(lifecycle.run(damaged), scrubber.run());
                 }
                 Ok(Err(error)) => {
-                    failed.send_replace(Some(error.to_string()));
+                    failure_sender.send_replace(Some(error.to_string()));
                 }
                 Err(_panicked) => {
                     let why = "the thread that recovers the logs panicked";
-                    failed.send_replace(Some(why.to_owned()));
+                    failure_sender.send_replace(Some(why.to_owned()));
                 }
             }
         };
+
         let (groups, runner, inbox) =
             Groups::new(quorum.clone(), clock, contact.clone(), config.groups);
         let run_groups = runner.run(inbox, cancel.clone());
         let stalls = progress
             .clone()
             .log_stalls(config.lifecycle.session_timeout);
-        let until = cancel.clone();
-        let (seen, mail, stop) = (epoch_seen.clone(), mailbox.clone(), cancel.clone());
-        let metadata = follow_metadata(quorum.clone(), seen, mail, stop);
+        let metadata = follow_metadata(
+            quorum.clone(),
+            epoch_receiver.clone(),
+            mailbox.clone(),
+            cancel.clone(),
+        );
         let disk_pressure = Arc::<DiskPressure>::default();
         let watch = watch_space(
             quorum.clone(),
@@ -142,18 +150,14 @@ impl Broker {
             Arc::clone(&directory),
             Arc::clone(&disk_pressure),
         );
-        let watching = cancel.clone();
         let tasks = vec![
-            tokio::spawn(async move {
-                watching.run_until_cancelled(watch).await;
-            }),
-            tokio::spawn(async move {
-                until.run_until_cancelled(stalls).await;
-            }),
+            spawn_until_cancelled(cancel.clone(), watch),
+            spawn_until_cancelled(cancel.clone(), stalls),
             tokio::spawn(run_groups.instrument(info_span!("groups"))),
-            tokio::spawn(live.instrument(info_span!("lifecycle"))),
+            tokio::spawn(run_lifecycle.instrument(info_span!("lifecycle"))),
             tokio::spawn(metadata.instrument(info_span!("metadata"))),
         ];
+
         Ok(Self {
             inner: Arc::new(BrokerInner {
                 incarnation: directory.incarnation(),
@@ -181,10 +185,10 @@ impl Broker {
                 recompressions: WorkQueue::new(MAX_RECOMPRESSIONS),
                 disk_pressure,
                 next_stream: AtomicU64::new(1),
-                epoch: epoch_seen,
+                epoch: epoch_receiver,
                 wants_shutdown,
-                may_stop: released,
-                stays_fenced: fenced_because,
+                may_stop: may_stop_receiver,
+                stays_fenced: fenced_receiver,
                 failure,
                 cancel,
                 replica_loop: Mutex::new(Some(replica_loop)),
@@ -194,7 +198,16 @@ impl Broker {
     }
 }
 
-/// The damaged replicas, once the logs are recovered.
+fn spawn_until_cancelled(
+    cancel: CancellationToken,
+    task: impl Future<Output = ()> + Send + 'static,
+) -> tokio::task::JoinHandle<()> {
+    tokio::spawn(async move {
+        cancel.run_until_cancelled(task).await;
+    })
+}
+
+/// Delivers the damaged replicas once the logs are recovered.
 type Recovery = oneshot::Receiver<Result<Vec<DamagedReplica>, BrokerError>>;
 
 /// Starts the thread that recovers the logs and then runs the replica loop.
@@ -203,34 +216,36 @@ fn start_replica_loop(
     inbox: Inbox,
 ) -> io::Result<(thread::JoinHandle<()>, Recovery)> {
     let progress = parts.progress.clone();
-    let (recovered, recovery) = oneshot::channel();
+    let (sender, recovery) = oneshot::channel();
     let run = move || {
-        let built = Builder::new_current_thread().enable_all().build();
-        let started = built.map_err(BrokerError::from);
-        match started.and_then(|runtime| Ok((runtime, ReplicaLoop::recover(parts)?))) {
+        let runtime = Builder::new_current_thread().enable_all().build();
+        let runtime = runtime.map_err(BrokerError::from);
+        match runtime.and_then(|runtime| Ok((runtime, ReplicaLoop::recover(parts)?))) {
             Ok((runtime, (replica_loop, damaged))) => {
                 progress.set_replica_loop_runtime(runtime.handle().clone());
-                let _gone = recovered.send(Ok(damaged));
-                // As a task: whatever wakes the future of `block_on` makes a system call, even on this thread.
-                let ended = runtime.block_on(runtime.spawn(replica_loop.run(inbox)));
-                // The lookup of a host may still block.
+                let _gone = sender.send(Ok(damaged));
+                // Run the loop as a task, because waking the future of `block_on` costs a system call even on this thread.
+                let result = runtime.block_on(runtime.spawn(replica_loop.run(inbox)));
+                // Do not wait for blocking tasks: a DNS lookup may still be running.
                 runtime.shutdown_background();
-                if let Err(error) = ended {
+                if let Err(error) = result {
                     resume_unwind(error.into_panic());
                 }
             }
             Err(error) => {
-                let _gone = recovered.send(Err(error));
+                let _gone = sender.send(Err(error));
             }
         }
     };
-    let named = thread::Builder::new().name("quorate-plane".to_owned());
-    Ok((named.spawn(run)?, recovery))
+
+    let builder = thread::Builder::new().name("quorate-plane".to_owned());
+    Ok((builder.spawn(run)?, recovery))
 }
 
 /// The registration of this process. The damaged replicas are added when the logs are recovered.
 fn registration(config: &BrokerConfig, directory: &DataDirectory) -> RegisterBroker {
-    let (id, incarnation) = (directory.directory_id(), directory.incarnation());
+    let id = directory.directory_id();
+    let incarnation = directory.incarnation();
     RegisterBroker {
         boot: directory.boot_id(),
         clean_epoch: directory.clean_epoch(),
@@ -245,8 +260,8 @@ fn registration(config: &BrokerConfig, directory: &DataDirectory) -> RegisterBro
     }
 }
 
-/// Sends the replica loop each new metadata image, and this broker's epoch once it is registered. The replica loop
-/// compares each image with the last one it got, so it misses nothing if images are skipped under load.
+/// Sends the replica loop each new metadata image, and this broker's epoch once it is registered. Images may be skipped
+/// under load; the loop misses nothing, because it compares each image with the last one that it received.
 async fn follow_metadata(
     quorum: QuorumHandle,
     mut epoch: watch::Receiver<Option<BrokerEpoch>>,
@@ -255,22 +270,23 @@ async fn follow_metadata(
 ) {
     let mut images = quorum.images();
     let follow = async {
-        let mut registered = false;
+        let mut is_registered = false;
         loop {
             let image = images.borrow_and_update().clone();
             if !mailbox.send(Mail::Image(image)).await {
                 return;
             }
+
             tokio::select! {
                 changed = images.changed() => if changed.is_err() { return },
-                changed = epoch.changed(), if !registered => {
+                changed = epoch.changed(), if !is_registered => {
                     if changed.is_err() {
                         return;
                     }
                     let current = *epoch.borrow_and_update();
-                    if let Some(known) = current {
-                        registered = true;
-                        if !mailbox.send(Mail::Registered(known)).await {
+                    if let Some(broker_epoch) = current {
+                        is_registered = true;
+                        if !mailbox.send(Mail::Registered(broker_epoch)).await {
                             return;
                         }
                     }

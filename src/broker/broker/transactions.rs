@@ -1,4 +1,4 @@
-//! What the gateway asks a broker about transactions.
+//! The broker's API for changing and inspecting transactions.
 
 use std::cmp::Reverse;
 
@@ -13,12 +13,12 @@ use super::Broker;
 use crate::calls::{FetchError, PartitionTransaction};
 use crate::mailbox::{Inspection, Mail};
 
-/// The most open transactions that a node lists.
+/// The maximum number of open transactions that a node lists.
 const MAX_LISTED: usize = 10_000;
 
 impl Broker {
-    /// Proposes a change of a transaction. When it has a result, this node's image shows it. `None` if the quorum has not
-    /// decided in 10 s; it may still do so.
+    /// Proposes a change to a transaction. When a result is returned, this node's image reflects it. Returns `None` if the
+    /// quorum has not decided within 10 s, in which case the change may still be applied.
     #[boxed]
     pub async fn change_transaction(
         &self,
@@ -28,28 +28,28 @@ impl Broker {
         self.inner.transaction_changes.propose(change, tenant).await
     }
 
-    /// Lets the replica loop answer a question. `None` if it is blocked or has stopped.
+    /// Sends a query to the replica loop. Returns `None` if the loop is blocked or has stopped.
     async fn inspect<T>(
         &self,
-        ask: impl FnOnce(oneshot::Sender<Option<T>>) -> Inspection,
+        build: impl FnOnce(oneshot::Sender<Option<T>>) -> Inspection,
     ) -> Option<T> {
-        let (answer, received) = oneshot::channel();
-        let inspection = ask(answer);
-        let asked = async {
+        let (answer, receiver) = oneshot::channel();
+        let inspection = build(answer);
+        let request = async {
             self.inner.mailbox.send(Mail::Inspect(inspection)).await;
-            received.await.ok()?
+            receiver.await.ok()?
         };
-        timeout(self.inner.session_timeout, asked).await.ok()?
+        timeout(self.inner.session_timeout, request).await.ok()?
     }
 
-    /// The open transactions of the partitions that this node leads: the oldest 10,000, the oldest first. `None` if the
+    /// The open transactions of the partitions that this node leads, oldest first and at most 10,000. Returns `None` if the
     /// broker is blocked or has stopped.
     #[boxed]
     pub async fn open_transactions(&self) -> Option<Vec<PartitionTransaction>> {
-        let mut all = self.inspect(Inspection::OpenTransactions).await?;
-        all.sort_by_key(|open| Reverse(open.age));
-        all.truncate(MAX_LISTED);
-        Some(all)
+        let mut transactions = self.inspect(Inspection::OpenTransactions).await?;
+        transactions.sort_by_key(|transaction| Reverse(transaction.age));
+        transactions.truncate(MAX_LISTED);
+        Some(transactions)
     }
 
     /// The idempotent and transactional producers of a partition that this node leads.

@@ -1,6 +1,6 @@
-//! Events that idle replicas learn later. When a broker dies, thousands of replicas lose a stream and get another leader
-//! at once. Those that were written to lately learn it first, so that clients do not wait for the idle ones. An idle
-//! replica learns it in a later turn of the replica loop, or before its next event.
+//! Defers events for idle replicas. When a broker dies, thousands of replicas lose a stream and get a new leader at the
+//! same time. Recently written replicas are notified first, so that clients do not wait for the idle ones. An idle
+//! replica is notified in a later turn of the replica loop, or just before its next event.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -8,10 +8,10 @@ use std::time::Duration;
 use quorate_replication::{Event, LeaderMessage, StreamId};
 use quorate_types::{NodeId, TopicPartition};
 
-/// A replica is idle if it got no records for this long.
+/// A replica is idle if it has received no records for this long.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
 
-/// What has happened to a stream. It may concern any replica.
+/// The opening or closing of a stream, which may concern any replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StreamChange {
     FollowerClosed(StreamId),
@@ -28,7 +28,7 @@ impl StreamChange {
         }
     }
 
-    /// Whether it concerns a replica that follows this leader, or none.
+    /// Whether the change concerns a replica that follows the leader `followed`, or that follows no one.
     pub(crate) fn concerns(self, followed: Option<NodeId>) -> bool {
         match self {
             Self::FollowerClosed(_) => true,
@@ -37,20 +37,22 @@ impl StreamChange {
     }
 }
 
-/// What idle replicas have not learned yet. Adding to it costs nothing for each of them.
+/// The events that idle replicas have not received yet. Adding a stream change takes constant time.
 #[derive(Default)]
-pub(crate) struct LateEvents {
-    /// When each busy replica last got records.
+pub(crate) struct DeferredEvents {
+    /// When each busy replica last received records.
     pub(crate) written_at: BTreeMap<TopicPartition, Duration>,
-    /// The changes since the last complete sweep over all replicas began.
+    /// The stream changes since the start of the last completed sweep over all replicas.
     pub(crate) changes: VecDeque<StreamChange>,
-    /// The number of changes before those.
+    /// The number of earlier changes, which every replica has received.
     pub(crate) forgotten: u64,
-    /// The last replica of the running sweep, and the number of changes when the sweep began.
+    /// The last replica that the current sweep has visited, and the number of changes when the sweep started.
     pub(crate) sweep: Option<(TopicPartition, u64)>,
+    /// The earliest time at which to continue sweeping.
     pub(crate) sweeps_from: Duration,
     /// Replicas whose registration has changed.
     pub(crate) views: BTreeSet<TopicPartition>,
+    /// The earliest time at which to deliver `views`.
     pub(crate) views_from: Duration,
 }
 
@@ -70,17 +72,17 @@ pub(crate) fn is_view(event: &Event) -> bool {
     matches!(event, Event::View(_))
 }
 
-impl LateEvents {
+impl DeferredEvents {
     pub(crate) fn on_records(&mut self, partition: TopicPartition, now: Duration) {
         self.written_at.insert(partition, now);
     }
 
-    /// The number of changes of streams so far.
+    /// The total number of stream changes so far.
     pub(crate) fn change_count(&self) -> u64 {
         self.forgotten + self.changes.len() as u64
     }
 
-    /// When the next idle replicas should learn something.
+    /// When the next deferred events are due.
     pub(crate) fn next_at(&self) -> Option<Duration> {
         let sweep = (!self.changes.is_empty()).then_some(self.sweeps_from);
         let views = (!self.views.is_empty()).then_some(self.views_from);
