@@ -120,7 +120,8 @@ mod tests {
     async fn damage_is_reported_once_until_the_replica_loop_has_handled_it() {
         let root = tempfile::tempdir().unwrap();
         let dir = Arc::new(SlowDir::new(OsDir::new(root.path()), Duration::ZERO));
-        let (options, cx) = (LogOptions::default(), RecoveryContext::default());
+        let options = LogOptions::default();
+        let cx = RecoveryContext::default();
         let open = || PartitionLog::open(Arc::clone(&dir), "p", options, cx).unwrap();
         let (mut log, _) = open();
         let mut builder = BatchBuilder::new(Compression::None);

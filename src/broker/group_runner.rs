@@ -374,7 +374,7 @@ async fn propose_changes(
         .await
         .map(|outcomes| outcomes.into_iter().next());
 
-    let refused = match outcome {
+    let refusals = match outcome {
         Ok(Some(Outcome::Judged { refused })) => Some(refused),
         // The whole command was refused, and so was every change in it.
         Ok(Some(Outcome::Refused(refusal))) => {
@@ -388,7 +388,10 @@ async fn propose_changes(
         }
         Ok(_) | Err(_) => None,
     };
-    ProposalOutcome::Changes { ids, refused }
+    ProposalOutcome::Changes {
+        ids,
+        refused: refusals,
+    }
 }
 
 /// Logs the members that join and leave. Only the first few are named.

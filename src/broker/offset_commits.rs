@@ -168,8 +168,8 @@ fn refuse_all(parts: &[ProposedPart], code: ErrorCode) -> Vec<RefusedItem> {
 impl CommitOutcome {
     /// Responds to every caller. `not_coordinator` builds the error for a group that another node coordinates.
     pub(crate) fn answer(self, not_coordinator: impl Fn(&GroupId) -> GroupError) {
-        let refused = match self.outcome {
-            Ok(refused) => refused,
+        let refusals = match self.outcome {
+            Ok(refusals) => refusals,
             Err(_undecided) => {
                 for part in self.parts {
                     let _gone = part.answer.send(Err(GroupError::Undecided));
@@ -179,7 +179,7 @@ impl CommitOutcome {
         };
 
         let mut by_part: BTreeMap<u32, RefusedOffsets> = BTreeMap::new();
-        for RefusedItem { group, item, code } in refused {
+        for RefusedItem { group, item, code } in refusals {
             by_part
                 .entry(group)
                 .or_default()
@@ -187,10 +187,10 @@ impl CommitOutcome {
         }
 
         for (number, part) in (0..).zip(self.parts) {
-            let refused = by_part.remove(&number).unwrap_or_default();
-            let result = match whole_commit_error(&part, &refused, &not_coordinator) {
+            let refusals = by_part.remove(&number).unwrap_or_default();
+            let result = match whole_commit_error(&part, &refusals, &not_coordinator) {
                 Some(error) => Err(error),
-                None => Ok(refused),
+                None => Ok(refusals),
             };
             let _gone = part.answer.send(result);
         }
@@ -200,10 +200,10 @@ impl CommitOutcome {
 /// The error for a commit that was refused as a whole, because of its sender or its coordinator rather than its offsets.
 fn whole_commit_error(
     part: &ProposedPart,
-    refused: &RefusedOffsets,
+    refusals: &RefusedOffsets,
     not_coordinator: impl Fn(&GroupId) -> GroupError,
 ) -> Option<GroupError> {
-    let (_, code) = refused.first()?;
+    let (_, code) = refusals.first()?;
     match code {
         ErrorCode::NotCoordinator => Some(not_coordinator(&part.group)),
         ErrorCode::NonEmptyGroup => Some(GroupError::NonEmpty),

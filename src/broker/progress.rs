@@ -94,9 +94,9 @@ impl Progress {
     /// Describes the progress of log recovery for operators.
     pub(crate) fn recovery(&self) -> String {
         let load = |count: &AtomicUsize| count.load(Ordering::Relaxed);
-        let opened = load(&self.recovery.opened);
-        let all = load(&self.recovery.all);
-        format!("recovering the logs: {opened} of {all} partitions")
+        let open_count = load(&self.recovery.opened);
+        let total = load(&self.recovery.all);
+        format!("recovering the logs: {open_count} of {total} partitions")
     }
 
     /// Whether the node is still recovering its logs.

@@ -43,17 +43,18 @@ fn results_of(
     changes: Vec<IsrChange>,
     outcomes: Result<Vec<Outcome>, ProposeError>,
 ) -> Vec<(TopicPartition, ProposalId, ProposalResult)> {
-    let refused = match outcomes.as_deref() {
+    let refusals = match outcomes.as_deref() {
         Ok([Outcome::Judged { refused }]) => refused.clone(),
         _ => Vec::new(),
     };
+
     let overall_result = result_of(outcomes);
     let mut results: Vec<_> = changes
         .into_iter()
         .map(|(partition, id, _)| (partition, id, overall_result))
         .collect();
 
-    for refusal in refused {
+    for refusal in refusals {
         if let Some((_, _, result)) = results.get_mut(refusal.group as usize) {
             *result = ProposalResult::Refused(refusal.code);
         }

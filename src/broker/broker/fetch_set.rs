@@ -241,16 +241,19 @@ impl FetchSet {
             .map(|last| candidates.range(..=last))
             .into_iter()
             .flatten();
+
         for id in candidates.range((start, Unbounded)).chain(wraparound) {
             let Some(reader) = self.partitions.get(id) else {
                 continue;
             };
+
             let bytes_before = response.bytes;
             if let Err(error) = self.read_partition(id, reader, limits, response).await {
                 response.is_full |= error == FetchError::Throttled;
                 response.partitions.insert(*id, Err(error));
                 response.is_complete = true;
             }
+
             if response.bytes > bytes_before {
                 self.last = Some(*id);
             }

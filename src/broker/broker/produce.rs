@@ -353,13 +353,13 @@ mod tests {
     #[test]
     fn a_larger_batch_gets_more_memory_or_releases_what_it_had() {
         let memory = SharedLimit::new(10);
-        let held = || memory.try_acquire(&Tenant::Privileged, 4).unwrap();
-        let more = grow(held(), 7).unwrap();
+        let acquire = || memory.try_acquire(&Tenant::Privileged, 4).unwrap();
+        let more = grow(acquire(), 7).unwrap();
         assert_eq!(memory.used(), 7);
         drop(more);
-        let same = grow(held(), 2).unwrap();
+        let same = grow(acquire(), 2).unwrap();
         assert_eq!(memory.used(), 4);
-        assert!(grow(held(), 7).is_none());
+        assert!(grow(acquire(), 7).is_none());
         assert_eq!(memory.used(), 4);
         drop(same);
     }
