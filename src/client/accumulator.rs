@@ -12,12 +12,12 @@ use tokio::time::Instant;
 use crate::delivery::{Delivery, DeliveryPromise};
 use crate::producer_types::{ProducerOptions, ProducerRecord};
 
-/// A batch of this size does not wait for `linger`. It still grows while the sender has no room for it.
+/// A batch of this size does not wait for `linger`. It still grows while the sender's window is full.
 const READY_BYTES: usize = 256 << 10;
 
-/// A batch that takes no more records and waits for the sender.
+/// A batch that accepts no more records and waits for the sender.
 pub(crate) struct SealedBatch {
-    /// The sender encodes it: the CRC covers the sequence number.
+    /// The sender encodes the batch, because the CRC covers the sequence number.
     pub(crate) builder: BatchBuilder,
     pub(crate) promise: DeliveryPromise,
     /// When its records fail if they are not delivered.
@@ -26,7 +26,7 @@ pub(crate) struct SealedBatch {
     pub(crate) permit: OwnedSemaphorePermit,
 }
 
-/// A batch that still takes records.
+/// A batch that still accepts records.
 struct OpenBatch {
     builder: BatchBuilder,
     promise: DeliveryPromise,
@@ -63,8 +63,8 @@ impl Accumulator {
         }
     }
 
-    /// Adds a record to the open batch. Returns whether that completed a batch, or another [`READY_BYTES`] of one. `size` is the
-    /// record's share of [`ProducerOptions::buffer_bytes`], which `permit` holds.
+    /// Adds a record to the open batch. Also returns whether that filled a batch or crossed a multiple of [`READY_BYTES`].
+    /// `size` is the record's share of [`ProducerOptions::buffer_bytes`], which `permit` holds.
     pub(crate) fn append(
         &self,
         record: ProducerRecord<'_>,
@@ -74,15 +74,17 @@ impl Accumulator {
         let timestamp = record.timestamp.unwrap_or_else(now);
         let batch_bytes = self.batch_bytes.load(Ordering::Relaxed);
         let mut state = self.state.lock();
-        // A record that would not fit closes the batch first. Otherwise one large record could have
-        // many small ones refused with it.
+
+        // A record that does not fit seals the batch first. Otherwise one oversized record could cause many small ones to
+        // be refused with it.
         let would_overflow = state.open.as_ref().is_some_and(|open| {
             !open.builder.is_empty() && open.builder.size_estimate() + size > batch_bytes
         });
         if would_overflow {
             state.seal(&self.options);
         }
-        let first = state.open.is_none();
+
+        let is_new_batch = state.open.is_none();
         let open = match &mut state.open {
             Some(open) => {
                 open.permit.merge(permit);
@@ -98,6 +100,7 @@ impl Accumulator {
         if would_overflow {
             open.builder.reserve(batch_bytes);
         }
+
         let size_before = open.builder.size_estimate();
         let index = i64::try_from(open.builder.len()).unwrap_or(i64::MAX);
         open.builder
@@ -105,14 +108,15 @@ impl Accumulator {
         let delivery = open.promise.delivery(index);
 
         let size_after = open.builder.size_estimate();
-        let full = size_after >= batch_bytes;
+        let is_full = size_after >= batch_bytes;
         let is_ready =
-            full || would_overflow || size_after / READY_BYTES > size_before / READY_BYTES;
-        if full {
+            is_full || would_overflow || size_after / READY_BYTES > size_before / READY_BYTES;
+        if is_full {
             state.seal(&self.options);
         }
         drop(state);
-        if first || is_ready {
+
+        if is_new_batch || is_ready {
             self.changed.notify_one();
         }
         (delivery, is_ready)
@@ -127,6 +131,7 @@ impl Accumulator {
                 || open.builder.size_estimate() >= READY_BYTES
                 || open.since.elapsed() >= self.options.linger
         });
+
         if state.sealed.is_empty() && is_due {
             state.seal(&self.options);
         }
@@ -137,7 +142,7 @@ impl Accumulator {
     pub(crate) fn linger_end(&self) -> Option<Instant> {
         let state = self.state.lock();
         let open = state.open.as_ref();
-        open.map(|batch| batch.since + self.options.linger)
+        open.map(|open| open.since + self.options.linger)
     }
 
     /// Limits the size of batches from now on.

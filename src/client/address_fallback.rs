@@ -1,10 +1,10 @@
-//! Reaches leaders whose advertised address does not work from here, for example inside a container
-//! network or behind a port mapping. Requests then go to a bootstrap address: to the one at which
-//! that same node has answered, or to any, whose node forwards them.
+//! Reaches leaders whose advertised address is unreachable from this client, for example inside a container network or
+//! behind a port mapping. Requests then go to a bootstrap address: preferably one at which the same node has responded,
+//! otherwise any, whose node forwards them.
 //!
-//! An advertised address that has ever answered is never replaced: if it fails, its node is down.
-//! While a bootstrap address stands in, the client tries the advertised one again now and then,
-//! because its node may only have been down at the first attempt.
+//! An advertised address that has ever responded is never replaced, because a failure then means that its node is down.
+//! While a bootstrap address is used instead, the client periodically retries the advertised one, because its node may
+//! just have been down at the first attempt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,10 +12,10 @@ use std::time::Duration;
 use quorate_types::Endpoint;
 use tokio::time::Instant;
 
-/// How often one request tries an advertised address that has never answered.
+/// The interval at which one request retries an advertised address that has never responded.
 const DIRECT_RETRY: Duration = Duration::from_secs(30);
-/// After a failure, requests that any node can answer go to others first for this long.
-const DOUBTFUL_FOR: Duration = Duration::from_secs(5);
+/// For this long after an address has failed, requests that any node can serve try other addresses first.
+const AVOID_FOR: Duration = Duration::from_secs(5);
 
 /// How a request reaches a leader.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,7 +34,7 @@ pub(crate) enum Route {
 impl Route {
     pub(crate) fn address(&self) -> &Endpoint {
         match self {
-            Self::Direct(to) | Self::ViaBootstrap { via: to, .. } => to,
+            Self::Direct(address) | Self::ViaBootstrap { via: address, .. } => address,
         }
     }
 
@@ -44,64 +44,66 @@ impl Route {
     }
 }
 
-/// Which advertised addresses work from here, and what replaces the others.
+/// Tracks which advertised addresses are reachable from this client, and which addresses replace the others.
 #[derive(Debug, Default)]
 pub(crate) struct AddressFallback {
     /// Advertised addresses that have answered.
     reached: BTreeSet<Endpoint>,
     /// Advertised addresses that have never answered, with the time of the last attempt.
     unreachable: BTreeMap<Endpoint, Instant>,
-    /// Bootstrap addresses at which the node with an advertised address has answered.
+    /// For each advertised address, a bootstrap address at which the same node has responded.
     alternatives: BTreeMap<Endpoint, Endpoint>,
     /// When the last request to an address failed or got no answer, if none has succeeded since.
     failed: BTreeMap<Endpoint, Instant>,
 }
 
 impl AddressFallback {
-    /// Whether another address is the better choice: this one has never answered, has failed lately, or
-    /// is another one of a node that answers at the address that it advertises.
-    pub(crate) fn is_doubtful(&self, address: &Endpoint, now: Instant) -> bool {
-        let is_recent = |at: &Instant| now.saturating_duration_since(*at) < DOUBTFUL_FOR;
+    /// Whether other addresses should be tried first. That is the case if this one has never responded, has failed
+    /// recently, or is an alternative address of a node that also responds at its advertised address.
+    pub(crate) fn should_avoid(&self, address: &Endpoint, now: Instant) -> bool {
+        let is_recent = |at: &Instant| now.saturating_duration_since(*at) < AVOID_FOR;
         let mut alternatives = self.alternatives.iter();
         self.unreachable.contains_key(address)
             || self.failed.get(address).is_some_and(is_recent)
             || alternatives.any(|(node, other)| other == address && self.reached.contains(node))
     }
 
-    /// A request to this address failed, or got no answer in time.
-    pub(crate) fn on_no_answer(&mut self, address: &Endpoint, now: Instant) {
+    /// Records that a request to this address failed or timed out.
+    pub(crate) fn on_no_response(&mut self, address: &Endpoint, now: Instant) {
         self.failed.insert(address.clone(), now);
     }
 
-    /// The node that advertises `advertised` has answered at `at`.
-    pub(crate) fn on_described(&mut self, advertised: &Endpoint, at: &Endpoint) {
-        self.failed.remove(at);
-        if advertised == at {
-            self.on_success(&Route::Direct(at.clone()));
+    /// Records that the node that advertises `advertised` has responded at `address`.
+    pub(crate) fn on_described(&mut self, advertised: &Endpoint, address: &Endpoint) {
+        self.failed.remove(address);
+        if advertised == address {
+            self.on_success(&Route::Direct(address.clone()));
         } else {
-            self.alternatives.insert(advertised.clone(), at.clone());
+            self.alternatives
+                .insert(advertised.clone(), address.clone());
         }
     }
 
-    /// The route to try next; `turn` chooses among the bootstrap addresses.
+    /// The route to try next. `rotation` chooses among the bootstrap addresses.
     pub(crate) fn route_to(
         &mut self,
         leader: &Endpoint,
         bootstrap: &[Endpoint],
-        turn: impl FnOnce() -> usize,
+        rotation: impl FnOnce() -> usize,
         now: Instant,
     ) -> Route {
         match self.unreachable.get_mut(leader) {
-            Some(tried) if now.saturating_duration_since(*tried) >= DIRECT_RETRY => {
+            Some(last_attempt) if now.saturating_duration_since(*last_attempt) >= DIRECT_RETRY => {
                 // Other requests keep using the bootstrap address meanwhile.
-                *tried = now;
+                *last_attempt = now;
                 return Route::Direct(leader.clone());
             }
             Some(_) => {}
             None => return Route::Direct(leader.clone()),
         }
-        let any = || bootstrap.get(turn() % bootstrap.len().max(1));
-        match self.alternatives.get(leader).or_else(any) {
+
+        let any_bootstrap = || bootstrap.get(rotation() % bootstrap.len().max(1));
+        match self.alternatives.get(leader).or_else(any_bootstrap) {
             Some(via) => Route::ViaBootstrap {
                 leader: leader.clone(),
                 via: via.clone(),
@@ -118,10 +120,10 @@ impl AddressFallback {
         }
     }
 
-    /// The route did not reach a node. If it went through a bootstrap address, the next request
-    /// tries the leader directly: it may only have been down.
+    /// Records that the route did not reach a node. If it went through a bootstrap address, the next request tries the
+    /// leader directly, because it may just have been down.
     pub(crate) fn on_failure(&mut self, route: &Route, now: Instant) {
-        self.on_no_answer(route.address(), now);
+        self.on_no_response(route.address(), now);
         match route {
             Route::Direct(leader) => {
                 if !self.reached.contains(leader) {
@@ -162,7 +164,8 @@ mod tests {
         let direct = route(&mut fallback, 0);
         assert_eq!(direct, Route::Direct(at("leader")));
         fallback.on_failure(&direct, Instant::now());
-        let (first, second) = (route(&mut fallback, 0), route(&mut fallback, 1));
+        let first = route(&mut fallback, 0);
+        let second = route(&mut fallback, 1);
         assert_eq!((first.address(), second.address()), (&at("a"), &at("b")));
         assert!(!first.is_direct());
         // The bootstrap address at which the leader itself has answered comes first: nothing is
@@ -184,8 +187,8 @@ mod tests {
         assert_eq!(route(&mut fallback, 0), direct);
         // Others are asked first for a while.
         let now = Instant::now();
-        assert!(fallback.is_doubtful(&at("leader"), now));
-        assert!(!fallback.is_doubtful(&at("leader"), now + DOUBTFUL_FOR));
+        assert!(fallback.should_avoid(&at("leader"), now));
+        assert!(!fallback.should_avoid(&at("leader"), now + AVOID_FOR));
     }
 
     #[test]
@@ -208,6 +211,6 @@ mod tests {
         let retry = route_at(&mut fallback, now);
         fallback.on_success(&retry);
         assert_eq!(route_at(&mut fallback, now), direct);
-        assert!(!fallback.is_doubtful(&at("leader"), now));
+        assert!(!fallback.should_avoid(&at("leader"), now));
     }
 }

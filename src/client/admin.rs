@@ -1,4 +1,4 @@
-//! Calls about topics, the cluster and its events.
+//! Administrative calls about topics, the cluster and its events, and the retry loop for calls that any node can serve.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,18 +20,19 @@ use tonic::{Response, Status, Streaming};
 use crate::client::{Client, RetryBudget, node_error};
 use crate::credentials::Channel;
 use crate::error::ClientError;
-use crate::failed_tries::FailedTries;
+use crate::failed_attempts::FailedAttempts;
 use crate::producer_types::ProducerRecord;
-use crate::waiting::SLOW;
+use crate::waiting::REPORT_WAIT_AFTER;
 
-/// How long to wait for one node's answer.
-const ONE_TRY: Duration = Duration::from_secs(12);
-/// The same in the first round of a call that can be repeated, so that frozen nodes do not use up its time.
-const FIRST_TRY: Duration = Duration::from_secs(3);
-/// How long a single record may take to be acknowledged, in milliseconds. Below [`ONE_TRY`], so that the node answers.
+/// How long to wait for one node's response.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(12);
+/// A shorter timeout for the first round of a repeatable call, so that frozen nodes do not use up the call's time.
+const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a single record may take to be acknowledged. It is below [`ATTEMPT_TIMEOUT`], so that the node responds before
+/// the client gives up.
 const RECORD_TIMEOUT_MS: u32 = 10_000;
 /// The pause before all nodes are tried again.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
 impl Client {
     /// Calls one node after the other until one accepts or refuses. A call that a node may have
@@ -46,49 +47,58 @@ impl Client {
     {
         let mut budget = RetryBudget::new(self.options().call_timeout);
         let mut wait_reason = self.new_wait_reason();
-        let mut patience = if resend { FIRST_TRY } else { ONE_TRY };
+        let mut attempt_timeout = if resend {
+            FIRST_ATTEMPT_TIMEOUT
+        } else {
+            ATTEMPT_TIMEOUT
+        };
+
         loop {
-            let mut failures = FailedTries::default();
+            let mut failures = FailedAttempts::default();
             for node in self.nodes() {
-                let asked = timeout(patience, call(self.channel(&node)?));
-                tokio::pin!(asked);
-                let answer = match timeout(SLOW, &mut asked).await {
-                    Ok(answer) => answer,
+                let attempt = timeout(attempt_timeout, call(self.channel(&node)?));
+                tokio::pin!(attempt);
+                let result = match timeout(REPORT_WAIT_AFTER, &mut attempt).await {
+                    Ok(result) => result,
                     Err(_) => {
                         wait_reason.set(format_args!("{node} has not responded yet"));
-                        asked.await
+                        attempt.await
                     }
                 };
-                let (error, unsent) = match answer {
+
+                let (error, is_unsent) = match result {
                     Ok(Ok(response)) => return Ok(response.into_inner()),
                     Ok(Err(status)) => {
-                        let unsent = was_not_sent(&status);
-                        (node_error(&node, status), unsent)
+                        let is_unsent = was_not_sent(&status);
+                        (node_error(&node, status), is_unsent)
                     }
                     Err(_) => {
-                        let why = format!("{node}: no response in time");
-                        (ClientError::Connection(why), false)
+                        let message = format!("{node}: no response in time");
+                        (ClientError::Connection(message), false)
                     }
                 };
-                let may_go_on =
-                    unsent || (resend && error.is_retriable() && !error.is_topic_gone());
-                if !may_go_on {
+
+                let may_retry =
+                    is_unsent || (resend && error.is_retriable() && !error.is_topic_gone());
+                if !may_retry {
                     self.check_is_quorate(&mut budget, &error).await?;
                     return Err(error);
                 }
                 failures.add(&node, error);
             }
+
             let error = failures.into_error();
             self.check_is_quorate(&mut budget, &error).await?;
-            // While the quorum has no leader, a node that answers helps as little as one that is down.
+            // While the quorum has no leader, a node that responds is no more useful than one that is down.
             let reached = !matches!(error, ClientError::Unreachable(_))
                 && !matches!(self.refresh().await, Ok(metadata) if metadata.outage.is_some());
             if budget.is_exhausted_after(reached) {
                 return Err(self.explain_error(error));
             }
+
             wait_reason.set(error);
-            patience = ONE_TRY;
-            sleep(PAUSE).await;
+            attempt_timeout = ATTEMPT_TIMEOUT;
+            sleep(RETRY_BACKOFF).await;
         }
     }
 
@@ -111,13 +121,15 @@ impl Client {
             replication_factor,
             config: config.into_iter().collect(),
         };
-        let created = self
+
+        let response = self
             .call(false, |channel| {
                 let message = request.clone();
                 async move { AdminClient::new(channel).create_topic(message).await }
             })
             .await?;
-        created
+
+        response
             .topic
             .ok_or_else(|| ClientError::Protocol("the response contains no topic".into()))
     }
@@ -140,7 +152,7 @@ impl Client {
             unset,
         };
         // Setting the same values twice does no harm.
-        let altered = self
+        let response = self
             .call(true, |channel| {
                 let message = request.clone();
                 async move {
@@ -150,7 +162,8 @@ impl Client {
                 }
             })
             .await?;
-        altered
+
+        response
             .topic
             .ok_or_else(|| ClientError::Protocol("the response contains no topic".into()))
     }
@@ -170,8 +183,8 @@ impl Client {
             name: name.to_owned(),
             partitions,
         };
-        // A second attempt would be refused after a first one that was carried out.
-        let added = self
+        // Never resend: if the first attempt succeeded, a second one would be refused.
+        let response = self
             .call(false, |channel| {
                 let message = request.clone();
                 async move {
@@ -181,7 +194,8 @@ impl Client {
                 }
             })
             .await?;
-        added
+
+        response
             .topic
             .ok_or_else(|| ClientError::Protocol("the response contains no topic".into()))
     }
@@ -204,8 +218,8 @@ impl Client {
         .map(|_| ())
     }
 
-    /// Deletes the records of a partition before an offset, or all committed ones. Returns the first offset that is left.
-    /// No later leader shows the deleted records again.
+    /// Deletes the records of a partition before an offset, or all committed records. Returns the new log start offset.
+    /// The deleted records do not reappear after a leader change.
     ///
     /// # Errors
     /// [`ClientError::Refused`] with the reason.
@@ -219,7 +233,7 @@ impl Client {
         self.delete_records_of(topic, None, partition, before).await
     }
 
-    /// Like [`Self::delete_records`], but only for the topic with this id, not for another one of its name.
+    /// Like [`Self::delete_records`], but only for the topic with this ID, not for a recreated topic with the same name.
     ///
     /// # Errors
     /// [`ClientError::Refused`] with the reason.
@@ -233,25 +247,26 @@ impl Client {
     ) -> Result<i64, ClientError> {
         let request = v1::DeleteRecordsRequest {
             topic: topic.to_owned(),
-            topic_id: id.map(|known| Bytes::copy_from_slice(known.as_bytes())),
+            topic_id: id.map(|id| Bytes::copy_from_slice(id.as_bytes())),
             partition: partition.to_signed(),
             before: before.map(Offset::to_signed),
             ..v1::DeleteRecordsRequest::default()
         };
-        let deleted = self
+
+        let response = self
             .call(true, |channel| {
                 let message = request.clone();
                 async move { AdminClient::new(channel).delete_records(message).await }
             })
             .await?;
-        Ok(deleted.log_start_offset)
+        Ok(response.log_start_offset)
     }
 
-    /// Writes one record through any node, which takes it to the partition's leader. Works without a metadata quorum, but does
-    /// not try again once a node may have received the record. A [`Producer`](crate::Producer) is for more than one.
+    /// Writes one record through any node, which forwards it to the partition's leader. This works without a metadata
+    /// quorum, but does not retry once a node may have received the record. Use a [`Producer`](crate::Producer) for more.
     ///
     /// # Errors
-    /// [`ClientError::Refused`] with the reason. After [`ClientError::Connection`] the record may or may not be there.
+    /// [`ClientError::Refused`] with the reason. After [`ClientError::Connection`] the record may or may not be in the log.
     #[boxed]
     pub async fn produce_record(
         &self,
@@ -269,14 +284,16 @@ impl Client {
             headers: headers.collect(),
             timestamp_ms: record.timestamp.map(Timestamp::millis),
         }];
+
         let request = v1::ProduceRequest {
             topic: topic.to_owned(),
-            topic_id: id.map(|known| Bytes::copy_from_slice(known.as_bytes())),
+            topic_id: id.map(|id| Bytes::copy_from_slice(id.as_bytes())),
             partition: record.partition.map(PartitionId::to_signed),
             payload: Some(Payload::Records(v1::RecordList { records })),
             timeout_ms: RECORD_TIMEOUT_MS,
             ..v1::ProduceRequest::default()
         };
+
         self.call(false, |channel| {
             let message = request.clone();
             async move { ProducerClient::new(channel).produce(message).await }
@@ -290,13 +307,13 @@ impl Client {
     /// [`ClientError::Unreachable`] or [`ClientError::Connection`] if no node answers.
     #[boxed]
     pub async fn list_topics(&self) -> Result<Vec<v1::TopicSummary>, ClientError> {
-        let listed = self
+        let response = self
             .call(true, |channel| async move {
                 let mut client = AdminClient::new(channel).max_decoding_message_size(MESSAGE_BYTES);
                 client.list_topics(v1::ListTopicsRequest {}).await
             })
             .await?;
-        Ok(listed.topics)
+        Ok(response.topics)
     }
 
     /// Describes a topic with its partitions and their high watermarks.
@@ -308,7 +325,8 @@ impl Client {
         let request = v1::DescribeTopicRequest {
             name: name.to_owned(),
         };
-        let described = self
+
+        let response = self
             .call(false, |channel| {
                 let message = request.clone();
                 async move {
@@ -318,14 +336,15 @@ impl Client {
                 }
             })
             .await?;
-        described
+
+        response
             .topic
             .ok_or_else(|| ClientError::Protocol("the response contains no topic".into()))
     }
 
-    /// Describes a topic's partitions in full, as one node knows them, ordered by number; only one
-    /// of them if `partition` is set. `history` adds their recent events. Several nodes may answer
-    /// for one part each. The fields about the answering node are then those of the last one.
+    /// Describes a topic's partitions in full, ordered by number, or only `partition` if that is set. `history` adds their
+    /// recent events. The pages of the result may come from different nodes; the fields about the responding node then
+    /// describe the last one.
     ///
     /// # Errors
     /// [`ClientError::Refused`] if there is no such topic or partition. [`ClientError::Protocol`]
@@ -343,7 +362,8 @@ impl Client {
             first_partition: 0,
             history,
         };
-        let mut described = Vec::new();
+
+        let mut partitions = Vec::new();
         let mut topic_id = None;
         loop {
             let mut page = self
@@ -356,17 +376,19 @@ impl Client {
                     }
                 })
                 .await?;
+
             if *topic_id.get_or_insert(page.topic_id.clone()) != page.topic_id {
-                let why =
+                let message =
                     format!("topic {topic} was deleted and recreated during the call; try again");
-                return Err(ClientError::Protocol(why));
+                return Err(ClientError::Protocol(message));
             }
-            described.append(&mut page.partitions);
+
+            partitions.append(&mut page.partitions);
             match page.next_partition {
                 // A page that does not advance would repeat forever.
                 Some(next) if next > request.first_partition => request.first_partition = next,
                 _ => {
-                    page.partitions = described;
+                    page.partitions = partitions;
                     return Ok(page);
                 }
             }
@@ -391,20 +413,20 @@ impl Client {
         self.describe(false, false).await
     }
 
-    /// What happened in the cluster, newest first, with one entry for all events of one cause.
+    /// Lists what happened in the cluster, newest first. Events with a common cause form one incident.
     ///
     /// # Errors
     /// [`ClientError::Unreachable`] or [`ClientError::Connection`] if no node answers.
     #[boxed]
     pub async fn list_incidents(&self) -> Result<Vec<v1::Incident>, ClientError> {
-        let listed = self.call(true, |channel| async move {
+        let response = self.call(true, |channel| async move {
             let mut client = ClusterClient::new(channel);
             client.list_incidents(v1::ListIncidentsRequest {}).await
         });
-        Ok(listed.await?.incidents)
+        Ok(response.await?.incidents)
     }
 
-    /// What the nodes remember of the last 24 hours: rates, latencies and lag.
+    /// Reads the rates, latencies and lag that the nodes have recorded in the last 24 hours.
     ///
     /// # Errors
     /// [`ClientError::Unreachable`] or [`ClientError::Connection`] if no node answers.
@@ -420,7 +442,7 @@ impl Client {
         .await
     }
 
-    /// Describes the cluster with what is wrong with it, and with the brokers' disks.
+    /// Describes the cluster, including its current problems and the brokers' disks.
     ///
     /// # Errors
     /// [`ClientError::Unreachable`] or [`ClientError::Connection`] if no node answers.
@@ -442,6 +464,7 @@ impl Client {
             state,
             ..v1::DescribeClusterRequest::default()
         };
+
         self.call(true, |channel| {
             let message = request.clone();
             async move {
@@ -524,8 +547,7 @@ impl Client {
         self.list_offset_of(topic, None, partition, position).await
     }
 
-    /// Like [`Self::list_offset`], but only for the topic with this id, not for another one of its
-    /// name.
+    /// Like [`Self::list_offset`], but only for the topic with this ID, not for a recreated topic with the same name.
     pub(crate) async fn list_offset_of(
         &self,
         topic: &str,
@@ -535,22 +557,23 @@ impl Client {
     ) -> Result<Option<i64>, ClientError> {
         let request = v1::ListOffsetsRequest {
             topic: topic.to_owned(),
-            topic_id: id.map(|known| Bytes::copy_from_slice(known.as_bytes())),
+            topic_id: id.map(|id| Bytes::copy_from_slice(id.as_bytes())),
             partition: partition.to_signed(),
             position: Some(position),
             isolation: self.isolation(),
             ..v1::ListOffsetsRequest::default()
         };
-        let listed = self
+
+        let response = self
             .call(true, |channel| {
                 let message = request.clone();
                 async move { ConsumerClient::new(channel).list_offsets(message).await }
             })
             .await?;
-        Ok(listed.offset)
+        Ok(response.offset)
     }
 
-    /// Asks one node whether the topic with this id still exists.
+    /// Asks one node whether the topic with this ID still exists.
     ///
     /// # Errors
     /// [`ClientError::is_topic_gone`] if it does not. After any other error it is unknown.
@@ -569,11 +592,12 @@ impl Client {
             unconfirmed: true,
             ..v1::ListOffsetsRequest::default()
         };
-        let asked = self.call(false, |channel| {
+
+        let response = self.call(false, |channel| {
             let message = request.clone();
             async move { ConsumerClient::new(channel).list_offsets(message).await }
         });
-        asked.await.map(|_| ())
+        response.await.map(|_| ())
     }
 }
 

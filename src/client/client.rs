@@ -22,9 +22,9 @@ use crate::metadata::{Metadata, TopicInfo};
 use crate::metadata_cache::MetadataCache;
 use crate::waiting::{WaitReason, WaitReasons};
 
-/// A topic counts as missing when nodes have answered for this long without knowing it.
+/// A topic counts as missing once nodes have reported it as unknown for this long.
 const UNKNOWN_AFTER: Duration = Duration::from_secs(1);
-/// Retries end after this long without a reachable node. Nodes that are starting get this time.
+/// Retries stop if no node has been reachable for this long. The delay allows for nodes that are still starting.
 const UNREACHABLE_LIMIT: Duration = Duration::from_secs(2);
 
 /// Timeouts of a [`Client`].
@@ -63,8 +63,8 @@ pub struct Client {
     isolation: Isolation,
 }
 
-/// A request for a partition's leader or a group's coordinator. On the direct route it is marked so
-/// that no node forwards it: the client must learn who leads.
+/// Builds a request for a partition's leader or a group's coordinator. On the direct route it is marked as not to be
+/// forwarded, so that the client finds out when the leader has changed.
 pub(crate) fn to_leader<T>(message: T, route: &Route) -> Request<T> {
     let mut request = Request::new(message);
     if route.is_direct() {
@@ -74,88 +74,90 @@ pub(crate) fn to_leader<T>(message: T, route: &Route) -> Request<T> {
     request
 }
 
-/// The error of a call to `node`. If there was no answer, it names the node and the root cause.
+/// Converts the status of a failed call to `node`. If there was no response, the error names the node and the root cause.
 pub(crate) fn node_error(node: &Endpoint, status: Status) -> ClientError {
     let mut cause: &dyn std::error::Error = &status;
-    while let Some(deeper) = cause.source() {
-        cause = deeper;
+    while let Some(source) = cause.source() {
+        cause = source;
     }
+
     let is_unsent = was_not_sent(&status);
     let reason = if cause.is::<Status>() {
         status.message().to_owned()
     } else {
         cause.to_string()
     };
-    let why = format!("{node}: {reason}");
+    let message = format!("{node}: {reason}");
+
     match ClientError::from(status) {
-        ClientError::Connection(_) if is_unsent => ClientError::Unreachable(why),
-        ClientError::Connection(_) => ClientError::Connection(why),
-        refused => refused,
+        ClientError::Connection(_) if is_unsent => ClientError::Unreachable(message),
+        ClientError::Connection(_) => ClientError::Connection(message),
+        error => error,
     }
 }
 
 /// When to stop retrying a call: at its deadline, or earlier if no node can be reached.
 pub(crate) struct RetryBudget {
     deadline: Instant,
-    /// How long retries go on while no node can be reached.
+    /// How long retries continue while no node can be reached.
     unreachable_limit: Duration,
-    /// Since when no node could be reached.
+    /// The start of the current period in which no node could be reached.
     unreachable_since: Option<Instant>,
-    /// Whether [`Client::check_is_quorate`] has asked the bootstrap addresses for this call.
+    /// Whether [`Client::check_is_quorate`] has already probed the bootstrap addresses for this call.
     servers_checked: bool,
 }
 
 impl RetryBudget {
-    pub(crate) fn new(time: Duration) -> Self {
+    pub(crate) fn new(timeout: Duration) -> Self {
         Self {
-            deadline: Instant::now() + time,
+            deadline: Instant::now() + timeout,
             unreachable_limit: UNREACHABLE_LIMIT,
             unreachable_since: None,
             servers_checked: false,
         }
     }
 
-    pub(crate) fn on_answer(&mut self) {
+    pub(crate) fn on_response(&mut self) {
         self.unreachable_since = None;
     }
 
-    /// Retries for all of `time`, even while no node can be reached: a group member outlasts such
-    /// an outage.
-    pub(crate) fn despite_outages(time: Duration) -> Self {
+    /// A budget that lasts for the whole `timeout` even if no node can be reached. Group members use it to survive outages.
+    pub(crate) fn despite_outages(timeout: Duration) -> Self {
         Self {
-            unreachable_limit: time,
-            ..Self::new(time)
+            unreachable_limit: timeout,
+            ..Self::new(timeout)
         }
     }
 
-    /// Whether to give up after a try that ended with `error`.
+    /// Whether to give up after an attempt that ended with `error`.
     pub(crate) fn is_exhausted(&mut self, error: &ClientError) -> bool {
         self.is_exhausted_after(!matches!(error, ClientError::Unreachable(_)))
     }
 
-    /// Whether to give up after a try; `reached` says whether a node answered.
+    /// Whether to give up after an attempt. `reached` says whether a node responded.
     pub(crate) fn is_exhausted_after(&mut self, reached: bool) -> bool {
         let now = Instant::now();
         if reached {
-            self.on_answer();
+            self.on_response();
             return now >= self.deadline;
         }
+
         let since = *self.unreachable_since.get_or_insert(now);
         now >= self.deadline.min(since + self.unreachable_limit)
     }
 }
 
 impl Client {
-    /// Makes a client that finds the cluster through the `bootstrap` addresses. It connects at the
+    /// Creates a client that finds the cluster through the `bootstrap` addresses. It connects at the
     /// first call, with [`Credentials::from_environment`].
     ///
     /// # Errors
-    /// [`ClientError::Invalid`] if `bootstrap` is empty, or if the folder in `QUORATE_TLS_DIR` cannot be used.
+    /// [`ClientError::Invalid`] if `bootstrap` is empty, or if the directory in `QUORATE_TLS_DIR` cannot be used.
     pub fn new(bootstrap: Vec<Endpoint>, options: ClientOptions) -> Result<Self, ClientError> {
         Self::with_credentials(bootstrap, options, Credentials::from_environment()?)
     }
 
-    /// The same with other credentials.
+    /// Like [`Self::new`], but with explicit credentials.
     ///
     /// # Errors
     /// [`ClientError::Invalid`] if `bootstrap` is empty.
@@ -169,6 +171,7 @@ impl Client {
                 "at least one bootstrap address is required".into(),
             ));
         }
+
         Ok(Self {
             isolation: Isolation::Committed,
             inner: Arc::new(ClientInner {
@@ -184,8 +187,8 @@ impl Client {
         })
     }
 
-    /// A clone whose consumers, group members and offset lookups have this isolation level. By default they see only the
-    /// records of committed transactions, and the log ends for them where an open transaction begins.
+    /// Returns a clone whose consumers, group members and offset lookups use this isolation level. By default they see
+    /// only committed transactions, and read only up to the start of the oldest open transaction.
     pub fn with_isolation(&self, isolation: Isolation) -> Self {
         Self {
             isolation,
@@ -193,7 +196,7 @@ impl Client {
         }
     }
 
-    /// The isolation level as requests name it.
+    /// The isolation level in its protobuf encoding.
     pub(crate) fn isolation(&self) -> i32 {
         quorate_wire::isolation_to_proto(self.isolation)
     }
@@ -202,32 +205,31 @@ impl Client {
         &self.inner.options
     }
 
-    /// Why a call, consumer or producer of this client is waiting longer than usual: the latest
-    /// failure that is being retried, or that a group has no partitions for its member. `None` if
-    /// nothing is delayed.
+    /// Why a call, consumer or producer of this client is waiting longer than usual. The reason is either the latest
+    /// failure that is being retried, or that a group member has no partitions. `None` if nothing is delayed.
     pub fn wait_reason(&self) -> Option<String> {
         self.inner
             .wait_reasons
             .latest()
-            .map(|why| self.explain(why))
+            .map(|reason| self.explain(reason))
     }
 
-    /// Puts the cause of a failure before it, if the cluster has told it.
-    pub(crate) fn explain(&self, why: String) -> String {
+    /// Prefixes a failure message with the cluster's description of the current outage, if there is one.
+    pub(crate) fn explain(&self, message: String) -> String {
         match &self.metadata().outage {
-            Some(outage) if !why.contains(outage) => format!("{outage} ({why})"),
-            _ => why,
+            Some(outage) if !message.contains(outage) => format!("{outage} ({message})"),
+            _ => message,
         }
     }
 
-    /// [`Self::explain`] for the error of a call that was retried in vain.
+    /// Applies [`Self::explain`] to the error of a call whose retries are exhausted.
     pub(crate) fn explain_error(&self, error: ClientError) -> ClientError {
         match error {
             ClientError::Refused(info) => ClientError::Refused(ErrorInfo {
                 message: self.explain(info.message),
                 ..info
             }),
-            ClientError::Connection(why) => ClientError::Connection(self.explain(why)),
+            ClientError::Connection(message) => ClientError::Connection(self.explain(message)),
             other => other,
         }
     }
@@ -236,7 +238,7 @@ impl Client {
         self.inner.wait_reasons.new_reason()
     }
 
-    /// Asks the bootstrap addresses, once per call, what kind of servers they are.
+    /// Probes the bootstrap addresses, at most once per call, to detect servers that are not Quorate nodes.
     ///
     /// # Errors
     /// [`ClientError::NotQuorate`] if none is a Quorate node. Retrying cannot help then.
@@ -245,21 +247,21 @@ impl Client {
         budget: &mut RetryBudget,
         error: &ClientError,
     ) -> Result<(), ClientError> {
-        let answers = matches!(error, ClientError::Connection(_));
-        if !answers || std::mem::replace(&mut budget.servers_checked, true) {
+        let has_connected = matches!(error, ClientError::Connection(_));
+        if !has_connected || std::mem::replace(&mut budget.servers_checked, true) {
             return Ok(());
         }
-        let bootstrap = &self.inner.bootstrap;
-        // The first address that is a node, or refuses connections, ends the check: it does not
-        // wait for a frozen server.
-        let servers = bootstrap.iter().map(|at| async move {
-            let what = foreign_server::identify(at).await;
-            what.ok_or(()).map(|server| (at, server))
+
+        // The check ends as soon as one address turns out to be a Quorate node or refuses connections, so that it does
+        // not wait for a frozen server.
+        let probes = self.inner.bootstrap.iter().map(|address| async move {
+            let kind = foreign_server::identify(address).await;
+            kind.ok_or(()).map(|kind| (address, kind))
         });
-        match try_join_all(servers).await.as_deref() {
-            Ok([(at, what), ..]) => Err(ClientError::NotQuorate {
-                at: (*at).clone(),
-                what,
+        match try_join_all(probes).await.as_deref() {
+            Ok([(address, kind), ..]) => Err(ClientError::NotQuorate {
+                at: (*address).clone(),
+                what: kind,
             }),
             _ => Ok(()),
         }
@@ -275,49 +277,57 @@ impl Client {
     }
 
     /// The connection to a node. It is opened by the first call, and opened again after it breaks.
-    pub(crate) fn channel(&self, to: &Endpoint) -> Result<Channel, ClientError> {
+    pub(crate) fn channel(&self, node: &Endpoint) -> Result<Channel, ClientError> {
         let credentials = &self.inner.credentials;
-        match self.inner.connector.channel(credentials.address(to)) {
+        match self.inner.connector.channel(credentials.address(node)) {
             Ok(channel) => Ok(Channel::new(channel, credentials.clone())),
-            Err(error) => Err(ClientError::Invalid(format!("{to}: {error}"))),
+            Err(error) => Err(ClientError::Invalid(format!("{node}: {error}"))),
         }
     }
 
-    /// Opens a connection to a node that nothing else uses, with this client's credentials. It is for the clients in
+    /// Opens a dedicated connection to a node with this client's credentials, for use with the generated gRPC clients in
     /// [`v1`](crate::v1).
     ///
     /// # Errors
     /// [`ClientError::Connection`] if the node does not accept it within `limit`.
     #[boxed]
-    pub async fn connect(&self, to: &Endpoint, limit: Duration) -> Result<Channel, ClientError> {
+    pub async fn connect(&self, node: &Endpoint, limit: Duration) -> Result<Channel, ClientError> {
         let credentials = &self.inner.credentials;
         let connector = Connector::new(credentials.transport.clone(), limit);
-        match connector.connect(credentials.address(to)).await {
+        match connector.connect(credentials.address(node)).await {
             Ok(channel) => Ok(Channel::new(channel, credentials.clone())),
-            Err(error) => Err(ClientError::Connection(format!("{to}: {error}"))),
+            Err(error) => Err(ClientError::Connection(format!("{node}: {error}"))),
         }
     }
 
     /// All known nodes in the order to try them. The order rotates with each call, so that an
     /// unreachable node is not always first.
     pub(crate) fn nodes(&self) -> Vec<Endpoint> {
-        let known = self.metadata();
-        let mut nodes: Vec<Endpoint> = known.brokers.values().cloned().collect();
+        let metadata = self.metadata();
+        let mut nodes: Vec<Endpoint> = metadata.brokers.values().cloned().collect();
         for endpoint in &self.inner.bootstrap {
             if !nodes.contains(endpoint) {
                 nodes.push(endpoint.clone());
             }
         }
+
         let first = self.next_rotation() % nodes.len();
         nodes.rotate_left(first);
-        // Fenced nodes come last, even after those that did not answer lately: while the active controller is
-        // replaced, all living nodes answer late.
-        let (fallback, now) = (self.inner.fallback.lock(), Instant::now());
-        nodes.sort_by_key(|node| (known.fenced.contains(node), fallback.is_doubtful(node, now)));
+
+        // Fenced nodes come last, even after those that recently failed to respond, because all live nodes respond slowly
+        // while the active controller is being replaced.
+        let fallback = self.inner.fallback.lock();
+        let now = Instant::now();
+        nodes.sort_by_key(|node| {
+            (
+                metadata.fenced.contains(node),
+                fallback.should_avoid(node, now),
+            )
+        });
         nodes
     }
 
-    /// A number that rises with each call, to spread calls over nodes.
+    /// A counter that increases with each call, to spread calls over nodes.
     fn next_rotation(&self) -> usize {
         self.inner.rotation.fetch_add(1, Ordering::Relaxed)
     }
@@ -331,9 +341,9 @@ impl Client {
     }
 
     /// Remembers whether a route reached a node.
-    pub(crate) fn record_outcome<T>(&self, route: &Route, answer: &Result<T, ClientError>) {
+    pub(crate) fn record_outcome<T>(&self, route: &Route, result: &Result<T, ClientError>) {
         let mut fallback = self.inner.fallback.lock();
-        match answer {
+        match result {
             Err(ClientError::Connection(_) | ClientError::Unreachable(_)) => {
                 fallback.on_failure(route, Instant::now())
             }
@@ -341,28 +351,28 @@ impl Client {
         }
     }
 
-    /// Remembers that a node did not answer at `address`.
-    pub(crate) fn note_no_answer(&self, address: &Endpoint) {
+    /// Records that `address` did not respond.
+    pub(crate) fn note_no_response(&self, address: &Endpoint) {
         let now = Instant::now();
-        self.inner.fallback.lock().on_no_answer(address, now);
+        self.inner.fallback.lock().on_no_response(address, now);
     }
 
-    /// Remembers that a node has answered at `address`, and which address it advertises.
+    /// Records that the node that advertises `advertised` has responded at `address`.
     pub(crate) fn note_described(&self, advertised: &Endpoint, address: &Endpoint) {
         self.inner.fallback.lock().on_described(advertised, address);
     }
 
-    /// Returns a topic's partitions, from the metadata cache if possible. A node that lags behind
-    /// may not know a new topic yet, so a topic counts as missing only after nodes have answered for
-    /// a second without knowing it.
+    /// Returns a topic's partitions, from the metadata cache if possible. A lagging node may not know a new topic yet, so
+    /// a topic counts as missing only after nodes have reported it as unknown for a second.
     ///
     /// # Errors
     /// [`ClientError::Refused`] if there is no such topic, [`ClientError::Unreachable`] or
     /// [`ClientError::Connection`] if no node answers.
     pub async fn topic(&self, name: &str) -> Result<TopicInfo, ClientError> {
-        if let Some(known) = self.metadata().topics.get(name) {
-            return Ok(known.clone());
+        if let Some(topic) = self.metadata().topics.get(name) {
+            return Ok(topic.clone());
         }
+
         self.metadata_cache().topics.lock().insert(name.to_owned());
         let mut budget = RetryBudget::new(self.inner.options.call_timeout);
         let mut unknown_since = None;
@@ -373,13 +383,15 @@ impl Client {
                     if let Some(topic) = metadata.topics.get(name) {
                         return Ok(topic.clone());
                     }
-                    if let Some(why) = metadata.refused_topics.get(name) {
+
+                    if let Some(reason) = metadata.refused_topics.get(name) {
                         self.metadata_cache().topics.lock().remove(name);
                         return Err(ClientError::Refused(ErrorInfo::new(
                             ErrorCode::TopicAuthorizationFailed,
-                            why,
+                            reason,
                         )));
                     }
+
                     let since = *unknown_since.get_or_insert_with(Instant::now);
                     if since.elapsed() >= UNKNOWN_AFTER {
                         let code = ErrorCode::UnknownTopicOrPartition;
@@ -395,6 +407,7 @@ impl Client {
                     wait_reason.set(error);
                 }
             }
+
             sleep(Duration::from_millis(50)).await;
         }
     }
@@ -411,10 +424,13 @@ mod tests {
             port,
         });
         let client = Client::new(nodes.to_vec(), ClientOptions::default()).unwrap();
-        let mut known = Metadata::default();
-        known.fenced = vec![nodes[0].clone()];
-        client.metadata_cache().newest.send_replace(Arc::new(known));
-        nodes.iter().for_each(|node| client.note_no_answer(node));
+        let mut metadata = Metadata::default();
+        metadata.fenced = vec![nodes[0].clone()];
+        client
+            .metadata_cache()
+            .newest
+            .send_replace(Arc::new(metadata));
+        nodes.iter().for_each(|node| client.note_no_response(node));
         for _each_rotation in &nodes {
             assert_eq!(client.nodes().last(), nodes.first());
         }
@@ -426,16 +442,19 @@ mod tests {
         let client =
             Client::new(vec![Endpoint { host, port: 1 }], ClientOptions::default()).unwrap();
         let outage = "No writes: 2 of 3 nodes are down";
-        let mut known = Metadata::default();
-        known.outage = Some(outage.to_owned());
-        client.metadata_cache().newest.send_replace(Arc::new(known));
+        let mut metadata = Metadata::default();
+        metadata.outage = Some(outage.to_owned());
+        client
+            .metadata_cache()
+            .newest
+            .send_replace(Arc::new(metadata));
         let undecided = ErrorInfo::new(ErrorCode::RequestTimedOut, "undecided".to_owned());
         let refused = client.explain_error(ClientError::Refused(undecided));
         assert_eq!(refused.code(), Some(ErrorCode::RequestTimedOut));
         let silent = client.explain_error(ClientError::Connection("a:1: no answer".to_owned()));
         for error in [refused, silent] {
-            let told = error.to_string();
-            assert!(told.contains(&format!("{outage} (")), "{told}");
+            let message = error.to_string();
+            assert!(message.contains(&format!("{outage} (")), "{message}");
         }
     }
 }

@@ -31,7 +31,7 @@ enum FetchState {
 
 /// An assigned partition.
 struct PartitionState {
-    /// Results of other generations are dropped. With 0, all are.
+    /// Results of other generations are dropped. No fetcher has generation 0, so that value drops all results.
     generation: u64,
     fetch: FetchState,
     /// The offset after the last returned record.
@@ -48,15 +48,15 @@ impl PartitionState {
     }
 }
 
-/// Reads the partitions that the application assigns. Made by [`Client::consumer`].
+/// Reads the partitions that the application assigns. Created by [`Client::consumer`].
 ///
-/// Partitions can be assigned, paused and moved at any time between two polls. At most
+/// Partitions can be assigned, paused and repositioned at any time between two polls. At most
 /// [`ConsumerOptions::buffered`] fetches are kept in memory, and one more per partition.
 pub struct Consumer {
     client: Client,
     options: ConsumerOptions,
     sender: mpsc::Sender<FetchResult>,
-    received: mpsc::Receiver<FetchResult>,
+    receiver: mpsc::Receiver<FetchResult>,
     fetchers: JoinSet<()>,
     streams: Arc<LeaderStreams<FetchCall>>,
     partitions: BTreeMap<TopicPartition, PartitionState>,
@@ -65,18 +65,18 @@ pub struct Consumer {
 }
 
 impl Client {
-    /// Makes a consumer of these partitions. More can be assigned later.
+    /// Creates a consumer of these partitions. More can be assigned later.
     pub fn consumer(
         &self,
         assigned: Vec<TopicPartitionOffset>,
         options: ConsumerOptions,
     ) -> Consumer {
-        let (sender, received) = mpsc::channel(options.buffered.max(1));
+        let (sender, receiver) = mpsc::channel(options.buffered.max(1));
         let mut consumer = Consumer {
             client: self.clone(),
             options,
             sender,
-            received,
+            receiver,
             fetchers: JoinSet::new(),
             streams: Arc::new(LeaderStreams::new(self.clone())),
             partitions: BTreeMap::new(),
@@ -97,38 +97,41 @@ impl Consumer {
     /// a [`ClientError::Corrupt`] with [`ConsumerOptions::skip_corrupt`]. An offset outside the log
     /// fails with [`ErrorCode::OffsetOutOfRange`](crate::ErrorCode::OffsetOutOfRange). A deleted
     /// topic fails with an error that [`is_topic_gone`](ClientError::is_topic_gone), even if a new
-    /// topic has its name: offsets of the old one mean nothing there.
+    /// topic has the same name, because the old offsets are meaningless there.
     #[boxed]
     pub async fn poll(&mut self) -> Option<Result<ConsumerRecords, ClientError>> {
-        let (_, polled) = self.poll_one().await?;
-        Some(polled)
+        let (_, result) = self.poll_one().await?;
+        Some(result)
     }
 
-    /// Like [`Self::poll`], with the partition.
+    /// Like [`Self::poll`], but also returns the partition.
     pub(crate) async fn poll_one(
         &mut self,
     ) -> Option<(TopicPartition, Result<ConsumerRecords, ClientError>)> {
         while self.has_partitions() {
-            let fetched = self.received.recv().await?;
-            let Some(state) = self.partitions.get_mut(&fetched.partition) else {
+            let fetch = self.receiver.recv().await?;
+            let Some(state) = self.partitions.get_mut(&fetch.partition) else {
                 continue;
             };
-            if state.generation != fetched.generation {
+            if state.generation != fetch.generation {
                 continue;
             }
-            state.position = fetched.next;
-            state.epochs = fetched.epochs;
-            state.topic_id = fetched.topic_id;
-            if fetched.is_last {
+
+            state.position = fetch.next;
+            state.epochs = fetch.epochs;
+            state.topic_id = fetch.topic_id;
+            if fetch.is_last {
                 state.fetch = FetchState::Stopped;
             }
-            if let Err(error) = &fetched.result
+            if let Err(error) = &fetch.result
                 && error.is_topic_gone()
             {
                 // After a seek, the new topic of this name is read, if there is one.
-                (state.topic_id, state.epochs) = (None, FetchEpochs::default());
+                state.topic_id = None;
+                state.epochs = FetchEpochs::default();
             }
-            return Some((fetched.partition, fetched.result));
+
+            return Some((fetch.partition, fetch.result));
         }
         None
     }
@@ -142,17 +145,16 @@ impl Consumer {
     /// Adds partitions, and keeps the others (Kafka's `assign` replaces them). A partition that is
     /// already assigned continues at the new offset, even if it was paused.
     pub fn assign(&mut self, assigned: impl IntoIterator<Item = TopicPartitionOffset>) {
-        for at in assigned {
-            let partition = at.topic_partition();
-            self.start_fetching(partition, at.offset, None, FetchEpochs::default());
+        for start in assigned {
+            let partition = start.topic_partition();
+            self.start_fetching(partition, start.offset, None, FetchEpochs::default());
         }
     }
 
-    /// Like [`Self::assign`], for a topic with this id. `epoch` is that of the record before the
-    /// offset.
+    /// Like [`Self::assign`], for the topic with this ID. `epoch` is the leader epoch of the record before the offset.
     pub(crate) fn assign_after(
         &mut self,
-        at: &TopicPartitionOffset,
+        start: &TopicPartitionOffset,
         topic_id: TopicId,
         epoch: Option<LeaderEpoch>,
     ) {
@@ -160,18 +162,22 @@ impl Consumer {
             last_fetched_epoch: epoch.map(LeaderEpoch::to_signed),
             seen_leader_epoch: None,
         };
-        self.start_fetching(at.topic_partition(), at.offset, Some(topic_id), epochs);
+        self.start_fetching(
+            start.topic_partition(),
+            start.offset,
+            Some(topic_id),
+            epochs,
+        );
     }
 
     /// Removes a partition. None of its records are returned after this call. Returns whether it
     /// was assigned.
     pub fn unassign(&mut self, partition: &TopicPartition) -> bool {
-        let removed = self.partitions.remove(partition);
-        let was = removed.is_some();
-        if let Some(mut state) = removed {
-            state.stop(FetchState::Stopped);
-        }
-        was
+        let Some(mut state) = self.partitions.remove(partition) else {
+            return false;
+        };
+        state.stop(FetchState::Stopped);
+        true
     }
 
     /// Continues a partition at `offset`. A paused partition stays paused; one that has failed is
@@ -212,8 +218,13 @@ impl Consumer {
     pub fn resume(&mut self, partition: &TopicPartition) -> Result<(), ClientError> {
         let state = self.state(partition)?;
         if matches!(state.fetch, FetchState::Paused) {
-            let (offset, topic_id, epochs) = (state.position, state.topic_id, state.epochs);
-            self.start_fetching(partition.clone(), offset, topic_id, epochs);
+            let PartitionState {
+                position,
+                topic_id,
+                epochs,
+                ..
+            } = *state;
+            self.start_fetching(partition.clone(), position, topic_id, epochs);
         }
         Ok(())
     }
@@ -225,15 +236,14 @@ impl Consumer {
 
     /// All assigned partitions with their positions, including paused and failed ones.
     pub fn assignment(&self) -> Vec<TopicPartitionOffset> {
-        let assigned = self
-            .partitions
+        self.partitions
             .iter()
-            .map(|(at, state)| TopicPartitionOffset {
-                topic: at.topic.clone(),
-                partition: at.partition,
+            .map(|(partition, state)| TopicPartitionOffset {
+                topic: partition.topic.clone(),
+                partition: partition.partition,
                 offset: state.position,
-            });
-        assigned.collect()
+            })
+            .collect()
     }
 
     fn state(&mut self, partition: &TopicPartition) -> Result<&mut PartitionState, ClientError> {
@@ -251,6 +261,7 @@ impl Consumer {
         while self.fetchers.try_join_next().is_some() {}
         self.unassign(&partition);
         self.last_generation += 1;
+
         let fetcher = Fetcher {
             client: self.client.clone(),
             options: self.options,
@@ -263,10 +274,11 @@ impl Consumer {
             streams: Arc::clone(&self.streams),
             stream: None,
         };
-        let running = self.fetchers.spawn(fetcher.run(self.sender.clone()));
+        let task = self.fetchers.spawn(fetcher.run(self.sender.clone()));
+
         let state = PartitionState {
             generation: self.last_generation,
-            fetch: FetchState::Running(running),
+            fetch: FetchState::Running(task),
             position: offset,
             topic_id,
             epochs,

@@ -9,14 +9,14 @@ use quorate_types::{LeaderEpoch, Offset, PartitionId};
 /// Options of a [`Consumer`](crate::Consumer).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConsumerOptions {
-    /// The most bytes that a fetch returns (default 1 MiB). If the first batch is larger, the fetch
+    /// The maximum size of a fetch (default 1 MiB). If the first batch is larger, the fetch
     /// returns that batch alone. A consumer of many partitions fetches at most 64 MiB at a time, in
     /// equal shares.
     pub fetch_bytes: u32,
     /// How long a leader waits for new records before it answers a fetch without any (default
     /// 500 ms, and at least 1 ms for each partition of the consumer).
     pub max_wait: Duration,
-    /// The most fetches that wait to be polled, over all partitions (default 16, at least 1).
+    /// The maximum number of fetches that wait to be polled, over all partitions (default 16, at least 1).
     pub buffered: usize,
     /// Whether to skip records that cannot be decoded, after reporting them as an error. By default
     /// the partition stops there.
@@ -93,7 +93,6 @@ pub struct ConsumerRecords {
     pub leader_epoch: Option<LeaderEpoch>,
     /// The end of the log for this consumer: the last stable offset, or the high watermark if it reads uncommitted records.
     pub high_watermark: Offset,
-    /// How long the fetch took from request to answer. If there were no records, this includes the
-    /// wait for them.
+    /// The time from the fetch request to its response, including any time that the leader waited for records.
     pub took: Duration,
 }

@@ -1,4 +1,4 @@
-//! Whom a client trusts, and who it is (SEC-1, SEC-16).
+//! A client's TLS configuration and identity (SEC-1, SEC-16).
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -16,54 +16,64 @@ use tonic::{Request, Status};
 
 use crate::error::ClientError;
 
-/// The environment variable that names a client's folder.
-const VARIABLE: &str = "QUORATE_TLS_DIR";
+/// The environment variable that names a client's credentials directory.
+const TLS_DIR_VARIABLE: &str = "QUORATE_TLS_DIR";
 
-/// A connection to a node whose calls carry the client's login.
+/// A connection to a node that attaches the client's credentials to every call.
 pub type Channel = InterceptedService<tonic::transport::Channel, Credentials>;
 
-/// How a client connects and logs in. The default uses neither TLS nor a login. Cheap to clone.
+/// The credentials with which a client connects. The default uses neither TLS nor authentication. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct Credentials {
     pub(crate) transport: Transport,
-    /// For a node's own client: the caller that it acts for, and the internal address for each advertised one.
-    delegation: Option<Arc<(BinaryMetadataValue, BTreeMap<Endpoint, Endpoint>)>>,
+    delegation: Option<Arc<Delegation>>,
+}
+
+/// The state of a client that a node uses to call other nodes on behalf of one of its callers.
+#[derive(Debug)]
+struct Delegation {
+    /// The header that identifies the caller.
+    login: BinaryMetadataValue,
+    /// The internal address for each advertised address.
+    internal_addresses: BTreeMap<Endpoint, Endpoint>,
 }
 
 impl Credentials {
-    /// TLS with the files of a folder, as `quorate cert create` and `quorate user create --folder` write it: `ca.crt`, and
-    /// either `tls.crt` with `tls.key`, or `login` with one line `USER:PASSWORD`, or `token`. Without `ca.crt`, the system's
-    /// CAs are trusted. Files that change are read again within a second.
+    /// Loads credentials from a directory, as written by `quorate cert create` and `quorate user create --folder`. It
+    /// contains `ca.crt`, and one of: `tls.crt` with `tls.key`, `login` with one line `USER:PASSWORD`, or `token`. Without
+    /// `ca.crt`, the system's CAs are trusted. Changed files are reloaded within a second.
     ///
     /// # Errors
     /// [`ClientError::Invalid`] with the file that cannot be used.
     pub fn from_folder(folder: &Path) -> Result<Self, ClientError> {
-        let opened =
+        let folder =
             ClientFolder::open(folder).map_err(|error| ClientError::Invalid(error.to_string()))?;
         Ok(Self {
-            transport: Transport::Client(opened),
+            transport: Transport::Client(folder),
             delegation: None,
         })
     }
 
-    /// [`Self::from_folder`] with the folder in `QUORATE_TLS_DIR`, or the default if that is not set or empty.
+    /// Calls [`Self::from_folder`] with `QUORATE_TLS_DIR`. Returns the default if that variable is unset or empty.
     ///
     /// # Errors
     /// As for [`Self::from_folder`].
     pub fn from_environment() -> Result<Self, ClientError> {
-        let named = std::env::var_os(VARIABLE).filter(|folder| !folder.is_empty());
-        named.map_or_else(
-            || Ok(Self::default()),
-            |folder| Self::from_folder(Path::new(&folder)),
-        )
+        match std::env::var_os(TLS_DIR_VARIABLE) {
+            Some(folder) if !folder.is_empty() => Self::from_folder(Path::new(&folder)),
+            _ => Ok(Self::default()),
+        }
     }
 
-    /// For a node that calls other nodes with the rights of one of its callers (SEC-25). `internal` has the address for
-    /// nodes of each address that is advertised to clients.
+    /// Credentials for a node that calls other nodes with the permissions of one of its callers (SEC-25). `internal` maps
+    /// each address that is advertised to clients to the same node's internal address.
     pub fn delegated(tls: &NodeTls, login: &Login, internal: BTreeMap<Endpoint, Endpoint>) -> Self {
         Self {
             transport: Transport::Node(tls.clone()),
-            delegation: Some(Arc::new((quorate_wire::forwarded_login(login), internal))),
+            delegation: Some(Arc::new(Delegation {
+                login: quorate_wire::forwarded_login(login),
+                internal_addresses: internal,
+            })),
         }
     }
 
@@ -71,7 +81,7 @@ impl Credentials {
     pub(crate) fn address<'a>(&'a self, node: &'a Endpoint) -> &'a Endpoint {
         self.delegation
             .as_ref()
-            .and_then(|it| it.1.get(node))
+            .and_then(|delegation| delegation.internal_addresses.get(node))
             .unwrap_or(node)
     }
 }
@@ -86,7 +96,7 @@ impl Interceptor for Credentials {
         if let Some(delegation) = &self.delegation {
             request
                 .metadata_mut()
-                .insert_bin(FORWARDED_LOGIN, delegation.0.clone());
+                .insert_bin(FORWARDED_LOGIN, delegation.login.clone());
         }
         Ok(request)
     }

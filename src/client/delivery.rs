@@ -1,5 +1,5 @@
-//! The outcome of sent records. The sender resolves a batch at a time, or a part of it if the batch
-//! was split; the application waits for single records.
+//! Reports the outcome of sent records to the application. The sender resolves a whole batch at once, or a part of it if
+//! the batch was split, while the application waits for individual records.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,7 +25,7 @@ pub struct Acked {
     pub fsynced: u32,
 }
 
-/// The result of the records from number `from` up to, but without, `to`.
+/// The result of the records whose indexes in the batch are `from..to`.
 #[derive(Debug)]
 struct Outcome {
     from: i64,
@@ -42,14 +42,14 @@ struct DeliveryState {
     was_sent: AtomicBool,
 }
 
-/// The sender's side of some records' deliveries. If it is dropped unresolved, they end with
+/// The sender's side of the deliveries of a range of records. If it is dropped unresolved, they fail with
 /// [`ClientError::Closed`].
 #[derive(Debug)]
 pub(crate) struct DeliveryPromise {
     state: Arc<DeliveryState>,
-    /// The number of the first record that this resolves.
+    /// The index of the first record that this resolves.
     from: i64,
-    /// The number after the last one.
+    /// The index after the last record.
     to: i64,
 }
 
@@ -64,13 +64,13 @@ impl Default for DeliveryPromise {
 }
 
 impl DeliveryPromise {
-    /// Resolves all of the records. An acknowledgement gives the offset of the first one.
+    /// Resolves all of the records. An acknowledgment carries the offset of the first one.
     pub(crate) fn resolve(mut self, result: Result<Acked, ClientError>) {
         self.resolve_rest(result);
     }
 
     fn resolve_rest(&mut self, result: Result<Acked, ClientError>) {
-        let (from, to) = (self.from, self.to);
+        let Self { from, to, .. } = *self;
         if from < to {
             self.from = to;
             let outcome = Outcome { from, to, result };
@@ -79,13 +79,13 @@ impl DeliveryPromise {
         }
     }
 
-    /// The records are on their way to a leader.
+    /// Marks the records as sent to a leader.
     pub(crate) fn note_sent(&self) {
         self.state.was_sent.store(true, Ordering::Relaxed);
     }
 
-    /// What became of the records if no leader has answered.
-    pub(crate) fn fate(&self) -> &'static str {
+    /// Describes for an error message what may have happened to the records if no leader has responded.
+    pub(crate) fn describe_uncertainty(&self) -> &'static str {
         if self.state.was_sent.load(Ordering::Relaxed) {
             "the record may or may not be in the log"
         } else {
@@ -105,7 +105,7 @@ impl DeliveryPromise {
         first
     }
 
-    /// The program's side, for the record with this number in the batch.
+    /// Returns the application's handle for the record with this index in the batch.
     pub(crate) fn delivery(&self, index: i64) -> Delivery {
         Delivery {
             state: Arc::clone(&self.state),
@@ -135,10 +135,11 @@ impl Delivery {
     /// # Errors
     /// [`ClientError`]. After [`ClientError::TimedOut`] the record may or may not be in the log.
     pub async fn wait(&self) -> Result<Acked, ClientError> {
-        // Most records of a batch find it resolved.
+        // Fast path: the batch is usually already resolved for all but its first record.
         if let Some(result) = self.result() {
             return result;
         }
+
         loop {
             let resolved = self.state.resolved.notified();
             if let Some(result) = self.result() {
@@ -148,15 +149,15 @@ impl Delivery {
         }
     }
 
-    /// Whether the record was sent to a leader. Only then it may be in the log without an acknowledgement.
+    /// Whether the record was sent to a leader. If it was not, it is certainly not in the log.
     pub fn was_sent(&self) -> bool {
         self.state.was_sent.load(Ordering::Relaxed)
     }
 
     fn result(&self) -> Option<Result<Acked, ClientError>> {
         let outcomes = self.state.outcomes.lock();
-        let is_mine = |outcome: &&Outcome| (outcome.from..outcome.to).contains(&self.index);
-        let Outcome { from, result, .. } = outcomes.iter().find(is_mine)?;
+        let has_record = |outcome: &&Outcome| (outcome.from..outcome.to).contains(&self.index);
+        let Outcome { from, result, .. } = outcomes.iter().find(has_record)?;
         Some(result.clone().map(|first| Acked {
             offset: first.offset.map(|offset| offset + self.index - from),
             ..first

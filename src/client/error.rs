@@ -15,7 +15,7 @@ pub enum ClientError {
     /// The cluster refused the call.
     #[error("{0}")]
     Refused(ErrorInfo),
-    /// No node could be connected to, so no node has received the call.
+    /// No connection could be established, so no node has received the call.
     #[error("cannot connect to {0}")]
     Unreachable(String),
     /// A node did not answer, or the connection broke. It is unknown whether a write was applied.
@@ -29,14 +29,14 @@ pub enum ClientError {
     NotQuorate {
         /// The address.
         at: Endpoint,
-        /// What kind of server it is, in words.
+        /// A description of the kind of server.
         what: &'static str,
     },
-    /// A node's answer is invalid, or the call cannot continue with it.
+    /// A node's response is invalid or unusable.
     #[error("unexpected response: {0}")]
     Protocol(String),
-    /// Records cannot be decoded. The log is intact: a producer wrote a batch with broken contents,
-    /// which no consumer can read. Continue from `next` to skip it.
+    /// Records cannot be decoded. The log itself is intact, but a producer wrote a malformed batch that no consumer can
+    /// read. Continue from `next` to skip it.
     #[error(
         "{topic}-{partition}: the records from offset {offset} to {next} (exclusive) cannot be \
          decoded: {reason}"
@@ -48,7 +48,7 @@ pub enum ClientError {
         partition: PartitionId,
         /// The first offset that cannot be decoded.
         offset: Offset,
-        /// The offset after the broken batch.
+        /// The offset after the malformed batch.
         next: Offset,
         /// Why they cannot be decoded.
         reason: BatchError,
@@ -89,7 +89,7 @@ impl ClientError {
     }
 }
 
-/// The error of one request of a stream.
+/// Converts the error response to one request of a stream.
 pub(crate) fn error_info(error: v1::StreamError) -> ErrorInfo {
     let code = ErrorCode::from_name(&error.reason);
     ErrorInfo {
@@ -107,6 +107,7 @@ impl From<Status> for ClientError {
         let reason = details
             .as_ref()
             .and_then(|info| ErrorCode::from_name(&info.reason));
+
         match (details, reason) {
             (Some(info), Some(code)) => {
                 let metadata: BTreeMap<String, String> = info.metadata.into_iter().collect();

@@ -17,31 +17,29 @@ use crate::client::Client;
 use crate::consumer_types::{ConsumerOptions, ConsumerRecords, TopicPartition};
 use crate::error::{ClientError, error_info};
 use crate::leader_stream::{FetchCall, LeaderStreams, PartitionStream};
-use crate::refresh::PATIENCE;
+use crate::refresh::SUSPECT_AFTER;
 
-/// The shortest and the longest pause between retries.
-const RETRY: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
-/// How long to wait for a leader's answer beyond [`ConsumerOptions::max_wait`].
+const MIN_BACKOFF: Duration = Duration::from_millis(10);
+const MAX_BACKOFF: Duration = Duration::from_millis(250);
+/// How long to wait for a leader's response beyond [`ConsumerOptions::max_wait`].
 const GRACE: Duration = Duration::from_secs(2);
 
-/// The most bytes that a consumer fetches at a time, over all partitions: with many partitions, each gets
+/// The maximum number of bytes that a consumer fetches at a time, over all partitions. With many partitions, each gets
 /// less than [`ConsumerOptions::fetch_bytes`].
 const CONSUMER_BYTES: usize = 64 << 20;
 /// A fetch waits for new records at least this long for each partition of the consumer. The consumer
 /// thus gets at most 1,000 empty responses a second.
 const WAIT_PER_PARTITION: Duration = Duration::from_millis(1);
 
-/// Memory that the records of one batch may take when decompressed: the most that a small hostile
-/// batch can cost a consumer.
-const DECOMPRESSED_MAX: usize = 256 << 20;
+/// The maximum decompressed size of one batch. It limits the memory that a small malicious batch can cost a consumer.
+const MAX_DECOMPRESSED_BYTES: usize = 256 << 20;
 
 /// The leader epochs that tell the leader which history of the partition was read (KIP-320).
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct FetchEpochs {
     /// The epoch of the last record that was read.
     pub(crate) last_fetched_epoch: Option<i32>,
-    /// The leader epoch when reading began. The leader reports what unclean elections after it have
-    /// lost.
+    /// The leader epoch when reading began. The leader reports records that were lost in later unclean elections.
     pub(crate) seen_leader_epoch: Option<i32>,
 }
 
@@ -55,7 +53,7 @@ pub(crate) struct FetchResult {
     pub(crate) next: Offset,
     pub(crate) epochs: FetchEpochs,
     pub(crate) topic_id: Option<TopicId>,
-    /// Whether the fetcher has ended with it.
+    /// Whether the fetcher has stopped after this result.
     pub(crate) is_last: bool,
 }
 
@@ -66,7 +64,7 @@ pub(crate) struct Fetcher {
     pub(crate) partition: TopicPartition,
     /// The next offset to fetch.
     pub(crate) offset: Offset,
-    /// The id of the topic, so that a later topic of the same name is not read instead. `None`
+    /// The ID of the topic, so that a recreated topic with the same name is not read by mistake. `None`
     /// until it is known.
     pub(crate) topic_id: Option<TopicId>,
     pub(crate) epochs: FetchEpochs,
@@ -80,42 +78,45 @@ pub(crate) struct Fetcher {
 
 impl Fetcher {
     pub(crate) async fn run(mut self, out: mpsc::Sender<FetchResult>) {
-        let mut backoff = RETRY.0;
+        let mut backoff = MIN_BACKOFF;
         let mut wait_reason = self.client.new_wait_reason();
         loop {
             let requested_at = Instant::now();
-            let fetched = match self.fetch().await {
-                Ok(fetched) => self.decode(fetched, requested_at.elapsed()),
+            let result = match self.fetch().await {
+                Ok(response) => self.decode(response, requested_at.elapsed()),
                 Err(error) => Err(error),
             };
-            match fetched {
-                Ok((consumed, corrupt)) => {
-                    backoff = RETRY.0;
+
+            match result {
+                Ok((records, corruption)) => {
+                    backoff = MIN_BACKOFF;
                     wait_reason.clear();
+
                     // Records before the corrupt ones are returned first.
-                    if corrupt.is_none() || !consumed.records.is_empty() {
-                        let result = self.fetch_result(Ok(consumed), false);
+                    if corruption.is_none() || !records.records.is_empty() {
+                        let result = self.fetch_result(Ok(records), false);
                         if out.send(result).await.is_err() {
                             return;
                         }
                     }
-                    let Some((after_batch, error)) = corrupt else {
+
+                    let Some((after_batch, error)) = corruption else {
                         continue;
                     };
-                    let skips = self.options.skip_corrupt;
-                    if skips {
+                    let should_skip = self.options.skip_corrupt;
+                    if should_skip {
                         self.offset = after_batch;
                     }
-                    let failure = self.fetch_result(Err(error), !skips);
-                    if out.send(failure).await.is_err() || !skips {
+                    let failure = self.fetch_result(Err(error), !should_skip);
+                    if out.send(failure).await.is_err() || !should_skip {
                         return;
                     }
                 }
                 Err(error) if error.is_retriable() && !error.is_topic_gone() => {
                     wait_reason.set(format!("{}: {error}", self.partition));
-                    backoff = match timeout(backoff, self.newer_leader()).await {
-                        Ok(()) => RETRY.0,
-                        Err(_) => (backoff * 2).min(RETRY.1),
+                    backoff = match timeout(backoff, self.wait_for_new_leader()).await {
+                        Ok(()) => MIN_BACKOFF,
+                        Err(_) => (backoff * 2).min(MAX_BACKOFF),
                     };
                 }
                 Err(error) => {
@@ -148,7 +149,7 @@ impl Fetcher {
         let mut metadata = self.client.metadata();
         if metadata.leader(topic, *partition).is_none() {
             if let Err(error) = self.client.topic(topic).await {
-                // A node that lags behind may not know the topic yet. Asking by its id settles it.
+                // A lagging node may not know the topic yet. Only a lookup by ID shows whether it was deleted.
                 if let Some(id) = self.topic_id {
                     self.client.check_topic(topic, id, *partition).await?;
                 }
@@ -156,66 +157,78 @@ impl Fetcher {
             }
             metadata = self.client.refresh().await?;
         }
+
         if self.topic_id.is_none() {
             self.topic_id = metadata.topics.get(topic).map(|info| info.id);
         }
-        let none = || ClientError::Connection("the partition has no leader".into());
-        metadata.leader(topic, *partition).ok_or_else(none)
+        let no_leader = || ClientError::Connection("the partition has no leader".into());
+        metadata.leader(topic, *partition).ok_or_else(no_leader)
     }
 
-    async fn newer_leader(&self) {
+    async fn wait_for_new_leader(&self) {
         let TopicPartition { topic, partition } = &self.partition;
         let epoch = self.leader_epoch;
-        self.client.newer_leader(topic, *partition, epoch).await;
+        self.client
+            .wait_for_new_leader(topic, *partition, epoch)
+            .await;
     }
 
     async fn fetch(&mut self) -> Result<v1::FetchResponse, ClientError> {
         use v1::fetch_stream_response::Result as Outcome;
+
         let (leader, leader_epoch) = self.leader().await?;
         self.leader_epoch = leader_epoch;
         let route = self.client.route_to(&leader);
-        let joined = self.stream.take().filter(|(joined, _)| *joined == route);
-        let mut stream = match joined {
+
+        let current = self
+            .stream
+            .take()
+            .filter(|(old_route, _)| *old_route == route);
+        let mut stream = match current {
             Some((_, stream)) => stream,
             None => {
                 let TopicPartition { topic, partition } = &self.partition;
-                let known = (topic.as_str(), *partition, leader_epoch);
-                self.streams.join(route.clone(), known).await?
+                self.streams
+                    .join(route.clone(), topic, *partition, leader_epoch)
+                    .await?
             }
         };
+
         let (fetch, max_wait) = self.fetch_request(leader_epoch);
         let request = v1::FetchStreamRequest {
             request_id: stream.request_ids.next_id(),
             request: Some(fetch),
         };
+
         let requested_at = Instant::now();
-        let is_replaced = async {
-            sleep(max_wait + PATIENCE).await;
-            self.newer_leader().await;
+        let leader_change = async {
+            sleep(max_wait + SUSPECT_AFTER).await;
+            self.wait_for_new_leader().await;
         };
-        let answer = tokio::select! {
-            answer = timeout(max_wait + GRACE, stream.call(request)) => answer,
-            () = is_replaced => {
+        let result = tokio::select! {
+            result = timeout(max_wait + GRACE, stream.call(request)) => result,
+            () = leader_change => {
                 let message = format!("{}: the leader was replaced", route.address());
                 return Err(ClientError::Connection(message));
             }
         };
-        let Ok(response) = answer else {
+
+        let Ok(response) = result else {
             stream.end_if_silent_since(requested_at);
             let message = format!("{}: no response in time", route.address());
             return Err(ClientError::Connection(message));
         };
         match response?.result {
-            Some(Outcome::Response(fetched)) => {
+            Some(Outcome::Response(response)) => {
                 self.stream = Some((route, stream));
-                Ok(fetched)
+                Ok(response)
             }
             Some(Outcome::Error(error)) => Err(self.with_position(error_info(error))),
             None => Err(ClientError::Protocol("a fetch response is empty".into())),
         }
     }
 
-    /// Adds the partition and the offset at which reading ended.
+    /// Adds the partition and the current fetch offset to an error.
     fn with_position(&self, mut error: ErrorInfo) -> ClientError {
         let fields = [
             ("topic", self.partition.topic.clone()),
@@ -232,8 +245,9 @@ impl Fetcher {
         // The consumer and each fetcher hold one reference.
         let partitions = (Arc::strong_count(&self.streams) - 1).max(1);
         let share = u32::try_from(CONSUMER_BYTES / partitions).unwrap_or(u32::MAX);
-        let least_wait = WAIT_PER_PARTITION * u32::try_from(partitions).unwrap_or(u32::MAX);
-        let max_wait = self.options.max_wait.max(least_wait);
+        let min_wait = WAIT_PER_PARTITION * u32::try_from(partitions).unwrap_or(u32::MAX);
+        let max_wait = self.options.max_wait.max(min_wait);
+
         let request = v1::FetchRequest {
             topic: self.partition.topic.clone(),
             topic_id: self
@@ -252,15 +266,16 @@ impl Fetcher {
         (request, max_wait)
     }
 
-    /// Decodes the fetched records, up to the first one that cannot be decoded. That one is
-    /// returned as an error, with the offset after its batch.
+    /// Decodes the fetched records. If one is corrupt, returns the records before it, together with the offset after its
+    /// batch and the error.
     fn decode(
         &mut self,
-        fetched: v1::FetchResponse,
+        response: v1::FetchResponse,
         took: Duration,
     ) -> Result<(ConsumerRecords, Option<(Offset, ClientError)>), ClientError> {
-        let (TopicPartition { topic, partition }, offset) = (&self.partition, self.offset);
-        if let Some(diverging) = &fetched.diverging {
+        let TopicPartition { topic, partition } = &self.partition;
+        let offset = self.offset;
+        if let Some(diverging) = &response.diverging {
             let end = diverging.end_offset;
             let message = format!(
                 "{topic}-{partition}: the records that were read from offset {end} to {offset} \
@@ -272,56 +287,63 @@ impl Fetcher {
                 .insert("diverging_offset".to_owned(), end.to_string());
             return Err(self.with_position(error));
         }
+
         self.epochs
             .seen_leader_epoch
-            .get_or_insert(fetched.leader_epoch);
-        let unreadable = |error: &dyn std::fmt::Display| {
+            .get_or_insert(response.leader_epoch);
+
+        let protocol_error = |error: &dyn std::fmt::Display| {
             ClientError::Protocol(format!("{topic}-{partition}, offset {offset}: {error}"))
         };
         let high_watermark =
-            Offset::from_signed(fetched.high_watermark).map_err(|error| unreadable(&error))?;
-        let batches =
-            Batch::split(Bytes::clone(&fetched.batches)).map_err(|error| unreadable(&error))?;
-        let after = Offset::from_signed(fetched.next_offset).map_err(|error| unreadable(&error))?;
-        let (mut records, mut next, mut corrupt) = (Vec::new(), after.max(offset), None);
+            Offset::from_signed(response.high_watermark).map_err(|error| protocol_error(&error))?;
+        let batches = Batch::split(Bytes::clone(&response.batches))
+            .map_err(|error| protocol_error(&error))?;
+        let next_offset =
+            Offset::from_signed(response.next_offset).map_err(|error| protocol_error(&error))?;
+
+        let mut records = Vec::new();
+        let mut next = next_offset.max(offset);
+        let mut corruption = None;
         for batch in batches {
-            if let Err((at, reason)) = decode_records(&batch, offset, &mut records) {
-                next = at;
+            if let Err((corrupt_offset, reason)) = decode_records(&batch, offset, &mut records) {
+                next = corrupt_offset;
                 let after_batch = batch.end_offset();
                 let error = ClientError::Corrupt {
                     topic: topic.clone(),
                     partition: *partition,
-                    offset: at,
+                    offset: corrupt_offset,
                     next: after_batch,
                     reason,
                 };
-                corrupt = Some((after_batch, error));
+                corruption = Some((after_batch, error));
                 break;
             }
             self.epochs.last_fetched_epoch = Some(batch.leader_epoch().to_signed());
         }
-        if corrupt.is_none() && fetched.last_epoch.is_some() {
-            self.epochs.last_fetched_epoch = fetched.last_epoch;
+        if corruption.is_none() && response.last_epoch.is_some() {
+            self.epochs.last_fetched_epoch = response.last_epoch;
         }
+
         self.offset = next;
-        let consumed = ConsumerRecords {
+        let records = ConsumerRecords {
             topic: topic.clone(),
             partition: *partition,
             records,
             next,
-            leader_epoch: self.epochs.last_fetched_epoch.and_then(epoch),
+            leader_epoch: self.epochs.last_fetched_epoch.and_then(parse_epoch),
             high_watermark,
             took,
         };
-        Ok((consumed, corrupt))
+        Ok((records, corruption))
     }
 }
 
-fn epoch(number: i32) -> Option<LeaderEpoch> {
+fn parse_epoch(number: i32) -> Option<LeaderEpoch> {
     LeaderEpoch::from_signed(number).ok()
 }
 
-/// Adds the batch's records from offset `from` on. The batch may begin before it.
+/// Appends the batch's records from offset `from` onward to `records`. The batch may begin before `from`.
 ///
 /// # Errors
 /// The offset of the first record that cannot be decoded, and why. The records before it are added.
@@ -330,11 +352,11 @@ fn decode_records(
     from: Offset,
     records: &mut Vec<Record>,
 ) -> Result<(), (Offset, BatchError)> {
-    let mut at = batch.base_offset();
-    let decoded = batch.iter(DECOMPRESSED_MAX);
-    for result in decoded.map_err(|error| (at.max(from), error))? {
-        let record = result.map_err(|error| (at.max(from), error))?;
-        at = record.offset.plus(1);
+    let mut next = batch.base_offset();
+    let results = batch.iter(MAX_DECOMPRESSED_BYTES);
+    for result in results.map_err(|error| (next.max(from), error))? {
+        let record = result.map_err(|error| (next.max(from), error))?;
+        next = record.offset.plus(1);
         if record.offset >= from {
             records.push(record);
         }

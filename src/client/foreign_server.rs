@@ -1,6 +1,5 @@
-//! Identifies the server at an address that is not a Quorate node, so that the user is told of a
-//! wrong address at once and by name. It tries HTTP/1.1, Kafka and TLS, one connection each, with
-//! short timeouts.
+//! Identifies a server that is not a Quorate node, so that a user who has given a wrong address immediately learns what
+//! is listening there. It tries HTTP/1.1, Kafka and TLS, with one connection each and short timeouts.
 
 use std::time::Duration;
 
@@ -10,70 +9,77 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 const TLS: &str = "a server that expects TLS";
-/// How long to wait for an answer; a frozen node gives none.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(300);
-/// How much of an answer is read.
-const ANSWER_BYTES: u64 = 4 << 10;
+/// How long to wait for a response. A frozen node never sends one.
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(300);
+/// The maximum number of response bytes that are read.
+const MAX_RESPONSE_BYTES: u64 = 4 << 10;
 
-/// An `ApiVersions` request of version 0, without a client id, with [`CORRELATION`].
+/// An `ApiVersions` request of version 0, without a client ID, with [`CORRELATION`].
 const API_VERSIONS: [u8; 14] = [0, 0, 0, 10, 0, 18, 0, 0, b'q', b'r', b't', b'e', 0xff, 0xff];
-/// The correlation id, which a Kafka broker repeats after the length of its answer.
+/// The correlation ID, which a Kafka broker echoes after the length of its response.
 const CORRELATION: &[u8] = b"qrte";
 
-/// The kind of server at `at`; `None` for a Quorate node, or if nothing answers.
-pub(crate) async fn identify(at: &Endpoint) -> Option<&'static str> {
-    let request = format!("GET /healthz HTTP/1.1\r\nHost: {at}\r\nConnection: close\r\n\r\n");
-    let answer = exchange(at, request.as_bytes()).await?;
-    if !answer.is_empty() {
-        return by_answer_to_http(&answer);
+/// Describes the kind of server at `address`. Returns `None` for a Quorate node, or if nothing responds.
+pub(crate) async fn identify(address: &Endpoint) -> Option<&'static str> {
+    let request = format!("GET /healthz HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
+    let response = exchange(address, request.as_bytes()).await?;
+    if !response.is_empty() {
+        return identify_by_http_response(&response);
     }
-    let answer = exchange(at, &API_VERSIONS).await?;
-    if answer.get(4..8) == Some(CORRELATION) {
+
+    let response = exchange(address, &API_VERSIONS).await?;
+    if response.get(4..8) == Some(CORRELATION) {
         return Some("a Kafka port");
     }
-    let answer = exchange(at, &client_hello()).await?;
-    matches!(answer[..], [0x15 | 0x16, 3, ..]).then_some(TLS)
+
+    let response = exchange(address, &client_hello()).await?;
+    matches!(response[..], [0x15 | 0x16, 3, ..]).then_some(TLS)
 }
 
 /// A TLS 1.2 ClientHello with one cipher suite. Every TLS server answers it, if only with an alert.
 fn client_hello() -> Vec<u8> {
-    // A record of 45 bytes with a ClientHello of 41.
+    // The headers of a TLS record of 45 bytes and of a ClientHello of 41 bytes.
     let head = [0x16, 3, 1, 0, 45, 1, 0, 0, 41, 3, 3];
-    let (random, no_session) = ([0; 32], [0]);
-    let (suites, no_compression) = ([0, 2, 0xc0, 0x2f], [1, 0]);
+    let random = [0; 32];
+    let no_session = [0];
+    let suites = [0, 2, 0xc0, 0x2f];
+    let no_compression = [1, 0];
     [&head[..], &random, &no_session, &suites, &no_compression].concat()
 }
 
-fn by_answer_to_http(answer: &[u8]) -> Option<&'static str> {
-    let text = String::from_utf8_lossy(answer);
+fn identify_by_http_response(response: &[u8]) -> Option<&'static str> {
+    let text = String::from_utf8_lossy(response);
     if text.starts_with("HTTP/") {
         let is_node = text.contains("{\"status\":\"");
-        // A proxy in front of a node that is down.
-        let is_away = ["502", "503", "504"].contains(&text.get(9..12).unwrap_or_default());
-        return (!is_node && !is_away).then_some("a web server");
+        // These statuses may come from a proxy in front of a node that is down.
+        let is_proxy_error = ["502", "503", "504"].contains(&text.get(9..12).unwrap_or_default());
+        return (!is_node && !is_proxy_error).then_some("a web server");
     }
-    if answer.starts_with(&[0x15, 0x03]) {
+
+    if response.starts_with(&[0x15, 0x03]) {
         return Some(TLS);
     }
     Some("an unrecognized kind of server")
 }
 
 /// Sends `request` and returns what comes back until the server closes the connection or
-/// [`ANSWER_TIMEOUT`] is over; `None` if no connection can be made.
-async fn exchange(at: &Endpoint, request: &[u8]) -> Option<Vec<u8>> {
-    let connected = TcpStream::connect((at.host.as_str(), at.port));
-    let connection = timeout(ANSWER_TIMEOUT, connected).await.ok()?.ok()?;
-    let mut stream = connection.take(ANSWER_BYTES);
-    let mut answer = Vec::new();
-    let talk = async {
+/// [`RESPONSE_TIMEOUT`] has passed. Returns `None` if no connection can be made.
+async fn exchange(address: &Endpoint, request: &[u8]) -> Option<Vec<u8>> {
+    let connect = TcpStream::connect((address.host.as_str(), address.port));
+    let connection = timeout(RESPONSE_TIMEOUT, connect).await.ok()?.ok()?;
+
+    let mut stream = connection.take(MAX_RESPONSE_BYTES);
+    let mut response = Vec::new();
+    let round_trip = async {
         stream.get_mut().write_all(request).await?;
-        // A server that closes before it has read everything resets the connection. What arrived
-        // before that counts.
-        while stream.read_buf(&mut answer).await? > 0 {}
+        // A server that closes before it has read everything resets the connection. The bytes received until then are
+        // still used.
+        while stream.read_buf(&mut response).await? > 0 {}
         Ok::<(), std::io::Error>(())
     };
-    let _late_or_reset = timeout(ANSWER_TIMEOUT, talk).await;
-    Some(answer)
+
+    let _late_or_reset = timeout(RESPONSE_TIMEOUT, round_trip).await;
+    Some(response)
 }
 
 #[cfg(test)]

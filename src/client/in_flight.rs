@@ -8,32 +8,32 @@ use tokio::time::Instant;
 use crate::accumulator::SealedBatch;
 use crate::delivery::DeliveryPromise;
 
-/// An in-flight batch: it has its sequence numbers, and keeps them over retries.
+/// An in-flight batch. Its sequence numbers stay the same across retries.
 pub(crate) struct InFlightBatch {
     pub(crate) promise: DeliveryPromise,
     /// When its records fail if they are not delivered.
     pub(crate) deadline: Instant,
     /// Its share of the producer's buffer.
     permit: OwnedSemaphorePermit,
-    /// The batch with producer id, epoch and sequence.
+    /// The encoded batch, with producer ID, epoch and sequence number.
     pub(crate) batch: Batch,
-    /// The request that carries it; 0 if it has to be sent again.
+    /// The ID of the request that carries it, or 0 if it has to be sent again.
     pub(crate) request_id: u64,
     /// When it was sent on the current stream; `None` if it was not.
     pub(crate) sent_at: Option<Instant>,
-    /// Whether it was sent on an earlier stream: then it may already be in the log.
+    /// Whether it was sent on an earlier stream, and so may already be in the log.
     pub(crate) maybe_appended: bool,
     /// How many later batches have been acknowledged before this one.
     pub(crate) overtaken_by: usize,
-    /// A final refusal. The batch fails with it as soon as it is the oldest.
+    /// A permanent error. The batch fails with it as soon as it is the oldest.
     pub(crate) refused: Option<ErrorInfo>,
 }
 
 impl InFlightBatch {
-    /// Encodes a batch that has not been sent. It has no tag while its producer has no id.
+    /// Encodes a batch that has not been sent yet. `tag` is `None` while the producer has no ID.
     pub(crate) fn new(sealed: SealedBatch, tag: Option<ProducerTag>) -> Self {
         let builder = match tag {
-            Some(producer) => sealed.builder.producer(producer),
+            Some(tag) => sealed.builder.producer(tag),
             None => sealed.builder,
         };
         Self {
@@ -50,22 +50,22 @@ impl InFlightBatch {
     }
 }
 
-/// [`InFlightBatch::new`] on a thread that may block. `None` if the runtime ends.
-pub(crate) async fn encode_elsewhere(
+/// Runs [`InFlightBatch::new`] on a blocking thread. Returns `None` if the runtime is shutting down.
+pub(crate) async fn encode_on_blocking_thread(
     sealed: SealedBatch,
     tag: Option<ProducerTag>,
 ) -> Option<InFlightBatch> {
-    let encoded = tokio::task::spawn_blocking(move || InFlightBatch::new(sealed, tag)).await;
-    match encoded {
+    let result = tokio::task::spawn_blocking(move || InFlightBatch::new(sealed, tag)).await;
+    match result {
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-        ended => ended.ok(),
+        result => result.ok(),
     }
 }
 
 /// Splits a batch into two that keep its records and sequence numbers.
 ///
 /// # Errors
-/// The same batch, if it has a single record or cannot be read.
+/// Returns the batch unchanged if it has a single record or cannot be decoded.
 pub(crate) fn split_in_half(
     mut entry: InFlightBatch,
 ) -> Result<(InFlightBatch, InFlightBatch), Box<InFlightBatch>> {
@@ -73,16 +73,19 @@ pub(crate) fn split_in_half(
     if records.len() < 2 {
         return Err(Box::new(entry));
     }
+
     let header = entry.batch.header();
-    let half = |records: &[Record], after: u32, promise, permit| {
+    let build_half = |records: &[Record], sequence_delta: u32, promise, permit| {
         let mut builder = BatchBuilder::new(header.compression);
         for record in records {
-            let (key, value) = (record.key.as_deref(), record.value.as_deref());
+            let key = record.key.as_deref();
+            let value = record.value.as_deref();
             builder.push(record.timestamp, key, value, &record.headers.to_vec());
         }
-        let tag = header.producer.map(|whole| ProducerTag {
-            base_sequence: whole.base_sequence.plus(after),
-            ..whole
+
+        let tag = header.producer.map(|tag| ProducerTag {
+            base_sequence: tag.base_sequence.plus(sequence_delta),
+            ..tag
         });
         let sealed = SealedBatch {
             builder,
@@ -96,13 +99,15 @@ pub(crate) fn split_in_half(
             ..InFlightBatch::new(sealed, tag)
         }
     };
+
     let (first, second) = records.split_at(records.len() / 2);
     let first_count = u32::try_from(first.len()).unwrap_or(u32::MAX);
     let first_promise = entry.promise.split_off_first(first_count);
     let split = entry.permit.split(entry.permit.num_permits() / 2);
     let first_permit = split.expect("a permit can give up half of itself");
+
     Ok((
-        half(first, 0, first_promise, first_permit),
-        half(second, first_count, entry.promise, entry.permit),
+        build_half(first, 0, first_promise, first_permit),
+        build_half(second, first_count, entry.promise, entry.permit),
     ))
 }

@@ -1,6 +1,7 @@
-//! The streams of a producer or consumer: one to each leader, which all partitions that it leads share. A
-//! task reads each stream and hands every response to the sender of its request, without waiting for any
-//! sender.
+//! The gRPC streams of a producer or consumer. There is one stream to each leader, shared by all partitions that it leads.
+//!
+//! A *sender* here is the task of one partition: a `PartitionSender` or a `Fetcher`. One task reads each stream and
+//! routes every response to the sender of its request. It never waits for a sender.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -28,12 +29,11 @@ use crate::error::ClientError;
 
 /// How long opening a stream may take.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
-/// If it takes this long, the leader may be gone.
+/// If opening a stream takes this long, the client starts watching for a new leader.
 const SLOW_OPENING: Duration = Duration::from_millis(20);
-/// The most requests of one stream that wait for the connection.
-const QUEUE: usize = 16;
-/// The most responses that a sender has not read yet. A sender that falls further behind has to join the
-/// stream again.
+/// The maximum number of requests of one stream that wait for the connection.
+const MAX_QUEUED_REQUESTS: usize = 16;
+/// The maximum number of unread responses per sender. A sender that falls further behind must rejoin the stream.
 const MAX_UNREAD: usize = 64;
 
 /// A call that streams requests and their responses.
@@ -59,8 +59,8 @@ impl StreamCall for ProduceCall {
         channel: Channel,
         requests: Request<ReceiverStream<Self::Request>>,
     ) -> Result<Response<Streaming<Self::Response>>, Status> {
-        let limited = ProducerClient::new(channel).max_decoding_message_size(MESSAGE_BYTES);
-        let mut client = limited.max_encoding_message_size(MESSAGE_BYTES);
+        let client = ProducerClient::new(channel).max_decoding_message_size(MESSAGE_BYTES);
+        let mut client = client.max_encoding_message_size(MESSAGE_BYTES);
         client.produce_stream(requests).await
     }
 
@@ -88,7 +88,7 @@ impl StreamCall for FetchCall {
     }
 }
 
-/// Clones wait for the same attempt to open a stream.
+/// An attempt to open a stream. Clones wait for the same attempt.
 type OpeningStream<C> = Shared<BoxFuture<'static, Result<Arc<LeaderStream<C>>, ClientError>>>;
 
 /// The streams of one producer or consumer.
@@ -105,31 +105,36 @@ impl<C: StreamCall> LeaderStreams<C> {
         }
     }
 
-    /// Joins the stream on this route to a partition's leader, and opens it if there is none. Gives up when
-    /// the partition has a newer leader than that with `epoch`.
+    /// Joins the stream on this route to a partition's leader, opening it if necessary. Gives up when the partition gets a
+    /// leader with a higher epoch than `leader_epoch`.
     pub(crate) async fn join(
         &self,
         route: Route,
-        (topic, partition, epoch): (&str, PartitionId, i32),
+        topic: &str,
+        partition: PartitionId,
+        leader_epoch: i32,
     ) -> Result<PartitionStream<C>, ClientError> {
         let join = async {
             loop {
                 let stream = self.stream_on(&route).await?;
-                // Other senders may have joined and left it already.
-                if let Some(joined) = PartitionStream::join(stream)? {
-                    return Ok(joined);
+                // The stream may already have ended because other senders joined and left it. Then open another one.
+                if let Some(stream) = PartitionStream::join(stream)? {
+                    return Ok(stream);
                 }
             }
         };
-        let is_replaced = async {
+        let leader_change = async {
             sleep(SLOW_OPENING).await;
-            self.client.newer_leader(topic, partition, epoch).await;
+            self.client
+                .wait_for_new_leader(topic, partition, leader_epoch)
+                .await;
         };
+
         tokio::select! {
-            joined = join => joined,
-            () = is_replaced => {
-                let why = format!("{}: another node leads the partition now", route.address());
-                Err(ClientError::Connection(why))
+            result = join => result,
+            () = leader_change => {
+                let message = format!("{}: another node leads the partition now", route.address());
+                Err(ClientError::Connection(message))
             }
         }
     }
@@ -138,8 +143,9 @@ impl<C: StreamCall> LeaderStreams<C> {
         let mut streams = self.streams.lock();
         streams.retain(|_, opening| match opening.peek() {
             None => true,
-            Some(opened) => opened.as_ref().is_ok_and(|stream| stream.is_open()),
+            Some(result) => result.as_ref().is_ok_and(|stream| stream.is_open()),
         });
+
         let opening = streams.entry(route.clone()).or_insert_with(|| {
             let opening = open_stream(self.client.clone(), route.clone());
             opening.boxed().shared()
@@ -153,13 +159,14 @@ async fn open_stream<C: StreamCall>(
     route: Route,
 ) -> Result<Arc<LeaderStream<C>>, ClientError> {
     let channel = client.channel(route.address())?;
-    let (requests, queued) = mpsc::channel(QUEUE);
-    let outgoing = to_leader(ReceiverStream::new(queued), &route);
-    let answer = timeout(OPEN_TIMEOUT, C::open(channel, outgoing)).await;
-    let opened = answer
-        .map_err(|_| ClientError::Connection(format!("{}: no response in time", route.address())));
-    let responses = opened.and_then(|response| Ok(response?.into_inner()));
+    let (requests, queue) = mpsc::channel(MAX_QUEUED_REQUESTS);
+    let outgoing = to_leader(ReceiverStream::new(queue), &route);
+    let responses = timeout(OPEN_TIMEOUT, C::open(channel, outgoing))
+        .await
+        .map_err(|_| ClientError::Connection(format!("{}: no response in time", route.address())))
+        .and_then(|response| Ok(response?.into_inner()));
     client.record_outcome(&route, &responses);
+
     let receivers = Arc::new(Mutex::new(Receivers {
         last_number: 0,
         by_number: BTreeMap::new(),
@@ -208,7 +215,7 @@ enum StreamState {
     Failed(ClientError),
 }
 
-/// The senders that have joined a stream.
+/// The response channels of the senders that have joined a stream.
 struct Receivers<C: StreamCall> {
     last_number: u32,
     by_number: BTreeMap<u32, mpsc::Sender<Result<C::Response, ClientError>>>,
@@ -230,13 +237,13 @@ impl<C: StreamCall> Receivers<C> {
     fn fail(&mut self, error: &ClientError) {
         self.state = StreamState::Failed(error.clone());
         for receiver in std::mem::take(&mut self.by_number).into_values() {
-            // If the channel is full, the sender finds it closed after the responses in it.
+            // If the channel is full, the sender reads the queued responses and then finds it closed.
             let _full = receiver.try_send(Err(error.clone()));
         }
     }
 }
 
-/// One sender's part of a stream to a leader.
+/// One sender's handle to a shared stream.
 pub(crate) struct PartitionStream<C: StreamCall> {
     pub(crate) requests: mpsc::Sender<C::Request>,
     /// The responses to this sender's requests. An error means that the stream has ended.
@@ -245,16 +252,16 @@ pub(crate) struct PartitionStream<C: StreamCall> {
     stream: Arc<LeaderStream<C>>,
 }
 
-/// The request ids of one sender on a stream.
+/// Generates the request IDs of one sender on a stream.
 pub(crate) struct RequestIds {
-    /// The sender's number, which is the upper half of its ids. Never 0.
+    /// The sender's number, which is the upper half of its IDs. Never 0.
     sender: u32,
-    /// The lower half of the last id.
+    /// The lower half of the last ID.
     last: u32,
 }
 
 impl RequestIds {
-    /// An id that is not in use. Never 0.
+    /// Returns an ID that is not in use. Never 0.
     pub(crate) fn next_id(&mut self) -> u64 {
         self.last = self.last.wrapping_add(1);
         (u64::from(self.sender) << 32) | u64::from(self.last)
@@ -262,7 +269,7 @@ impl RequestIds {
 }
 
 impl<C: StreamCall> PartitionStream<C> {
-    /// `None` if the stream has ended because nobody used it.
+    /// Joins a stream. Returns `None` if it has ended because all of its senders left.
     fn join(stream: Arc<LeaderStream<C>>) -> Result<Option<Self>, ClientError> {
         let (sender, responses) = mpsc::channel(MAX_UNREAD);
         let mut receivers = stream.receivers.lock();
@@ -271,10 +278,12 @@ impl<C: StreamCall> PartitionStream<C> {
             StreamState::Unused => return Ok(None),
             StreamState::Failed(error) => return Err(error.clone()),
         }
+
         let number = receivers.last_number.checked_add(1).unwrap_or(1);
         receivers.last_number = number;
         receivers.by_number.insert(number, sender);
         drop(receivers);
+
         Ok(Some(Self {
             requests: stream.requests.clone(),
             responses,
@@ -286,16 +295,15 @@ impl<C: StreamCall> PartitionStream<C> {
         }))
     }
 
-    /// Sends a request and waits for its response, while no other request of this sender is in flight.
+    /// Sends a request and waits for its response. No other request of this sender may be in flight.
     pub(crate) async fn call(&mut self, request: C::Request) -> Result<C::Response, ClientError> {
-        // If the stream has ended, the reason is the response.
-        let _ended = self.requests.send(request).await;
-        let ended = || {
+        // If the stream has ended, the reason arrives in place of the response.
+        let _closed = self.requests.send(request).await;
+        self.responses.recv().await.unwrap_or_else(|| {
             Err(ClientError::Connection(
                 "the stream to the leader was closed".into(),
             ))
-        };
-        self.responses.recv().await.unwrap_or_else(ended)
+        })
     }
 
     /// Ends the stream for all senders if the leader has sent no response on it since `time`.

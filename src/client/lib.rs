@@ -2,13 +2,13 @@
 //! Producers batch records and are idempotent: within a partition, retries neither duplicate nor
 //! reorder them.
 //!
-//! Start with a [`Client`], which finds the cluster through its bootstrap addresses. Producers,
-//! consumers and group members are made from it. Their options set timeouts and memory limits.
+//! Start with a [`Client`], which finds the cluster through its bootstrap addresses and creates producers, consumers
+//! and group members. Their options set timeouts and memory limits.
 //!
-//! | type or calls | made by | |
+//! | Type or subject | Methods | Purpose |
 //! | --- | --- | --- |
 //! | [`Producer`] | [`Client::producer`] | sends records |
-//! | [`TransactionalProducer`] | [`Client::transactional_producer`] | writes records and commits offsets, all of them or none |
+//! | [`TransactionalProducer`] | [`Client::transactional_producer`] | writes records and commits offsets atomically |
 //! | [`Consumer`] | [`Client::consumer`] | reads the partitions that you assign, from the offsets that you choose |
 //! | [`GroupConsumer`] | [`Client::group`] | member of a consumer group: shares the partitions of its topics with the other members, and starts at the committed offsets |
 //! | topics | [`Client::create_topic`], [`Client::alter_topic`], [`Client::describe_topic`], [`Client::delete_topic`] | |
@@ -63,17 +63,17 @@
 //! ```
 //!
 //! # Security
-//! [`Client::new`] uses TLS and a login if `QUORATE_TLS_DIR` names a folder. See [`Credentials`].
+//! [`Client::new`] uses TLS and authenticates if `QUORATE_TLS_DIR` names a credentials directory. See [`Credentials`].
 //!
 //! # Guarantees
 //! With [`Acks::All`], the default, [`Delivery::wait`] returns when every in-sync replica has the
-//! record on disk. (A topic with `durability=page-cache` settles for their page caches, as Kafka
-//! does.) Records of one producer keep their order within a partition.
+//! record on disk. (With the topic setting `durability=page-cache`, their page caches suffice, as in
+//! Kafka.) Records of one producer keep their order within a partition.
 //!
 //! Group members process records at least once: records that were returned but not committed are
 //! returned again to the partition's next owner. Two members never own a partition at the same
-//! time: a member that loses the cluster stops reading before its session times out. To avoid
-//! processing records twice while nothing fails, use auto commit or commit on
+//! time: a member that is cut off from the cluster stops reading before its session times out. To avoid
+//! processing records twice in normal operation, use auto commit or commit on
 //! [`GroupEvent::Revoked`]. To process them exactly once, commit in a [`Transaction`].
 //!
 //! The client retries through failovers of leaders and coordinators. A [`ClientError`] means that
@@ -88,7 +88,7 @@ mod consumer_types;
 mod credentials;
 mod delivery;
 mod error;
-mod failed_tries;
+mod failed_attempts;
 mod fetcher;
 mod foreign_server;
 mod group;

@@ -18,7 +18,7 @@ pub struct PartitionInfo {
 /// A topic's metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TopicInfo {
-    /// The topic id. A topic that is deleted and created again gets another one.
+    /// The topic ID. A topic that is deleted and recreated gets a new one.
     pub id: TopicId,
     /// The partitions; the index is the partition's number.
     pub partitions: Vec<PartitionInfo>,
@@ -29,15 +29,15 @@ pub struct TopicInfo {
 pub struct Metadata {
     /// The nodes' advertised addresses.
     pub brokers: BTreeMap<NodeId, Endpoint>,
-    /// Those of the brokers that are fenced.
+    /// The addresses of the fenced brokers.
     pub(crate) fenced: Vec<Endpoint>,
     /// The topics that this client uses.
     pub topics: BTreeMap<String, TopicInfo>,
-    /// Those that it may not describe, with the reasons.
+    /// The topics that this client is not authorized to describe, with the reasons.
     pub(crate) refused_topics: BTreeMap<String, String>,
-    /// Why no records can be written, and what to do.
+    /// During an outage, a description of why no records can be written and what to do about it.
     pub outage: Option<String>,
-    /// The cluster's id, and the metadata log index that the answering node had applied.
+    /// The cluster ID, and the metadata log index that the responding node had applied.
     version: (String, i64),
     /// A hash over the epochs of the topics' leaders and of all groups' coordinators.
     pub(crate) epochs: u64,
@@ -56,6 +56,7 @@ impl Metadata {
                 },
             ))
         };
+
         let topic = |topic: v1::TopicDescription| {
             let partition = |partition: &v1::PartitionDescription| PartitionInfo {
                 leader: partition.leader.map(NodeId::new),
@@ -65,6 +66,7 @@ impl Metadata {
             let partitions = topic.partitions.iter().map(partition).collect();
             Some((topic.name, TopicInfo { id, partitions }))
         };
+
         let brokers = response.brokers.iter();
         let fenced = brokers.filter(|broker| broker.state() == v1::BrokerState::Fenced);
         Self {
@@ -84,12 +86,12 @@ impl Metadata {
     /// leader is not known.
     pub fn leader(&self, topic: &str, partition: PartitionId) -> Option<(Endpoint, i32)> {
         let partitions = &self.topics.get(topic)?.partitions;
-        let known = partitions.get(partition.get() as usize)?;
-        let endpoint = self.brokers.get(&known.leader?)?;
-        Some((endpoint.clone(), known.leader_epoch))
+        let info = partitions.get(partition.get() as usize)?;
+        let endpoint = self.brokers.get(&info.leader?)?;
+        Some((endpoint.clone(), info.leader_epoch))
     }
 
-    /// What a node needs to know to answer only with newer leaders.
+    /// The version of this metadata. A node that receives it in a request waits for newer leaders before it responds.
     pub(crate) fn leaders(&self) -> v1::LeadersVersion {
         v1::LeadersVersion {
             applied_index: self.version.1,
@@ -97,13 +99,15 @@ impl Metadata {
         }
     }
 
-    /// Keeps `before` if it is newer, and adds only topics that it lacks. A node that lags behind
-    /// or was cut off must not lead the client back to a former leader or a deleted topic.
-    pub(crate) fn keep_newer(&mut self, before: &Self) {
-        let ((cluster, applied), (known, newest)) = (&self.version, &before.version);
-        if cluster == known && applied < newest {
-            let older = std::mem::replace(self, before.clone());
-            (self.outage, self.refused_topics) = (older.outage, older.refused_topics);
+    /// If `current` is newer than this metadata, reverts to it and adds only the topics that it lacks. A node that lags
+    /// behind or was cut off must not send the client back to a former leader or a deleted topic.
+    pub(crate) fn keep_newer(&mut self, current: &Self) {
+        let (cluster, applied_index) = &self.version;
+        let (current_cluster, current_index) = &current.version;
+        if cluster == current_cluster && applied_index < current_index {
+            let older = std::mem::replace(self, current.clone());
+            self.outage = older.outage;
+            self.refused_topics = older.refused_topics;
             for (name, topic) in older.topics {
                 self.topics.entry(name).or_insert(topic);
             }
@@ -132,9 +136,9 @@ mod tests {
                 ..Metadata::default()
             }
         };
-        let known = metadata("a", 9, 2, 5);
+        let current = metadata("a", 9, 2, 5);
         let merged = |mut new: Metadata| {
-            new.keep_newer(&known);
+            new.keep_newer(&current);
             let topic = &new.topics["t"];
             (topic.id.as_bytes()[0], topic.partitions[0].leader_epoch)
         };
@@ -148,8 +152,12 @@ mod tests {
         let mut older = metadata("a", 8, 2, 4);
         older.topics = [("u".to_owned(), older.topics["t"].clone())].into();
         older.outage = Some("no writes".to_owned());
-        older.keep_newer(&known);
-        assert_eq!(older.topics.len(), 2, "topics that `known` lacks are added");
+        older.keep_newer(&current);
+        assert_eq!(
+            older.topics.len(),
+            2,
+            "topics that `current` lacks are added"
+        );
         assert!(older.outage.is_some(), "only the last answer knows");
     }
 }

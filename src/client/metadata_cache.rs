@@ -1,4 +1,4 @@
-//! What a client knows of the cluster's metadata, and who fetches it.
+//! The metadata cache that all clones of a client share, and the state of the tasks that refresh it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,12 +14,12 @@ use crate::metadata::Metadata;
 /// The newest known metadata.
 #[derive(Default)]
 pub(crate) struct MetadataCache {
-    /// It has a receiver for each request that waits for a new leader.
+    /// The metadata. Each request that is waiting for a new leader holds a receiver.
     pub(crate) newest: watch::Sender<Arc<Metadata>>,
     /// The topics that the client uses.
     pub(crate) topics: Mutex<BTreeSet<String>>,
-    /// When the last refresh ended, and how. Locked during a refresh.
+    /// The end time and result of the last refresh. Locked during a refresh.
     pub(crate) last_refresh: tokio::sync::Mutex<Option<(Instant, Result<(), ClientError>)>>,
-    /// Asks for newer leaders as long as something waits for one.
-    pub(crate) follower: Mutex<Option<JoinHandle<()>>>,
+    /// The task that polls for new leaders while any request is waiting for one.
+    pub(crate) leader_watcher: Mutex<Option<JoinHandle<()>>>,
 }

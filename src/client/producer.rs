@@ -25,16 +25,16 @@ use crate::producer_ids::ProducerIds;
 use crate::producer_types::{ProducerOptions, ProducerRecord};
 use crate::sender::PartitionSender;
 
-/// The longest delivery timeout. After a longer retry the cluster may have forgotten the producer
-/// (`producer-id-expiration`, a day by default) and could not recognise a duplicate.
-const DELIVERY_MAX: Duration = Duration::from_secs(24 * 3_600);
+/// The maximum delivery timeout. After retrying for longer, the cluster may have forgotten the producer
+/// (`producer-id-expiration`, a day by default) and could not recognize a duplicate.
+const MAX_DELIVERY_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 
-/// How long the first record of a topic waits for the producer's id. Its batch could not be sent without it.
+/// How long the first record of a topic waits for the producer ID, which seeds the sticky partitioner. The wait costs
+/// nothing, because the record's batch cannot be sent without the ID anyway.
 const ID_TIMEOUT: Duration = Duration::from_millis(500);
 
 struct TopicState {
-    /// By partition. There are more than `partitions` if the topic had more before it was deleted
-    /// and created again.
+    /// Indexed by partition. There are more than `partitions` if the topic was recreated with fewer partitions.
     accumulators: Vec<Arc<Accumulator>>,
     partitions: u32,
     id: TopicId,
@@ -54,25 +54,26 @@ struct ProducerInner {
     cancel: CancellationToken,
 }
 
-/// Sends records. Made by [`Client::producer`]. Clones are cheap and share buffer and batches.
+/// An idempotent producer, created by [`Client::producer`]. Clones are cheap and share the buffer and the batches.
 #[derive(Clone)]
 pub struct Producer {
     inner: Arc<ProducerInner>,
 }
 
 impl Client {
-    /// Makes an idempotent producer: retries neither duplicate nor reorder records.
+    /// Creates an idempotent producer: retries neither duplicate nor reorder records.
     pub fn producer(&self, options: ProducerOptions) -> Producer {
-        let limited = ProducerOptions {
+        let options = ProducerOptions {
             in_flight: options.in_flight.clamp(1, 5),
-            delivery_timeout: options.delivery_timeout.min(DELIVERY_MAX),
+            delivery_timeout: options.delivery_timeout.min(MAX_DELIVERY_TIMEOUT),
             ..options
         };
+
         Producer {
             inner: Arc::new(ProducerInner {
                 client: self.clone(),
-                options: limited,
-                buffer: Arc::new(Semaphore::new(limited.buffer_bytes)),
+                options,
+                buffer: Arc::new(Semaphore::new(options.buffer_bytes)),
                 topics: Mutex::default(),
                 senders: tokio::sync::Mutex::default(),
                 ids: Arc::new(ProducerIds::new(self.clone())),
@@ -84,8 +85,8 @@ impl Client {
 }
 
 impl Producer {
-    /// Adds a record to its partition's batch and returns without waiting for the delivery. It
-    /// waits for the topic's metadata at first, and whenever the buffer is full.
+    /// Adds a record to its partition's batch and returns without waiting for the delivery. It waits only for the
+    /// metadata of a new topic, and while the buffer is full.
     ///
     /// # Errors
     /// [`ClientError`] if the topic or partition does not exist, the record is larger than the
@@ -99,15 +100,16 @@ impl Producer {
         if !self.is_ready(topic, record.partition) {
             if record
                 .partition
-                .is_some_and(|at| !self.has_partition(topic, at))
+                .is_some_and(|partition| !self.has_partition(topic, partition))
             {
-                // In boxes, so that the future of each record stays small.
+                // Boxed, to keep the future of each record small.
                 Box::pin(inner.client.refresh()).await?;
             }
             if !self.is_ready(topic, None) {
                 Box::pin(self.start_senders(topic)).await?;
             }
         }
+
         let size = record.size();
         if size > inner.options.buffer_bytes {
             let limit = inner.options.buffer_bytes;
@@ -116,59 +118,66 @@ impl Producer {
                  increase buffer_bytes"
             )));
         }
+
         let permits = u32::try_from(size).unwrap_or(u32::MAX);
         let permit = match Arc::clone(&inner.buffer).try_acquire_many_owned(permits) {
-            Ok(free) => {
+            Ok(permit) => {
                 tokio::task::coop::consume_budget().await;
-                free
+                permit
             }
             Err(_full) => {
-                let waiting = Arc::clone(&inner.buffer).acquire_many_owned(permits);
-                waiting.await.map_err(|_| ClientError::Closed)?
+                let acquire = Arc::clone(&inner.buffer).acquire_many_owned(permits);
+                acquire.await.map_err(|_| ClientError::Closed)?
             }
         };
+
         let mut topics = inner.topics.lock();
-        let Some(known) = topics.get_mut(topic) else {
+        let Some(state) = topics.get_mut(topic) else {
             return Err(ClientError::Closed);
         };
-        let count = known.partitions;
+        let count = state.partitions;
         let partition = match (record.partition, record.key) {
             (Some(partition), _) => partition,
             (None, Some(key)) => partition_for_key(key, count),
-            (None, None) => known.sticky.current(count),
+            (None, None) => state.sticky.current(count),
         };
-        let found = known.accumulators.get(partition.get() as usize);
-        let Some(accumulator) = found.filter(|_| partition.get() < count) else {
-            return Err(ClientError::Invalid(
-                partition.missing_message(topic, count),
-            ));
+
+        let accumulator = match state.accumulators.get(partition.get() as usize) {
+            Some(accumulator) if partition.get() < count => accumulator,
+            _ => {
+                return Err(ClientError::Invalid(
+                    partition.missing_message(topic, count),
+                ));
+            }
         };
-        let (delivery, sealed) = accumulator.append(record, size, permit);
-        if sealed && record.key.is_none() && record.partition.is_none() {
-            known.sticky.advance();
+
+        let (delivery, is_batch_ready) = accumulator.append(record, size, permit);
+        if is_batch_ready && record.key.is_none() && record.partition.is_none() {
+            state.sticky.advance();
         }
         Ok(delivery)
     }
 
-    /// Whether the senders of a topic match its present partitions, and include `partition`. A topic that was deleted and
-    /// created again may have another number of them. Records go to the new topic, because they
-    /// only carry its name.
+    /// Whether the senders of a topic match its current metadata and include `partition`. A recreated topic may have a
+    /// different number of partitions. Records go to the new topic, because they identify it only by name.
     fn is_ready(&self, topic: &str, partition: Option<PartitionId>) -> bool {
         let metadata = self.inner.client.metadata();
         let mut topics = self.inner.topics.lock();
-        let Some(known) = topics.get_mut(topic) else {
+        let Some(state) = topics.get_mut(topic) else {
             return false;
         };
-        if partition.is_some_and(|wanted| wanted.get() >= known.partitions) {
+
+        if partition.is_some_and(|partition| partition.get() >= state.partitions) {
             return false;
         }
-        if Arc::ptr_eq(&known.compared_with, &metadata) {
+        if Arc::ptr_eq(&state.compared_with, &metadata) {
             return true;
         }
-        let is_same = |now: &TopicInfo| now.id == known.id;
+
+        let is_same = |info: &TopicInfo| info.id == state.id;
         let is_current = metadata.topics.get(topic).is_none_or(is_same);
         if is_current {
-            known.compared_with = metadata;
+            state.compared_with = metadata;
         }
         is_current
     }
@@ -176,11 +185,11 @@ impl Producer {
     /// Whether a topic has that partition. `true` if the producer does not know the topic yet.
     fn has_partition(&self, topic: &str, partition: PartitionId) -> bool {
         let topics = self.inner.topics.lock();
-        let known = topics.get(topic);
-        known.is_none_or(|info| partition.get() < info.partitions)
+        let state = topics.get(topic);
+        state.is_none_or(|state| partition.get() < state.partitions)
     }
 
-    /// Starts the senders that a topic lacks.
+    /// Starts a sender for each partition of the topic that does not have one yet.
     async fn start_senders(&self, topic: &str) -> Result<(), ClientError> {
         let inner = &self.inner;
         let info = inner.client.topic(topic).await?;
@@ -188,20 +197,22 @@ impl Producer {
         if inner.cancel.is_cancelled() {
             return Err(ClientError::Closed);
         }
+
         let mut accumulators = match inner.topics.lock().get(topic) {
-            Some(known) if known.id == info.id => return Ok(()),
-            Some(known) => {
+            Some(state) if state.id == info.id => return Ok(()),
+            Some(state) => {
                 warn!(
                     topic,
                     "the topic was deleted and recreated; records are now sent to the new topic"
                 );
-                known.accumulators.clone()
+                state.accumulators.clone()
             }
             None => Vec::new(),
         };
+
         let partitions = u32::try_from(info.partitions.len()).unwrap_or(u32::MAX);
-        let started = u32::try_from(accumulators.len()).unwrap_or(u32::MAX);
-        for partition in (started..partitions).map(PartitionId::new) {
+        let sender_count = u32::try_from(accumulators.len()).unwrap_or(u32::MAX);
+        for partition in (sender_count..partitions).map(PartitionId::new) {
             let accumulator = Arc::new(Accumulator::new(inner.options));
             let sender = PartitionSender::new(
                 inner.client.clone(),
@@ -218,20 +229,21 @@ impl Producer {
             });
             accumulators.push(accumulator);
         }
+
         let state = TopicState {
             accumulators,
             partitions,
             id: info.id,
             compared_with: inner.client.metadata(),
-            sticky: StickyPartitioner::new(self.number().await, partitions),
+            sticky: StickyPartitioner::new(self.partitioner_seed().await, partitions),
         };
         inner.topics.lock().insert(topic.to_owned(), state);
         Ok(())
     }
 
-    /// The producer's id, which is higher than that of the one before it. A random number if the cluster assigns none
-    /// soon: the number only spreads producers over partitions.
-    async fn number(&self) -> u64 {
+    /// The seed that spreads producers over partitions. It is the producer ID, because IDs increase from one producer to
+    /// the next, or a random number if the cluster does not assign an ID in time.
+    async fn partitioner_seed(&self) -> u64 {
         match timeout(ID_TIMEOUT, self.inner.ids.other_than(None)).await {
             Ok(Ok((id, _))) => id.get(),
             _ => rand::random(),
@@ -253,9 +265,11 @@ impl Producer {
         for accumulator in self.accumulators() {
             accumulator.set_flushing(true);
         }
-        // The whole buffer is free only when no record is on its way.
-        let all = u32::try_from(self.inner.options.buffer_bytes).unwrap_or(u32::MAX);
-        let _all = self.inner.buffer.acquire_many(all).await;
+
+        // The whole buffer is free only when no record is pending.
+        let permits = u32::try_from(self.inner.options.buffer_bytes).unwrap_or(u32::MAX);
+        let _whole_buffer = self.inner.buffer.acquire_many(permits).await;
+
         for accumulator in self.accumulators() {
             accumulator.set_flushing(false);
             debug_assert!(accumulator.is_empty() || self.inner.buffer.is_closed());

@@ -1,4 +1,4 @@
-//! The producer id that all senders of one producer share, and its successors.
+//! Obtains the producer ID that all senders of one producer share, and replaces it when its epochs are used up.
 
 use std::time::Duration;
 
@@ -11,14 +11,14 @@ use tokio::time::timeout;
 use crate::client::Client;
 use crate::error::ClientError;
 
-/// How long to wait for one node to assign an id before asking the next.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to wait for one node to assign an ID before asking the next.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The producer's id. It is requested at the first batch, and again when a sender has used up its
+/// The producer's ID. It is requested for the first batch, and again when a sender has used up its
 /// epochs.
 pub(crate) struct ProducerIds {
     client: Client,
-    /// The id, and the epoch that it starts with.
+    /// The ID and its initial epoch.
     current: Mutex<Option<(ProducerId, ProducerEpoch)>>,
 }
 
@@ -30,42 +30,46 @@ impl ProducerIds {
         }
     }
 
-    /// The current id; a new one if the caller has used up all epochs of the current one.
+    /// Returns the current ID, or requests a new one if the caller has `exhausted` all epochs of the current one.
     pub(crate) async fn other_than(
         &self,
         exhausted: Option<ProducerId>,
     ) -> Result<(ProducerId, ProducerEpoch), ClientError> {
         let mut current = self.current.lock().await;
-        if let Some(assigned) = current.filter(|(id, _)| Some(*id) != exhausted) {
-            return Ok(assigned);
+        if let Some(id_and_epoch) = current.filter(|(id, _)| Some(*id) != exhausted) {
+            return Ok(id_and_epoch);
         }
-        let assigned = self.request_id().await?;
-        *current = Some(assigned);
-        Ok(assigned)
+
+        let id_and_epoch = self.request_id().await?;
+        *current = Some(id_and_epoch);
+        Ok(id_and_epoch)
     }
 
     async fn request_id(&self) -> Result<(ProducerId, ProducerEpoch), ClientError> {
-        let mut last = ClientError::Connection("no node address is known".into());
+        let mut last_error = ClientError::Connection("no node address is known".into());
         for node in self.client.nodes() {
             let mut client = ProducerClient::new(self.client.channel(&node)?);
             match timeout(
-                ANSWER_TIMEOUT,
+                RESPONSE_TIMEOUT,
                 client.init_producer(v1::InitProducerRequest::default()),
             )
             .await
             {
                 Ok(Ok(response)) => {
-                    let answer = response.into_inner();
-                    let id = ProducerId::from_signed(answer.producer_id)
+                    let response = response.into_inner();
+                    let id = ProducerId::from_signed(response.producer_id)
                         .map_err(|error| ClientError::Protocol(error.to_string()))?;
-                    let epoch = quorate_wire::producer_epoch(answer.producer_epoch)
+                    let epoch = quorate_wire::producer_epoch(response.producer_epoch)
                         .map_err(|error| ClientError::Protocol(error.to_string()))?;
                     return Ok((id, epoch));
                 }
-                Ok(Err(status)) => last = status.into(),
-                Err(_) => last = ClientError::Connection(format!("{node}: no response in time")),
+                Ok(Err(status)) => last_error = status.into(),
+                Err(_) => {
+                    last_error = ClientError::Connection(format!("{node}: no response in time"))
+                }
             }
         }
-        Err(last)
+
+        Err(last_error)
     }
 }

@@ -12,10 +12,10 @@ pub struct ProducerOptions {
     pub acks: Acks,
     /// How long a batch waits for more records (default 5 ms).
     pub linger: Duration,
-    /// The size of a full batch without compression (default 1,000,000). A batch does not wait for `linger` once it is
-    /// full or has 256 KiB. It grows beyond that only while earlier batches keep it waiting.
+    /// The maximum uncompressed size of a batch (default 1,000,000). A batch stops waiting for `linger` once it is full or
+    /// reaches 256 KiB. It grows beyond 256 KiB only while it is queued behind earlier batches.
     pub batch_bytes: usize,
-    /// How batches are compressed (default: not at all).
+    /// How batches are compressed (default: no compression).
     pub compression: Compression,
     /// Unacknowledged batches per partition (1–5, default 5).
     pub in_flight: usize,
@@ -47,7 +47,7 @@ impl Default for ProducerOptions {
 /// A record to send.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ProducerRecord<'a> {
-    /// The key. It chooses the partition unless `partition` is set.
+    /// The key. It determines the partition unless `partition` is set.
     pub key: Option<&'a [u8]>,
     /// The value.
     pub value: Option<&'a [u8]>,
@@ -55,13 +55,13 @@ pub struct ProducerRecord<'a> {
     pub headers: &'a [RecordHeader],
     /// The record's timestamp (default: the time of [`Producer::send`](crate::Producer::send)).
     pub timestamp: Option<Timestamp>,
-    /// The partition. By default, records with a key go to the partition of its hash. Records
-    /// without one go to one partition until they fill a batch or 256 KiB, then to the next.
+    /// The partition. By default, records with a key are partitioned by its hash. Records without a key go to one
+    /// partition until they fill a batch or 256 KiB, then to the next.
     pub partition: Option<PartitionId>,
 }
 
 impl ProducerRecord<'_> {
-    /// The bytes that the record takes in a buffer: its key, value and headers, and 32 more.
+    /// The bytes that the record occupies in a buffer: its key, value and headers, plus 32 bytes of overhead.
     pub(crate) fn size(&self) -> usize {
         let headers = self
             .headers

@@ -1,4 +1,4 @@
-//! Fetches the cluster's metadata, and follows the leaders while something waits for a new one.
+//! Fetches the cluster's metadata, and watches for new leaders while any request is waiting for one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,115 +16,126 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::client::{Client, node_error};
 use crate::error::ClientError;
-use crate::failed_tries::FailedTries;
+use crate::failed_attempts::FailedAttempts;
 use crate::metadata::Metadata;
 
-/// How long one node may take to answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(750);
-/// If no node has answered for this long, another one is asked, too.
+/// How long one node may take to respond.
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(750);
+/// If no node has responded for this long, the request is also sent to the next one.
 const ASK_NEXT_AFTER: Duration = Duration::from_millis(200);
-/// A node that is asked for newer leaders waits for them for this long.
+/// How long a node holds a request for newer leaders if there are none.
 const ELECTION_WAIT: Duration = Duration::from_secs(1);
-/// A refresh shares the outcome of another one that ended up to this long before it.
+/// A refresh reuses the result of another one that ended at most this long before it started.
 const REFRESH_SHARED_FOR: Duration = Duration::from_millis(10);
-/// The shortest and the longest pause between two requests for newer leaders. The pause grows while
-/// nodes answer or refuse at once without news.
-const FOLLOW_PAUSE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
-/// A node that has not answered a request for this long may be gone: the client asks others whether it
-/// was replaced.
-pub(crate) const PATIENCE: Duration = Duration::from_millis(300);
+/// The bounds of the backoff between two requests for newer leaders. It grows while nodes respond immediately without
+/// any change.
+const MIN_BACKOFF: Duration = Duration::from_millis(10);
+const MAX_BACKOFF: Duration = Duration::from_millis(250);
+/// If a leader or coordinator has not responded for this long, the client asks other nodes whether it has been replaced.
+pub(crate) const SUSPECT_AFTER: Duration = Duration::from_millis(300);
 
 impl Client {
-    /// Fetches the metadata again, to learn the present leaders. Concurrent calls share one outcome, so
+    /// Fetches the metadata again, to learn the current leaders. Concurrent calls share one result, so
     /// that thousands of partitions do not wait for each other.
     ///
     /// # Errors
     /// [`ClientError::Unreachable`] or [`ClientError::Connection`] if no node answers.
     #[boxed]
     pub async fn refresh(&self) -> Result<Arc<Metadata>, ClientError> {
-        let asked = Instant::now();
-        let mut last = self.metadata_cache().last_refresh.lock().await;
-        let outcome = match &*last {
-            Some((ended, outcome)) if asked < *ended + REFRESH_SHARED_FOR => outcome.clone(),
+        let start = Instant::now();
+        let mut last_refresh = self.metadata_cache().last_refresh.lock().await;
+        let result = match &*last_refresh {
+            Some((end, result)) if start < *end + REFRESH_SHARED_FOR => result.clone(),
             _ => {
-                let outcome = self.fetch_metadata(None).await;
-                *last = Some((Instant::now(), outcome.clone()));
-                outcome
+                let result = self.fetch_metadata(None).await;
+                *last_refresh = Some((Instant::now(), result.clone()));
+                result
             }
         };
-        outcome.map(|()| self.metadata())
+        result.map(|()| self.metadata())
     }
 
-    /// Returns when the metadata has a newer leader of the partition than that with `epoch`.
-    pub(crate) async fn newer_leader(&self, topic: &str, partition: PartitionId, epoch: i32) {
-        let leader = |known: &Metadata| known.leader(topic, partition);
-        self.follow_until(|known| leader(known).is_some_and(|(_, newest)| newest > epoch))
+    /// Waits until the partition has a leader with a higher leader epoch than `epoch`.
+    pub(crate) async fn wait_for_new_leader(
+        &self,
+        topic: &str,
+        partition: PartitionId,
+        epoch: i32,
+    ) {
+        self.wait_for_metadata(|metadata| {
+            let leader = metadata.leader(topic, partition);
+            leader.is_some_and(|(_, leader_epoch)| leader_epoch > epoch)
+        })
+        .await;
+    }
+
+    /// Waits until any leader or coordinator has changed since the metadata with these [`Metadata::epochs`].
+    pub(crate) async fn wait_for_new_epochs(&self, epochs: u64) {
+        self.wait_for_metadata(|metadata| metadata.epochs != epochs)
             .await;
     }
 
-    /// Returns when a leader or a coordinator has changed since the metadata with these
-    /// [`Metadata::epochs`].
-    pub(crate) async fn newer_epochs(&self, epochs: u64) {
-        self.follow_until(|known| known.epochs != epochs).await;
+    async fn wait_for_metadata(&self, condition: impl Fn(&Metadata) -> bool) {
+        let mut receiver = self.metadata_cache().newest.subscribe();
+        self.start_leader_watcher();
+        // This cannot fail, because the sender lives as long as this client.
+        let _metadata = receiver.wait_for(|metadata| condition(metadata)).await;
     }
 
-    async fn follow_until(&self, is_newer: impl Fn(&Metadata) -> bool) {
-        let mut newest = self.metadata_cache().newest.subscribe();
-        self.follow_leaders();
-        // The sender lives as long as this client.
-        let _found = newest.wait_for(|known| is_newer(known)).await;
-    }
-
-    /// Starts the task that asks for newer leaders, unless it runs.
-    fn follow_leaders(&self) {
-        let mut follower = self.metadata_cache().follower.lock();
-        if follower.as_ref().is_none_or(JoinHandle::is_finished) {
+    /// Starts the task that polls for new leaders, unless it is already running.
+    fn start_leader_watcher(&self) {
+        let mut watcher = self.metadata_cache().leader_watcher.lock();
+        if watcher.as_ref().is_none_or(JoinHandle::is_finished) {
             let client = self.clone();
-            *follower = Some(tokio::spawn(async move {
-                let mut pause = FOLLOW_PAUSE.0;
-                while client.is_waiting() {
-                    let began = Instant::now();
-                    let known = client.metadata();
-                    // Those who wait report why.
-                    let _failed = client.fetch_metadata(Some(known.leaders())).await;
-                    let is_new = client.metadata().epochs != known.epochs;
-                    if is_new || began.elapsed() >= ELECTION_WAIT {
-                        pause = FOLLOW_PAUSE.0;
+            *watcher = Some(tokio::spawn(async move {
+                let mut backoff = MIN_BACKOFF;
+                while client.keep_watching() {
+                    let start = Instant::now();
+                    let metadata = client.metadata();
+                    // The error can be ignored, because the waiting requests report their own reasons.
+                    let _failed = client.fetch_metadata(Some(metadata.leaders())).await;
+
+                    let has_changed = client.metadata().epochs != metadata.epochs;
+                    if has_changed || start.elapsed() >= ELECTION_WAIT {
+                        backoff = MIN_BACKOFF;
                     }
-                    sleep(pause).await;
-                    pause = (pause * 2).min(FOLLOW_PAUSE.1);
+                    sleep(backoff).await;
+                    backoff = (backoff * 2).min(MAX_BACKOFF);
                 }
             }));
         }
     }
 
-    /// Whether something waits for a new leader. If not, the next one that does starts another task.
-    fn is_waiting(&self) -> bool {
+    /// Whether any request is still waiting for a new leader. If none is, this unregisters the watcher task, so that the
+    /// next request to wait starts a new one.
+    fn keep_watching(&self) -> bool {
         let cache = self.metadata_cache();
-        let mut follower = cache.follower.lock();
-        let is_waiting = cache.newest.receiver_count() > 0;
-        if !is_waiting {
-            *follower = None;
+        let mut watcher = cache.leader_watcher.lock();
+        let has_waiters = cache.newest.receiver_count() > 0;
+        if !has_waiters {
+            *watcher = None;
         }
-        is_waiting
+        has_waiters
     }
 
-    /// Asks one node after the other, without waiting long for a silent one; for newer leaders than
-    /// `known`, two at once. In a box, so that it is not compiled again into every call.
+    /// Requests the metadata from one node after another, without waiting long for an unresponsive one. With `newer_than`,
+    /// it asks two nodes at once. The future is boxed so that it is not compiled again into every caller.
     fn fetch_metadata(
         &self,
-        known: Option<v1::LeadersVersion>,
+        newer_than: Option<v1::LeadersVersion>,
     ) -> BoxFuture<'_, Result<(), ClientError>> {
         Box::pin(async move {
             let mut nodes = self.nodes().into_iter();
-            let ask = |node| self.ask_node(node, known);
-            let at_once = if known.is_some() { 2 } else { 1 };
-            let mut asked: FuturesUnordered<_> = nodes.by_ref().take(at_once).map(ask).collect();
-            let mut failures = FailedTries::default();
-            while !asked.is_empty() {
-                match timeout(ASK_NEXT_AFTER, asked.next()).await {
+            let ask = |node| self.ask_node(node, newer_than);
+            let concurrency = if newer_than.is_some() { 2 } else { 1 };
+            let mut requests: FuturesUnordered<_> =
+                nodes.by_ref().take(concurrency).map(ask).collect();
+
+            let mut failures = FailedAttempts::default();
+            while !requests.is_empty() {
+                match timeout(ASK_NEXT_AFTER, requests.next()).await {
                     Ok(Some((_, Ok(())))) => return Ok(()),
-                    // Every node would say the same, and count a wrong password once more.
+                    // Every node would refuse too, and each attempt would count as another failed login.
                     Ok(Some((_, Err(error))))
                         if error.code().is_some_and(ErrorCode::is_access_refused) =>
                     {
@@ -133,7 +144,7 @@ impl Client {
                     Ok(Some((node, Err(error)))) => failures.add(&node, error),
                     Ok(None) | Err(_) => {}
                 }
-                asked.extend(nodes.next().map(ask));
+                requests.extend(nodes.next().map(ask));
             }
             Err(failures.into_error())
         })
@@ -143,19 +154,19 @@ impl Client {
     async fn ask_node(
         &self,
         node: Endpoint,
-        known: Option<v1::LeadersVersion>,
+        newer_than: Option<v1::LeadersVersion>,
     ) -> (Endpoint, Result<(), ClientError>) {
-        let outcome = self.try_describe(&node, known).await;
-        if outcome.is_err() {
-            self.note_no_answer(&node);
+        let result = self.try_describe(&node, newer_than).await;
+        if result.is_err() {
+            self.note_no_response(&node);
         }
-        (node, outcome)
+        (node, result)
     }
 
     async fn try_describe(
         &self,
         node: &Endpoint,
-        known: Option<v1::LeadersVersion>,
+        newer_than: Option<v1::LeadersVersion>,
     ) -> Result<(), ClientError> {
         let request = v1::DescribeClusterRequest {
             topics: self
@@ -165,27 +176,30 @@ impl Client {
                 .iter()
                 .cloned()
                 .collect(),
-            newer_than: known,
+            newer_than,
             ..v1::DescribeClusterRequest::default()
         };
-        let wait = if known.is_some() {
+
+        let wait = if newer_than.is_some() {
             ELECTION_WAIT
         } else {
             Duration::ZERO
         };
         let mut client =
             ClusterClient::new(self.channel(node)?).max_decoding_message_size(MESSAGE_BYTES);
-        let answered = timeout(wait + ANSWER_TIMEOUT, client.describe(request)).await;
-        let late = |_| ClientError::Connection(format!("{node}: no response in time"));
-        let response = answered.map_err(late)?;
-        let answer = response
+        let response = timeout(wait + RESPONSE_TIMEOUT, client.describe(request))
+            .await
+            .map_err(|_| ClientError::Connection(format!("{node}: no response in time")))?
             .map_err(|status| node_error(node, status))?
             .into_inner();
-        let answering_node = NodeId::new(answer.node_id);
-        let mut metadata = Metadata::from_proto(answer);
-        if let Some(advertised) = metadata.brokers.get(&answering_node) {
+
+        let responder = NodeId::new(response.node_id);
+        let mut metadata = Metadata::from_proto(response);
+
+        if let Some(advertised) = metadata.brokers.get(&responder) {
             self.note_described(advertised, node);
         }
+
         self.metadata_cache().newest.send_modify(|newest| {
             metadata.keep_newer(newest);
             *newest = Arc::new(metadata);

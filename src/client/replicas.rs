@@ -1,4 +1,4 @@
-//! Moves, marks of brokers, and the settings of the cluster. A repeat of any of these calls changes nothing.
+//! Administrative calls about replica moves, draining and removing brokers, and cluster settings. All are idempotent.
 
 use quorate_macros::boxed;
 use quorate_net::MESSAGE_BYTES;
@@ -29,16 +29,16 @@ macro_rules! calls {
 }
 
 calls! {
-    /// Sets or cancels the targets of up to 1,000 partitions. The answer has the outcome of each.
+    /// Sets or cancels the target replicas of up to 1,000 partitions. The response has an outcome for each.
     reassign => reassign(ReassignRequest) -> ReassignResponse;
-    /// Gives every partition of a topic another number of replicas.
+    /// Changes the number of replicas of every partition of a topic.
     set_replication_factor => set_replication_factor(SetReplicationFactorRequest) -> ReassignResponse;
-    /// The moves that are under way, and the brokers that drain.
+    /// Lists the replica moves in progress and the brokers that are draining.
     list_moves => list_moves(ListMovesRequest) -> ListMovesResponse;
-    /// Drains or removes a broker, or takes that back.
+    /// Marks a broker for draining or removal, or clears that mark.
     mark_broker => mark_broker(MarkBrokerRequest) -> Drain;
-    /// The brokers' loads as the planner sees them.
+    /// Describes the brokers' loads as the balancer sees them.
     describe_balance => describe_balance(DescribeBalanceRequest) -> DescribeBalanceResponse;
-    /// Changes settings of the cluster, if the request has any, and returns all of them.
+    /// Applies the changes of cluster settings in the request, if any, and returns all settings.
     cluster_settings => settings(ClusterSettingsRequest) -> ClusterSettingsResponse;
 }

@@ -1,4 +1,4 @@
-//! Calls about users, rights, quotas and the mode of security.
+//! Administrative calls about users, ACLs, quotas and the security mode.
 
 use quorate_macros::boxed;
 use quorate_net::MESSAGE_BYTES;
@@ -10,10 +10,10 @@ use crate::client::Client;
 use crate::error::ClientError;
 
 impl Client {
-    /// The cluster's users, ACLs, quotas and mode. With `nodes`, also each node's certificate and callers.
+    /// Describes the cluster's users, ACLs, quotas and security mode. With `nodes`, also each node's certificate and callers.
     ///
     /// # Errors
-    /// [`ClientError::Refused`] without the right to describe the cluster.
+    /// [`ClientError::Refused`] without permission to describe the cluster.
     #[boxed]
     pub async fn describe_security(
         &self,
@@ -26,8 +26,8 @@ impl Client {
         .await
     }
 
-    /// Makes 1 to 1,000 changes of security. They work on every node when this returns. With `force`, security is switched
-    /// on even if that shuts clients out.
+    /// Applies 1 to 1,000 security changes. They are in effect on every node when this returns. With `force`, security is
+    /// switched on even if that locks clients out.
     ///
     /// # Errors
     /// [`ClientError::Refused`] with the reason. After [`ClientError::Connection`] the changes may have been made.
@@ -36,17 +36,18 @@ impl Client {
         changes: impl IntoIterator<Item = Change>,
         force: bool,
     ) -> Result<(), ClientError> {
-        let each = changes.into_iter().map(|change| v1::SecurityChange {
+        let changes = changes.into_iter().map(|change| v1::SecurityChange {
             change: Some(change),
         });
         let request = v1::AlterSecurityRequest {
-            changes: each.collect(),
+            changes: changes.collect(),
             force,
         };
-        let altered = self.call(false, |channel| {
+
+        let response = self.call(false, |channel| {
             let message = request.clone();
             async move { SecurityClient::new(channel).alter(message).await }
         });
-        altered.await.map(drop)
+        response.await.map(drop)
     }
 }

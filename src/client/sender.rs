@@ -18,25 +18,24 @@ use crate::accumulator::Accumulator;
 use crate::client::Client;
 use crate::delivery::Acked;
 use crate::error::{ClientError, error_info};
-use crate::in_flight::{InFlightBatch, encode_elsewhere, split_in_half};
+use crate::in_flight::{InFlightBatch, encode_on_blocking_thread, split_in_half};
 use crate::leader_stream::{LeaderStreams, PartitionStream, ProduceCall};
 use crate::producer_ids::ProducerIds;
 use crate::producer_types::ProducerOptions;
-use crate::refresh::PATIENCE;
-use crate::waiting::{SLOW, WaitReason};
+use crate::refresh::SUSPECT_AFTER;
+use crate::waiting::{REPORT_WAIT_AFTER, WaitReason};
 
-/// The shortest and the longest pause between retries.
-const RETRY: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
-/// How long to wait for a leader's answer beyond [`ProducerOptions::request_timeout`].
+const MIN_BACKOFF: Duration = Duration::from_millis(10);
+const MAX_BACKOFF: Duration = Duration::from_millis(250);
+/// How long to wait for a leader's response beyond [`ProducerOptions::request_timeout`].
 const GRACE: Duration = Duration::from_secs(1);
 
-/// After this long without a batch, the sender starts a new epoch before it sends again. Leaders
-/// forget silent producers (`producer-id-expiration`, an hour at least), and a leader that has
-/// forgotten one could not tell a retry from a new batch.
-const SILENCE_LIMIT: Duration = Duration::from_secs(30 * 60);
+/// After this long without a batch, the sender starts a new epoch before it sends again. Leaders forget idle producers
+/// (after `producer-id-expiration`, at least an hour), and then cannot distinguish a retry from a new batch.
+const IDLE_LIMIT: Duration = Duration::from_secs(30 * 60);
 
 /// Larger batches are compressed on another thread, because that may take milliseconds.
-const COMPRESSED_AT_ONCE: usize = 64 << 10;
+const MAX_INLINE_COMPRESSION_BYTES: usize = 64 << 10;
 
 pub(crate) struct PartitionSender {
     client: Client,
@@ -45,17 +44,16 @@ pub(crate) struct PartitionSender {
     partition: PartitionId,
     accumulator: Arc<Accumulator>,
     ids: Arc<ProducerIds>,
-    /// `None` before the first batch, and when a new id is needed.
+    /// `None` before the first batch, and when a new ID is needed.
     id: Option<ProducerId>,
-    /// The previous id, if all of its epochs are used up in this partition.
+    /// The previous ID, if all of its epochs are used up in this partition.
     exhausted_id: Option<ProducerId>,
-    /// Raised whenever sequence numbers restart, so that late copies of earlier batches are fenced
-    /// (KIP-360). The sender raises it itself, so that producing does not depend on the metadata
-    /// quorum (R6). That is safe because no other producer has this id, and only this sender
-    /// uses it in this partition.
+    /// Incremented whenever sequence numbers restart, so that delayed copies of earlier batches are fenced (KIP-360). The
+    /// sender increments it locally, so that producing does not depend on the metadata quorum (R6). That is safe because
+    /// no other producer has this ID, and only this sender uses it in this partition.
     epoch: ProducerEpoch,
     next_sequence: Sequence,
-    /// Another producer has taken over the id, so this one must not raise the epoch.
+    /// Whether another producer has taken over the ID. If so, this sender must not increment the epoch.
     fenced: bool,
     /// When the last batch was sent.
     last_sent: Instant,
@@ -68,14 +66,14 @@ pub(crate) struct PartitionSender {
     wait_reason: WaitReason,
     /// Why the batches in flight are not delivered yet.
     last_error: Option<String>,
-    /// Set if the leader's last answer was that the partition does not exist.
+    /// Set if the leader's last response was that the partition does not exist.
     unknown_partition: Option<v1::StreamError>,
 }
 
 /// What to do with the stream after a step.
 enum StreamAction {
     Keep,
-    /// Leave it, look up the leader, and send it all unacknowledged batches again.
+    /// Leave the stream, look up the leader, and resend all unacknowledged batches.
     Rejoin,
 }
 
@@ -107,7 +105,7 @@ impl PartitionSender {
             streams,
             stream: None,
             leader_epoch: 0,
-            backoff: RETRY.0,
+            backoff: MIN_BACKOFF,
             last_error: None,
             unknown_partition: None,
         }
@@ -122,8 +120,9 @@ impl PartitionSender {
                 self.wait_for_records().await;
                 continue;
             }
+
             if self.stream.is_none() {
-                // Many senders may wait for one producer id or stream. Records expire meanwhile.
+                // Getting a producer ID and a stream can take long, and batches must still expire on time.
                 match timeout_at(self.next_expiry(), self.join_stream()).await {
                     Ok(Ok(())) => {}
                     Ok(Err(error)) => {
@@ -133,6 +132,7 @@ impl PartitionSender {
                     Err(_expired) => continue,
                 }
             }
+
             match self.send_and_receive().await {
                 Ok(StreamAction::Keep) => {}
                 Ok(StreamAction::Rejoin) => self.leave_stream().await,
@@ -146,39 +146,43 @@ impl PartitionSender {
         }
     }
 
-    /// Takes complete batches from the accumulator, up to the limit in flight, and assigns their
-    /// sequence numbers.
+    /// Takes ready batches from the accumulator until the window is full, and assigns their sequence numbers.
     async fn fill_in_flight(&mut self) {
         while self.in_flight.len() < self.window() {
-            let Some(sealed) = self.accumulator.next_batch() else {
+            let Some(batch) = self.accumulator.next_batch() else {
                 return;
             };
+
             if self.in_flight.is_empty()
                 && self.next_sequence != Sequence::ZERO
-                && self.last_sent.elapsed() >= SILENCE_LIMIT
+                && self.last_sent.elapsed() >= IDLE_LIMIT
             {
                 self.start_next_epoch();
             }
-            let records = u32::try_from(sealed.builder.len()).unwrap_or(u32::MAX);
+
+            let records = u32::try_from(batch.builder.len()).unwrap_or(u32::MAX);
             let tag = self.id.map(|id| self.next_tag(id, records));
-            let size = sealed.builder.size_estimate();
-            if self.options.compression != Compression::None && size > COMPRESSED_AT_ONCE {
-                // This batch is sent before the next one is compressed.
-                return self.in_flight.extend(encode_elsewhere(sealed, tag).await);
+            let size = batch.builder.size_estimate();
+            if self.options.compression != Compression::None && size > MAX_INLINE_COMPRESSION_BYTES
+            {
+                // Return, so that this batch is sent before the next one is compressed.
+                self.in_flight
+                    .extend(encode_on_blocking_thread(batch, tag).await);
+                return;
             }
-            self.in_flight.push_back(InFlightBatch::new(sealed, tag));
+            self.in_flight.push_back(InFlightBatch::new(batch, tag));
         }
     }
 
     /// How many unacknowledged batches may be in flight; at least one. Responses can arrive in any order, but a leader
-    /// recognizes a retry only among the producer's last five batches (R11). So a batch that was acknowledged ahead of the
-    /// oldest one keeps its place until that one is done.
+    /// recognizes a retry only among the producer's last five batches (R11). A batch that was acknowledged ahead of the
+    /// oldest one therefore still counts against the window until the oldest one completes.
     fn window(&self) -> usize {
         let overtaken_by = self.in_flight.front().map_or(0, |entry| entry.overtaken_by);
         self.options.in_flight.saturating_sub(overtaken_by).max(1)
     }
 
-    /// Takes the sequence numbers of a batch with this many records.
+    /// Allocates the sequence numbers for a batch with this many records.
     fn next_tag(&mut self, id: ProducerId, records: u32) -> ProducerTag {
         let base_sequence = self.next_sequence;
         self.next_sequence = base_sequence.plus(records);
@@ -189,7 +193,7 @@ impl PartitionSender {
         }
     }
 
-    /// Waits for a record, then until its batch is complete.
+    /// Waits until the accumulator changes or its open batch has lingered long enough.
     async fn wait_for_records(&mut self) {
         let changed = self.accumulator.changed.notified();
         match self.accumulator.linger_end() {
@@ -209,19 +213,21 @@ impl PartitionSender {
             self.epoch = epoch;
             self.restart_sequences(id);
         }
+
         for entry in &mut self.in_flight {
             entry.maybe_appended |= entry.sent_at.take().is_some();
         }
+
         let metadata = self.client.metadata();
-        let known = metadata.leader(&self.topic, self.partition);
-        let (leader, leader_epoch) = match known {
+        let (leader, leader_epoch) = match metadata.leader(&self.topic, self.partition) {
             Some(leader) => leader,
             None => {
                 let metadata = self.client.refresh().await?;
-                if let Some(why) = metadata.refused_topics.get(&self.topic) {
-                    let refusal = ErrorInfo::new(ErrorCode::TopicAuthorizationFailed, why);
+                if let Some(reason) = metadata.refused_topics.get(&self.topic) {
+                    let refusal = ErrorInfo::new(ErrorCode::TopicAuthorizationFailed, reason);
                     return Err(ClientError::Refused(refusal));
                 }
+
                 let leader = metadata.leader(&self.topic, self.partition);
                 if leader.is_none()
                     && let Some(error) = self.unknown_partition.take()
@@ -229,14 +235,18 @@ impl PartitionSender {
                 {
                     return Err(ClientError::Refused(error_info(error)));
                 }
-                let none = || ClientError::Connection("the partition has no leader".into());
-                leader.ok_or_else(none)?
+                let no_leader = || ClientError::Connection("the partition has no leader".into());
+                leader.ok_or_else(no_leader)?
             }
         };
+
         self.leader_epoch = leader_epoch;
         let route = self.client.route_to(&leader);
-        let partition = (self.topic.as_str(), self.partition, leader_epoch);
-        self.stream = Some(self.streams.join(route, partition).await?);
+        let stream = self
+            .streams
+            .join(route, &self.topic, self.partition, leader_epoch)
+            .await?;
+        self.stream = Some(stream);
         Ok(())
     }
 
@@ -251,13 +261,14 @@ impl PartitionSender {
     }
 
     async fn producer_id(&mut self) -> Result<(ProducerId, ProducerEpoch), ClientError> {
-        let mut assigned = pin!(self.ids.other_than(self.exhausted_id));
-        if let Ok(answer) = timeout(SLOW, &mut assigned).await {
-            return answer;
+        let mut request = pin!(self.ids.other_than(self.exhausted_id));
+        if let Ok(result) = timeout(REPORT_WAIT_AFTER, &mut request).await {
+            return result;
         }
+
         self.wait_reason
             .set("the metadata quorum has not assigned a producer ID yet");
-        assigned.await
+        request.await
     }
 
     /// Restarts the sequence numbers at 0 and assigns them to all batches in flight.
@@ -278,32 +289,40 @@ impl PartitionSender {
         let Some(mut stream) = self.stream.take() else {
             return Ok(StreamAction::Rejoin);
         };
+
         let unsent = self.next_unsent();
-        let oldest = self.in_flight.front().and_then(|entry| entry.sent_at);
-        let give_up = oldest.map(|sent_at| sent_at + self.options.request_timeout + GRACE);
+        let oldest_sent_at = self.in_flight.front().and_then(|entry| entry.sent_at);
+        let response_deadline =
+            oldest_sent_at.map(|sent_at| sent_at + self.options.request_timeout + GRACE);
         let expiry = self.next_expiry();
-        let deadline = give_up.map_or(expiry, |end| end.min(expiry));
-        let unexplained = oldest.filter(|_| !self.wait_reason.is_set());
-        let slow = unexplained.map(|sent_at| sent_at + SLOW);
-        let has_room = self.in_flight.len() < self.window();
-        let linger_end = self.accumulator.linger_end().filter(|_| has_room);
-        let is_replaced = async {
-            sleep_until(oldest.unwrap_or(deadline) + PATIENCE).await;
-            let (topic, partition) = (&self.topic, self.partition);
-            let elected = self
-                .client
-                .newer_leader(topic, partition, self.leader_epoch);
-            elected.await;
+        let deadline = response_deadline.map_or(expiry, |deadline| deadline.min(expiry));
+        let report_wait_at = match oldest_sent_at {
+            Some(sent_at) if !self.wait_reason.is_set() => Some(sent_at + REPORT_WAIT_AFTER),
+            _ => None,
         };
-        let next = tokio::select! {
+
+        let has_room = self.in_flight.len() < self.window();
+        let linger_end = if has_room {
+            self.accumulator.linger_end()
+        } else {
+            None
+        };
+        let leader_change = async {
+            sleep_until(oldest_sent_at.unwrap_or(deadline) + SUSPECT_AFTER).await;
+            self.client
+                .wait_for_new_leader(&self.topic, self.partition, self.leader_epoch)
+                .await;
+        };
+
+        let action = tokio::select! {
             biased;
-            received = stream.responses.recv() => match received {
+            response = stream.responses.recv() => match response {
                 Some(response) => self.on_response(response?),
                 None => StreamAction::Rejoin,
             },
-            reserved = stream.requests.reserve(), if unsent.is_some() => match (reserved, unsent) {
-                (Ok(slot), Some(at)) => {
-                    slot.send(self.start_request(at, stream.request_ids.next_id()));
+            permit = stream.requests.reserve(), if unsent.is_some() => match (permit, unsent) {
+                (Ok(permit), Some(index)) => {
+                    permit.send(self.start_request(index, stream.request_ids.next_id()));
                     StreamAction::Keep
                 }
                 _ => StreamAction::Rejoin,
@@ -312,30 +331,32 @@ impl PartitionSender {
             () = sleep_until(linger_end.unwrap_or(deadline)), if linger_end.is_some() => {
                 StreamAction::Keep
             }
-            () = is_replaced, if oldest.is_some() => StreamAction::Rejoin,
-            () = sleep_until(slow.unwrap_or(deadline)), if slow.is_some() => {
-                let (topic, partition) = (&self.topic, self.partition);
-                let why = format!("the leader of {topic}-{partition} has not acknowledged the records yet");
-                self.wait_reason.set(why);
+            () = leader_change, if oldest_sent_at.is_some() => StreamAction::Rejoin,
+            () = sleep_until(report_wait_at.unwrap_or(deadline)), if report_wait_at.is_some() => {
+                self.wait_reason.set(format_args!(
+                    "the leader of {}-{} has not acknowledged the records yet",
+                    self.topic, self.partition
+                ));
                 StreamAction::Keep
             }
-            () = sleep_until(deadline) => match oldest {
-                Some(sent_at) if give_up.is_some_and(|at| at <= Instant::now()) => {
+            () = sleep_until(deadline) => match oldest_sent_at {
+                Some(sent_at) if response_deadline.is_some_and(|at| at <= Instant::now()) => {
                     stream.end_if_silent_since(sent_at);
                     StreamAction::Rejoin
                 }
                 _ => StreamAction::Keep,
             }
         };
-        if matches!(next, StreamAction::Keep) {
+
+        if matches!(action, StreamAction::Keep) {
             self.stream = Some(stream);
         }
-        Ok(next)
+        Ok(action)
     }
 
-    /// The next batch to send. Batches after a refused one cannot be appended until that one is given
-    /// up. And a leader recognises only the last few batches of a producer (R11), so no more than that
-    /// are sent, even if splitting has made more.
+    /// The index of the next batch to send. Batches behind a refused one cannot be appended until that one has been failed.
+    /// Batches beyond the window wait too, even if splitting has created more, because a leader recognizes retries only
+    /// among a producer's last few batches (R11).
     fn next_unsent(&self) -> Option<usize> {
         let mut sendable = self
             .in_flight
@@ -345,13 +366,14 @@ impl PartitionSender {
         sendable.position(|entry| entry.sent_at.is_none())
     }
 
-    /// The request for a batch, which counts as sent from now on.
-    fn start_request(&mut self, at: usize, request_id: u64) -> v1::ProduceStreamRequest {
+    /// Builds the request for a batch, and marks the batch as sent.
+    fn start_request(&mut self, index: usize, request_id: u64) -> v1::ProduceStreamRequest {
         self.last_sent = Instant::now();
-        let entry = &mut self.in_flight[at];
+        let entry = &mut self.in_flight[index];
         entry.request_id = request_id;
         entry.promise.note_sent();
         entry.sent_at = Some(self.last_sent);
+
         let timeout = self.options.request_timeout.as_millis();
         let request = v1::ProduceRequest {
             topic: self.topic.clone(),
@@ -372,24 +394,28 @@ impl PartitionSender {
         }
     }
 
-    fn on_response(&mut self, answer: v1::ProduceStreamResponse) -> StreamAction {
-        use v1::produce_stream_response::Result as Answer;
-        let found = self
+    fn on_response(&mut self, response: v1::ProduceStreamResponse) -> StreamAction {
+        use v1::produce_stream_response::Result as Outcome;
+
+        let index = self
             .in_flight
             .iter()
-            .position(|entry| entry.request_id == answer.request_id);
-        let Some(at) = found else {
+            .position(|entry| entry.request_id == response.request_id);
+        let Some(index) = index else {
             return StreamAction::Keep;
         };
-        match answer.result {
-            Some(Answer::Response(response)) => {
-                self.backoff = RETRY.0;
+
+        match response.result {
+            Some(Outcome::Response(response)) => {
+                self.backoff = MIN_BACKOFF;
                 self.last_error = None;
                 self.wait_reason.clear();
-                for earlier in self.in_flight.range_mut(..at) {
+
+                for earlier in self.in_flight.range_mut(..index) {
                     earlier.overtaken_by += 1;
                 }
-                if let Some(entry) = self.in_flight.remove(at) {
+
+                if let Some(entry) = self.in_flight.remove(index) {
                     entry.promise.resolve(Ok(Acked {
                         partition: self.partition,
                         offset: response.base_offset,
@@ -400,30 +426,33 @@ impl PartitionSender {
                 }
                 StreamAction::Keep
             }
-            Some(Answer::Error(error)) => self.on_error(at, error),
+            Some(Outcome::Error(error)) => self.on_error(index, error),
             None => StreamAction::Rejoin,
         }
     }
 
-    /// Only the oldest batch can fail for good. A later one may have failed because of it, and is
-    /// judged again when it is the oldest.
-    fn on_error(&mut self, at: usize, error: v1::StreamError) -> StreamAction {
+    /// Handles an error response. Only the oldest batch can fail permanently. A later one may have failed because of an
+    /// earlier one, so it is resent, and its error counts only once it is the oldest.
+    fn on_error(&mut self, index: usize, error: v1::StreamError) -> StreamAction {
         let code = ErrorCode::from_name(&error.reason);
         debug!(topic = self.topic, partition = %self.partition, reason = error.reason, "refused");
+
         let is_forgotten = matches!(
             code,
             Some(ErrorCode::OutOfOrderSequenceNumber | ErrorCode::UnknownProducerId)
         );
-        // This refusal does not depend on earlier batches. If the batch was never sent on another
-        // stream, it is certainly not in the log. Otherwise the leader refuses its halves if it is.
-        let refused_batch = &self.in_flight[at];
+
+        // A size error does not depend on earlier batches. If the batch was never sent on another stream, it is certainly
+        // not in the log. Otherwise it may be, but in that case the leader refuses its halves, so splitting is still safe.
+        let refused_batch = &self.in_flight[index];
         let may_split =
             !refused_batch.maybe_appended || refused_batch.batch.header().record_count > 1;
         if code == Some(ErrorCode::MessageTooLarge) && may_split {
-            self.split_too_large(at, error);
+            self.split_too_large(index, error);
             return StreamAction::Keep;
         }
-        if at > 0 {
+
+        if index > 0 {
             return StreamAction::Rejoin;
         }
         if error.retriable && !self.is_partition_gone(code) {
@@ -432,23 +461,25 @@ impl PartitionSender {
             self.unknown_partition = is_unknown.then_some(error);
             return StreamAction::Rejoin;
         }
+
         if code == Some(ErrorCode::InvalidProducerEpoch) {
             self.on_fenced(&error);
             return StreamAction::Keep;
         }
-        if is_forgotten && !self.in_flight[at].maybe_appended && !self.fenced {
+        if is_forgotten && !self.in_flight[index].maybe_appended && !self.fenced {
             // The leader has forgotten this producer: start again with a new epoch.
             self.start_next_epoch();
             return StreamAction::Rejoin;
         }
-        let refused = ClientError::Refused(error_info(error));
+
+        let refusal = ClientError::Refused(error_info(error));
         self.fail_oldest(if is_forgotten {
             // The first attempt may have been appended by a leader that still knew the producer.
             ClientError::TimedOut(format!(
-                "{refused}; the record may or may not be in the log"
+                "{refusal}; the record may or may not be in the log"
             ))
         } else {
-            refused
+            refusal
         });
         StreamAction::Rejoin
     }
@@ -461,52 +492,53 @@ impl PartitionSender {
             && topic.is_some_and(|info| info.partitions.len() <= self.partition.get() as usize)
     }
 
-    /// Another producer has asked the quorum for the next epoch of this id, and has taken it over.
-    /// Leaders refuse this one from now on. It must not try the next epoch, which belongs to the
-    /// other one: later batches go out under the old epoch and are refused.
+    /// Fails all batches in flight, because another producer has taken over this ID by getting its next epoch from the
+    /// quorum. This sender must not try that epoch. It sends later batches with the old one, and leaders refuse them.
     fn on_fenced(&mut self, error: &v1::StreamError) {
         self.fenced = true;
         for entry in self.in_flight.drain(..) {
-            let refused = ClientError::Refused(error_info(error.clone()));
+            let refusal = ClientError::Refused(error_info(error.clone()));
             entry.promise.resolve(Err(if entry.maybe_appended {
                 ClientError::TimedOut(format!(
-                    "{refused}; the record may or may not be in the log"
+                    "{refusal}; the record may or may not be in the log"
                 ))
             } else {
-                refused
+                refusal
             }));
         }
     }
 
     /// Records why batches in flight are not delivered yet.
-    fn note_failure(&mut self, why: String) {
-        self.wait_reason.set(&why);
-        self.last_error = Some(why);
+    fn note_failure(&mut self, reason: String) {
+        self.wait_reason.set(&reason);
+        self.last_error = Some(reason);
     }
 
-    /// Splits a batch that was refused for its size, and limits later ones: the client learns a
-    /// topic's limit only from its refusals. A single record fails as soon as it is the oldest. The
-    /// leader cannot have appended later batches while these sequence numbers are missing; they
-    /// are all sent again.
-    fn split_too_large(&mut self, at: usize, error: v1::StreamError) {
-        let is_missing = !self.in_flight[at].maybe_appended;
-        for entry in self.in_flight.range_mut(at..) {
+    /// Splits a batch that was refused as too large, and limits the size of later batches, because the client learns a
+    /// topic's limit only from such errors. A batch with a single record fails as soon as it is the oldest. All later
+    /// batches are resent: the leader cannot have appended them while these sequence numbers are missing.
+    fn split_too_large(&mut self, index: usize, error: v1::StreamError) {
+        let is_missing = !self.in_flight[index].maybe_appended;
+        for entry in self.in_flight.range_mut(index..) {
             entry.maybe_appended |= !is_missing && entry.sent_at.is_some();
-            // Answers to the first attempt are ignored.
-            (entry.sent_at, entry.request_id) = (None, 0);
+            // Responses to the first attempt are ignored.
+            entry.sent_at = None;
+            entry.request_id = 0;
         }
-        let Some(entry) = self.in_flight.remove(at) else {
+
+        let Some(entry) = self.in_flight.remove(index) else {
             return;
         };
+
         self.accumulator.limit_batch_bytes(entry.batch.size() / 2);
         match split_in_half(entry) {
             Ok((first, second)) => {
-                self.in_flight.insert(at, second);
-                self.in_flight.insert(at, first);
+                self.in_flight.insert(index, second);
+                self.in_flight.insert(index, first);
             }
-            Err(mut whole) => {
-                whole.refused = Some(error_info(error));
-                self.in_flight.insert(at, *whole);
+            Err(mut entry) => {
+                entry.refused = Some(error_info(error));
+                self.in_flight.insert(index, *entry);
             }
         }
     }
@@ -520,36 +552,45 @@ impl PartitionSender {
         }
     }
 
-    /// Fails the oldest batch. Its sequence numbers are missing now, so the rest starts again under
-    /// a new epoch. Batches that may already be in the log fail with it: sent again with new
-    /// numbers, they could be there twice.
+    /// Fails the oldest batch. That leaves a gap in the sequence numbers, so the remaining batches are renumbered under a
+    /// new epoch. Batches that may already be in the log fail too, because resending them with new numbers could
+    /// duplicate them.
     fn fail_oldest(&mut self, error: ClientError) {
         if let Some(entry) = self.in_flight.pop_front() {
             entry.promise.resolve(Err(error));
         }
+
         while self
             .in_flight
             .front()
             .is_some_and(|entry| entry.maybe_appended)
             && let Some(entry) = self.in_flight.pop_front()
         {
-            let why = "an earlier record failed; this record may or may not be in the log";
-            let error = ClientError::TimedOut(why.to_owned());
+            let message = "an earlier record failed; this record may or may not be in the log";
+            let error = ClientError::TimedOut(message.to_owned());
             entry.promise.resolve(Err(error));
         }
+
         self.start_next_epoch();
     }
 
     /// Restarts the sequence numbers under the next epoch, which fences earlier copies. After the
-    /// last epoch, the next stream starts with a new producer id.
+    /// last epoch, the next stream starts with a new producer ID.
     fn start_next_epoch(&mut self) {
-        let Some(id) = self.id.filter(|_| !self.fenced) else {
+        let Some(id) = self.id else {
             return;
         };
-        if self.epoch == ProducerEpoch::LAST {
-            (self.id, self.exhausted_id, self.stream) = (None, Some(id), None);
+        if self.fenced {
             return;
         }
+
+        if self.epoch == ProducerEpoch::LAST {
+            self.id = None;
+            self.exhausted_id = Some(id);
+            self.stream = None;
+            return;
+        }
+
         self.epoch = self.epoch.next();
         self.restart_sequences(id);
     }
@@ -566,33 +607,33 @@ impl PartitionSender {
             && oldest.deadline <= now
         {
             let reason = self.last_error.as_deref().unwrap_or("no response");
-            let explained = self.client.explain(reason.to_owned());
-            let why = format!("{explained}; {}", oldest.promise.fate());
+            let reason = self.client.explain(reason.to_owned());
+            let message = format!("{reason}; {}", oldest.promise.describe_uncertainty());
+
             self.stream = None;
             for entry in &mut self.in_flight {
                 entry.maybe_appended |= entry.sent_at.take().is_some();
             }
-            self.fail_oldest(ClientError::TimedOut(why));
+            self.fail_oldest(ClientError::TimedOut(message));
         }
     }
 
-    /// Leaves the stream. The next round joins the stream to the present leader and sends all
+    /// Leaves the stream. The next iteration joins the stream to the current leader and sends all
     /// unacknowledged batches again.
     async fn leave_stream(&mut self) {
         self.stream = None;
         self.back_off().await;
     }
 
-    /// Pauses before a retry. A new leader ends the pause.
+    /// Waits before a retry. The election of a new leader ends the wait early.
     async fn back_off(&mut self) {
-        let (topic, partition) = (&self.topic, self.partition);
-        let elected = self
-            .client
-            .newer_leader(topic, partition, self.leader_epoch);
-        // The new leader may learn of its election a moment later than this client.
-        self.backoff = match timeout(self.backoff, elected).await {
-            Ok(()) => RETRY.0,
-            Err(_) => (self.backoff * 2).min(RETRY.1),
+        let leader_change =
+            self.client
+                .wait_for_new_leader(&self.topic, self.partition, self.leader_epoch);
+        self.backoff = match timeout(self.backoff, leader_change).await {
+            // Reset the backoff, because the new leader may learn of its election a moment later than this client.
+            Ok(()) => MIN_BACKOFF,
+            Err(_) => (self.backoff * 2).min(MAX_BACKOFF),
         };
     }
 }

@@ -1,4 +1,4 @@
-//! Transactions: records in any partitions and the offsets of a group, all of them or none.
+//! Transactions, which atomically write records to any partitions and commit the offsets of a group.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,16 +26,16 @@ use crate::producer_types::ProducerRecord;
 
 /// The size at which the batch of a partition is sent.
 const BATCH_BYTES: usize = 256 << 10;
-/// The most bytes of records that wait in the batches of all partitions.
+/// The maximum total size of the buffered batches of all partitions.
 const BUFFER_BYTES: usize = 16 << 20;
 
 /// Options of a [`TransactionalProducer`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TransactionOptions {
     /// The cluster aborts a transaction that stays open for this long (default 60 s, at most the nodes'
-    /// `transaction-timeout-max`). Committed readers of its partitions wait while it is open.
+    /// `transaction-timeout-max`). While it is open, read-committed consumers of its partitions cannot read past it.
     pub timeout: Duration,
-    /// How batches are compressed (default: not at all).
+    /// How batches are compressed (default: no compression).
     pub compression: Compression,
 }
 
@@ -48,7 +48,7 @@ impl Default for TransactionOptions {
     }
 }
 
-/// Makes one transaction after the other. Made by [`Client::transactional_producer`].
+/// A producer that runs one transaction at a time. Created by [`Client::transactional_producer`].
 ///
 /// ```no_run
 /// # use quorate_client::{Client, ClientError, GroupEvent, GroupOptions, ProducerRecord, TransactionOptions};
@@ -71,9 +71,9 @@ pub struct TransactionalProducer {
     client: Client,
     id: String,
     options: TransactionOptions,
-    /// The last transaction that the cluster has named; `None` before the first.
+    /// The key of the latest transaction that the cluster has assigned; `None` before the first.
     key: Option<TransactionKey>,
-    /// Whether `key` is known to be open and empty.
+    /// Whether the transaction with `key` is known to be open and empty.
     is_ready: bool,
 }
 
@@ -86,13 +86,13 @@ pub struct Transaction<'a> {
     sequences: BTreeMap<TopicPartition, Sequence>,
     sticky: BTreeMap<String, StickyPartitioner>,
     offsets: Option<ReturnedOffsets>,
-    /// A write has failed or was cancelled, so the transaction must not commit.
+    /// Set if a write has failed or was canceled. The transaction must not commit then.
     is_incomplete: bool,
 }
 
 impl Client {
-    /// Makes a producer of transactions. `id` is its transactional id (1 to 249 bytes). Its first transaction fences any
-    /// other producer with that id, and aborts that one's open transaction.
+    /// Creates a transactional producer. `id` is its transactional ID (1 to 249 bytes). Its first transaction fences any
+    /// other producer with that ID, and aborts that producer's open transaction.
     pub fn transactional_producer(
         &self,
         id: impl Into<String>,
@@ -107,7 +107,7 @@ impl Client {
         }
     }
 
-    /// Makes a whole transaction in one call. A request with a `writer` and a `number` is retried through failovers.
+    /// Runs a whole transaction in one call. A request with a `writer` and a `number` is retried through failovers.
     ///
     /// # Errors
     /// [`ClientError::Refused`] with the reason. After [`ClientError::Connection`] or `REQUEST_TIMED_OUT` the outcome is
@@ -125,7 +125,7 @@ impl Client {
         .await
     }
 
-    /// The transactions that are open in some partition, the oldest first.
+    /// Lists the transactions that are open in any partition, oldest first.
     ///
     /// # Errors
     /// [`ClientError::Unreachable`] or [`ClientError::Connection`] if no node answers.
@@ -146,38 +146,41 @@ impl Client {
     /// # Errors
     /// [`ClientError::Refused`] with `INVALID_TXN_STATE` if it was committed meanwhile.
     #[boxed]
-    pub async fn abort_transaction(&self, open: &v1::OpenTransaction) -> Result<(), ClientError> {
+    pub async fn abort_transaction(
+        &self,
+        transaction: &v1::OpenTransaction,
+    ) -> Result<(), ClientError> {
         let request = v1::AbortTransactionRequest {
-            producer_id: open.producer_id,
-            producer_epoch: open.producer_epoch,
+            producer_id: transaction.producer_id,
+            producer_epoch: transaction.producer_epoch,
         };
-        let aborted = self.call(true, |channel| async move {
+        let response = self.call(true, |channel| async move {
             TransactionsClient::new(channel).abort(request).await
         });
-        aborted.await.map(drop)
+        response.await.map(drop)
     }
 
-    /// Returns the producer's next transaction.
+    /// Commits or aborts a transaction, and returns the key of the producer's next one.
     async fn end_transaction(
         &self,
         key: TransactionKey,
         commit: bool,
         offsets: Option<v1::CommitOffsetsRequest>,
     ) -> Result<TransactionKey, ClientError> {
-        let (producer_id, producer_epoch) = (key.id.to_signed(), key.epoch.to_signed().into());
         let request = &v1::EndTransactionRequest {
-            producer_id,
-            producer_epoch,
+            producer_id: key.id.to_signed(),
+            producer_epoch: key.epoch.to_signed().into(),
             commit,
             offsets,
         };
+
         let end = |channel| async move {
             TransactionsClient::new(channel)
                 .end_transaction(request.clone())
                 .await
         };
-        let next = self.call(true, end).await?;
-        parse_key(next.producer_id, next.producer_epoch)
+        let response = self.call(true, end).await?;
+        parse_key(response.producer_id, response.producer_epoch)
     }
 }
 
@@ -186,18 +189,20 @@ fn parse_key(id: i64, epoch: i32) -> Result<TransactionKey, ClientError> {
 }
 
 impl TransactionalProducer {
-    /// Begins a transaction. If the outcome of the last one is unknown, that one is aborted unless it was committed.
+    /// Begins a transaction. If the outcome of the previous one is unknown, it is aborted unless it has committed.
     ///
     /// # Errors
-    /// [`ClientError::Refused`] with `PRODUCER_FENCED` if another producer has taken the transactional id, or with
+    /// [`ClientError::Refused`] with `PRODUCER_FENCED` if another producer has taken the transactional ID, or with
     /// `INVALID_TRANSACTION_TIMEOUT`.
     #[boxed]
     pub async fn begin(&mut self) -> Result<Transaction<'_>, ClientError> {
         let key = match self.key {
-            Some(next) if self.is_ready => next,
+            Some(key) if self.is_ready => key,
             _ => self.init().await?,
         };
-        (self.key, self.is_ready) = (Some(key), false);
+        self.key = Some(key);
+        self.is_ready = false;
+
         Ok(Transaction {
             producer: self,
             key,
@@ -212,24 +217,25 @@ impl TransactionalProducer {
 
     async fn init(&self) -> Result<TransactionKey, ClientError> {
         let request = &v1::InitProducerRequest {
-            producer_id: self.key.map(|last| last.id.to_signed()),
-            producer_epoch: self.key.map(|last| last.epoch.to_signed().into()),
+            producer_id: self.key.map(|key| key.id.to_signed()),
+            producer_epoch: self.key.map(|key| key.epoch.to_signed().into()),
             transactional_id: Some(self.id.clone()),
             transaction_timeout_ms: u32::try_from(self.options.timeout.as_millis())
                 .unwrap_or(u32::MAX),
         };
+
         let init = |channel| async move {
             ProducerClient::new(channel)
                 .init_producer(request.clone())
                 .await
         };
-        let first = self.client.call(true, init).await?;
-        parse_key(first.producer_id, first.producer_epoch)
+        let response = self.client.call(true, init).await?;
+        parse_key(response.producer_id, response.producer_epoch)
     }
 }
 
 impl<'a> Transaction<'a> {
-    /// Adds a record. It waits in a batch until that is full or the transaction commits.
+    /// Adds a record. It is buffered until its batch is full or the transaction commits.
     ///
     /// # Errors
     /// [`ClientError`] if the topic or partition does not exist, or a full batch could not be written. After the latter the
@@ -240,8 +246,11 @@ impl<'a> Transaction<'a> {
         record: ProducerRecord<'_>,
     ) -> Result<(), ClientError> {
         let count = self.partition_count(topic).await?;
-        let first = || StickyPartitioner::new(self.key.epoch.get().into(), count);
-        let sticky = self.sticky.entry(topic.to_owned()).or_insert_with(first);
+        let new_partitioner = || StickyPartitioner::new(self.key.epoch.get().into(), count);
+        let sticky = self
+            .sticky
+            .entry(topic.to_owned())
+            .or_insert_with(new_partitioner);
         let by_key = || record.key.map(|key| partition_for_key(key, count));
         let partition = record
             .partition
@@ -252,11 +261,12 @@ impl<'a> Transaction<'a> {
                 partition.missing_message(topic, count),
             ));
         }
-        let at = TopicPartition::new(topic, partition);
+
+        let topic_partition = TopicPartition::new(topic, partition);
         let size = record.size();
         let is_full = self
             .batches
-            .get(&at)
+            .get(&topic_partition)
             .is_some_and(|batch| batch.size_estimate() + size > BATCH_BYTES);
         if is_full && partition == sticky.current(count) {
             sticky.advance();
@@ -264,8 +274,12 @@ impl<'a> Transaction<'a> {
         if is_full || self.buffered_bytes + size > BUFFER_BYTES {
             self.flush().await?;
         }
-        let empty = || BatchBuilder::new(self.producer.options.compression);
-        let batch = self.batches.entry(at).or_insert_with(empty);
+
+        let new_batch = || BatchBuilder::new(self.producer.options.compression);
+        let batch = self
+            .batches
+            .entry(topic_partition)
+            .or_insert_with(new_batch);
         batch.push(
             record.timestamp.unwrap_or_else(now),
             record.key,
@@ -279,13 +293,13 @@ impl<'a> Transaction<'a> {
     async fn partition_count(&self, topic: &str) -> Result<u32, ClientError> {
         let client = &self.producer.client;
         let count = match client.metadata().topics.get(topic) {
-            Some(known) => known.partitions.len(),
+            Some(info) => info.partitions.len(),
             None => client.topic(topic).await?.partitions.len(),
         };
         Ok(u32::try_from(count).unwrap_or(u32::MAX))
     }
 
-    /// Writes the records that wait in batches. Committed readers of their partitions wait from then on until the
+    /// Writes the buffered records. From then on, read-committed consumers of their partitions wait until the
     /// transaction ends.
     ///
     /// # Errors
@@ -297,34 +311,37 @@ impl<'a> Transaction<'a> {
                 "an earlier write failed; abort the transaction".to_owned(),
             ));
         }
+
         self.buffered_bytes = 0;
         let client = &self.producer.client;
-        let writes = std::mem::take(&mut self.batches)
-            .into_iter()
-            .map(|(at, builder)| {
-                let sequence = self.sequences.entry(at.clone()).or_default();
-                let batch = builder
-                    .build()
-                    .in_transaction(ProducerTag::of(self.key, *sequence));
-                *sequence = sequence.plus(batch.header().offset_count());
-                let request = v1::ProduceRequest {
-                    topic: at.topic,
-                    partition: Some(at.partition.to_signed()),
-                    payload: Some(Payload::Batch(batch.bytes().clone())),
-                    ..v1::ProduceRequest::default()
-                };
-                client.call(true, move |channel| {
-                    let message = request.clone();
-                    async move { ProducerClient::new(channel).produce(message).await }
-                })
-            });
+        let writes =
+            std::mem::take(&mut self.batches)
+                .into_iter()
+                .map(|(topic_partition, builder)| {
+                    let sequence = self.sequences.entry(topic_partition.clone()).or_default();
+                    let batch = builder
+                        .build()
+                        .in_transaction(ProducerTag::of(self.key, *sequence));
+                    *sequence = sequence.plus(batch.header().offset_count());
+                    let request = v1::ProduceRequest {
+                        topic: topic_partition.topic,
+                        partition: Some(topic_partition.partition.to_signed()),
+                        payload: Some(Payload::Batch(batch.bytes().clone())),
+                        ..v1::ProduceRequest::default()
+                    };
+                    client.call(true, move |channel| {
+                        let message = request.clone();
+                        async move { ProducerClient::new(channel).produce(message).await }
+                    })
+                });
+
         try_join_all(writes).await?;
         self.is_incomplete = false;
         Ok(())
     }
 
-    /// Adds the offsets of all records that a member has returned so far. They count if the transaction commits. If it does
-    /// not, close the member and make a new one, which continues at the committed offsets.
+    /// Adds the offsets of all records that a group member has returned so far. They are committed with the transaction.
+    /// If it aborts, close the member and create a new one, which resumes at the committed offsets.
     ///
     /// # Errors
     /// [`ClientError::Invalid`] if the member has auto commit, [`ClientError::Refused`] if it has lost or released
@@ -347,18 +364,18 @@ impl<'a> Transaction<'a> {
             .as_ref()
             .map(ReturnedOffsets::to_request)
             .transpose()?;
+
         self.end(true, offsets).await?;
-        self.offsets
-            .take()
-            .into_iter()
-            .for_each(ReturnedOffsets::on_committed);
+        if let Some(offsets) = self.offsets.take() {
+            offsets.on_committed();
+        }
         Ok(())
     }
 
-    /// Aborts, and waits for the cluster's answer.
+    /// Aborts the transaction, and waits for the cluster's response.
     ///
     /// # Errors
-    /// [`ClientError`] if there is no answer. The transaction never commits, but it holds up readers until its timeout.
+    /// [`ClientError`] if there is no response. The transaction never commits, but it blocks consumers until it times out.
     #[boxed('a)]
     pub async fn abort(mut self) -> Result<(), ClientError> {
         self.end(false, None).await
@@ -369,12 +386,13 @@ impl<'a> Transaction<'a> {
         commit: bool,
         offsets: Option<v1::CommitOffsetsRequest>,
     ) -> Result<(), ClientError> {
-        let next = self
+        let next_key = self
             .producer
             .client
             .end_transaction(self.key, commit, offsets)
             .await?;
-        (self.producer.key, self.producer.is_ready) = (Some(next), true);
+        self.producer.key = Some(next_key);
+        self.producer.is_ready = true;
         Ok(())
     }
 }
@@ -384,9 +402,11 @@ impl Drop for Transaction<'_> {
         if self.producer.is_ready || self.sequences.is_empty() {
             return;
         }
+
         // If this fails, the next `begin` or the timeout aborts the transaction.
         if let Ok(runtime) = Handle::try_current() {
-            let (client, key) = (self.producer.client.clone(), self.key);
+            let client = self.producer.client.clone();
+            let key = self.key;
             runtime.spawn(async move { client.end_transaction(key, false, None).await });
         }
     }

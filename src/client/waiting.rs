@@ -1,5 +1,5 @@
-//! Why calls, consumers and producers of a client wait longer than usual. Each reports its own
-//! reason, and withdraws it when it makes progress or is dropped.
+//! Tracks why the calls, consumers and producers of a client are waiting longer than usual. Each reports its own reason,
+//! and clears it when it makes progress or is dropped.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-/// A call or record without an answer for this long is reported as waiting.
-pub(crate) const SLOW: Duration = Duration::from_secs(2);
+/// A call or record without a response for this long is reported as waiting.
+pub(crate) const REPORT_WAIT_AFTER: Duration = Duration::from_secs(2);
 
-/// The reasons of all calls, consumers and producers that are waiting now, the latest last.
+/// The reasons of all calls, consumers and producers that are waiting now, oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct WaitReasons(Mutex<BTreeMap<u64, String>>);
 
@@ -20,7 +20,7 @@ impl WaitReasons {
         Some(self.0.lock().last_key_value()?.1.clone())
     }
 
-    /// Makes the entry of one call, consumer or producer. It is not waiting yet.
+    /// Creates an empty entry for one call, consumer or producer.
     pub(crate) fn new_reason(self: &Arc<Self>) -> WaitReason {
         WaitReason {
             reasons: Arc::clone(self),
@@ -37,11 +37,11 @@ pub(crate) struct WaitReason {
 }
 
 impl WaitReason {
-    pub(crate) fn set(&mut self, why: impl Display) {
+    pub(crate) fn set(&mut self, reason: impl Display) {
         self.clear();
         let mut reasons = self.reasons.0.lock();
         let number = reasons.last_key_value().map_or(0, |(last, _)| last + 1);
-        reasons.insert(number, why.to_string());
+        reasons.insert(number, reason.to_string());
         self.number = Some(number);
     }
 
@@ -69,7 +69,8 @@ mod tests {
     #[test]
     fn a_reason_lasts_until_it_is_cleared_or_dropped() {
         let reasons = Arc::<WaitReasons>::default();
-        let (mut first, mut second) = (reasons.new_reason(), reasons.new_reason());
+        let mut first = reasons.new_reason();
+        let mut second = reasons.new_reason();
         assert_eq!(reasons.latest(), None);
         first.set("a");
         second.set("b");

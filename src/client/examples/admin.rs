@@ -17,16 +17,20 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     let settings = BTreeMap::from([("min.insync.replicas".to_owned(), "2".to_owned())]);
     match client.create_topic(&topic, 6, 3, settings).await {
-        Ok(created) => println!("{topic} has {} partitions", created.partitions.len()),
-        Err(ClientError::Refused(why)) if why.code == ErrorCode::TopicAlreadyExists => {
+        Ok(description) => println!("{topic} has {} partitions", description.partitions.len()),
+        Err(ClientError::Refused(error)) if error.code == ErrorCode::TopicAlreadyExists => {
             println!("{topic} already exists");
         }
         Err(error) => return Err(error.into()),
     }
 
     for group in client.list_groups().await? {
-        let described = client.describe_group(&group.group).await?;
-        let lag: i64 = described.offsets.iter().filter_map(|at| at.lag).sum();
+        let description = client.describe_group(&group.group).await?;
+        let lag: i64 = description
+            .offsets
+            .iter()
+            .filter_map(|offset| offset.lag)
+            .sum();
         println!("{}: {} members, lag {lag}", group.group, group.members);
     }
 
@@ -36,10 +40,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
         let offsets = ids.map(|id| OffsetToCommit::new(topic.clone(), id, Offset::ZERO));
         let beginning: Vec<OffsetToCommit> = offsets.collect();
         client.alter_offsets(&group, &beginning).await?;
-        for at in client.committed_offsets(&group).await? {
+        for offset in client.committed_offsets(&group).await? {
             println!(
                 "{group}: {}-{} at offset {}",
-                at.topic, at.partition, at.offset
+                offset.topic, offset.partition, offset.offset
             );
         }
     }

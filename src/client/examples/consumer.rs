@@ -22,7 +22,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let find = |position| client.list_offset(&topic, partition.partition, position);
     let first = find(Position::Earliest(Earliest {})).await?.unwrap_or(0);
     let last = find(Position::Latest(Latest {})).await?.unwrap_or(0);
-    let (start, end) = (Offset::from_signed(first)?, Offset::from_signed(last)?);
+    let start = Offset::from_signed(first)?;
+    let end = Offset::from_signed(last)?;
 
     let mut consumer = client.consumer(Vec::new(), ConsumerOptions::default());
     consumer.assign([TopicPartitionOffset {
@@ -33,8 +34,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     read(&mut consumer, &partition, end).await?;
 
     println!("the last ten again:");
-    let again = Offset::new(end.get().saturating_sub(10)).max(start);
-    consumer.seek(&partition, again)?;
+    let offset = Offset::new(end.get().saturating_sub(10)).max(start);
+    consumer.seek(&partition, offset)?;
     read(&mut consumer, &partition, end).await
 }
 
@@ -44,11 +45,14 @@ async fn read(
     partition: &TopicPartition,
     end: Offset,
 ) -> Result<(), Box<dyn Error>> {
-    while consumer.position(partition).is_some_and(|at| at < end) {
-        let Some(read) = consumer.poll().await else {
+    while consumer
+        .position(partition)
+        .is_some_and(|position| position < end)
+    {
+        let Some(result) = consumer.poll().await else {
             break;
         };
-        for record in read?.records {
+        for record in result?.records {
             let value = record.value.unwrap_or_default();
             println!("{} {}", record.offset, String::from_utf8_lossy(&value));
         }

@@ -19,6 +19,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let group = args.next().unwrap_or_else(|| "readers".to_owned());
     let commits_manually = args.next().as_deref() == Some("manual");
     let client = Client::new(vec![bootstrap.parse()?], ClientOptions::default())?;
+
     let mut options = GroupOptions {
         start: StartPosition::Earliest,
         ..GroupOptions::new(group, [topic])
@@ -27,16 +28,18 @@ async fn main() -> Result<(), Box<dyn Error>> {
         options.auto_commit = None;
     }
     let mut member = client.group(options)?;
+
     loop {
         let event = tokio::select! {
             event = member.poll() => event?,
-            pressed = tokio::signal::ctrl_c() => {
-                pressed?;
+            result = tokio::signal::ctrl_c() => {
+                result?;
                 break;
             }
         };
         handle(&mut member, event, commits_manually).await?;
     }
+
     // The other members get the partitions now, not only when the session ends.
     member.close().await?;
     Ok(())
@@ -48,36 +51,43 @@ async fn handle(
     commits_manually: bool,
 ) -> Result<(), Box<dyn Error>> {
     match event {
-        GroupEvent::Records(read) => {
-            process(&read);
-            if commits_manually && !read.records.is_empty() {
-                let mut offset = OffsetToCommit::new(read.topic, read.partition, read.next);
-                offset.leader_epoch = read.leader_epoch;
+        GroupEvent::Records(fetch) => {
+            process(&fetch);
+            if commits_manually && !fetch.records.is_empty() {
+                let mut offset = OffsetToCommit::new(fetch.topic, fetch.partition, fetch.next);
+                offset.leader_epoch = fetch.leader_epoch;
                 offset.metadata = "manual".to_owned();
                 member.commit_offsets(&[offset]).await?;
             }
         }
-        GroupEvent::Assigned(assigned) => {
-            for at in assigned {
-                println!("+ {}-{} from {}", at.topic, at.partition, at.offset);
+        GroupEvent::Assigned(partitions) => {
+            for start in partitions {
+                println!(
+                    "+ {}-{} from {}",
+                    start.topic, start.partition, start.offset
+                );
             }
         }
         // Finish and commit their records here, before the next poll.
-        GroupEvent::Revoked(revoked) => revoked.iter().for_each(|at| println!("- {at}")),
+        GroupEvent::Revoked(partitions) => partitions
+            .iter()
+            .for_each(|partition| println!("- {partition}")),
         // Too late to commit: other members may already be reading them.
-        GroupEvent::Lost(lost) => lost.iter().for_each(|at| println!("lost: {at}")),
+        GroupEvent::Lost(partitions) => partitions
+            .iter()
+            .for_each(|partition| println!("lost: {partition}")),
         _ => {}
     }
     Ok(())
 }
 
-fn process(read: &ConsumerRecords) {
-    for record in &read.records {
+fn process(fetch: &ConsumerRecords) {
+    for record in &fetch.records {
         let bytes = record.value.as_deref().unwrap_or_default();
         let value = String::from_utf8_lossy(bytes);
         println!(
             "{}-{} {}: {value}",
-            read.topic, read.partition, record.offset
+            fetch.topic, fetch.partition, record.offset
         );
     }
 }

@@ -20,8 +20,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     });
 
     let mut deliveries = Vec::new();
-    for read in stdin().lines() {
-        let line = read?;
+    for line in stdin().lines() {
+        let line = line?;
         let record = ProducerRecord {
             key: line.split_whitespace().next().map(str::as_bytes),
             value: Some(line.as_bytes()),
@@ -30,6 +30,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         // This only waits if the buffer is full. Batches are sent in the background.
         deliveries.push(producer.send(&topic, record).await?);
     }
+
     producer.flush().await;
     for delivery in deliveries {
         let acked = delivery.wait().await?;

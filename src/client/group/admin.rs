@@ -15,8 +15,8 @@ use super::start;
 use crate::client::{Client, RetryBudget};
 use crate::error::ClientError;
 
-/// How long to wait for one node's answer: it may have to ask partition leaders.
-const ONE_TRY: Duration = Duration::from_secs(12);
+/// How long to wait for one node's response. The node may have to query partition leaders first.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(12);
 
 impl Client {
     fn coordinator(&self) -> (Coordinator, RetryBudget) {
@@ -45,10 +45,12 @@ impl Client {
                     }
                 })
                 .await?;
+
             // A page that does not advance would repeat forever.
-            let further = page.groups.first().map(|group| &group.group) > request.after.as_ref();
+            let has_advanced =
+                page.groups.first().map(|group| &group.group) > request.after.as_ref();
             groups.extend(page.groups);
-            if !page.more || !further {
+            if !page.more || !has_advanced {
                 return Ok(groups);
             }
         }
@@ -71,24 +73,30 @@ impl Client {
         };
         let call =
             |mut groups: GroupsClient<_>, request| async move { groups.describe(request).await };
-        let mut described = coordinator
-            .call_until_decided(&request, ONE_TRY, &mut budget, call)
+
+        let mut description = coordinator
+            .call_until_decided(&request, ATTEMPT_TIMEOUT, &mut budget, call)
             .await?;
-        while described.more {
-            request.after_member = described.members.last().map(|last| last.member_id.clone());
-            request.after_partition = described.offsets.last().map(|last| v1::PartitionPlace {
+
+        while description.more {
+            request.after_member = description
+                .members
+                .last()
+                .map(|last| last.member_id.clone());
+            request.after_partition = description.offsets.last().map(|last| v1::PartitionPlace {
                 topic_id: last.topic_id.clone(),
                 partition: last.partition,
             });
             let page = coordinator
-                .call_until_decided(&request, ONE_TRY, &mut budget, call)
+                .call_until_decided(&request, ATTEMPT_TIMEOUT, &mut budget, call)
                 .await?;
+
             // An empty page would repeat forever.
-            described.more = page.more && !(page.members.is_empty() && page.offsets.is_empty());
-            described.members.extend(page.members);
-            described.offsets.extend(page.offsets);
+            description.more = page.more && !(page.members.is_empty() && page.offsets.is_empty());
+            description.members.extend(page.members);
+            description.offsets.extend(page.offsets);
         }
-        Ok(described)
+        Ok(description)
     }
 
     /// Deletes a group and its offsets. It must not have members.
@@ -103,19 +111,20 @@ impl Client {
         };
         let call =
             |mut groups: GroupsClient<_>, request| async move { groups.delete(request).await };
+
         match coordinator
-            .call_once(&request, (Duration::ZERO, ONE_TRY), call)
+            .call_once(&request, Duration::ZERO, ATTEMPT_TIMEOUT, call)
             .await
         {
             Ok(_) => Ok(()),
             Err(error) if !error.is_retriable() => Err(error),
-            // The first call may have deleted it although its answer was lost.
+            // The first attempt may have deleted the group even though its response was lost.
             Err(_) => match coordinator
-                .call_until_decided(&request, ONE_TRY, &mut budget, call)
+                .call_until_decided(&request, ATTEMPT_TIMEOUT, &mut budget, call)
                 .await
             {
                 Err(error) if error.code() == Some(ErrorCode::GroupIdNotFound) => Ok(()),
-                decided => decided.map(|_| ()),
+                result => result.map(|_| ()),
             },
         }
     }
@@ -131,9 +140,8 @@ impl Client {
         group: &str,
     ) -> Result<Vec<v1::CommittedOffset>, ClientError> {
         let (coordinator, mut budget) = self.coordinator();
-        let committed =
-            start::committed_offsets(&coordinator, group, Vec::new(), &mut budget).await;
-        committed.map(|(offsets, _)| offsets)
+        let result = start::committed_offsets(&coordinator, group, Vec::new(), &mut budget).await;
+        result.map(|(offsets, _)| offsets)
     }
 
     /// Changes a group's committed offsets. The group must not have members; it is created if it
@@ -156,6 +164,7 @@ impl Client {
                 ids.insert(offset.topic.clone(), id);
             }
         }
+
         let time_limit = self.options().call_timeout;
         for chunk in offsets.chunks(COMMIT_OFFSETS) {
             let commits = chunk

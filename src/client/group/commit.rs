@@ -17,7 +17,7 @@ use super::partitions::TopicIdPartition;
 use super::session::{Membership, is_membership_lost};
 use crate::error::ClientError;
 
-/// The most offsets in one request.
+/// The maximum number of offsets in one request.
 pub(super) const COMMIT_OFFSETS: usize = 10_000;
 
 /// The offsets of a commit.
@@ -34,12 +34,12 @@ pub struct OffsetToCommit {
     pub offset: Option<Offset>,
     /// The leader epoch of the record before it, if known (KIP-320).
     pub leader_epoch: Option<LeaderEpoch>,
-    /// A text that is stored with the offset, up to 4096 characters.
+    /// Arbitrary text that is stored with the offset, up to 4096 characters.
     pub metadata: String,
 }
 
 impl OffsetToCommit {
-    /// Commits that all records before `offset` are processed.
+    /// An offset that marks all records before `offset` as processed.
     pub fn new(topic: impl Into<String>, partition: PartitionId, offset: Offset) -> Self {
         Self {
             topic: topic.into(),
@@ -75,7 +75,7 @@ fn means_topic_deleted(code: ErrorCode) -> bool {
     )
 }
 
-/// Commits as the current member, after any commit that is under way.
+/// Commits as the current member, after waiting for any commit in progress.
 ///
 /// # Errors
 /// [`ClientError::Refused`] with the first refusal, or if the membership is lost;
@@ -85,7 +85,7 @@ pub(super) async fn commit(
     offsets: Vec<v1::OffsetToCommit>,
     time_limit: Duration,
 ) -> Result<(), ClientError> {
-    let _none_under_way = membership.commits.lock().await;
+    let _commit_guard = membership.commits.lock().await;
     commit_as_member(membership, offsets, time_limit).await
 }
 
@@ -99,24 +99,24 @@ pub(super) async fn commit_locked(
 }
 
 pub(super) fn to_proto(commits: &PartitionOffsets) -> Vec<v1::OffsetToCommit> {
-    let offsets = commits.iter().map(|(at, (offset, leader_epoch))| {
+    let offsets = commits.iter().map(|(partition, (offset, leader_epoch))| {
         let commit = OffsetToCommit {
             leader_epoch: *leader_epoch,
-            ..OffsetToCommit::new(at.topic.clone(), at.partition, *offset)
+            ..OffsetToCommit::new(partition.topic.clone(), partition.partition, *offset)
         };
-        commit.to_proto(Some(at.topic_id))
+        commit.to_proto(Some(partition.topic_id))
     });
     offsets.collect()
 }
 
 /// The error of a commit for partitions that the member owned before its session ended.
 pub(super) fn lost_error() -> ClientError {
-    let why = "the member's session ended, and it lost its partitions";
-    ClientError::Refused(ErrorInfo::new(ErrorCode::UnknownMemberId, why))
+    let message = "the member's session ended, and it lost its partitions";
+    ClientError::Refused(ErrorInfo::new(ErrorCode::UnknownMemberId, message))
 }
 
-/// Names the member in a request, unless its session has ended since it had this incarnation.
-fn name_member(
+/// Sets the member ID and epoch of a request. Fails if the session of this `incarnation` has ended.
+fn set_member(
     membership: &Membership,
     incarnation: u64,
     request: &mut v1::CommitOffsetsRequest,
@@ -126,12 +126,13 @@ fn name_member(
     if member.incarnation() != incarnation || member.session_end().is_none() {
         return Err(lost_error());
     }
+
     request.member_id = Some(member.id().to_string());
     request.member_epoch = member.epoch().get();
     Ok(())
 }
 
-/// The offsets of the records that a member has returned, for a transaction.
+/// The offsets of the records that a member has returned, to be committed in a transaction.
 pub(crate) struct ReturnedOffsets {
     membership: Arc<Membership>,
     incarnation: u64,
@@ -146,13 +147,15 @@ impl ReturnedOffsets {
                     .to_owned(),
             ));
         }
+
         let member = membership.member.lock();
         if member.has_dropped_records() {
-            let why = "the member lost a partition before its records were committed; abort the \
+            let message = "the member lost a partition before its records were committed; abort the \
                  transaction, close the member and create a new one";
-            let error = ErrorInfo::new(ErrorCode::UnknownMemberId, why);
+            let error = ErrorInfo::new(ErrorCode::UnknownMemberId, message);
             return Err(ClientError::Refused(error));
         }
+
         Ok(Self {
             membership: Arc::clone(membership),
             incarnation: member.incarnation(),
@@ -166,7 +169,7 @@ impl ReturnedOffsets {
             offsets: to_proto(&self.offsets),
             ..v1::CommitOffsetsRequest::default()
         };
-        name_member(&self.membership, self.incarnation, &mut request)?;
+        set_member(&self.membership, self.incarnation, &mut request)?;
         Ok(request)
     }
 
@@ -181,8 +184,9 @@ async fn commit_as_member(
     time_limit: Duration,
 ) -> Result<(), ClientError> {
     let incarnation = membership.member.lock().incarnation();
-    let set_member =
-        |request: &mut v1::CommitOffsetsRequest| name_member(membership, incarnation, request);
+    let prepare =
+        |request: &mut v1::CommitOffsetsRequest| set_member(membership, incarnation, request);
+
     for offsets in offsets.chunks(COMMIT_OFFSETS) {
         let mut request = v1::CommitOffsetsRequest {
             group: membership.options.group.clone(),
@@ -190,19 +194,13 @@ async fn commit_as_member(
             offsets: offsets.to_vec(),
             ..v1::CommitOffsetsRequest::default()
         };
-        commit_until_decided(
-            &membership.coordinator,
-            &mut request,
-            time_limit,
-            set_member,
-        )
-        .await?;
+        commit_until_decided(&membership.coordinator, &mut request, time_limit, prepare).await?;
     }
     Ok(())
 }
 
-/// Sends a commit until it is decided for all partitions, each time only for the undecided ones.
-/// Calls `prepare` before each try.
+/// Sends a commit until every offset is accepted or permanently refused. Each retry contains only the remaining offsets.
+/// Calls `prepare` before each attempt.
 pub(super) async fn commit_until_decided(
     coordinator: &Coordinator,
     request: &mut v1::CommitOffsetsRequest,
@@ -211,40 +209,48 @@ pub(super) async fn commit_until_decided(
 ) -> Result<(), ClientError> {
     let deadline = Instant::now() + time_limit;
     let mut backoff = Backoff::new();
-    let mut refused_for_good = Vec::new();
+    let mut permanent_refusals = Vec::new();
+
     loop {
         prepare(request)?;
-        let one_try = OFFSETS_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
-        request.timeout_ms = millis(one_try);
+        let attempt_timeout =
+            OFFSETS_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
+        request.timeout_ms = millis(attempt_timeout);
         let call = coordinator.call_once(
             request,
-            (Duration::ZERO, one_try),
+            Duration::ZERO,
+            attempt_timeout,
             |mut groups, message| async move { groups.commit_offsets(message).await },
         );
+
         let error = match call.await {
-            Ok(answer) => {
-                let (retry, for_good): (Vec<_>, Vec<_>) =
-                    answer.refused.into_iter().partition(|refused| {
-                        let code = ErrorCode::from_name(&refused.reason);
-                        refused.retriable && !code.is_some_and(means_topic_deleted)
-                    });
-                refused_for_good.extend(for_good);
-                if retry.is_empty() {
-                    return if refused_for_good.is_empty() {
+            Ok(response) => {
+                let is_retriable = |refusal: &v1::RefusedOffset| {
+                    let code = ErrorCode::from_name(&refusal.reason);
+                    refusal.retriable && !code.is_some_and(means_topic_deleted)
+                };
+                let (retriable, permanent): (Vec<_>, Vec<_>) =
+                    response.refused.into_iter().partition(is_retriable);
+                permanent_refusals.extend(permanent);
+                if retriable.is_empty() {
+                    return if permanent_refusals.is_empty() {
                         Ok(())
                     } else {
-                        Err(ClientError::Refused(refusal(&refused_for_good)))
+                        Err(ClientError::Refused(combine_refusals(&permanent_refusals)))
                     };
                 }
+
                 request.offsets.retain(|offset| {
-                    let mut again = retry.iter();
-                    again.any(|one| one.topic == offset.topic && one.partition == offset.partition)
+                    retriable.iter().any(|refusal| {
+                        refusal.topic == offset.topic && refusal.partition == offset.partition
+                    })
                 });
-                ClientError::Refused(refusal(&retry))
+                ClientError::Refused(combine_refusals(&retriable))
             }
             Err(error) if is_membership_lost(&error) || !error.is_retriable() => return Err(error),
             Err(error) => error,
         };
+
         let pause = backoff.next();
         if Instant::now() + pause >= deadline {
             return Err(or_timed_out(error));
@@ -253,19 +259,21 @@ pub(super) async fn commit_until_decided(
     }
 }
 
-/// All refusals as one error. Its code is that of the first refusal; one for a deleted topic only
-/// counts if there is no other.
-fn refusal(refused: &[v1::RefusedOffset]) -> ErrorInfo {
-    let all = refused.iter();
-    let mut codes = all.filter_map(|offset| ErrorCode::from_name(&offset.reason));
+/// Combines refusals into one error. It has the code of the first refusal that is not about a deleted topic, or else of
+/// the first refusal.
+fn combine_refusals(refusals: &[v1::RefusedOffset]) -> ErrorInfo {
+    let mut codes = refusals
+        .iter()
+        .filter_map(|offset| ErrorCode::from_name(&offset.reason));
     let first = codes.clone().find(|code| !means_topic_deleted(*code));
     let code = first.or(codes.next());
-    let texts = refused
+
+    let reasons: Vec<String> = refusals
         .iter()
-        .map(|offset| format!("{}-{}: {}", offset.topic, offset.partition, offset.reason));
-    let each: Vec<String> = texts.collect();
+        .map(|offset| format!("{}-{}: {}", offset.topic, offset.partition, offset.reason))
+        .collect();
     ErrorInfo::new(
         code.unwrap_or(ErrorCode::UnknownServerError),
-        format!("not committed: {}", each.join(", ")),
+        format!("not committed: {}", reasons.join(", ")),
     )
 }

@@ -1,9 +1,11 @@
 //! The public group member. Polling it returns records, and tells the application which partitions it
 //! gains and loses.
 //!
-//! Invariants: nothing of a partition is returned after it was revoked or lost. A revoked partition
-//! is released by the poll after the one that reported it; with auto commit, its returned records
-//! are committed before. Auto commit only commits records that an earlier poll returned.
+//! Invariants:
+//! - No record of a partition is returned after the partition was revoked or lost.
+//! - A revoked partition is released by the poll after the one that reported it. With auto commit, its returned records
+//!   are committed first.
+//! - Auto commit only commits records that an earlier poll returned.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,7 +32,7 @@ use crate::error::ClientError;
 /// The shortest interval of auto commit.
 const MIN_COMMIT_INTERVAL: Duration = Duration::from_millis(1);
 
-/// What [`GroupConsumer::poll`] returns.
+/// The result of [`GroupConsumer::poll`].
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum GroupEvent {
@@ -38,16 +40,15 @@ pub enum GroupEvent {
     Records(ConsumerRecords),
     /// These partitions were assigned to the member, which reads them from these offsets.
     Assigned(Vec<TopicPartitionOffset>),
-    /// These partitions are revoked. None of their records are returned any more, and the next poll
-    /// releases them. Before it, finish and commit the records that you are processing.
+    /// These partitions are revoked. None of their records are returned anymore, and the next poll releases them. Finish
+    /// and commit the records that you are processing before you poll again.
     Revoked(Vec<TopicPartition>),
     /// These partitions are already lost, and other members may be reading them: the session ended,
     /// or they were not released in time. Their new owners read uncommitted records again.
     Lost(Vec<TopicPartition>),
-    /// The log does not have the member's offset, so reading continues at another one. Either the
-    /// records from `from` on were deleted before the group read them, and `next` is the first one
-    /// that is left; or an unclean election has changed the log, and `next` is where it departs
-    /// from what was read. If the log ends before `from`, [`GroupOptions::start`] decides.
+    /// The member's offset is out of range, so reading continues at another one. If the records from `from` onward were
+    /// deleted before the group read them, `next` is the log start offset. If an unclean election has changed the log,
+    /// `next` is where it diverges from what was read. If the log ends before `from`, [`GroupOptions::start`] decides.
     Moved {
         /// The partition.
         partition: TopicPartition,
@@ -60,11 +61,11 @@ pub enum GroupEvent {
 
 type StartOffsets = Result<Vec<(StartingPartition, Result<StartOffset, ClientError>)>, ClientError>;
 
-/// A member of a consumer group. Made by [`Client::group`].
+/// A member of a consumer group. Created by [`Client::group`].
 ///
 /// Poll it at least every [`GroupOptions::rebalance_timeout`]. A member that is not polled for
 /// longer leaves the group, and joins again at the next poll. While the application does not poll,
-/// revoked partitions are released without it, unless it is still processing records of them. If
+/// revoked partitions are released in the background, unless it is still processing their records. If
 /// this is dropped without [`Self::close`], the group keeps the member until its session ends.
 pub struct GroupConsumer {
     membership: Arc<Membership>,
@@ -80,7 +81,7 @@ pub struct GroupConsumer {
 }
 
 impl Client {
-    /// Makes a group member. It joins the group at once.
+    /// Creates a group member, which immediately starts to join the group.
     ///
     /// # Errors
     /// [`ClientError::Invalid`] for invalid options. Errors of the cluster are returned by
@@ -90,22 +91,24 @@ impl Client {
     /// Outside of a tokio runtime.
     pub fn group(&self, options: GroupOptions) -> Result<GroupConsumer, ClientError> {
         options.check()?;
+
         let consumer = self.consumer(Vec::new(), options.fetch);
-        let next_auto_commit = options.auto_commit.map(|every| Instant::now() + every);
+        let next_auto_commit = options
+            .auto_commit
+            .map(|interval| Instant::now() + interval);
         let coordinator = Coordinator::new(self.clone());
         let membership = Arc::new(Membership::new(options, coordinator));
-        let (heartbeats, poll_timeout) = (
-            session::run(membership.clone()),
-            poll_timeout::run(membership.clone()),
-        );
-        // Both end with the member. The first one also ends when the coordinator refuses the member
-        // for good.
+
+        let heartbeats = session::run(membership.clone());
+        let poll_timeout = poll_timeout::run(membership.clone());
+        // The task is aborted when the member is dropped. It also ends if the coordinator rejects the member permanently.
         let session = tokio::spawn(async move {
             tokio::select! {
                 () = heartbeats => {}
                 () = poll_timeout => {}
             }
         });
+
         Ok(GroupConsumer {
             membership,
             consumer,
@@ -121,15 +124,15 @@ impl Client {
 
 /// Waits for a task's result; without a task, forever.
 async fn join<T>(task: &mut Option<AbortOnDropHandle<T>>) -> T {
-    let Some(running) = task else {
+    let Some(handle) = task else {
         return std::future::pending().await;
     };
-    match running.await {
+    match handle.await {
         Ok(result) => {
             *task = None;
             result
         }
-        // Only its owner aborts it, and is gone then.
+        // The task must have panicked, because it is aborted only when its handle is dropped.
         Err(error) => std::panic::resume_unwind(error.into_panic()),
     }
 }
@@ -141,7 +144,7 @@ impl GroupConsumer {
     ///
     /// # Errors
     /// [`ClientError`] of one partition, which stops until a [`Self::seek`]; or of the membership,
-    /// if the coordinator refuses the member for good. Every later call returns that one again.
+    /// if the coordinator rejects the member permanently. Every later call then returns the same error.
     #[boxed]
     pub async fn poll(&mut self) -> Result<GroupEvent, ClientError> {
         let _polling = self.membership.begin_poll();
@@ -149,16 +152,17 @@ impl GroupConsumer {
             if let Some(event) = self.follow_membership().await? {
                 return Ok(event);
             }
+
             let session_end = self.membership.session_end();
-            let reading = self.consumer.has_partitions();
+            let has_partitions = self.consumer.has_partitions();
             tokio::select! {
-                polled = self.consumer.poll_one(), if reading => {
-                    if let Some((partition, result)) = polled
-                        && let Some(checked) = self.check_polled(&partition, result)
+                fetch = self.consumer.poll_one(), if has_partitions => {
+                    if let Some((partition, result)) = fetch
+                        && let Some(result) = self.check_polled(&partition, result)
                     {
-                        return match checked {
+                        return match result {
                             Ok(records) => Ok(GroupEvent::Records(records)),
-                            Err(error) => self.move_on(partition, error),
+                            Err(error) => self.reset_offset(partition, error),
                         };
                     }
                 }
@@ -171,14 +175,14 @@ impl GroupConsumer {
                 (commits, result) = join(&mut self.auto_commit_task) => {
                     self.on_auto_commit(commits, result);
                 }
-                // The next round handles both.
+                // The next iteration starts the auto commit or ends the session.
                 () = session::sleep_until_some(self.next_auto_commit) => {}
                 () = session::sleep_until_some(session_end) => {}
             }
         }
     }
 
-    /// Commits all returned records, and waits for the answer.
+    /// Commits all returned records, and waits for the response.
     ///
     /// # Errors
     /// [`ClientError::Refused`] with the first refusal, or with `UNKNOWN_MEMBER_ID` if the session
@@ -186,27 +190,29 @@ impl GroupConsumer {
     /// [`GroupOptions::commit_timeout`].
     #[boxed]
     pub async fn commit(&mut self) -> Result<(), ClientError> {
-        // This commit includes the one under way.
+        // This commit supersedes any auto commit in progress.
         self.auto_commit_task = None;
         let commits = self.membership.member.lock().uncommitted_returned();
-        // Lost partitions are left out, even if they have come back: another member may have
-        // committed more (I12).
+        // Lost partitions are left out even if they have been assigned again, because another member may have committed
+        // later offsets in the meantime (I12).
         let has_lost_records = self.membership.member.lock().has_lost_records();
         let time_limit = self.membership.options.commit_timeout;
+
         match commit::commit(&self.membership, commit::to_proto(&commits), time_limit).await {
             // Offsets of a deleted topic do not matter.
             Err(error) if !commit::is_topic_deleted(&error) => Err(error),
             _ => {
                 self.membership.member.lock().on_committed(&commits);
-                (!has_lost_records)
-                    .then_some(())
-                    .ok_or_else(commit::lost_error)
+                if has_lost_records {
+                    return Err(commit::lost_error());
+                }
+                Ok(())
             }
         }
     }
 
-    /// Commits these offsets and waits for the answer. The member must own the partitions. With
-    /// auto commit, later commits still follow the returned records.
+    /// Commits these offsets and waits for the response. The member must own the partitions. With auto commit, later
+    /// automatic commits still use the offsets of the returned records.
     ///
     /// # Errors
     /// As [`Self::commit`]. If some offsets were refused, the others are committed.
@@ -216,14 +222,18 @@ impl GroupConsumer {
             let name = TopicPartition::new(offset.topic.clone(), offset.partition);
             self.by_name.get(&name)
         };
-        let each = offsets.iter();
-        let commits = each.map(|offset| offset.to_proto(find(offset).map(|at| at.topic_id)));
+        let commits = offsets.iter().map(|offset| {
+            let topic_id = find(offset).map(|partition| partition.topic_id);
+            offset.to_proto(topic_id)
+        });
+
         commit::commit(
             &self.membership,
             commits.collect(),
             self.membership.options.commit_timeout,
         )
         .await?;
+
         let mut member = self.membership.member.lock();
         for commit in offsets {
             if let Some((partition, offset)) = find(commit).zip(commit.offset) {
@@ -243,8 +253,11 @@ impl GroupConsumer {
     /// [`ClientError::Invalid`] if the member does not have the partition.
     pub fn seek(&mut self, partition: &TopicPartition, offset: Offset) -> Result<(), ClientError> {
         self.consumer.seek(partition, offset)?;
-        if let Some(at) = self.by_name.get(partition) {
-            self.membership.member.lock().seek(at, (offset, None));
+        if let Some(partition) = self.by_name.get(partition) {
+            self.membership
+                .member
+                .lock()
+                .seek(partition, (offset, None));
         }
         Ok(())
     }
@@ -265,8 +278,8 @@ impl GroupConsumer {
         self.consumer.resume(partition)
     }
 
-    /// Replaces the subscription by these topics. [`Self::poll`] reports the partitions that the
-    /// member loses and gains by it.
+    /// Replaces the subscription with these topics. [`Self::poll`] reports the partitions that the member loses and gains
+    /// as a result.
     ///
     /// # Errors
     /// [`ClientError::Invalid`] for an empty list or an invalid name. The subscription is unchanged
@@ -286,7 +299,7 @@ impl GroupConsumer {
         self.consumer.assignment()
     }
 
-    /// The member id. It changes whenever the member has to join again.
+    /// The member ID. It changes whenever the member has to rejoin.
     pub fn member_id(&self) -> String {
         self.membership.member.lock().id().to_string()
     }
@@ -300,17 +313,19 @@ impl GroupConsumer {
     /// keeps its partitions until its session ends.
     ///
     /// # Errors
-    /// The first error. The member has left all the same, or is removed when its session ends.
+    /// The first error. The member has still left the group, or will be removed when its session ends.
     #[boxed]
     pub async fn close(mut self) -> Result<(), ClientError> {
-        // The new owners of lost partitions may have committed more since.
+        // Do not commit for lost partitions, because their new owners may have committed later offsets.
         self.membership.expire();
         self.membership.member.lock().take_lost();
+
         // The heartbeats continue, because the commit may take longer than the session.
-        let committed = match self.next_auto_commit {
+        let commit_result = match self.next_auto_commit {
             Some(_) => self.commit().await,
             None => Ok(()),
         };
+
         let Self {
             membership,
             _session,
@@ -321,11 +336,12 @@ impl GroupConsumer {
             let member = membership.member.lock();
             membership.leave_request(member.id(), member.epoch())
         };
-        let left = membership.leave(leave_request).await;
-        match committed {
-            // After the session ended, the new owners have continued at the committed offsets.
+        let leave_result = membership.leave(leave_request).await;
+
+        match commit_result {
+            // A lost membership is not an error here, because the new owners have resumed at the committed offsets.
             Err(error) if !session::is_membership_lost(&error) => Err(error),
-            _ => left,
+            _ => leave_result,
         }
     }
 
@@ -335,46 +351,56 @@ impl GroupConsumer {
         loop {
             let lost = self.membership.member.lock().take_lost();
             if !lost.is_empty() {
-                // The next look-up must not wait for one of lost partitions.
+                // Cancel the running lookup, so that the next one does not wait for lost partitions.
                 self.start_lookup = None;
                 self.release_commit = None;
                 return Ok(Some(GroupEvent::Lost(self.stop_reading(&lost))));
             }
+
             if let Some(error) = self.membership.fatal_error.lock().clone() {
                 return Err(error);
             }
+
             let finishing = self.partitions_in(PartitionState::Finishing);
             if finishing.is_empty() {
                 break;
             }
             if self.next_auto_commit.is_some() {
-                // The program may drop each poll before the answer is here.
+                // The commit runs in a task, because the application may cancel every poll before the response arrives.
                 if self.release_commit.is_none() {
                     self.release_commit = Some(self.commit_before_release());
                 }
                 join(&mut self.release_commit).await;
             }
+
             let mut member = self.membership.member.lock();
             for (partition, _) in finishing {
                 member.release(&partition);
             }
             self.membership.heartbeat_now.notify_one();
         }
+
         let revoked = self.membership.member.lock().take_revoked();
         if !revoked.is_empty() {
             return Ok(Some(GroupEvent::Revoked(self.stop_reading(&revoked))));
         }
+
         self.membership.member.lock().take_assigned();
         let starting = self.partitions_in(PartitionState::Starting);
         if self.start_lookup.is_none() && !starting.is_empty() {
             let membership = Arc::clone(&self.membership);
             let start_lookup = async move {
-                let Membership { options, .. } = &*membership;
-                let (group, start) = (&options.group, options.start);
-                start::find_start_offsets(&membership.coordinator, group, start, starting).await
+                let Membership {
+                    options,
+                    coordinator,
+                    ..
+                } = &*membership;
+                start::find_start_offsets(coordinator, &options.group, options.start, starting)
+                    .await
             };
             self.start_lookup = Some(AbortOnDropHandle::new(tokio::spawn(start_lookup)));
         }
+
         self.auto_commit();
         Ok(None)
     }
@@ -382,22 +408,27 @@ impl GroupConsumer {
     fn partitions_in(&self, state: PartitionState) -> Vec<StartingPartition> {
         let member = self.membership.member.lock();
         let partitions = member.in_state(state);
-        partitions.map(|(at, id)| (at.clone(), id)).collect()
+        partitions
+            .map(|(partition, id)| (partition.clone(), id))
+            .collect()
     }
 
-    /// Returns no more records of these partitions. Returns their names.
+    /// Stops returning records of these partitions, and returns their names.
     fn stop_reading(&mut self, partitions: &[TopicIdPartition]) -> Vec<TopicPartition> {
-        let each = partitions.iter();
-        let names: Vec<TopicPartition> = each.map(TopicIdPartition::topic_partition).collect();
+        let names: Vec<TopicPartition> = partitions
+            .iter()
+            .map(TopicIdPartition::topic_partition)
+            .collect();
         for name in &names {
             self.consumer.unassign(name);
         }
         names
     }
 
-    /// If this fails, the next owner reads the returned records again. None are skipped.
+    /// Starts committing the returned records before revoked partitions are released. If that fails, the next owner reads
+    /// those records again, so none are skipped.
     fn commit_before_release(&mut self) -> AbortOnDropHandle<()> {
-        // This commit includes the one under way.
+        // This commit supersedes any auto commit in progress.
         self.auto_commit_task = None;
         let membership = Arc::clone(&self.membership);
         AbortOnDropHandle::new(tokio::spawn(async move {
@@ -416,47 +447,52 @@ impl GroupConsumer {
         }))
     }
 
-    /// Starts the partitions whose offsets were looked up. Some may be gone by now.
+    /// Starts reading the partitions whose offsets were looked up, unless they have been revoked or lost in the meantime.
     fn on_start_offsets(
         &mut self,
         start_offsets: StartOffsets,
     ) -> Result<Option<GroupEvent>, ClientError> {
-        let is_retried = |error: &ClientError| {
-            let is_retried = error.is_retriable() || matches!(error, ClientError::TimedOut(_));
-            if is_retried {
+        let should_retry = |error: &ClientError| {
+            let should_retry = error.is_retriable() || matches!(error, ClientError::TimedOut(_));
+            if should_retry {
                 let group = &self.membership.options.group;
                 tracing::warn!(group, %error, "cannot look up start offsets yet; trying again");
             }
-            is_retried
+            should_retry
         };
+
         let starts = match start_offsets {
             Ok(starts) => starts,
-            Err(error) if is_retried(&error) => return Ok(None),
+            Err(error) if should_retry(&error) => return Ok(None),
             Err(error) => return Err(error),
         };
-        let (mut assigned, mut refused) = (Vec::new(), None);
-        for ((partition, id), found) in starts {
+
+        let mut assigned = Vec::new();
+        let mut first_error = None;
+        for ((partition, id), result) in starts {
             let state = self.membership.member.lock().state(&partition, id);
             if state != Some(PartitionState::Starting) {
                 continue;
             }
-            // A partition without a start offset is looked up again, with those that are assigned
-            // until then.
-            let start = match found {
+
+            // A partition whose lookup failed is included in the next lookup, together with any newly assigned ones.
+            let start = match result {
                 Ok(start) => start,
                 Err(error) => {
-                    if !is_retried(&error) {
-                        refused.get_or_insert(error);
+                    if !should_retry(&error) {
+                        first_error.get_or_insert(error);
                     }
                     continue;
                 }
             };
+
             let start_after = (start.offset, start.leader_epoch);
             let mut member = self.membership.member.lock();
             if !member.on_started(&partition, id, start_after, start.committed) {
                 continue;
             }
             drop(member);
+
             let topic_partition = partition.topic_partition();
             let start_at = TopicPartitionOffset {
                 topic: topic_partition.topic.clone(),
@@ -468,9 +504,10 @@ impl GroupConsumer {
             self.by_name.insert(topic_partition, partition);
             assigned.push(start_at);
         }
+
         assigned.sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
-        match refused {
-            // Otherwise the next look-up returns the error: new partitions are reported first.
+        match first_error {
+            // New partitions are reported first. If there are any, the next lookup will return the error.
             Some(error) if assigned.is_empty() => Err(error),
             _ => Ok((!assigned.is_empty()).then_some(GroupEvent::Assigned(assigned))),
         }
@@ -480,45 +517,48 @@ impl GroupConsumer {
     fn check_polled(
         &mut self,
         partition: &TopicPartition,
-        polled: Result<ConsumerRecords, ClientError>,
+        result: Result<ConsumerRecords, ClientError>,
     ) -> Option<Result<ConsumerRecords, ClientError>> {
         self.membership.expire();
-        let assigned = self.by_name.get(partition)?;
+        let partition = self.by_name.get(partition)?;
         let mut member = self.membership.member.lock();
-        if !member.may_read(assigned) {
+        if !member.may_read(partition) {
             return None;
         }
-        match &polled {
-            Ok(consumed) if consumed.records.is_empty() => {
-                member.on_returned_nothing(assigned, (consumed.next, consumed.leader_epoch));
+
+        match &result {
+            Ok(records) if records.records.is_empty() => {
+                member.on_returned_nothing(partition, (records.next, records.leader_epoch));
             }
-            Ok(consumed) => member.on_returned(assigned, (consumed.next, consumed.leader_epoch)),
+            Ok(records) => member.on_returned(partition, (records.next, records.leader_epoch)),
             Err(ClientError::Corrupt { next, .. })
                 if self.membership.options.fetch.skip_corrupt =>
             {
-                member.on_returned(assigned, (*next, None));
+                member.on_returned(partition, (*next, None));
             }
             // The coordinator will soon revoke it, and assign partitions of the new topic if there
             // is one.
             Err(error) if error.is_topic_gone() => return None,
             Err(_) => {}
         }
+
         drop(member);
-        Some(polled)
+        Some(result)
     }
 
-    /// Continues at another offset if the log does not have the present one.
-    fn move_on(
+    /// Continues at another offset if the error says that the current one is out of range.
+    fn reset_offset(
         &mut self,
         partition: TopicPartition,
         error: ClientError,
     ) -> Result<GroupEvent, ClientError> {
         let start = self.membership.options.start;
         let position = self.consumer.position(&partition);
-        let resumed = position.and_then(|from| start::resume_offset(&error, from, start));
-        let (Some(from), Some(next)) = (position, resumed) else {
+        let resume_offset = position.and_then(|from| start::resume_offset(&error, from, start));
+        let (Some(from), Some(next)) = (position, resume_offset) else {
             return Err(error);
         };
+
         self.seek(&partition, next)?;
         Ok(GroupEvent::Moved {
             partition,
@@ -530,18 +570,21 @@ impl GroupConsumer {
     /// Starts an auto commit if one is due and none is under way.
     fn auto_commit(&mut self) {
         let now = Instant::now();
-        let (Some(due), Some(every)) = (self.next_auto_commit, self.membership.options.auto_commit)
+        let (Some(due_at), Some(interval)) =
+            (self.next_auto_commit, self.membership.options.auto_commit)
         else {
             return;
         };
-        if due > now {
+        if due_at > now {
             return;
         }
-        self.next_auto_commit = Some(now + every.max(MIN_COMMIT_INTERVAL));
+
+        self.next_auto_commit = Some(now + interval.max(MIN_COMMIT_INTERVAL));
         let commits = self.membership.member.lock().uncommitted_returned();
         if self.auto_commit_task.is_some() || commits.is_empty() {
             return;
         }
+
         let offsets = commit::to_proto(&commits);
         let membership = Arc::clone(&self.membership);
         let auto_commit_task = async move {
@@ -557,7 +600,7 @@ impl GroupConsumer {
     fn on_auto_commit(&mut self, commits: PartitionOffsets, result: Result<(), ClientError>) {
         match result {
             Ok(()) => self.membership.member.lock().on_committed(&commits),
-            // The next commit repeats it; a lost membership is reported separately.
+            // The next commit includes these offsets. A lost membership is reported separately.
             Err(error) => {
                 let group = &self.membership.options.group;
                 tracing::warn!(group, %error, "auto commit failed; the next commit will include these offsets");

@@ -1,5 +1,5 @@
-//! Finds a group's coordinator and remembers it. Calls go to the node that answered last, or to the
-//! one that a refusal names; if its address cannot be reached from here, through any other node.
+//! Finds a group's coordinator and sends calls to it. A call goes to the node that responded last, or to the one that an
+//! error names. If that node's address is unreachable from this client, the call is forwarded by another node.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -17,28 +17,27 @@ use crate::address_fallback::Route;
 use crate::client::{Client, RetryBudget, node_error, to_leader};
 use crate::credentials::Channel;
 use crate::error::ClientError;
-use crate::refresh::PATIENCE;
+use crate::refresh::SUSPECT_AFTER;
 
-/// How long to wait for one node's answer to a request about offsets.
+/// How long to wait for one node's response to a request about offsets.
 pub(super) const OFFSETS_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long to wait for a coordinator that was fenced, before asking whether it still is.
-const FENCED_PATIENCE: Duration = Duration::from_millis(50);
-/// The shortest and the longest pause between retries.
-const RETRY: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
+/// How long to wait for a coordinator that is known to be fenced, before checking whether it still is.
+const FENCED_RECHECK_AFTER: Duration = Duration::from_millis(50);
+const MIN_BACKOFF: Duration = Duration::from_millis(10);
+const MAX_BACKOFF: Duration = Duration::from_millis(250);
 
-/// Exponential pauses between retries. Their length is random, so that members do not retry all at
-/// once.
+/// Exponential backoff with jitter, so that members do not all retry at once.
 #[derive(Debug)]
 pub(super) struct Backoff(Duration);
 
 impl Backoff {
     pub(super) fn new() -> Self {
-        Self(RETRY.0)
+        Self(MIN_BACKOFF)
     }
 
     pub(super) fn next(&mut self) -> Duration {
         let longest = self.0;
-        self.0 = (longest * 2).min(RETRY.1);
+        self.0 = (longest * 2).min(MAX_BACKOFF);
         longest.mul_f64(rand::rng().random_range(0.5..1.0))
     }
 }
@@ -51,7 +50,7 @@ pub(super) struct Coordinator {
     epochs: AtomicU64,
 }
 
-/// The coordinator's address, if a refusal names it.
+/// The coordinator's address, if the error names it.
 fn named_coordinator(error: &ClientError) -> Option<Endpoint> {
     let ClientError::Refused(info) = error else {
         return None;
@@ -74,35 +73,36 @@ impl Coordinator {
         &self.client
     }
 
-    /// Pauses before a retry. A new coordinator ends the pause.
+    /// Waits before a retry. A change of any coordinator or leader ends the wait early.
     pub(super) async fn back_off(&self, pause: Duration) {
-        let changed = self.client.newer_epochs(self.epochs.load(Relaxed));
-        let _none = timeout(pause, changed).await;
+        let change = self.client.wait_for_new_epochs(self.epochs.load(Relaxed));
+        let _elapsed = timeout(pause, change).await;
     }
 
-    /// Sends the request once. If the node names another coordinator, sends it there, too. Each
-    /// call may take `time_limit`. It ends earlier if the coordinator is silent for longer than
-    /// `wait`, and coordinators have changed.
+    /// Sends the request once, and once more if the node names another coordinator. Each call may take `time_limit`.
+    /// `max_wait` is how long the coordinator may hold the request. If it stays silent for longer, the call is abandoned
+    /// as soon as coordinators change.
     pub(super) async fn call_once<M: Clone, T, F>(
         &self,
         message: &M,
-        (wait, time_limit): (Duration, Duration),
+        max_wait: Duration,
+        time_limit: Duration,
         call: impl Fn(GroupsClient<Channel>, Request<M>) -> F,
     ) -> Result<T, ClientError>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let target = self.last_known.lock().clone();
-        let first = self
-            .call_node(target.as_ref(), message, (wait, time_limit), &call)
+        let result = self
+            .call_node(target.as_ref(), message, max_wait, time_limit, &call)
             .await;
-        let elsewhere = first.as_ref().err().and_then(named_coordinator);
-        match elsewhere.filter(|other| Some(other) != target.as_ref()) {
-            Some(other) => {
-                self.call_node(Some(&other), message, (wait, time_limit), &call)
+
+        match result.as_ref().err().and_then(named_coordinator) {
+            Some(coordinator) if Some(&coordinator) != target.as_ref() => {
+                self.call_node(Some(&coordinator), message, max_wait, time_limit, &call)
                     .await
             }
-            None => first,
+            _ => result,
         }
     }
 
@@ -110,7 +110,8 @@ impl Coordinator {
         &self,
         target: Option<&Endpoint>,
         message: &M,
-        (wait, time_limit): (Duration, Duration),
+        max_wait: Duration,
+        time_limit: Duration,
         call: &impl Fn(GroupsClient<Channel>, Request<M>) -> F,
     ) -> Result<T, ClientError>
     where
@@ -120,48 +121,54 @@ impl Coordinator {
             Some(coordinator) => self.client.route_to(coordinator),
             None => {
                 let nodes = self.client.nodes();
-                let any = nodes.into_iter().next();
-                Route::Direct(any.ok_or(ClientError::Closed)?)
+                let node = nodes.into_iter().next();
+                Route::Direct(node.ok_or(ClientError::Closed)?)
             }
         };
         let groups = GroupsClient::new(self.client.channel(route.address())?)
             .max_decoding_message_size(MESSAGE_BYTES);
-        let known = self.client.metadata();
-        let epochs = known.epochs;
+
+        let metadata = self.client.metadata();
+        let epochs = metadata.epochs;
         self.epochs.store(epochs, Relaxed);
-        let is_replaced = async {
-            // A node that lags may name a coordinator that this client knows to be fenced. It may also be back.
-            if target.is_some_and(|coordinator| known.fenced.contains(coordinator)) {
-                sleep(FENCED_PATIENCE).await;
-                let now = self.client.refresh().await;
-                if now.is_ok_and(|newest| target.is_some_and(|named| newest.fenced.contains(named)))
-                {
+        let coordinator_change = async {
+            // A lagging node may name a coordinator that this client knows to be fenced. But that coordinator may also
+            // have come back, so check again before giving up on it.
+            if let Some(coordinator) = target
+                && metadata.fenced.contains(coordinator)
+            {
+                sleep(FENCED_RECHECK_AFTER).await;
+                let metadata = self.client.refresh().await;
+                if metadata.is_ok_and(|metadata| metadata.fenced.contains(coordinator)) {
                     return;
                 }
             }
-            sleep(wait + PATIENCE).await;
-            self.client.newer_epochs(epochs).await;
+
+            sleep(max_wait + SUSPECT_AFTER).await;
+            self.client.wait_for_new_epochs(epochs).await;
         };
+
         let response = tokio::select! {
-            answer = call(groups, to_leader(message.clone(), &route)) => Some(answer),
+            result = call(groups, to_leader(message.clone(), &route)) => Some(result),
             () = sleep(time_limit) => None,
-            () = is_replaced => None,
+            () = coordinator_change => None,
         };
-        let answer = match response {
-            Some(answer) => answer
+        let result = match response {
+            Some(result) => result
                 .map(Response::into_inner)
                 .map_err(|status| node_error(route.address(), status)),
             None => {
-                self.client.note_no_answer(route.address());
-                let why = format!("{}: no response in time", route.address());
-                Err(ClientError::Connection(why))
+                self.client.note_no_response(route.address());
+                let reason = format!("{}: no response in time", route.address());
+                Err(ClientError::Connection(reason))
             }
         };
+
         if target.is_some() {
-            self.client.record_outcome(&route, &answer);
+            self.client.record_outcome(&route, &result);
         }
         let coordinator_address = target.unwrap_or_else(|| route.address());
-        *self.last_known.lock() = match &answer {
+        *self.last_known.lock() = match &result {
             Ok(_) => Some(coordinator_address.clone()),
             Err(ClientError::Refused(info)) => match info.code {
                 ErrorCode::NotCoordinator | ErrorCode::CoordinatorNotAvailable => None,
@@ -169,11 +176,11 @@ impl Coordinator {
             },
             Err(_) => None,
         };
-        answer
+        result
     }
 
-    /// Repeats a request until it is accepted or refused, or the budget is exhausted. One node may
-    /// take `one_try`. Only for requests that may be applied twice.
+    /// Repeats a request until it is accepted or refused, or the budget is exhausted. Each attempt may take
+    /// `attempt_timeout`. Use this only for idempotent requests.
     ///
     /// # Errors
     /// [`ClientError::Refused`] with the reason, [`ClientError::TimedOut`] if the outcome is
@@ -181,7 +188,7 @@ impl Coordinator {
     pub(super) async fn call_until_decided<M: Clone, T, F>(
         &self,
         message: &M,
-        one_try: Duration,
+        attempt_timeout: Duration,
         budget: &mut RetryBudget,
         call: impl Fn(GroupsClient<Channel>, Request<M>) -> F,
     ) -> Result<T, ClientError>
@@ -192,7 +199,7 @@ impl Coordinator {
         let mut wait_reason = self.client.new_wait_reason();
         loop {
             match self
-                .call_once(message, (Duration::ZERO, one_try), &call)
+                .call_once(message, Duration::ZERO, attempt_timeout, &call)
                 .await
             {
                 Err(error) if error.is_retriable() => {
@@ -201,28 +208,29 @@ impl Coordinator {
                         ClientError::Unreachable(_) => match self.client.refresh().await {
                             // Only the coordinator is down.
                             Ok(_) => (true, error),
-                            // This error names all nodes.
-                            Err(all @ ClientError::Unreachable(_)) => (false, all),
+                            // Prefer the error of the refresh, because it names all nodes.
+                            Err(error @ ClientError::Unreachable(_)) => (false, error),
                             Err(_) => (false, error),
                         },
                         _ => (true, error),
                     };
+
                     if budget.is_exhausted_after(reached) {
                         return Err(or_timed_out(reason));
                     }
                     wait_reason.set(reason);
                     self.back_off(backoff.next()).await;
                 }
-                decided => {
-                    budget.on_answer();
-                    return decided;
+                result => {
+                    budget.on_response();
+                    return result;
                 }
             }
         }
     }
 }
 
-/// The error to return after the last retry.
+/// Converts the error of the last retry: a connection error becomes a timeout, because the outcome is unknown.
 pub(super) fn or_timed_out(error: ClientError) -> ClientError {
     match error {
         ClientError::Connection(_) => ClientError::TimedOut(error.to_string()),

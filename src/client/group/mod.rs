@@ -2,11 +2,11 @@
 //!
 //! - [`consumer`] is the public type.
 //! - [`quorate_group::Member`] decides which partitions the member may read and when it releases
-//!   them, and tracks how far the program has processed them.
-//! - [`session`] sends the heartbeats, and [`poll_timeout`] acts for a program that does not poll.
+//!   them, and tracks how far the application has processed them.
+//! - [`session`] sends the heartbeats, and [`poll_timeout`] handles an application that has stopped polling.
 //! - [`commit`] and [`start`] write and read the group's offsets.
 //! - [`coordinator`] finds the group's coordinator and calls it; [`admin`] has the calls for
-//!   administration. [`partitions`] converts partitions from and to messages.
+//!   administration. [`partitions`] converts partitions to and from protobuf messages.
 
 mod admin;
 mod commit;

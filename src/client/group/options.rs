@@ -19,7 +19,7 @@ pub enum StartPosition {
     Latest,
     /// At the first record at or after this time, or at the end if there is none.
     Timestamp(Timestamp),
-    /// At this offset in every partition. If it lies outside the log, at the nearer end.
+    /// At this offset in every partition, clamped to the range of the log.
     Offset(Offset),
 }
 
@@ -31,25 +31,25 @@ pub struct GroupOptions {
     pub group: String,
     /// The topics to read. Those that do not exist yet are read once they are created.
     pub topics: Vec<String>,
-    /// Makes this a static member (KIP-345): if it restarts under this name within its session
-    /// timeout, it keeps its partitions. If another live member has the name, this one joins only
-    /// after that one's session has ended. By default the member is not static.
+    /// Makes this a static member (KIP-345): if it restarts with this instance ID within its session timeout, it keeps its
+    /// partitions. If another live member has the same ID, this one joins only after the other's session has ended. By
+    /// default the member is not static.
     pub instance_id: Option<String>,
-    /// The program's name, for display only (default `quorate-client`).
+    /// The application's name, for display only (default `quorate-client`).
     pub client_id: String,
     /// How partitions are assigned to members (default: uniform).
     pub assignor: Assignor,
     /// The coordinator removes a member after this long without a heartbeat and reassigns its
     /// partitions (default 45 s). The member itself stops reading after seven eighths of this,
-    /// because clocks differ.
+    /// to allow for clock drift.
     pub session_timeout: Duration,
     /// How long a member has to release revoked partitions (default 5 minutes). Poll more often
     /// than this.
     pub rebalance_timeout: Duration,
     /// Where to start a partition without a committed offset (default: at the end).
     pub start: StartPosition,
-    /// The interval of auto commit (default 5 s, at least 1 ms). It commits the records that polls
-    /// before the latest one returned. With `None`, only [`crate::GroupConsumer::commit`] commits.
+    /// The interval of auto commit (default 5 s, at least 1 ms). It commits the records that were returned before the
+    /// latest poll began. With `None`, only [`crate::GroupConsumer::commit`] commits.
     pub auto_commit: Option<Duration>,
     /// How long a commit is retried (default 30 s).
     pub commit_timeout: Duration,
@@ -78,11 +78,11 @@ impl GroupOptions {
         }
     }
 
-    /// Checks the names.
+    /// Validates the group name, the instance ID and the topic names.
     pub(super) fn check(&self) -> Result<(), ClientError> {
-        GroupId::new(&self.group).map_err(|why| invalid(&why))?;
+        GroupId::new(&self.group).map_err(|reason| invalid(&reason))?;
         if let Some(instance) = &self.instance_id {
-            InstanceId::new(instance).map_err(|why| invalid(&why))?;
+            InstanceId::new(instance).map_err(|reason| invalid(&reason))?;
         }
         check_topics(&self.topics)
     }
@@ -104,8 +104,8 @@ impl GroupOptions {
     }
 }
 
-fn invalid(why: &dyn std::fmt::Display) -> ClientError {
-    ClientError::Invalid(why.to_string())
+fn invalid(reason: &dyn std::fmt::Display) -> ClientError {
+    ClientError::Invalid(reason.to_string())
 }
 
 /// Checks the topics of a subscription.
@@ -116,12 +116,12 @@ pub(super) fn check_topics(topics: &[String]) -> Result<(), ClientError> {
         ));
     }
     for topic in topics {
-        TopicName::new(topic).map_err(|why| invalid(&format!("topic {topic:?}: {why}")))?;
+        TopicName::new(topic).map_err(|reason| invalid(&format!("topic {topic:?}: {reason}")))?;
     }
     Ok(())
 }
 
-/// Milliseconds as the protocol carries them: at least 1 ms, at most 49 days.
+/// Converts a duration to milliseconds for the protocol, clamped to between 1 ms and 49 days.
 pub(super) fn millis(time: Duration) -> u32 {
     u32::try_from(time.as_millis()).unwrap_or(u32::MAX).max(1)
 }

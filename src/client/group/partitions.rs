@@ -1,4 +1,4 @@
-//! Partitions as the protocol carries them.
+//! Converts a member's partitions to and from protobuf messages.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use quorate_types::{GroupEpoch, PartitionId, TopicId};
 
 use crate::consumer_types::TopicPartition;
 
-/// A partition with its topic's name and id. If a topic is deleted and created again, its
+/// A partition with its topic's name and ID. If a topic is deleted and created again, its
 /// partitions are different ones.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct TopicIdPartition {
@@ -36,31 +36,34 @@ pub(super) fn by_topic<'a>(
             .or_default();
         numbers.push(partition.partition.to_signed());
     }
-    let each = topics.into_iter();
-    let messages = each.map(|((topic, id), partitions)| v1::TopicPartitions {
-        topic: topic.to_owned(),
-        topic_id: Bytes::copy_from_slice(id.as_bytes()),
-        partitions,
-    });
-    messages.collect()
+
+    topics
+        .into_iter()
+        .map(|((topic, id), partitions)| v1::TopicPartitions {
+            topic: topic.to_owned(),
+            topic_id: Bytes::copy_from_slice(id.as_bytes()),
+            partitions,
+        })
+        .collect()
 }
 
-/// Reads the answer to a heartbeat.
+/// Parses the response to a heartbeat.
 ///
 /// # Errors
-/// What is wrong with the answer.
+/// A description of what is wrong with the response.
 pub(super) fn parse_answer(
-    answer: &v1::HeartbeatResponse,
+    response: &v1::HeartbeatResponse,
 ) -> Result<Answer<TopicIdPartition>, String> {
-    if answer.member_epoch == 0 {
+    if response.member_epoch == 0 {
         return Err("the member epoch must not be 0".to_owned());
     }
+
     let mut assigned = Vec::new();
-    // A topic without a name was deleted, as far as the answering node knew.
-    let topics = answer.assigned.iter();
+    // An empty name means that the responding node considers the topic deleted.
+    let topics = response.assigned.iter();
     for topic in topics.filter(|topic| !topic.topic.is_empty()) {
-        let parsed = TopicId::from_slice(&topic.topic_id);
-        let topic_id = parsed.ok_or("a topic ID must be 16 bytes long")?;
+        let topic_id = TopicId::from_slice(&topic.topic_id);
+        let topic_id = topic_id.ok_or("a topic ID must be 16 bytes long")?;
         for number in &topic.partitions {
             let partition = PartitionId::from_signed(*number).map_err(|error| error.to_string())?;
             assigned.push(TopicIdPartition {
@@ -70,11 +73,12 @@ pub(super) fn parse_answer(
             });
         }
     }
+
     Ok(Answer {
-        epoch: GroupEpoch::new(answer.member_epoch),
+        epoch: GroupEpoch::new(response.member_epoch),
         assigned,
-        heartbeat_interval: Duration::from_millis(answer.heartbeat_interval_ms.into()),
-        session_timeout: Duration::from_millis(answer.session_timeout_ms.into()),
+        heartbeat_interval: Duration::from_millis(response.heartbeat_interval_ms.into()),
+        session_timeout: Duration::from_millis(response.session_timeout_ms.into()),
     })
 }
 

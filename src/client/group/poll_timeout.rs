@@ -1,7 +1,7 @@
-//! Acts for a program that does not poll, so that other members do not wait for it.
+//! Handles an application that has stopped polling, so that other members do not have to wait for it.
 //!
-//! Revoked partitions without records in hand are released at once. After the rebalance timeout
-//! the member leaves the group, and joins again at the next poll (Kafka's `max.poll.interval.ms`).
+//! Revoked partitions are released immediately unless the application is still processing their records. After the
+//! rebalance timeout the member leaves the group, and rejoins at the next poll (like Kafka's `max.poll.interval.ms`).
 
 use std::sync::Arc;
 
@@ -32,8 +32,8 @@ impl Membership {
     }
 
     async fn release_unused(&self) {
-        // No earlier commit may be retried after the partitions have come back (KIP-1251).
-        let _none_under_way = self.commits.lock().await;
+        // Wait for any commit in progress, which must not be retried after the partitions are assigned again (KIP-1251).
+        let _commit_guard = self.commits.lock().await;
         if let Err(error) = self.commit_processed().await {
             let group = &self.options.group;
             tracing::warn!(
@@ -44,7 +44,8 @@ impl Membership {
             );
             return;
         }
-        // The application may poll again by now.
+
+        // The application may have resumed polling during the commit.
         if self.has_unattended_revocation() {
             let mut member = self.member.lock();
             for partition in member.releasable() {
@@ -59,6 +60,7 @@ impl Membership {
         if self.options.auto_commit.is_none() {
             return Ok(());
         }
+
         let commits = self.member.lock().uncommitted_processed();
         match commit::commit_locked(self, &commits, OFFSETS_TIMEOUT).await {
             Err(error) if !commit::is_topic_deleted(&error) => Err(error),
@@ -79,7 +81,7 @@ impl Membership {
     pub(super) async fn leave_until_polled(&self) {
         let group = &self.options.group;
         {
-            let _none_under_way = self.commits.lock().await;
+            let _commit_guard = self.commits.lock().await;
             if let Err(error) = self.commit_processed().await {
                 tracing::warn!(
                     group,
@@ -88,6 +90,7 @@ impl Membership {
                 );
             }
         }
+
         let within = self.options.rebalance_timeout;
         let (leave_request, silent_since) = {
             let mut member = self.member.lock();
@@ -98,16 +101,18 @@ impl Membership {
             member.join_again(new_member_id());
             (leave_request, member.silent_since())
         };
+
         tracing::warn!(
             group,
             ?within,
             "the application has not polled within the rebalance timeout; the member is leaving \
              the group until the next poll"
         );
-        // Otherwise it leaves before it joins again.
+        // If this fails, the member leaves under its previous ID before it rejoins.
         if self.leave(leave_request).await.is_ok() {
             self.member.lock().on_previous_left();
         }
+
         while self.member.lock().silent_since() == silent_since {
             self.poll_started.notified().await;
         }

@@ -1,5 +1,5 @@
-//! Keeps the membership alive: sends one heartbeat after the other to the group's coordinator,
-//! which holds each until the assignment changes.
+//! Keeps the membership alive by sending one heartbeat after another to the group's coordinator. Heartbeats are long
+//! polls: the coordinator responds early only if the assignment changes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,37 +19,37 @@ use super::partitions::{TopicIdPartition, by_topic, parse_answer};
 use crate::client::RetryBudget;
 use crate::error::ClientError;
 
-/// How much longer to wait for an answer than the coordinator may hold the heartbeat.
+/// How long to wait for a response beyond the time for which the coordinator may hold the heartbeat.
 const GRACE: Duration = Duration::from_secs(2);
-/// How long to wait for the answer when joining or leaving: the metadata quorum decides first.
+/// How long to wait for the response to a join or leave, which the metadata quorum must commit first.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// After a heartbeat that was answered early, the member sleeps for the rest of the interval,
-/// unless less than this fraction of it (1/8) is left.
-const MIN_PAUSE_PART: u32 = 8;
+/// After an early heartbeat response, the member sleeps for the rest of the interval, unless the rest is shorter than
+/// the interval divided by this.
+const MIN_PAUSE_DIVISOR: u32 = 8;
 
-/// A member that leaves while it is joining may still be added this much later.
+/// If a member leaves while it is joining, the join may still take effect this much later.
 const LATE_JOIN: Duration = Duration::from_secs(1);
 
 /// A group membership, shared by the heartbeats and the consumer.
 pub(super) struct Membership {
     pub(super) options: GroupOptions,
     /// The member's subscription and options. Every heartbeat carries them, because a coordinator
-    /// may lose a change that it has answered.
+    /// may lose a change that it has already acknowledged.
     profile: Mutex<v1::MemberProfile>,
     pub(super) coordinator: Coordinator,
-    /// The member's time counts from here.
+    /// The origin of the times that are passed to `member`.
     started: Instant,
     pub(super) member: Mutex<Member<TopicIdPartition>>,
-    /// Locked by the commit that is under way.
+    /// Held by the commit in progress.
     pub(super) commits: tokio::sync::Mutex<()>,
     /// Tells the consumer that the assignment may have changed.
     pub(super) assignment_changed: Notify,
     /// Tells the heartbeats that partitions were released, or that the membership ended.
     pub(super) heartbeat_now: Notify,
-    /// Tells the heartbeats that the application polls.
+    /// Tells the heartbeats that the application is polling.
     pub(super) poll_started: Notify,
-    /// Why the heartbeats have stopped, if the coordinator refused the member for good.
+    /// The error with which the coordinator permanently rejected the member. It stops the heartbeats.
     pub(super) fatal_error: Mutex<Option<ClientError>>,
 }
 
@@ -79,7 +79,7 @@ impl Membership {
         }
     }
 
-    /// The member's time.
+    /// The current time, measured from `started`.
     pub(super) fn now(&self) -> Duration {
         self.started.elapsed()
     }
@@ -96,7 +96,7 @@ impl Membership {
         self.heartbeat_now.notify_one();
     }
 
-    /// Ends the session if its time is over.
+    /// Ends the session if it has timed out.
     pub(super) fn expire(&self) {
         if self.member.lock().expire(self.now()) {
             self.heartbeat_now.notify_one();
@@ -113,8 +113,10 @@ impl Membership {
 
     fn next_heartbeat(&self) -> Heartbeat {
         let session_end = self.session_end();
-        let (sent, member) = (self.now(), self.member.lock());
+        let sent = self.now();
+        let member = self.member.lock();
         let report = member.report(sent);
+
         let request = v1::HeartbeatRequest {
             group: self.options.group.clone(),
             member_id: member.id().to_string(),
@@ -135,14 +137,15 @@ impl Membership {
         }
     }
 
-    /// The heartbeat with which a member leaves. A static member only leaves for now.
+    /// Builds the heartbeat with which a member leaves. A static member leaves only temporarily.
     pub(super) fn leave_request(&self, id: &MemberId, epoch: GroupEpoch) -> v1::HeartbeatRequest {
-        let for_now = self.options.instance_id.is_some();
-        let leave = if for_now {
+        let is_static = self.options.instance_id.is_some();
+        let leave = if is_static {
             v1::Leave::ForNow
         } else {
             v1::Leave::ForGood
         };
+
         v1::HeartbeatRequest {
             group: self.options.group.clone(),
             member_id: id.to_string(),
@@ -152,34 +155,35 @@ impl Membership {
         }
     }
 
-    /// Leaves the group, so that its partitions are assigned to others; those of a static member
-    /// are not.
+    /// Leaves the group, so that the member's partitions are reassigned. A static member keeps its partitions.
     ///
     /// # Errors
     /// [`ClientError`] if the coordinator does not answer. The session times out then.
     pub(super) async fn leave(&self, request: v1::HeartbeatRequest) -> Result<(), ClientError> {
         let mut backoff = Backoff::new();
-        let joined_by = Instant::now() + LATE_JOIN;
+        let join_deadline = Instant::now() + LATE_JOIN;
         loop {
             match self.send_leave(&request).await {
                 Err(error) if is_membership_lost(&error) => {
-                    let may_be_joining = request.member_epoch == 0 && Instant::now() < joined_by;
+                    let may_be_joining =
+                        request.member_epoch == 0 && Instant::now() < join_deadline;
                     if !may_be_joining {
                         return Ok(());
                     }
                     tokio::time::sleep(backoff.next()).await;
                 }
-                decided => return decided,
+                result => return result,
             }
         }
     }
 
-    /// Leaves under the previous id, if there is one. An error means that this has to be repeated.
+    /// Leaves under the previous member ID, if there is one. After an error, the caller must try again.
     async fn leave_under_previous_id(&self) -> Result<(), ClientError> {
         let leave_request = match self.member.lock().previous_id() {
             Some(previous_id) => self.leave_request(previous_id, GroupEpoch::ZERO),
             None => return Ok(()),
         };
+
         match self.send(&leave_request, JOIN_TIMEOUT).await {
             Err(error) if error.is_retriable() => Err(error),
             _ => {
@@ -197,19 +201,20 @@ impl Membership {
     ) -> Result<v1::HeartbeatResponse, ClientError> {
         let call =
             |mut groups: GroupsClient<_>, request| async move { groups.heartbeat(request).await };
-        let wait = Duration::from_millis(u64::from(request.max_wait_ms));
-        let limits = (wait, time_limit);
-        self.coordinator.call_once(request, limits, call).await
+        let max_wait = Duration::from_millis(u64::from(request.max_wait_ms));
+        self.coordinator
+            .call_once(request, max_wait, time_limit, call)
+            .await
     }
 
     async fn send_leave(&self, request: &v1::HeartbeatRequest) -> Result<(), ClientError> {
         let mut budget = RetryBudget::new(self.coordinator.client().options().call_timeout);
         let call =
             |mut groups: GroupsClient<_>, request| async move { groups.heartbeat(request).await };
-        let left = self
-            .coordinator
-            .call_until_decided(request, JOIN_TIMEOUT, &mut budget, call);
-        left.await.map(|_| ())
+        let response =
+            self.coordinator
+                .call_until_decided(request, JOIN_TIMEOUT, &mut budget, call);
+        response.await.map(|_| ())
     }
 }
 
@@ -225,9 +230,9 @@ impl Drop for PollGuard {
 struct Heartbeat {
     request: v1::HeartbeatRequest,
     incarnation: u64,
-    /// By the member's time.
+    /// When it was sent, as given by [`Membership::now`].
     sent: Duration,
-    /// How long to wait for the answer.
+    /// How long to wait for the response.
     time_limit: Duration,
     /// How long the coordinator may hold it.
     wait: Duration,
@@ -242,8 +247,8 @@ pub(super) async fn sleep_until_some(time: Option<Instant>) {
     }
 }
 
-/// Sends heartbeats until it is dropped or the coordinator refuses the member for good. If the
-/// program does not poll for too long, the member leaves the group until it does.
+/// Sends heartbeats until the future is dropped or the coordinator rejects the member permanently. If the application
+/// does not poll for too long, the member leaves the group until the next poll.
 pub(super) async fn run(membership: Arc<Membership>) {
     let mut backoff = Backoff::new();
     let mut wait_reason = membership.coordinator.client().new_wait_reason();
@@ -252,18 +257,21 @@ pub(super) async fn run(membership: Arc<Membership>) {
         if membership.poll_timed_out() {
             membership.leave_until_polled().await;
         }
+
         if let Err(error) = membership.leave_under_previous_id().await {
             wait_reason.set(error);
             tokio::time::sleep(backoff.next()).await;
             continue;
         }
+
         let heartbeat = membership.next_heartbeat();
-        let answer = tokio::select! {
-            answer = membership.send(&heartbeat.request, heartbeat.time_limit) => answer,
+        let result = tokio::select! {
+            result = membership.send(&heartbeat.request, heartbeat.time_limit) => result,
             () = membership.heartbeat_now.notified() => continue,
             () = sleep_until_some(heartbeat.session_end) => continue,
         };
-        let pause = match answer {
+
+        let pause = match result {
             Ok(response) => match membership.on_response(&heartbeat, &response) {
                 Ok(()) => {
                     backoff = Backoff::new();
@@ -273,13 +281,15 @@ pub(super) async fn run(membership: Arc<Membership>) {
                     } else {
                         wait_reason.clear();
                     }
+
                     if heartbeat.request.member_epoch != response.member_epoch {
                         continue;
                     }
+
                     // Do not flood a node that answers without holding the heartbeat.
-                    let took = membership.now() - heartbeat.sent;
-                    match heartbeat.wait.saturating_sub(took) {
-                        rest if rest < heartbeat.wait / MIN_PAUSE_PART => continue,
+                    let elapsed = membership.now() - heartbeat.sent;
+                    match heartbeat.wait.saturating_sub(elapsed) {
+                        rest if rest < heartbeat.wait / MIN_PAUSE_DIVISOR => continue,
                         rest => rest,
                     }
                 }
@@ -307,6 +317,7 @@ pub(super) async fn run(membership: Arc<Membership>) {
                 return;
             }
         };
+
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
             () = membership.heartbeat_now.notified() => {}
@@ -319,17 +330,17 @@ impl Membership {
     fn on_response(
         &self,
         heartbeat: &Heartbeat,
-        answer: &v1::HeartbeatResponse,
+        response: &v1::HeartbeatResponse,
     ) -> Result<(), String> {
-        let parsed = parse_answer(answer)?;
+        let answer = parse_answer(response)?;
         self.expire();
         let mut member = self.member.lock();
-        member.on_answer(heartbeat.incarnation, heartbeat.sent, parsed);
+        member.on_answer(heartbeat.incarnation, heartbeat.sent, answer);
         self.assignment_changed.notify_one();
         Ok(())
     }
 
-    /// Ends the membership, unless the member has a new id by now.
+    /// Ends the membership of this incarnation, unless the member has already rejoined with a new ID.
     fn end_membership(&self, incarnation: u64) {
         let mut member = self.member.lock();
         if member.incarnation() == incarnation {

@@ -1,5 +1,5 @@
 //! Finds the offsets at which a member starts newly assigned partitions: the group's committed
-//! offsets, or else those that its options ask for.
+//! offsets, or else the start position from its options.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,11 +19,11 @@ use crate::client::RetryBudget;
 use crate::error::ClientError;
 
 /// How many partitions are looked up at the same time.
-const CONCURRENT_LOOK_UPS: usize = 32;
-/// How long to wait for a leader before the other partitions are read without this one; it is asked
-/// again later. A look-up by time may have to read the log and gets the full
-/// [`crate::ClientOptions::call_timeout`].
-const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(2);
+const CONCURRENT_LOOKUPS: usize = 32;
+/// How long to wait for a partition's leader. After that, the other partitions start without this one, and its lookup is
+/// retried later. A lookup by timestamp may have to read the log, so it gets the full
+/// [`crate::ClientOptions::call_timeout`] instead.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct StartOffset {
@@ -34,7 +34,7 @@ pub(super) struct StartOffset {
     pub(super) committed: bool,
 }
 
-/// A partition that was assigned to the member, and the start offset that it waits for.
+/// A newly assigned partition that is waiting for its start offset, with the ID of that assignment.
 pub(super) type StartingPartition = (TopicIdPartition, AssignmentId);
 
 /// Finds the start offsets of these partitions. Each has its own result, because its leader may not
@@ -48,22 +48,27 @@ pub(super) async fn find_start_offsets(
     start: StartPosition,
     partitions: Vec<StartingPartition>,
 ) -> Result<Vec<(StartingPartition, Result<StartOffset, ClientError>)>, ClientError> {
-    let named = by_topic(partitions.iter().map(|(partition, _)| partition));
-    let (committed, new) = committed_starts(coordinator, group, named).await?;
+    let topics = by_topic(partitions.iter().map(|(partition, _)| partition));
+    let (commits, new_topics) = committed_starts(coordinator, group, topics).await?;
+
     let find_one = |(partition, id): StartingPartition| {
         let position = match start {
             // The topic is newer than the subscription, so all of its records are new.
-            StartPosition::Latest if new.contains(&partition.topic_id) => StartPosition::Earliest,
+            StartPosition::Latest if new_topics.contains(&partition.topic_id) => {
+                StartPosition::Earliest
+            }
             _ => start,
         };
-        let found = committed.get(&(partition.topic_id, partition.partition.to_signed()));
-        let known = found.copied().unwrap_or(CommittedStart::Position(position));
+        let commit = commits.get(&(partition.topic_id, partition.partition.to_signed()));
+        let start = commit
+            .copied()
+            .unwrap_or(CommittedStart::Position(position));
         async move {
-            let start_offset = match known {
+            let start_offset = match start {
                 CommittedStart::Offset(start_offset) => Ok(start_offset),
                 CommittedStart::Position(start) => {
-                    let answer = look_up(coordinator, &partition, start).await;
-                    answer.map(|offset| StartOffset {
+                    let result = look_up(coordinator, &partition, start).await;
+                    result.map(|offset| StartOffset {
                         offset,
                         leader_epoch: None,
                         committed: false,
@@ -73,16 +78,17 @@ pub(super) async fn find_start_offsets(
             ((partition, id), start_offset)
         }
     };
-    let found = stream::iter(partitions)
+
+    let lookups = stream::iter(partitions)
         .map(find_one)
-        .buffer_unordered(CONCURRENT_LOOK_UPS);
-    Ok(found.collect().await)
+        .buffer_unordered(CONCURRENT_LOOKUPS);
+    Ok(lookups.collect().await)
 }
 
-/// Where a member reads on if the log does not have the offset `at`.
+/// The offset at which a member resumes reading if `error` says that `position` is out of range.
 pub(super) fn resume_offset(
     error: &ClientError,
-    at: Offset,
+    position: Offset,
     start: StartPosition,
 ) -> Option<Offset> {
     let ClientError::Refused(info) = error else {
@@ -91,19 +97,20 @@ pub(super) fn resume_offset(
     if info.code != ErrorCode::OffsetOutOfRange {
         return None;
     }
+
     let from_start = || {
         let log = info.log()?;
         Some(match start {
             StartPosition::Latest => log.end,
             StartPosition::Offset(offset) => offset.min(log.end).max(log.start),
-            // Rather too many records than too few.
+            // Reading records twice is better than skipping them.
             StartPosition::Earliest | StartPosition::Timestamp(_) => log.start,
         })
     };
-    info.resume_offset(at).or_else(from_start)
+    info.resume_offset(position).or_else(from_start)
 }
 
-/// Fetches the group's committed offsets of these partitions, or of all if there are none. Also
+/// Fetches the group's committed offsets of these partitions, or of all if `partitions` is empty. Also
 /// returns which of their topics were created after the group subscribed to them.
 pub(super) async fn committed_offsets(
     coordinator: &Coordinator,
@@ -118,21 +125,26 @@ pub(super) async fn committed_offsets(
     };
     let call =
         |mut groups: GroupsClient<_>, request| async move { groups.fetch_offsets(request).await };
+
     let mut offsets: Vec<v1::CommittedOffset> = Vec::new();
     loop {
         let page = coordinator
             .call_until_decided(&request, OFFSETS_TIMEOUT, budget, call)
             .await?;
         // An empty page would repeat forever.
-        let more = page.more && !page.offsets.is_empty();
+        let has_more = page.more && !page.offsets.is_empty();
         offsets.extend(page.offsets);
-        if !more {
-            let new = page.new_topic_ids.iter();
+
+        if !has_more {
+            let new_topics = page.new_topic_ids.iter();
             return Ok((
                 offsets,
-                new.filter_map(|id| TopicId::from_slice(id)).collect(),
+                new_topics
+                    .filter_map(|id| TopicId::from_slice(id))
+                    .collect(),
             ));
         }
+
         request.after = offsets.last().map(|last| v1::PartitionPlace {
             topic_id: last.topic_id.clone(),
             partition: last.partition,
@@ -140,11 +152,11 @@ pub(super) async fn committed_offsets(
     }
 }
 
-/// What a group has committed for a partition.
+/// The kinds of start position that a group can have committed for a partition.
 #[derive(Debug, Clone, Copy)]
 enum CommittedStart {
     Offset(StartOffset),
-    /// The beginning or the end of the log, by a Kafka client.
+    /// The beginning or the end of the log. Only Kafka clients commit these.
     Position(StartPosition),
 }
 
@@ -156,26 +168,29 @@ async fn committed_starts(
     partitions: Vec<v1::TopicPartitions>,
 ) -> Result<(CommittedStarts, BTreeSet<TopicId>), ClientError> {
     let mut budget = RetryBudget::despite_outages(coordinator.client().options().call_timeout);
-    let (offsets, new) = committed_offsets(coordinator, group, partitions, &mut budget).await?;
-    let each = offsets.into_iter().map(|committed| {
-        let wrong = |why: String| ClientError::Protocol(format!("invalid committed offset: {why}"));
-        let parsed = TopicId::from_slice(&committed.topic_id);
+    let (offsets, new_topics) =
+        committed_offsets(coordinator, group, partitions, &mut budget).await?;
+
+    let starts = offsets.into_iter().map(|committed| {
+        let invalid =
+            |reason: String| ClientError::Protocol(format!("invalid committed offset: {reason}"));
+        let topic_id = TopicId::from_slice(&committed.topic_id);
         let topic_id =
-            parsed.ok_or_else(|| wrong("a topic ID must be 16 bytes long".to_owned()))?;
+            topic_id.ok_or_else(|| invalid("a topic ID must be 16 bytes long".to_owned()))?;
         let epoch = committed.leader_epoch;
         let start = match committed.position.map(|_| committed.position()) {
             Some(v1::Position::Earliest) => CommittedStart::Position(StartPosition::Earliest),
             Some(v1::Position::Latest) => CommittedStart::Position(StartPosition::Latest),
             None => CommittedStart::Offset(StartOffset {
                 offset: Offset::from_signed(committed.offset)
-                    .map_err(|error| wrong(error.to_string()))?,
+                    .map_err(|error| invalid(error.to_string()))?,
                 leader_epoch: epoch.and_then(|number| LeaderEpoch::from_signed(number).ok()),
                 committed: true,
             }),
         };
         Ok(((topic_id, committed.partition), start))
     });
-    Ok((each.collect::<Result<_, ClientError>>()?, new))
+    Ok((starts.collect::<Result<_, ClientError>>()?, new_topics))
 }
 
 async fn look_up(
@@ -187,19 +202,21 @@ async fn look_up(
         let client = coordinator.client();
         let limit = match position {
             Position::TimestampMs(_) => client.options().call_timeout,
-            _ => LOOK_UP_TIMEOUT,
+            _ => LOOKUP_TIMEOUT,
         };
         let id = Some(partition.topic_id);
-        let answer = client.list_offset_of(&partition.topic, id, partition.partition, position);
-        let late = |_| ClientError::TimedOut("the leader is not responding".to_owned());
-        timeout(limit, answer).await.map_err(late)?
+        let request = client.list_offset_of(&partition.topic, id, partition.partition, position);
+        let timed_out = |_| ClientError::TimedOut("the leader is not responding".to_owned());
+        timeout(limit, request).await.map_err(timed_out)?
     };
+
     let offset_of = |number: Option<i64>| {
-        let parsed = number.map(Offset::from_signed).transpose();
-        let offset = parsed.map_err(|error| ClientError::Protocol(error.to_string()))?;
+        let result = number.map(Offset::from_signed).transpose();
+        let offset = result.map_err(|error| ClientError::Protocol(error.to_string()))?;
         Ok(offset.unwrap_or_default())
     };
-    let found = match start {
+
+    let offset = match start {
         // This offset will be committed, so it must lie within the log.
         StartPosition::Offset(offset) => {
             let first = offset_of(list(Position::Earliest(Earliest {})).await?)?;
@@ -208,10 +225,12 @@ async fn look_up(
         }
         StartPosition::Earliest => list(Position::Earliest(Earliest {})).await?,
         StartPosition::Latest => list(Position::Latest(Latest {})).await?,
-        StartPosition::Timestamp(at) => match list(Position::TimestampMs(at.millis())).await? {
-            None => list(Position::Latest(Latest {})).await?,
-            found => found,
-        },
+        StartPosition::Timestamp(timestamp) => {
+            match list(Position::TimestampMs(timestamp.millis())).await? {
+                None => list(Position::Latest(Latest {})).await?,
+                offset => offset,
+            }
+        }
     };
-    offset_of(found)
+    offset_of(offset)
 }
