@@ -141,24 +141,24 @@ fn mark() -> Markup {
     }
 }
 
-/// A state with its colour, shape and word.
+/// The severity of a displayed state, which determines the color and shape of its icon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Mood {
+pub(crate) enum Severity {
     Good,
     Warning,
     Bad,
 }
 
 /// The sign of a state. The text beside it says the same.
-pub(crate) fn icon(mood: Mood) -> Markup {
-    let shapes = match mood {
-        Mood::Good => {
+pub(crate) fn icon(severity: Severity) -> Markup {
+    let shapes = match severity {
+        Severity::Good => {
             r#"<circle cx="8" cy="8" r="6" fill="none" stroke="var(--edge)" stroke-width="1.5"/><path d="m5.3 8.2 1.9 1.9 3.6-4" fill="none" stroke="var(--muted)" stroke-width="1.5"/>"#
         }
-        Mood::Warning => {
+        Severity::Warning => {
             r#"<path d="M8 2 15 14H1Z" fill="var(--warn)"/><path d="M8 6.4v3.6M8 11.5v1" stroke="var(--surface)" stroke-width="1.5"/>"#
         }
-        Mood::Bad => {
+        Severity::Bad => {
             r#"<path d="M5 1.5h6L14.5 5v6L11 14.5H5L1.5 11V5Z" fill="var(--bad)"/><path d="m5.6 5.6 4.8 4.8m0-4.8-4.8 4.8" stroke="var(--surface)" stroke-width="1.5"/>"#
         }
     };
@@ -166,13 +166,13 @@ pub(crate) fn icon(mood: Mood) -> Markup {
 }
 
 /// A state in a table.
-pub(crate) fn state(mood: Mood, text: &str) -> Markup {
-    let class = match mood {
-        Mood::Good => "st",
-        Mood::Warning => "st warn",
-        Mood::Bad => "st bad",
+pub(crate) fn state(severity: Severity, text: &str) -> Markup {
+    let class = match severity {
+        Severity::Good => "st",
+        Severity::Warning => "st warn",
+        Severity::Bad => "st bad",
     };
-    html! { span class=(class) { (icon(mood)) (text) } }
+    html! { span class=(class) { (icon(severity)) (text) } }
 }
 
 /// The sign of a partition's replica on a node. The metadata may still have nodes that are `down` as leading or in sync.

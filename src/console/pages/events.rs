@@ -9,7 +9,7 @@ use super::parts::{short, subject_link};
 use crate::address::PageAddress;
 use crate::console::Console;
 use crate::format::time;
-use crate::layout::{Mood, Page, Regions, Tab, heading, icon};
+use crate::layout::{Page, Regions, Severity, Tab, heading, icon};
 
 /// Rows of the list (console U4).
 const MAX_ROWS: usize = 100;
@@ -60,7 +60,7 @@ fn entry(console: &Console, address: &PageAddress, incident: &Incident, is_open:
         li.open[is_open] {
             (time(incident.began))
             p {
-                @if incident.is_bad() { (icon(Mood::Bad)) }
+                @if incident.is_bad() { (icon(Severity::Bad)) }
                 @match subject_link(&incident.subject) {
                     Some(subject) => a href=(subject) { (short(&incident.what, &incident.subject)) },
                     None => (incident.what),

@@ -19,7 +19,7 @@ use crate::address::PageAddress;
 use crate::console::Console;
 use crate::failover::{FailoverReport, ProcessState};
 use crate::format::{time, with_code};
-use crate::layout::{Mood, Page, Regions, Tab, cut, heading, state};
+use crate::layout::{Page, Regions, Severity, Tab, cut, heading, state};
 
 pub(crate) use actions::act;
 
@@ -270,12 +270,12 @@ impl View<'_> {
     fn node(&self, node: NodeId) -> Markup {
         let process = self.report.processes.get(&node).copied();
         let is_up = self.console.insight().is_up(self.image, node);
-        let (mood, word) = match (process, is_up) {
-            (Some(ProcessState::Down), _) => (Mood::Bad, "down"),
-            (Some(ProcessState::Paused), _) => (Mood::Bad, "paused"),
-            (_, true) => (Mood::Good, "up"),
-            (Some(ProcessState::Running), false) => (Mood::Warning, "starting"),
-            (None, false) => (Mood::Bad, "down"),
+        let (severity, word) = match (process, is_up) {
+            (Some(ProcessState::Down), _) => (Severity::Bad, "down"),
+            (Some(ProcessState::Paused), _) => (Severity::Bad, "paused"),
+            (_, true) => (Severity::Good, "up"),
+            (Some(ProcessState::Running), false) => (Severity::Warning, "starting"),
+            (None, false) => (Severity::Bad, "down"),
         };
         let actions: &[(&str, &str)] = match process {
             _ if !self.may_act() => &[],
@@ -287,7 +287,7 @@ impl View<'_> {
         html! {
             th.node {
                 b { "Node " (node) }
-                (state(mood, word))
+                (state(severity, word))
                 @for (action, name) in actions {
                     form method="post" action={ "/failover/" (action) } {
                         input type="hidden" name="node" value=(node);

@@ -20,7 +20,7 @@ use crate::address::{PageAddress, segment};
 use crate::chart::{Axes, Reduce, chart};
 use crate::console::Console;
 use crate::format::{known, short_number};
-use crate::layout::{Mood, Page, Regions, Tab, heading, node_link, state};
+use crate::layout::{Page, Regions, Severity, Tab, heading, node_link, state};
 
 /// Rows of a list (console U4).
 const MAX_ROWS: usize = 100;
@@ -36,8 +36,8 @@ fn behind(seconds: f32) -> String {
 
 fn group_state(group: &Group) -> Markup {
     match GroupState::of(group) {
-        GroupState::Stable => state(Mood::Good, "stable"),
-        GroupState::Reconciling => state(Mood::Warning, "rebalancing"),
+        GroupState::Stable => state(Severity::Good, "stable"),
+        GroupState::Reconciling => state(Severity::Warning, "rebalancing"),
         GroupState::Empty => html! { span.q { "no members" } },
     }
 }

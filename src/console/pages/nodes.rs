@@ -16,7 +16,7 @@ use super::{Missing, moves, parts};
 use crate::address::PageAddress;
 use crate::console::Console;
 use crate::format::{since, size, time, with_code};
-use crate::layout::{Mood, Page, Regions, Tab, heading, node_link, state};
+use crate::layout::{Page, Regions, Severity, Tab, heading, node_link, state};
 
 /// Rows of the list of nodes.
 const MAX_ROWS: usize = 100;
@@ -65,13 +65,13 @@ fn broker_state(console: &Console, image: &MetadataImage, broker: &Broker) -> Ma
         .unwrap_or_default();
     match state_now {
         BrokerState::Active => match broker.mark {
-            BrokerMark::Stays => state(Mood::Good, "up"),
-            BrokerMark::Drains => state(Mood::Warning, "draining"),
-            BrokerMark::Leaves => state(Mood::Warning, "leaving"),
+            BrokerMark::Stays => state(Severity::Good, "up"),
+            BrokerMark::Drains => state(Severity::Warning, "draining"),
+            BrokerMark::Leaves => state(Severity::Warning, "leaving"),
         },
-        BrokerState::ShuttingDown => state(Mood::Warning, "shutting down"),
-        BrokerState::Fenced if broker.starting => state(Mood::Warning, "starting"),
-        BrokerState::Fenced => state(Mood::Bad, &format!("down{lasts}")),
+        BrokerState::ShuttingDown => state(Severity::Warning, "shutting down"),
+        BrokerState::Fenced if broker.starting => state(Severity::Warning, "starting"),
+        BrokerState::Fenced => state(Severity::Bad, &format!("down{lasts}")),
     }
 }
 

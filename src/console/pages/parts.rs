@@ -2,14 +2,14 @@
 
 use maud::{Markup, html};
 use quorate_config::ConsoleMode;
-use quorate_insight::{Finding, Incident, Severity, Subject};
+use quorate_insight::{Finding, Incident, Subject};
 use quorate_quorum::MissingNodes;
 
 use crate::address::segment;
 use crate::console::Console;
 use crate::failover::{FailoverReport, ProcessState};
 use crate::format::{time, with_code};
-use crate::layout::{Mood, icon};
+use crate::layout::{Severity, icon};
 
 /// Characters of a name in a sentence.
 const MAX_NAME: usize = 40;
@@ -48,8 +48,8 @@ pub(crate) fn list_findings(console: &Console, findings: &[Finding]) -> Markup {
                 @for finding in findings.iter().take(MAX_FINDINGS) {
                     li {
                         (icon(match finding.severity {
-                            Severity::Critical => Mood::Bad,
-                            Severity::Warning => Mood::Warning,
+                            quorate_insight::Severity::Critical => Severity::Bad,
+                            quorate_insight::Severity::Warning => Severity::Warning,
                         }))
                         p {
                             b { (short(&finding.what, &finding.subject)) }
@@ -118,7 +118,7 @@ pub(crate) async fn outage(console: &Console) -> Markup {
     };
     html! {
         ul.panel.needs { li {
-            (icon(Mood::Bad))
+            (icon(Severity::Bad))
             p role="status" { b { (headline) } }
             div.do { (start) }
         } }
@@ -132,7 +132,7 @@ pub(crate) fn incident(incident: &Incident) -> Markup {
         li {
             (time(incident.began))
             p {
-                @if incident.is_bad() { (icon(Mood::Bad)) }
+                @if incident.is_bad() { (icon(Severity::Bad)) }
                 @match link {
                     Some(path) => a href=(path) { (short(&incident.what, &incident.subject)) },
                     None => (incident.what),

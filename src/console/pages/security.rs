@@ -10,7 +10,7 @@ use quorate_types::words::{counted, sentence};
 
 use crate::console::Console;
 use crate::format::{time, with_code};
-use crate::layout::{Mood, Page, Regions, Tab, cut, heading, node_link, state};
+use crate::layout::{Page, Regions, Severity, Tab, cut, heading, node_link, state};
 
 /// Rows of each table (console U4).
 const MAX_ROWS: usize = 100;
@@ -67,7 +67,7 @@ fn certificates(nodes: &[(NodeId, SecurityReport)]) -> Markup {
                 Some(certificate) => { td { (cut(&certificate.name)) } td { (day(certificate.ends.millis())) } }
                 None => { td.q { "none" } td {} }
             }
-            td.wrap { @for problem in &problems { p { (state(Mood::Warning, "")) (with_code(&sentence(problem))) } } }
+            td.wrap { @for problem in &problems { p { (state(Severity::Warning, "")) (with_code(&sentence(problem))) } } }
         }
     });
     table(
@@ -92,7 +92,7 @@ fn refusals(nodes: &[(NodeId, SecurityReport)]) -> Markup {
         *last = it.last.max(*last);
     }
     let rows = merged.into_iter().map(|((is_trial, principal, host, why), last)| {
-        let verdict = if is_trial { state(Mood::Warning, "would be denied") } else { state(Mood::Bad, "denied") };
+        let verdict = if is_trial { state(Severity::Warning, "would be denied") } else { state(Severity::Bad, "denied") };
         html! { td { (verdict) } td { (cut(principal)) } td { (host) } td { (time(last)) } td.wrap { (with_code(why)) } }
     });
     table(

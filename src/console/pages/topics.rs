@@ -11,7 +11,7 @@ use crate::address::{PageAddress, segment};
 use crate::chart::spark;
 use crate::console::Console;
 use crate::format::{known, size};
-use crate::layout::{Mood, Page, Regions, Tab, heading, node_link, state};
+use crate::layout::{Page, Regions, Severity, Tab, heading, node_link, state};
 
 /// Rows of a list (console U4).
 const MAX_ROWS: usize = 100;
@@ -129,18 +129,18 @@ pub(crate) fn partitions_state(counts: &PartitionCounts) -> Markup {
     let shown = |count: u32| grouped(count.into());
     match counts {
         counts if counts.offline > 0 => state(
-            Mood::Bad,
+            Severity::Bad,
             &format!("{} without a leader", shown(counts.offline)),
         ),
         counts if counts.below_min_isr > 0 => state(
-            Mood::Bad,
+            Severity::Bad,
             &format!("{} below min ISR", shown(counts.below_min_isr)),
         ),
         counts if counts.under_replicated > 0 => state(
-            Mood::Warning,
+            Severity::Warning,
             &format!("{} under-replicated", shown(counts.under_replicated)),
         ),
-        _ => state(Mood::Good, "in sync"),
+        _ => state(Severity::Good, "in sync"),
     }
 }
 
