@@ -160,7 +160,7 @@ impl View {
             partitions: PARTITIONS,
             keys: 60,
             records: 8,
-            every: Duration::from_millis(2),
+            interval: Duration::from_millis(2),
         };
         Writer::start(&self.client, options)
     }

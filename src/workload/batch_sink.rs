@@ -1,15 +1,14 @@
 //! Sends records through the client's producer, which accumulates them into batches.
 //!
-//! Each partition gets a run of records that fills one batch, then the next partition does. The
-//! producer does the same for records without a key; here the partition is chosen by the load, so
-//! that each partition's deliveries can be awaited separately.
+//! Each partition in turn gets a run of records that fills one batch. The producer does the same for records without a
+//! key, but here the load chooses the partition, so that each partition's deliveries can be awaited separately.
 
 use quorate_client::{Client, ClientError, Delivery, Producer, ProducerOptions, ProducerRecord};
 use quorate_types::PartitionId;
 
 use crate::drive::{PendingDelivery, Sink};
 
-/// The bytes that a record takes in a batch beside its value, roughly.
+/// The approximate size of a record in a batch, excluding its value.
 const RECORD_OVERHEAD: usize = 32;
 
 pub(crate) struct BatchSink {
@@ -18,13 +17,13 @@ pub(crate) struct BatchSink {
     partitions: u32,
     current: u32,
     /// The number of records in a run.
-    run: usize,
-    /// The records that are left of the present run.
-    left: usize,
+    run_length: usize,
+    /// The number of records that remain in the current run.
+    remaining: usize,
 }
 
 impl BatchSink {
-    /// Makes a sink with its own producer, which starts at partition `first`.
+    /// Creates a sink with its own producer, which starts at partition `first`.
     pub(crate) fn new(
         client: &Client,
         options: ProducerOptions,
@@ -33,20 +32,21 @@ impl BatchSink {
         record_bytes: usize,
         first: usize,
     ) -> Self {
-        let run = (options.batch_bytes / (record_bytes + RECORD_OVERHEAD)).max(1);
+        let run_length = (options.batch_bytes / (record_bytes + RECORD_OVERHEAD)).max(1);
         Self {
             producer: client.producer(options),
             topic: topic.to_owned(),
             partitions: partitions.max(1),
             current: u32::try_from(first).unwrap_or(0) % partitions.max(1),
-            run,
-            left: run,
+            run_length,
+            remaining: run_length,
         }
     }
 
-    /// Sends every record to another partition than the one before.
+    /// Switches to the next partition after every record.
     pub(crate) fn spread(mut self) -> Self {
-        (self.run, self.left) = (1, 1);
+        self.run_length = 1;
+        self.remaining = 1;
         self
     }
 }
@@ -55,11 +55,11 @@ impl Sink for BatchSink {
     type Delivery = Delivery;
 
     fn next_partition(&mut self) -> usize {
-        if self.left == 0 {
+        if self.remaining == 0 {
             self.current = (self.current + 1) % self.partitions;
-            self.left = self.run;
+            self.remaining = self.run_length;
         }
-        self.left -= 1;
+        self.remaining -= 1;
         self.current as usize
     }
 

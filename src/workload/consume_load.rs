@@ -23,8 +23,8 @@ use crate::schedule::Plan;
 pub struct ConsumeOptions {
     /// The topic, which must exist.
     pub topic: String,
-    /// When to stop: after a time or a number of records, whichever comes first. The rate is
-    /// ignored, and records of the warm-up are not measured.
+    /// When to stop: after a duration or a number of records, whichever comes first. The rate is ignored, and records
+    /// read during the warm-up are not measured.
     pub plan: Plan,
     /// Options of the consumers.
     pub consumer: ConsumerOptions,
@@ -38,7 +38,7 @@ struct OffsetRange {
     end: Offset,
 }
 
-/// What one consumer has read.
+/// The totals of what one consumer, or all of them, have read.
 #[derive(Default)]
 struct ReadTotals {
     latencies: Latencies,
@@ -50,12 +50,12 @@ struct ReadTotals {
     last: Option<Instant>,
 }
 
-/// Reads with one consumer per client, each with its share of the partitions, and reports.
-/// Latencies are those of fetches that returned records.
+/// Reads the topic with one consumer per client, dividing the partitions among them, and returns a report. The
+/// latencies are those of the fetches that returned records.
 ///
 /// # Errors
-/// [`LoadFailed`] if the load could not start or a task panicked. Partitions that cannot be read
-/// are counted.
+/// [`LoadFailed`] if the load could not start or a task panicked. A partition that cannot be read is only counted as a
+/// failure.
 #[boxed]
 pub async fn consume(
     clients: &[Client],
@@ -67,22 +67,25 @@ pub async fn consume(
     let mut available = 0;
     for number in 0..partitions {
         let index = number as usize % clients.len().max(1);
-        let found = offset_range(&clients[index], &options.topic, PartitionId::new(number)).await;
-        let range = found.map_err(LoadFailed::client("cannot look up the topic's offsets"))?;
+        let range = offset_range(&clients[index], &options.topic, PartitionId::new(number)).await;
+        let range = range.map_err(LoadFailed::client("cannot look up the topic's offsets"))?;
         available += range.end.get() - range.start.get();
         shares.entry(index).or_default().push(range);
     }
-    // Shared by all consumers.
-    let wanted = options
+
+    // The number of records still to read, shared by all consumers.
+    let target = options
         .plan
         .records
-        .map_or(available, |most| available.min(most));
-    let remaining = Arc::new(AtomicI64::new(i64::try_from(wanted).unwrap_or(i64::MAX)));
+        .map_or(available, |limit| available.min(limit));
+    let remaining = Arc::new(AtomicI64::new(i64::try_from(target).unwrap_or(i64::MAX)));
+
     let processes = find_processes(clients).await?;
-    let begin = Instant::now();
-    let measure_from = begin + options.plan.warm_up;
+    let start = Instant::now();
+    let measure_from = start + options.plan.warm_up;
     let until = measure_from + options.plan.duration;
     let meter = CpuMeter::start(processes, measure_from);
+
     let mut readers = JoinSet::new();
     for (index, ranges) in shares {
         let reader = Reader {
@@ -96,26 +99,28 @@ pub async fn consume(
         };
         readers.spawn(reader.run());
     }
-    let mut all = ReadTotals::default();
+
+    let mut combined = ReadTotals::default();
     while let Some(totals) = readers.join_next().await {
-        all.add(totals?);
+        combined.add(totals?);
     }
     let (cpu_seconds, nodes_cpu_seconds) = meter.finish().await;
-    let took = all.last.map_or(Duration::ZERO, |last| {
+
+    let elapsed = combined.last.map_or(Duration::ZERO, |last| {
         last.saturating_duration_since(measure_from)
     });
     let mut report = Report {
-        records: all.records,
-        warm_up_records: all.warm_up,
-        failed: all.failed,
-        first_error: all.first_error,
-        latency: all.latencies.percentiles(),
+        records: combined.records,
+        warm_up_records: combined.warm_up,
+        failed: combined.failed,
+        first_error: combined.first_error,
+        latency: combined.latencies.percentiles(),
         stopped_early: monitor.stop.is_cancelled(),
         cpu_seconds,
         nodes_cpu_seconds,
         ..Report::default()
     };
-    report.set_rates(all.bytes, took);
+    report.set_rates(combined.bytes, elapsed);
     Ok(report)
 }
 
@@ -124,15 +129,15 @@ async fn offset_range(
     topic: &str,
     partition: PartitionId,
 ) -> Result<OffsetRange, ClientError> {
-    let at = async |position| {
-        let found = client.list_offset(topic, partition, position).await?;
-        let wrong = |error| ClientError::Protocol(format!("{topic}-{partition}: {error}"));
-        Offset::from_signed(found.unwrap_or(0)).map_err(wrong)
+    let offset_at = async |position| {
+        let offset = client.list_offset(topic, partition, position).await?;
+        let invalid = |error| ClientError::Protocol(format!("{topic}-{partition}: {error}"));
+        Offset::from_signed(offset.unwrap_or(0)).map_err(invalid)
     };
     Ok(OffsetRange {
         partition,
-        start: at(Position::Earliest(Earliest {})).await?,
-        end: at(Position::Latest(Latest {})).await?,
+        start: offset_at(Position::Earliest(Earliest {})).await?,
+        end: offset_at(Position::Latest(Latest {})).await?,
     })
 }
 
@@ -161,56 +166,63 @@ struct Reader {
 impl Reader {
     async fn run(self) -> ReadTotals {
         let mut totals = ReadTotals::default();
-        let mut open: BTreeMap<PartitionId, Offset> = self
+        let mut end_offsets: BTreeMap<PartitionId, Offset> = self
             .ranges
             .iter()
             .filter(|range| range.start < range.end)
             .map(|range| (range.partition, range.end))
             .collect();
+
         let unread = self.ranges.iter().filter(|range| range.start < range.end);
-        let assigned = unread.map(|range| TopicPartitionOffset {
+        let positions = unread.map(|range| TopicPartitionOffset {
             topic: self.options.topic.clone(),
             partition: range.partition,
             offset: range.start,
         });
         let mut consumer = self
             .client
-            .consumer(assigned.collect(), self.options.consumer);
-        // A partition that failed stays in `open`.
-        while open.len() as u64 > totals.failed && self.remaining.load(Ordering::Relaxed) > 0 {
-            let polled = tokio::select! {
-                polled = consumer.poll() => polled,
+            .consumer(positions.collect(), self.options.consumer);
+
+        // A failed partition stays in `end_offsets`, so reading is finished when only failed ones remain.
+        while end_offsets.len() as u64 > totals.failed && self.remaining.load(Ordering::Relaxed) > 0
+        {
+            let result = tokio::select! {
+                result = consumer.poll() => result,
                 () = self.monitor.stop.cancelled() => break,
                 () = sleep_until(self.until.into()) => break,
             };
             let now = Instant::now();
-            let consumed = match polled {
+            let consumed = match result {
                 None => break,
                 Some(Ok(consumed)) => consumed,
                 Some(Err(error)) => {
-                    // This partition ends, the others continue.
+                    // Give up on this partition, and continue with the others.
                     totals.failed += 1;
                     self.monitor.add_failed(1);
                     totals.first_error.get_or_insert_with(|| error.to_string());
                     continue;
                 }
             };
-            let Some(end) = open.get(&consumed.partition).copied() else {
+
+            let Some(end) = end_offsets.get(&consumed.partition).copied() else {
                 continue;
             };
-            let within = consumed.records.iter().filter(|record| record.offset < end);
-            let (mut records, mut bytes) = (0_u64, 0);
-            for record in within {
+            let in_range = consumed.records.iter().filter(|record| record.offset < end);
+            let mut records = 0_u64;
+            let mut bytes = 0;
+            for record in in_range {
                 records += 1;
                 let size = |part: &Option<_>| part.as_ref().map_or(0, bytes_of);
                 bytes += size(&record.key) + size(&record.value);
             }
+
             if consumed.next >= end {
-                open.remove(&consumed.partition);
+                end_offsets.remove(&consumed.partition);
             }
             if records == 0 {
                 continue;
             }
+
             self.remaining.fetch_sub(records as i64, Ordering::Relaxed);
             self.monitor.add_done(records);
             if now >= self.measure_from {

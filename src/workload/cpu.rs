@@ -1,8 +1,8 @@
 //! CPU time of this process and of the nodes, if they run on this machine.
 //!
-//! A node is the `quorate` process that listens on its loopback address (`/proc/net/tcp`,
-//! `/proc/PID/fd`). A proxy in front of a container is not taken for the node. If any node is not
-//! found, or has ended since, there is no CPU time of the nodes.
+//! A node is identified as the `quorate` process that listens on the node's loopback address, using `/proc/net/tcp` and
+//! `/proc/PID/fd`. A proxy in front of a container is therefore not mistaken for the node. If any node is not found, or
+//! exits later, the CPU time of the nodes is unknown.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -33,15 +33,15 @@ pub(crate) struct CpuTime {
 }
 
 impl Processes {
-    /// Finds the nodes at these addresses. Blocks for some milliseconds.
+    /// Finds the processes of the nodes at these addresses. Blocks for a few milliseconds.
     pub(crate) fn find(nodes: &[Endpoint]) -> Self {
-        let found: Option<BTreeSet<u32>> = nodes.iter().map(find_listener).collect();
+        let pids: Option<BTreeSet<u32>> = nodes.iter().map(find_listener).collect();
         Self {
-            nodes: found.filter(|pids| !pids.is_empty() && pids.len() == nodes.len()),
+            nodes: pids.filter(|pids| !pids.is_empty() && pids.len() == nodes.len()),
         }
     }
 
-    /// Their CPU time so far.
+    /// Returns the CPU time that the processes have used so far.
     pub(crate) fn cpu(&self) -> CpuTime {
         let nodes = self.nodes.as_ref();
         CpuTime {
@@ -52,7 +52,7 @@ impl Processes {
 }
 
 impl CpuTime {
-    /// The seconds since `before` of this process, and of the nodes.
+    /// Returns the CPU seconds used since `before` by this process and by the nodes.
     pub(crate) fn since(&self, before: &Self) -> (f64, Option<f64>) {
         let seconds = |now: Duration, then| now.saturating_sub(then).as_secs_f64();
         let nodes = self.nodes.zip(before.nodes);
@@ -98,17 +98,22 @@ fn find_listener(endpoint: &Endpoint) -> Option<u32> {
     if !addresses.all(|address| address.ip().is_loopback()) {
         return None;
     }
+
     let mut inodes = BTreeSet::new();
     for table in ["/proc/net/tcp", "/proc/net/tcp6"] {
         let text = fs::read_to_string(table).unwrap_or_default();
         inodes.extend(listening_sockets(&text, endpoint));
     }
-    let links: BTreeSet<String> = inodes.iter().map(|i| format!("socket:[{i}]")).collect();
+    let links: BTreeSet<String> = inodes
+        .iter()
+        .map(|inode| format!("socket:[{inode}]"))
+        .collect();
+
     fs::read_dir("/proc").ok()?.flatten().find_map(|entry| {
         let pid: u32 = entry.file_name().to_str()?.parse().ok()?;
         let text = fs::read_to_string(entry.path().join("stat")).ok()?;
-        let named = parse_stat(&text)?.0.starts_with(PROCESS_NAME);
-        (named && has_open_socket(&entry.path().join("fd"), &links)).then_some(pid)
+        let is_node = parse_stat(&text)?.0.starts_with(PROCESS_NAME);
+        (is_node && has_open_socket(&entry.path().join("fd"), &links)).then_some(pid)
     })
 }
 
@@ -129,18 +134,22 @@ fn listening_sockets(table: &str, endpoint: &Endpoint) -> Vec<String> {
         Ok(IpAddr::V4(ip)) => Some(format!("{:08X}", u32::from_ne_bytes(ip.octets()))),
         _ => None,
     };
+
     let matches = |local: &str| {
-        local.split_once(':').is_some_and(|(at, number)| {
-            let anywhere = at.bytes().all(|byte| byte == b'0');
-            let there = address.as_deref().is_none_or(|wanted| wanted == at);
-            number == port && (anywhere || there)
+        local.split_once(':').is_some_and(|(host, number)| {
+            let is_wildcard = host.bytes().all(|byte| byte == b'0');
+            let is_same_host = address.as_deref().is_none_or(|address| address == host);
+            number == port && (is_wildcard || is_same_host)
         })
     };
+
     let lines = table.lines().skip(1);
     lines
         .filter_map(|line| {
             let fields: Vec<&str> = line.split_ascii_whitespace().collect();
-            let (local, state, inode) = (fields.get(1)?, fields.get(3)?, fields.get(9)?);
+            let local = fields.get(1)?;
+            let state = fields.get(3)?;
+            let inode = fields.get(9)?;
             (*state == LISTENING && matches(local)).then(|| (*inode).to_owned())
         })
         .collect()

@@ -1,9 +1,9 @@
-//! Runs senders, each in its own thread, so that pacing is exact and a slow send does not delay
-//! other senders. For each partition of a sender, a task (its recorder) awaits the deliveries in
-//! sending order.
+//! Drives a load that writes. Each sender runs on its own thread, so that pacing is exact and a slow send does not
+//! delay other senders. For each partition of a sender, a task called the recorder awaits the deliveries in the order
+//! in which they were sent.
 //!
-//! A latency runs from a record's intended send time (open loop) or from its actual one (closed
-//! loop) until its acknowledgement arrives.
+//! Latency is measured from a record's intended send time (open loop) or actual send time (closed loop) until its
+//! acknowledgment arrives.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -23,20 +23,20 @@ use crate::payload::Payload;
 use crate::report::LoadFailed;
 use crate::schedule::{ProducerSchedule, Schedule};
 
-/// How long a load waits for pending deliveries when its time is over.
+/// The maximum time to wait for pending deliveries after the schedule has ended.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long it waits for them if it was stopped early.
+/// The maximum time to wait for pending deliveries after the load was stopped early.
 const DRAIN_TIMEOUT_STOPPED: Duration = Duration::from_secs(5);
-/// The most records that are handed to a recorder at a time.
+/// The maximum number of deliveries that are handed to a recorder in one block.
 const BLOCK_RECORDS: usize = 1_024;
-/// How long a record waits until it is handed over with others.
+/// The interval at which a busy sender hands its deliveries to the recorders.
 const HAND_OVER_INTERVAL: Duration = Duration::from_micros(500);
 /// In a closed loop, up to this many records share one reading of the clock, unless the sender has waited.
-const CLOCK_SHARED_BY: u64 = 16;
+const RECORDS_PER_CLOCK_READ: u64 = 16;
 /// How often a sleeping sender checks whether it has to stop.
 const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Where a sender's records go.
+/// The destination of a sender's records.
 pub(crate) trait Sink: Send + 'static {
     /// The delivery of one record.
     type Delivery: PendingDelivery;
@@ -55,7 +55,7 @@ pub(crate) trait Sink: Send + 'static {
     ) -> impl Future<Output = Result<Self::Delivery, ClientError>> + Send;
 }
 
-/// A record on its way. The records of one partition complete in order.
+/// A record that is in flight. The records of one partition complete in order.
 pub(crate) trait PendingDelivery: Send + 'static {
     /// Waits until the record is acknowledged or has failed.
     fn wait(self) -> impl Future<Output = Result<(), ClientError>> + Send;
@@ -83,23 +83,25 @@ impl Tally {
         }
     }
 
-    /// Counts records that have just completed, each with the time from which its latency counts. Returns how many of them
-    /// have failed.
+    /// Counts records that have just completed, each paired with the start time of its latency. Returns the number that
+    /// failed.
     fn count(
         &mut self,
-        ended: &[(Instant, Result<(), ClientError>)],
+        results: &[(Instant, Result<(), ClientError>)],
         measure_from: Instant,
     ) -> u64 {
-        let (now, failed_before) = (Instant::now(), self.failed);
+        let now = Instant::now();
+        let failed_before = self.failed;
+
         let is_alike = |one: &(_, Result<_, _>), next: &(_, Result<_, _>)| {
             one.0 == next.0 && one.1.is_ok() == next.1.is_ok()
         };
-        for alike in ended.chunk_by(is_alike) {
-            let records = alike.len() as u64;
-            match &alike[0] {
-                (from, Ok(())) if *from >= measure_from => {
+        for run in results.chunk_by(is_alike) {
+            let records = run.len() as u64;
+            match &run[0] {
+                (start, Ok(())) if *start >= measure_from => {
                     self.acknowledged += records;
-                    let latency = now.saturating_duration_since(*from);
+                    let latency = now.saturating_duration_since(*start);
                     self.latencies.record_many(latency, records);
                     self.last = Some(now);
                 }
@@ -107,6 +109,7 @@ impl Tally {
                 (_, Err(error)) => self.fail(records, error),
             }
         }
+
         self.failed - failed_before
     }
 
@@ -122,7 +125,7 @@ impl Tally {
     }
 }
 
-/// How well a sender kept its schedule.
+/// Statistics on how well a sender kept to its schedule.
 #[derive(Debug, Default)]
 pub(crate) struct SendStats {
     sent: u64,
@@ -174,7 +177,7 @@ impl CompletedCount {
     }
 }
 
-/// Deliveries, each with the time from which its latency counts.
+/// Deliveries, each paired with the start time of its latency.
 type DeliveryBlock<D> = Vec<(Instant, D)>;
 
 /// Hands the deliveries of one partition to its recorder.
@@ -187,7 +190,7 @@ struct PartitionQueue<D> {
 struct RunningLoad<S> {
     senders: Vec<JoinHandle<(S, SendStats)>>,
     recorders: JoinSet<()>,
-    /// One for each recorder. It keeps what a recorder has counted before it is aborted.
+    /// One tally for each recorder. It is shared so that its counts survive if the recorder is aborted.
     tallies: Vec<Arc<Mutex<Tally>>>,
 }
 
@@ -203,14 +206,16 @@ pub(crate) async fn drive<S: Sink>(
     monitor: &Arc<Monitor>,
 ) -> Result<(Tally, SendStats), LoadFailed> {
     let mut load = start(sinks, schedule, payload, max_in_flight, monitor);
+
     let mut stats = SendStats::default();
     let mut sinks = Vec::new();
     for sender in load.senders {
-        let (sink, sent) = sender.await?;
+        let (sink, sender_stats) = sender.await?;
         // Dropping a sink would fail its pending records.
         sinks.push(sink);
-        stats.add(sent);
+        stats.add(sender_stats);
     }
+
     drain(&mut load.recorders, monitor).await?;
     drop(sinks);
     Ok((sum(&load.tallies, &stats), stats))
@@ -230,12 +235,14 @@ fn start<S: Sink>(
         recorders: JoinSet::new(),
         tallies: Vec::new(),
     };
+
     for (index, sink) in sinks.into_iter().enumerate() {
         let completed = Arc::new(CompletedCount {
             records: AtomicU64::new(0),
             wake_at: AtomicU64::new(u64::MAX),
             wake: Notify::new(),
         });
+
         let mut queues = Vec::new();
         for _ in 0..sink.partition_count() {
             let (queue, blocks) = mpsc::channel(max_in_flight.max(1));
@@ -253,6 +260,7 @@ fn start<S: Sink>(
                 block: Vec::new(),
             });
         }
+
         let sender = Sender {
             sink,
             queues,
@@ -266,20 +274,21 @@ fn start<S: Sink>(
             has_waited: false,
             stats: SendStats::default(),
         };
+
         let runtime = Handle::current();
-        let sending = tokio::task::spawn_blocking(move || runtime.block_on(sender.run()));
-        load.senders.push(sending);
+        let handle = tokio::task::spawn_blocking(move || runtime.block_on(sender.run()));
+        load.senders.push(handle);
     }
     load
 }
 
-/// Adds up the outcome of all records. Records that were refused, not sent or not answered have
-/// failed.
+/// Adds up the outcomes of all records. Records that were refused, never sent or never answered count as failed.
 fn sum(tallies: &[Arc<Mutex<Tally>>], stats: &SendStats) -> Tally {
     let mut tally = Tally::default();
-    for recorded in tallies {
-        tally.add(&recorded.lock());
+    for recorder_tally in tallies {
+        tally.add(&recorder_tally.lock());
     }
+
     let completed = tally.acknowledged + tally.warm_up + tally.failed;
     let unanswered = stats.sent.saturating_sub(completed);
     if let Some(error) = &stats.error {
@@ -291,24 +300,25 @@ fn sum(tallies: &[Arc<Mutex<Tally>>], stats: &SendStats) -> Tally {
     tally
 }
 
-/// Waits until every recorder has seen all deliveries, but no longer than the limit.
+/// Waits until every recorder has processed all deliveries, or until the drain timeout.
 async fn drain(recorders: &mut JoinSet<()>, monitor: &Monitor) -> Result<(), LoadFailed> {
-    let all = async {
-        while let Some(ended) = recorders.join_next().await {
-            ended?;
+    let all_finished = async {
+        while let Some(result) = recorders.join_next().await {
+            result?;
         }
         Ok(())
     };
     let time_limit = async {
-        let stopped = async {
+        let after_stop = async {
             monitor.stop.cancelled().await;
             tokio::time::sleep(DRAIN_TIMEOUT_STOPPED).await;
         };
-        let _either = tokio::time::timeout(DRAIN_TIMEOUT, stopped).await;
+        let _ = tokio::time::timeout(DRAIN_TIMEOUT, after_stop).await;
     };
+
     tokio::select! {
         biased;
-        ended = all => ended,
+        result = all_finished => result,
         () = time_limit => {
             recorders.shutdown().await;
             Ok(())
@@ -316,6 +326,7 @@ async fn drain(recorders: &mut JoinSet<()>, monitor: &Monitor) -> Result<(), Loa
     }
 }
 
+/// Sends one producer's share of the schedule to a sink.
 struct Sender<S: Sink> {
     sink: S,
     queues: Vec<PartitionQueue<S::Delivery>>,
@@ -325,8 +336,9 @@ struct Sender<S: Sink> {
     payload: Payload,
     max_in_flight: u64,
     monitor: Arc<Monitor>,
+    /// When deliveries were last handed to the recorders because of [`HAND_OVER_INTERVAL`].
     handed_over: Instant,
-    /// Whether the last send may have taken a while.
+    /// Whether the last send may have blocked, in which case the clock must be read again.
     has_waited: bool,
     stats: SendStats,
 }
@@ -336,14 +348,14 @@ struct Stopped;
 
 impl<S: Sink> Sender<S> {
     async fn run(mut self) -> (S, SendStats) {
-        let stopped = self.send_all().await.is_err();
+        let was_stopped = self.send_all().await.is_err();
         self.hand_over().await;
-        // With a rate, the rest of the schedule counts as not sent, whatever ended the sending. The
-        // record at which it ended is either a refused one, or is counted here.
+        // In an open loop, the rest of the schedule counts as unsent. The record at which sending ended has been
+        // counted if it was refused, and is counted here if a wait was stopped.
         if !self.monitor.stop.is_cancelled() && self.schedule.is_open_loop() {
-            let late = Instant::now();
-            self.stats.unsent += u64::from(stopped);
-            while self.own_schedule.next(late).is_some() {
+            let now = Instant::now();
+            self.stats.unsent += u64::from(was_stopped);
+            while self.own_schedule.next(now).is_some() {
                 self.stats.unsent += 1;
             }
         }
@@ -358,33 +370,40 @@ impl<S: Sink> Sender<S> {
             let Some(intended) = self.own_schedule.next(now) else {
                 return Ok(());
             };
+
             if open_loop && intended > now {
                 self.hand_over().await;
                 now = self.sleep_until(intended)?;
             }
+
             if self.stats.sent - self.completed.records.load(Ordering::Relaxed)
                 >= self.max_in_flight
             {
                 self.wait_below_limit().await?;
                 now = Instant::now();
             }
+
             if now.saturating_duration_since(self.handed_over) >= HAND_OVER_INTERVAL {
                 self.hand_over().await;
                 self.handed_over = now;
             }
+
             if open_loop && intended >= self.schedule.measure_from() {
                 self.stats.behind = self
                     .stats
                     .behind
                     .max(now.saturating_duration_since(intended));
             }
-            let from = if open_loop { intended } else { now };
+
+            let start = if open_loop { intended } else { now };
             self.has_waited = false;
-            if !self.send(from).await? {
+            if !self.send(start).await? {
                 return Ok(());
             }
-            has_read_clock =
-                open_loop || self.has_waited || self.stats.sent.is_multiple_of(CLOCK_SHARED_BY);
+
+            has_read_clock = open_loop
+                || self.has_waited
+                || self.stats.sent.is_multiple_of(RECORDS_PER_CLOCK_READ);
             if has_read_clock {
                 now = Instant::now();
             }
@@ -392,44 +411,46 @@ impl<S: Sink> Sender<S> {
         Ok(())
     }
 
-    /// Sends the next record. Returns whether more can follow.
-    async fn send(&mut self, from: Instant) -> Result<bool, Stopped> {
-        let number = self.sink.next_partition();
-        let mut send = pin!(self.sink.send(number, self.payload.next(from)));
-        let sent = tokio::select! {
+    /// Sends the next record, whose latency is measured from `start`. Returns whether sending can continue.
+    async fn send(&mut self, start: Instant) -> Result<bool, Stopped> {
+        let partition = self.sink.next_partition();
+        let mut send = pin!(self.sink.send(partition, self.payload.next(start)));
+        let result = tokio::select! {
             biased;
-            sent = &mut send => sent,
+            result = &mut send => result,
             () = std::future::ready(()) => {
                 // The sink is waiting for space. Meanwhile, let the recorders await earlier
                 // deliveries.
-                let began = Instant::now();
+                let wait_start = Instant::now();
                 self.has_waited = true;
                 hand_over(&mut self.queues).await;
-                let sent = tokio::select! {
-                    sent = &mut send => sent,
+                let result = tokio::select! {
+                    result = &mut send => result,
                     stopped = until_stopped(&self.monitor, &self.schedule) => return Err(stopped),
                 };
-                if from >= self.schedule.measure_from() {
-                    self.stats.waited += began.elapsed();
+                if start >= self.schedule.measure_from() {
+                    self.stats.waited += wait_start.elapsed();
                 }
-                sent
+                result
             }
         };
-        let delivery = match sent {
+
+        let delivery = match result {
             Ok(delivery) => delivery,
             Err(error) => {
                 self.monitor.add_failed(1);
                 self.stats.refused += 1;
                 self.has_waited = true;
-                // A connection may come back. Other errors are final.
-                let goes_on = matches!(error, ClientError::Connection(_));
+                // A connection can be reestablished, but all other errors are permanent.
+                let can_continue = matches!(error, ClientError::Connection(_));
                 self.stats.error.get_or_insert(error);
-                return Ok(goes_on);
+                return Ok(can_continue);
             }
         };
+
         self.stats.sent += 1;
-        let queue = &mut self.queues[number];
-        queue.block.push((from, delivery));
+        let queue = &mut self.queues[partition];
+        queue.block.push((start, delivery));
         if queue.block.len() >= BLOCK_RECORDS {
             queue.hand_over().await;
         }
@@ -444,29 +465,31 @@ impl<S: Sink> Sender<S> {
     /// more than the records.
     async fn wait_below_limit(&mut self) -> Result<(), Stopped> {
         self.hand_over().await;
-        let began = Instant::now();
+
+        let wait_start = Instant::now();
         let free = (self.max_in_flight / 8).max(1);
-        let wanted = (self.stats.sent + free).saturating_sub(self.max_in_flight);
+        let target = (self.stats.sent + free).saturating_sub(self.max_in_flight);
         tokio::select! {
-            () = self.completed.reach(wanted) => {}
+            () = self.completed.reach(target) => {}
             stopped = until_stopped(&self.monitor, &self.schedule) => return Err(stopped),
         }
-        if began >= self.schedule.measure_from() {
-            self.stats.waited += began.elapsed();
+
+        if wait_start >= self.schedule.measure_from() {
+            self.stats.waited += wait_start.elapsed();
         }
         Ok(())
     }
 
-    /// Sleeps in this thread, which is more exact than a timer of the runtime.
-    fn sleep_until(&self, at: Instant) -> Result<Instant, Stopped> {
+    /// Blocks this thread until `deadline`, which is more precise than a runtime timer. Returns the current time.
+    fn sleep_until(&self, deadline: Instant) -> Result<Instant, Stopped> {
         loop {
             let now = Instant::now();
             if self.monitor.stop.is_cancelled() {
                 return Err(Stopped);
             }
-            match at.checked_duration_since(now) {
-                Some(left) if left > Duration::ZERO => {
-                    std::thread::sleep(left.min(STOP_CHECK_INTERVAL))
+            match deadline.checked_duration_since(now) {
+                Some(remaining) if remaining > Duration::ZERO => {
+                    std::thread::sleep(remaining.min(STOP_CHECK_INTERVAL))
                 }
                 _ => return Ok(now),
             }
@@ -474,12 +497,12 @@ impl<S: Sink> Sender<S> {
     }
 }
 
-/// Returns when waiting for space no longer makes sense.
+/// Returns when the load is stopped or its drain timeout has passed, so that a sender should stop waiting for space.
 async fn until_stopped(monitor: &Monitor, schedule: &Schedule) -> Stopped {
-    let late = tokio::time::Instant::from_std(schedule.until() + DRAIN_TIMEOUT);
+    let deadline = tokio::time::Instant::from_std(schedule.until() + DRAIN_TIMEOUT);
     tokio::select! {
         () = monitor.stop.cancelled() => Stopped,
-        () = tokio::time::sleep_until(late) => Stopped,
+        () = tokio::time::sleep_until(deadline) => Stopped,
     }
 }
 
@@ -493,8 +516,8 @@ impl<D> PartitionQueue<D> {
     async fn hand_over(&mut self) {
         if !self.block.is_empty() {
             let next = Vec::with_capacity(self.block.len());
-            // The recorder only ends early if the load has ended.
-            let _ended = self
+            // This fails only if the load has ended and the recorder was aborted.
+            let _ = self
                 .queue
                 .send(std::mem::replace(&mut self.block, next))
                 .await;
@@ -510,29 +533,30 @@ async fn record_deliveries<D: PendingDelivery>(
     monitor: Arc<Monitor>,
 ) {
     // The records of a batch complete together, and are counted together.
-    let mut ended = Vec::new();
+    let mut completions = Vec::new();
     let count = |results: &mut Vec<_>| {
         if !results.is_empty() {
-            let failed = tally.lock().count(results, measure_from);
-            monitor.add_failed(failed);
-            monitor.add_done(results.len() as u64 - failed);
+            let failures = tally.lock().count(results, measure_from);
+            monitor.add_failed(failures);
+            monitor.add_done(results.len() as u64 - failures);
             completed.add(results.len() as u64);
             results.clear();
         }
     };
+
     while let Some(block) = blocks.recv().await {
-        for (from, delivery) in block {
-            let mut answer = pin!(delivery.wait());
-            let result = match futures::poll!(answer.as_mut()) {
+        for (start, delivery) in block {
+            let mut outcome = pin!(delivery.wait());
+            let result = match futures::poll!(outcome.as_mut()) {
                 Poll::Ready(result) => result,
                 Poll::Pending => {
-                    count(&mut ended);
-                    answer.await
+                    count(&mut completions);
+                    outcome.await
                 }
             };
-            ended.push((from, result));
+            completions.push((start, result));
         }
-        count(&mut ended);
+        count(&mut completions);
     }
 }
 

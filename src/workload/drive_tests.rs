@@ -4,7 +4,7 @@
 use super::*;
 use crate::schedule::Plan;
 
-/// Accepts everything at once, but stalls for one record: in the send, or in the acknowledgement.
+/// Accepts everything at once, but stalls for one record: in the send, or in the acknowledgment.
 struct StallingSink {
     sent: u64,
     at: u64,

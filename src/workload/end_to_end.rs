@@ -1,5 +1,5 @@
-//! The load of `bench end-to-end`. Each record carries its intended send time, and a consumer in
-//! the same process measures the time from then until it has the record.
+//! The load of `bench end-to-end`. Each record carries its intended send time, and a consumer in the same process
+//! measures the time from then until it receives the record.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,7 +23,7 @@ use crate::produce_load::{
 use crate::report::{LoadFailed, Report};
 use crate::schedule::Schedule;
 
-/// How long the consumers may take for the last acknowledged records.
+/// The maximum time for the consumers to receive the last acknowledged records.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The records that the consumers have received.
@@ -46,71 +46,77 @@ pub async fn end_to_end(
     producers: &[Client],
     consumers: &[Client],
     options: &ProduceOptions,
-    fetching: ConsumerOptions,
+    consumer_options: ConsumerOptions,
     monitor: &Arc<Monitor>,
 ) -> Result<Report, LoadFailed> {
     let partitions = partitions_of(producers, &options.topic).await?;
     partitions_of(consumers, &options.topic).await?;
+
     let stamp = Stamp {
         run: rand::random(),
         base: Instant::now(),
     };
-    let assigned = assignments(consumers, &options.topic, partitions).await?;
+    let positions = assignments(consumers, &options.topic, partitions).await?;
     let processes = find_processes(producers).await?;
+
     let consumed_records = Arc::<ConsumedRecords>::default();
     let stop = CancellationToken::new();
-    let each = batch_sinks(producers, options, partitions);
-    let sinks = each.into_iter().map(|sink| sink.spread()).collect();
+    let sinks = batch_sinks(producers, options, partitions);
+    let sinks = sinks.into_iter().map(|sink| sink.spread()).collect();
     let payload = Payload::new(options.record_bytes, Some(stamp));
     let schedule = Arc::new(Schedule::new(Instant::now(), options.plan));
+
     let mut readers = JoinSet::new();
-    for (client, assigned) in consumers.iter().zip(assigned) {
-        let consumer = client.consumer(assigned, fetching);
-        let reading = record_arrivals(
+    for (client, positions) in consumers.iter().zip(positions) {
+        let consumer = client.consumer(positions, consumer_options);
+        let arrivals = record_arrivals(
             consumer,
             stamp,
             schedule.measure_from(),
             Arc::clone(&consumed_records),
         );
-        let until = stop.clone();
+        let stop = stop.clone();
         readers.spawn(async move {
-            until.run_until_cancelled(reading).await;
+            stop.run_until_cancelled(arrivals).await;
         });
     }
+
     let meter = CpuMeter::start(processes, schedule.measure_from());
     let max_in_flight = options.max_in_flight;
-    let (produced, stats) = drive(sinks, &schedule, &payload, max_in_flight, monitor).await?;
-    // A failed record may have been written all the same, so more records may arrive than were
-    // acknowledged.
-    let acknowledged = produced.acknowledged + produced.warm_up;
-    let all = async {
+    let (producer_tally, stats) = drive(sinks, &schedule, &payload, max_in_flight, monitor).await?;
+
+    // A failed record may still have been written, so more records can arrive than were acknowledged.
+    let acknowledged = producer_tally.acknowledged + producer_tally.warm_up;
+    let all_consumed = async {
         while consumed_records.count.load(Ordering::SeqCst) < acknowledged {
             consumed_records.changed.notified().await;
         }
     };
-    let missing = match tokio::time::timeout(ARRIVAL_TIMEOUT, all).await {
+    let missing = match tokio::time::timeout(ARRIVAL_TIMEOUT, all_consumed).await {
         Ok(()) => 0,
         Err(_) => acknowledged.saturating_sub(consumed_records.count.load(Ordering::SeqCst)),
     };
+
     stop.cancel();
     while let Some(reader) = readers.join_next().await {
         reader?;
     }
+
     let mut tally = std::mem::take(&mut *consumed_records.tally.lock());
-    let error = produced.first_error.unwrap_or_default();
-    tally.fail(produced.failed, error);
+    let error = producer_tally.first_error.unwrap_or_default();
+    tally.fail(producer_tally.failed, error);
     tally.fail(missing, "acknowledged, but not consumed in time");
     let size = payload.size();
     Ok(report(tally, &stats, &schedule, size, meter, monitor).await)
 }
 
-/// The partitions of each consumer, starting at their present ends.
+/// Divides the partitions among the consumers. Each starts at the partition's current end.
 pub(crate) async fn assignments(
     consumers: &[Client],
     topic: &str,
     partitions: u32,
 ) -> Result<Vec<Vec<TopicPartitionOffset>>, LoadFailed> {
-    let mut assigned = vec![Vec::new(); consumers.len()];
+    let mut positions = vec![Vec::new(); consumers.len()];
     for number in 0..partitions {
         let index = number as usize % consumers.len().max(1);
         let partition = PartitionId::new(number);
@@ -119,13 +125,13 @@ pub(crate) async fn assignments(
             .await
             .map_err(LoadFailed::client("cannot look up the topic's end offsets"))?;
         let offset = end.and_then(|number| Offset::from_signed(number).ok());
-        assigned[index].push(TopicPartitionOffset {
+        positions[index].push(TopicPartitionOffset {
             topic: topic.to_owned(),
             partition,
             offset: offset.unwrap_or_default(),
         });
     }
-    Ok(assigned)
+    Ok(positions)
 }
 
 async fn record_arrivals(
@@ -144,6 +150,7 @@ async fn record_arrivals(
                 continue;
             }
         };
+
         let values = records.iter().filter_map(|record| record.value.as_deref());
         let mut count = 0;
         for sent_at in values.filter_map(|value| stamp.read(value)) {
@@ -158,6 +165,7 @@ async fn record_arrivals(
                 tally.warm_up += 1;
             }
         }
+
         drop(tally);
         consumed_records.count.fetch_add(count, Ordering::SeqCst);
         consumed_records.changed.notify_one();

@@ -1,9 +1,9 @@
 //! The load of `bench failover`: steady open-loop writes to all partitions. It measures the gaps in
-//! their acknowledgements around leader changes, and finally checks that the log holds every
+//! their acknowledgments around leader changes, and finally checks that the log holds every
 //! acknowledged record.
 //!
-//! A gap is the longest time without an acknowledgement in any one partition: as long as the
-//! unluckiest client waits.
+//! A gap is the longest time without an acknowledgment in any single partition, which is how long the worst-affected
+//! client waits.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,14 +21,14 @@ use crate::reader::read_from;
 use crate::report::{FailoverReport, Gap, LoadFailed, Report, millis};
 use crate::writer::{LeaderChange, Writer, WriterOptions};
 
-/// The longest wait for the cluster.
+/// The maximum time to wait for the cluster to reach a state.
 const WAIT_LIMIT: Duration = Duration::from_secs(60);
 /// A failover is over once every partition has acknowledged a record this long after the kill.
 const SETTLED_AFTER: Duration = Duration::from_millis(1_500);
-/// Roughly how often records are sent. At high rates, several are sent at a time.
+/// The approximate interval between sends. At high rates, several records are sent at a time.
 const TICK_SECONDS: f64 = 0.002;
 const KEYS_PER_PARTITION: u64 = 20;
-/// How many violations the report shows in full.
+/// The maximum number of violations that the report shows in full.
 const VIOLATIONS_SHOWN: usize = 10;
 
 /// Options of a failover load.
@@ -38,9 +38,9 @@ pub struct FailoverOptions {
     pub topic: String,
     /// Records per second, above 0.
     pub rate: f64,
-    /// Latencies and gaps during this first part do not count.
+    /// The length of the warm-up, whose latencies and gaps are not counted.
     pub warm_up: Duration,
-    /// The length of the measured part. It ends then even if some kills are missing.
+    /// The maximum length of the measured part. The load ends then even if some kills remain.
     pub duration: Duration,
 }
 
@@ -49,7 +49,7 @@ pub struct FailoverOptions {
 pub struct KillPlan {
     /// The number of kills.
     pub kills: u32,
-    /// Whether the node of the active controller is killed in its turn, too.
+    /// Whether the node of the active controller is among those to kill.
     pub controller: bool,
 }
 
@@ -62,7 +62,7 @@ pub trait Nodes: Send {
     fn start(&mut self, node: NodeId) -> impl Future<Output = io::Result<()>> + Send;
 }
 
-/// Writes, and kills one node after the other, each time after all replicas are in sync again.
+/// Writes records while killing one node after another. Before each kill, waits until all replicas are in sync.
 ///
 /// # Errors
 /// [`LoadFailed`] if the cluster does not recover in time, or the log could not be checked.
@@ -75,42 +75,51 @@ pub async fn failover(
 ) -> Result<Report, LoadFailed> {
     let run = FailoverRun::start(client, options, monitor).await?;
     let mut gaps = Vec::new();
-    let mut before = None;
+    let mut previous = None;
     for _ in 0..plan.kills {
         if monitor.stop.is_cancelled() || run.measure_from.elapsed() >= options.duration {
             break;
         }
+
         run.wait_until_in_sync().await?;
         run.wait_until_acknowledged_after(Instant::now()).await?;
-        let (node, controller) = run.next_node(plan, before).await?;
-        before = Some(node);
-        let at = Instant::now();
-        let failed = |what| move |source| LoadFailed::Node { node, what, source };
-        nodes.kill(node).await.map_err(failed("killed"))?;
-        let recovered = tokio::select! {
-            recovered = run.wait_until_acknowledged_after(at + SETTLED_AFTER) => Some(recovered),
+        let (node, controller) = run.next_node(plan, previous).await?;
+        previous = Some(node);
+
+        let killed_at = Instant::now();
+        let node_error = |what| move |source| LoadFailed::Node { node, what, source };
+        nodes.kill(node).await.map_err(node_error("killed"))?;
+        let recovery = tokio::select! {
+            recovery = run.wait_until_acknowledged_after(killed_at + SETTLED_AFTER) => Some(recovery),
             () = monitor.stop.cancelled() => None,
         };
-        let gap = run.writer.gaps(at).into_values().max().unwrap_or_default();
-        // Restart the node whatever happened.
-        nodes.start(node).await.map_err(failed("started"))?;
-        if let Some(result) = recovered {
+        let gap = run
+            .writer
+            .gaps(killed_at)
+            .into_values()
+            .max()
+            .unwrap_or_default();
+
+        // Restart the node even if the cluster did not recover.
+        nodes.start(node).await.map_err(node_error("started"))?;
+        if let Some(result) = recovery {
             result?;
             gaps.push(Gap {
                 gap_ms: millis(gap),
-                partitions: partitions(&run.writer.leader_changes(at)),
+                partitions: partitions(&run.writer.leader_changes(killed_at)),
                 open: false,
                 killed: Some(node.get()),
                 controller: Some(controller),
             });
         }
     }
+
     run.wait_until_in_sync().await?;
     let missing = u64::from(plan.kills).saturating_sub(gaps.len() as u64);
     run.finish(gaps, missing, monitor).await
 }
 
-/// Writes, and watches for leader changes that something else causes.
+/// Writes records, and measures the gaps of leader changes that have an external cause.
 ///
 /// # Errors
 /// [`LoadFailed`] if the load could not start, or the log could not be checked.
@@ -131,17 +140,21 @@ pub async fn watch_failovers(
 }
 
 fn partitions(changes: &[LeaderChange]) -> Vec<u32> {
-    let mut partitions: Vec<u32> = changes.iter().map(|c| c.partition.get()).collect();
+    let mut partitions: Vec<u32> = changes
+        .iter()
+        .map(|change| change.partition.get())
+        .collect();
     partitions.sort_unstable();
     partitions.dedup();
     partitions
 }
 
-/// Merges leader changes that overlap in time into one gap, because they belong to one event. Those
-/// in `open` have not ended.
+/// Merges leader changes that overlap in time into one gap, because they belong to one event. `open` has the changes
+/// that have not completed.
 fn gaps_of_events(mut changes: Vec<LeaderChange>, open: Vec<LeaderChange>) -> Vec<Gap> {
     changes.extend(&open);
     changes.sort_by_key(|change| change.last);
+
     let mut events: Vec<(Instant, Vec<LeaderChange>)> = Vec::new();
     for change in changes {
         match events.last_mut() {
@@ -152,7 +165,9 @@ fn gaps_of_events(mut changes: Vec<LeaderChange>, open: Vec<LeaderChange>) -> Ve
             _ => events.push((change.next, vec![change])),
         }
     }
-    let longest = |event: &[LeaderChange]| event.iter().map(|c| c.next - c.last).max();
+
+    let longest =
+        |event: &[LeaderChange]| event.iter().map(|change| change.next - change.last).max();
     let gap = |(_, event): (Instant, Vec<LeaderChange>)| Gap {
         gap_ms: millis(longest(&event).unwrap_or_default()),
         partitions: partitions(&event),
@@ -181,17 +196,23 @@ impl FailoverRun {
     ) -> Result<Self, LoadFailed> {
         let topic = &options.topic;
         let starts = retry_until_ok("the end offset of every partition", || async {
-            let answer = client.describe_topic(topic).await;
-            let described = answer.map_err(|error| error.to_string())?;
-            let ends = described.partitions.iter();
-            ends.map(|p| Some((p.partition.unsigned_abs(), p.high_watermark?)))
-                .collect::<Option<BTreeMap<u32, i64>>>()
-                .ok_or_else(|| "a leader has no high watermark yet".to_owned())
+            let response = client.describe_topic(topic).await;
+            let description = response.map_err(|error| error.to_string())?;
+            let ends = description.partitions.iter();
+            ends.map(|partition| {
+                Some((
+                    partition.partition.unsigned_abs(),
+                    partition.high_watermark?,
+                ))
+            })
+            .collect::<Option<BTreeMap<u32, i64>>>()
+            .ok_or_else(|| "a leader has no high watermark yet".to_owned())
         })
         .await?;
+
         let records = (options.rate * TICK_SECONDS).round().max(1.0);
         let partitions = u32::try_from(starts.len()).unwrap_or(u32::MAX);
-        let started = Instant::now();
+        let start = Instant::now();
         let writer = Writer::start(
             client,
             WriterOptions {
@@ -199,17 +220,19 @@ impl FailoverRun {
                 partitions,
                 keys: KEYS_PER_PARTITION * u64::from(partitions),
                 records: records as u32,
-                every: Duration::from_secs_f64(records / options.rate),
+                interval: Duration::from_secs_f64(records / options.rate),
             },
         );
+
         let mut run = Self {
             client: client.clone(),
             topic: topic.clone(),
             writer,
             starts,
-            measure_from: started,
+            measure_from: start,
         };
-        run.wait_until_acknowledged_after(started).await?;
+
+        run.wait_until_acknowledged_after(start).await?;
         tokio::select! {
             () = sleep(options.warm_up) => {}
             () = monitor.stop.cancelled() => {}
@@ -222,47 +245,56 @@ impl FailoverRun {
     /// Waits until every partition has acknowledged a record after `at`.
     async fn wait_until_acknowledged_after(&self, at: Instant) -> Result<(), LoadFailed> {
         retry_until_ok("every partition to acknowledge a record", || async {
-            let so_far = self.writer.acknowledged();
-            let all = self.writer.all_acknowledged_after(at);
-            all.then_some(())
-                .ok_or(format!("{so_far} records acknowledged so far"))
+            let count = self.writer.acknowledged();
+            let is_done = self.writer.all_acknowledged_after(at);
+            is_done
+                .then_some(())
+                .ok_or(format!("{count} records acknowledged so far"))
         })
         .await
     }
 
     async fn wait_until_in_sync(&self) -> Result<(), LoadFailed> {
         retry_until_ok("every replica to be in sync", || async {
-            let answer = self.client.describe_topic(&self.topic).await;
-            let described = answer.map_err(|error| error.to_string())?;
-            let mut partitions = described.partitions.iter();
-            match partitions
-                .find(|p| p.leader.is_none() || p.isr.len() + p.adding.len() < p.replicas.len())
-            {
+            let response = self.client.describe_topic(&self.topic).await;
+            let description = response.map_err(|error| error.to_string())?;
+            let mut partitions = description.partitions.iter();
+            match partitions.find(|partition| {
+                partition.leader.is_none()
+                    || partition.isr.len() + partition.adding.len() < partition.replicas.len()
+            }) {
                 None => Ok(()),
-                Some(p) => Err(format!("partition {} has ISR {:?}", p.partition, p.isr)),
+                Some(partition) => Err(format!(
+                    "partition {} has ISR {:?}",
+                    partition.partition, partition.isr
+                )),
             }
         })
         .await
     }
 
-    /// The next node to kill after `before`, and whether it runs the active controller.
+    /// Returns the node to kill after `previous`, and whether it runs the active controller.
     async fn next_node(
         &self,
         plan: KillPlan,
-        before: Option<NodeId>,
+        previous: Option<NodeId>,
     ) -> Result<(NodeId, bool), LoadFailed> {
         retry_until_ok("an active controller", || async {
-            let answer = self.client.describe_cluster().await;
-            let cluster = answer.map_err(|error| error.to_string())?;
+            let response = self.client.describe_cluster().await;
+            let cluster = response.map_err(|error| error.to_string())?;
             let controller = cluster.controller.ok_or("no controller is active")?;
-            let all = cluster.brokers.iter().map(|broker| broker.node_id);
-            let mut nodes: Vec<u32> = all
+            let node_ids = cluster.brokers.iter().map(|broker| broker.node_id);
+            let mut nodes: Vec<u32> = node_ids
                 .filter(|node| plan.controller || *node != controller)
                 .collect();
             nodes.sort_unstable();
-            let after = before.map_or(0, NodeId::get);
-            let found = nodes.iter().find(|node| **node > after).or(nodes.first());
-            let next = *found.ok_or("there is no other node to kill")?;
+
+            let previous_id = previous.map_or(0, NodeId::get);
+            let next = nodes
+                .iter()
+                .find(|node| **node > previous_id)
+                .or(nodes.first());
+            let next = *next.ok_or("there is no other node to kill")?;
             Ok((NodeId::new(next), next == controller))
         })
         .await
@@ -275,26 +307,28 @@ impl FailoverRun {
         monitor: &Monitor,
     ) -> Result<Report, LoadFailed> {
         let leader_changes = self.writer.leader_changes(self.measure_from).len() as u64;
-        let took = self.measure_from.elapsed();
+        let elapsed = self.measure_from.elapsed();
         self.writer.stop_and_wait().await?;
-        let measured = self.writer.stats();
+        let stats = self.writer.stats();
         let acknowledged = self.writer.acknowledged();
         let history = self.writer.finish().await?;
-        let stored = read_from(&self.client, &self.topic, &self.starts).await?;
-        let violations = check(&history, &stored);
+        let stored_records = read_from(&self.client, &self.topic, &self.starts).await?;
+
+        let violations = check(&history, &stored_records);
         let unknown = history.len() as u64 - acknowledged;
-        let records = measured.latencies.count();
-        let shown = violations
+        let records = stats.latencies.count();
+        let examples = violations
             .iter()
             .take(VIOLATIONS_SHOWN)
-            .map(|v| format!("{v:?}"));
+            .map(|violation| format!("{violation:?}"));
+
         let mut report = Report {
             records,
             warm_up_records: acknowledged - records,
             failed: unknown + violations.len() as u64,
-            first_error: measured.first_error.map(|error| error.to_string()),
-            latency: measured.latencies.percentiles(),
-            behind_ms: Some(millis(measured.behind)),
+            first_error: stats.first_error.map(|error| error.to_string()),
+            latency: stats.latencies.percentiles(),
+            behind_ms: Some(millis(stats.behind)),
             stopped_early: monitor.stop.is_cancelled(),
             failover: Some(FailoverReport {
                 gaps_ms: gaps.iter().map(|gap| gap.gap_ms).collect(),
@@ -302,12 +336,12 @@ impl FailoverRun {
                 kills_missing,
                 leader_changes,
                 violations: violations.len() as u64,
-                violations_seen: shown.collect(),
+                violations_seen: examples.collect(),
                 checked: acknowledged,
             }),
             ..Report::default()
         };
-        report.set_rates(measured.bytes, took);
+        report.set_rates(stats.bytes, elapsed);
         Ok(report)
     }
 }
@@ -321,16 +355,16 @@ where
     F: Future<Output = Result<T, String>>,
 {
     let deadline = Instant::now() + WAIT_LIMIT;
-    let mut again = interval(Duration::from_millis(20));
+    let mut ticker = interval(Duration::from_millis(20));
     loop {
-        again.tick().await;
+        ticker.tick().await;
         match attempt().await {
             Ok(value) => return Ok(value),
             Err(why) if Instant::now() >= deadline => {
                 let seconds = WAIT_LIMIT.as_secs();
                 return Err(LoadFailed::NotInTime { what, seconds, why });
             }
-            Err(_not_yet) => {}
+            Err(_) => {}
         }
     }
 }

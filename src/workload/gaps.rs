@@ -1,18 +1,17 @@
-//! The longest time without an acknowledgement.
+//! The longest time without an acknowledgment.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The longest time without an acknowledgement between `since` and `until`. `times` are the times
-/// of the acknowledgements, in order. The first gap starts at `since`, because a client feels a
-/// fault from that moment on.
+/// Returns the longest time without an acknowledgment between `since` and `until`. `times` are the times of the
+/// acknowledgments, in order. The first gap starts at `since`, because a fault affects a client from that moment on.
 pub fn longest_gap(times: &[Instant], since: Instant, until: Instant) -> Duration {
     let first = times.partition_point(|time| *time <= since);
     let mut longest = Duration::ZERO;
     let mut last = since;
-    for acknowledged in times[first..].iter().copied().chain([until]) {
-        let time = acknowledged.min(until);
+    for time in times[first..].iter().copied().chain([until]) {
+        let time = time.min(until);
         longest = longest.max(time.saturating_duration_since(last));
         last = time;
     }

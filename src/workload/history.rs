@@ -5,14 +5,14 @@
 
 use std::collections::BTreeMap;
 
-/// A record that was sent. Within a key, numbers rise.
+/// A record that was sent. The records of one key have increasing numbers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SentRecord {
     /// Its key.
     pub key: String,
-    /// Its number, which no other record has.
+    /// Its unique number.
     pub number: u64,
-    /// The partition and offset of its acknowledgement, if it was acknowledged.
+    /// The partition and offset of its acknowledgment, if it was acknowledged.
     pub acknowledged: Option<(u32, i64)>,
 }
 
@@ -51,28 +51,32 @@ pub enum Violation {
 /// partition.
 pub fn check(history: &[SentRecord], stored: &[StoredRecord]) -> Vec<Violation> {
     let mut violations = Vec::new();
-    let sent: BTreeMap<u64, &SentRecord> = history.iter().map(|sent| (sent.number, sent)).collect();
-    let mut found: BTreeMap<u64, &StoredRecord> = BTreeMap::new();
-    let mut last: BTreeMap<&str, u64> = BTreeMap::new();
+    let sent_by_number: BTreeMap<u64, &SentRecord> = history
+        .iter()
+        .map(|record| (record.number, record))
+        .collect();
+    let mut stored_by_number: BTreeMap<u64, &StoredRecord> = BTreeMap::new();
+    let mut last_by_key: BTreeMap<&str, u64> = BTreeMap::new();
     for record in stored {
-        if !sent.contains_key(&record.number) {
+        if !sent_by_number.contains_key(&record.number) {
             violations.push(Violation::Invented(record.clone()));
         }
-        if found.insert(record.number, record).is_some() {
+        if stored_by_number.insert(record.number, record).is_some() {
             violations.push(Violation::Duplicate(record.clone()));
         }
-        let before = last.insert(&record.key, record.number);
-        if before.is_some_and(|number| number > record.number) {
+        let previous = last_by_key.insert(&record.key, record.number);
+        if previous.is_some_and(|number| number > record.number) {
             violations.push(Violation::OutOfOrder(record.clone()));
         }
     }
+
     for record in history {
-        let Some(place) = record.acknowledged else {
+        let Some(position) = record.acknowledged else {
             continue;
         };
-        match found.get(&record.number) {
+        match stored_by_number.get(&record.number) {
             None => violations.push(Violation::Lost(record.clone())),
-            Some(stored) if (stored.partition, stored.offset) != place => {
+            Some(stored) if (stored.partition, stored.offset) != position => {
                 violations.push(Violation::Moved(record.clone(), (*stored).clone()));
             }
             Some(_) => {}

@@ -29,7 +29,7 @@ pub struct Percentiles {
     pub p99_ms: Option<f64>,
     /// The 99.9th percentile.
     pub p999_ms: Option<f64>,
-    /// The longest.
+    /// The maximum.
     pub max_ms: Option<f64>,
 }
 
@@ -47,8 +47,8 @@ impl Latencies {
 
     /// Adds all latencies of another histogram.
     pub fn add(&mut self, other: &Self) {
-        let added = self.0.add(&other.0);
-        added.expect("both histograms have the same constant bounds");
+        let result = self.0.add(&other.0);
+        result.expect("both histograms have the same constant bounds");
     }
 
     /// The number of latencies.

@@ -1,8 +1,8 @@
 //! Generates load on a cluster, measures it, and checks the results.
 //!
-//! - [`Writer`] writes numbered records with keys and records which were acknowledged, and where.
-//!   [`check`] compares this history with the log and finds records that were lost, moved,
-//!   duplicated, invented or reordered.
+//! - [`Writer`] writes numbered records with keys, and remembers which were acknowledged and at which offsets.
+//!   [`check`] compares this history with the log and finds records that were lost, moved, duplicated, invented or
+//!   reordered.
 //! - [`produce`], [`consume`], [`end_to_end`], [`transactions`] and [`failover`] are benchmarks, with open or closed
 //!   loops, latency histograms and a warm-up that is not measured. Their [`Report`] shows when the
 //!   load generator itself could not keep up.

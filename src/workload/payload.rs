@@ -44,7 +44,7 @@ impl Stamp {
 pub(crate) struct Payload {
     pool: Arc<[u8]>,
     size: usize,
-    at: usize,
+    position: usize,
     stamp: Option<Stamp>,
     stamped: Vec<u8>,
 }
@@ -52,18 +52,19 @@ pub(crate) struct Payload {
 impl Payload {
     /// Generates values of `size` bytes, or [`STAMP_BYTES`] if that is more and there is a stamp.
     pub(crate) fn new(size: usize, stamp: Option<Stamp>) -> Self {
-        let needed = if stamp.is_some() {
+        let size = if stamp.is_some() {
             size.max(STAMP_BYTES)
         } else {
             size
         };
-        let mut pool = vec![0; POOL_BYTES + needed];
+        let mut pool = vec![0; POOL_BYTES + size];
         // The same bytes in every run, so that results can be compared.
         StdRng::seed_from_u64(7).fill_bytes(&mut pool);
+
         Self {
             pool: pool.into(),
-            size: needed,
-            at: 0,
+            size,
+            position: 0,
             stamp,
             stamped: Vec::new(),
         }
@@ -75,8 +76,9 @@ impl Payload {
 
     /// The value of the next record, whose intended send time is `at`.
     pub(crate) fn next(&mut self, at: Instant) -> &[u8] {
-        let value = &self.pool[self.at..self.at + self.size];
-        self.at = (self.at + self.size) % POOL_BYTES;
+        let value = &self.pool[self.position..self.position + self.size];
+        self.position = (self.position + self.size) % POOL_BYTES;
+
         match &self.stamp {
             None => value,
             Some(stamp) => {

@@ -1,9 +1,9 @@
-//! Steady small writes to the partitions of a topic, for people who watch a failover. They see each acknowledgement, and
-//! whether every record is in the log once.
+//! The write probe behind the console's failover page. It steadily writes small records to the partitions of a topic,
+//! records the time of each acknowledgment, and checks that every record is in the log exactly once.
 //!
-//! Bounds: [`MAX_FAULTS`] faults with the acknowledgements around them, and for each partition [`REMEMBERED`]
-//! acknowledgements and [`MAX_PENDING`] records that are not answered yet. The writes end by themselves when nobody has
-//! looked at them for [`FORGOTTEN`]. What they have shown stays.
+//! Memory is bounded: the probe keeps [`MAX_FAULTS`] faults with the acknowledgments around them, and for each
+//! partition [`MAX_ACK_TIMES`] acknowledgments and [`MAX_PENDING`] unanswered records. It stops writing when no report
+//! has been requested for [`IDLE_TIMEOUT_US`]. Its results remain available afterward.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -24,22 +24,23 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::history::{SentRecord, StoredRecord, Violation, check};
 
-/// Most partitions that are written to.
+/// The maximum number of partitions that are written to.
 const MAX_PARTITIONS: u32 = 12;
-/// Partitions of the topic, if it has to be created.
-const NEW_PARTITIONS: u32 = 6;
-/// Time between two records of a partition.
-const EVERY: Duration = Duration::from_millis(8);
-/// Records of a partition that may wait for their answer. Beyond that, none is sent.
+/// The number of partitions of the topic, if it has to be created.
+const DEFAULT_PARTITIONS: u32 = 6;
+/// The time between two records of a partition.
+const WRITE_INTERVAL: Duration = Duration::from_millis(8);
+/// The maximum number of unanswered records per partition. At the limit, writing to the partition pauses.
 const MAX_PENDING: usize = 4_000;
-/// Acknowledgements of a partition that are remembered: those of the last minute, if it does not pause.
-const REMEMBERED: usize = 7_500;
-/// Faults that are remembered.
+/// The number of acknowledgment times kept per partition, which covers one minute of uninterrupted writes.
+const MAX_ACK_TIMES: usize = 7_500;
+/// The maximum number of faults that are kept.
 const MAX_FAULTS: usize = 20;
 /// A fault is over when every partition has acknowledged a record this long after it, in µs.
-const SETTLED: u64 = 1_500_000;
-/// The writes end when nobody has looked at them for this long, in µs. A page moves to another node within 3 s.
-const FORGOTTEN: u64 = 15_000_000;
+const SETTLE_TIME_US: u64 = 1_500_000;
+/// Writing stops when no report has been requested for this long, in µs. A page whose node fails switches to another
+/// node within 3 s.
+const IDLE_TIMEOUT_US: u64 = 15_000_000;
 
 /// What happened to a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,11 +50,11 @@ pub enum Fault {
     Killed,
     /// Its process was frozen.
     Paused,
-    /// It went down, and nobody here knows why.
+    /// It went down for an unknown reason.
     Down,
 }
 
-/// A fault, and the acknowledgements around it.
+/// A fault, and the acknowledgments around it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProbedFault {
     /// When it happened, in µs since 1970.
@@ -62,15 +63,15 @@ pub struct ProbedFault {
     pub node: NodeId,
     /// What happened to it.
     pub fault: Fault,
-    /// The longest time without an acknowledgement in each partition since then, in µs.
+    /// The longest time without an acknowledgment in each partition since then, in µs.
     pub gaps: Vec<u64>,
     /// Whether all partitions acknowledge records again.
     pub is_over: bool,
-    /// The times of acknowledgements in each partition from 2 s before the fault to its end, in µs since 1970.
+    /// The times of acknowledgments in each partition from 2 s before the fault to its end, in µs since 1970.
     pub acknowledged: Vec<Vec<u64>>,
 }
 
-/// What the writes have shown so far.
+/// The results of a [`WriteProbe`] so far.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Default)]
 pub struct ProbeReport {
     /// The topic.
@@ -85,20 +86,20 @@ pub struct ProbeReport {
     pub lost: u64,
     /// Records that are in the log more than once.
     pub duplicates: u64,
-    /// The times of the acknowledgements in each partition in the last 10 s, in µs since 1970.
+    /// The times of the acknowledgments in each partition in the last 10 s, in µs since 1970.
     pub recent: Vec<Vec<u64>>,
-    /// The faults since the start, oldest first. Only the last one has its acknowledgements.
+    /// The faults since the start, oldest first. Only the last one has its acknowledgments.
     pub faults: Vec<ProbedFault>,
     /// Why records were refused, if some were.
     pub error: Option<String>,
-    /// Whether the writes have ended. Nothing here changes any more.
+    /// Whether writing has stopped, after which the report no longer changes.
     pub has_ended: bool,
 }
 
-/// The records of one partition, as far as their fate is not settled.
+/// The recent acknowledgments of one partition, and its records that have not been checked yet.
 #[derive(Debug, Default)]
 struct ProbedPartition {
-    /// Times of acknowledgements, oldest first.
+    /// Times of acknowledgments, oldest first.
     times: VecDeque<u64>,
     /// Answered records that are not compared yet.
     answered: VecDeque<SentRecord>,
@@ -117,12 +118,13 @@ struct ProbeState {
     lost: u64,
     duplicates: u64,
     error: Option<String>,
-    asked: u64,
-    /// When the writes ended.
+    /// When a report was last requested, in µs since 1970.
+    last_report: u64,
+    /// When writing stopped, in µs since 1970.
     ended: Option<u64>,
 }
 
-/// Writes and what they have shown. They end when this is dropped, or before.
+/// A running write probe and its results. Writing stops when this is dropped, if it has not stopped earlier.
 pub struct WriteProbe {
     topic: String,
     state: Arc<Mutex<ProbeState>>,
@@ -135,14 +137,15 @@ fn micros_now() -> u64 {
     u64::try_from(since.unwrap_or_default().as_micros()).unwrap_or(u64::MAX)
 }
 
-/// The longest pause between `from` and the last of `times`, or until `now` if that is longer.
+/// Returns the longest interval between `from` and `now` that contains none of `times`.
 fn longest_pause(times: &VecDeque<u64>, from: u64, now: u64) -> u64 {
     let first = times.partition_point(|time| *time <= from);
-    // Those before the oldest may be forgotten.
+    // If the buffer is full, older times may have been dropped, so start no earlier than the oldest one.
     let mut last = match times.front() {
-        Some(oldest) if times.len() == REMEMBERED => from.max(*oldest),
+        Some(oldest) if times.len() == MAX_ACK_TIMES => from.max(*oldest),
         _ => from,
     };
+
     let mut longest = 0;
     for time in times.range(first..).copied().chain([now]) {
         longest = longest.max(time.saturating_sub(last));
@@ -152,21 +155,30 @@ fn longest_pause(times: &VecDeque<u64>, from: u64, now: u64) -> u64 {
 }
 
 impl ProbedPartition {
-    /// Compares the records whose fate is known with what was read back. Records are answered and read in the order
-    /// of their numbers.
+    /// Checks the answered records that the reader has passed against the records it read. Returns the number of
+    /// acknowledged records checked, and the violations. This relies on records being answered and read in the order of
+    /// their numbers.
     fn compare(&mut self) -> (u64, Vec<Violation>) {
-        let known = self
+        let count = self
             .answered
-            .partition_point(|sent| sent.number <= self.read);
-        let sent: Vec<SentRecord> = self.answered.drain(..known).collect();
-        let Some(last) = sent.last().map(|record| record.number) else {
+            .partition_point(|record| record.number <= self.read);
+        let sent_records: Vec<SentRecord> = self.answered.drain(..count).collect();
+        let Some(last) = sent_records.last().map(|record| record.number) else {
             return (0, Vec::new());
         };
-        let read = std::mem::take(&mut self.stored);
-        let (stored, later) = read.into_iter().partition(|record| record.number <= last);
+
+        let stored_records = std::mem::take(&mut self.stored);
+        let (stored_records, later) = stored_records
+            .into_iter()
+            .partition(|record| record.number <= last);
         self.stored = later;
-        let acknowledged = sent.iter().filter(|record| record.acknowledged.is_some());
-        (acknowledged.count() as u64, check(&sent, &stored))
+        let acknowledged = sent_records
+            .iter()
+            .filter(|record| record.acknowledged.is_some());
+        (
+            acknowledged.count() as u64,
+            check(&sent_records, &stored_records),
+        )
     }
 }
 
@@ -174,39 +186,42 @@ impl ProbeState {
     fn on_answer(
         &mut self,
         partition: usize,
-        mut sent: SentRecord,
-        answer: Result<Acked, ClientError>,
+        mut record: SentRecord,
+        result: Result<Acked, ClientError>,
     ) {
-        let Some(probed) = self.partitions.get_mut(partition) else {
+        let Some(partition_state) = self.partitions.get_mut(partition) else {
             return;
         };
-        match answer {
+
+        match result {
             Ok(acked) => {
-                sent.acknowledged = acked.offset.map(|offset| (acked.partition.get(), offset));
+                record.acknowledged = acked.offset.map(|offset| (acked.partition.get(), offset));
                 self.acknowledged += 1;
-                if probed.times.len() == REMEMBERED {
-                    probed.times.pop_front();
+                if partition_state.times.len() == MAX_ACK_TIMES {
+                    partition_state.times.pop_front();
                 }
-                probed.times.push_back(micros_now());
+                partition_state.times.push_back(micros_now());
             }
             Err(error) => self.error = Some(error.to_string()),
         }
-        probed.answered.push_back(sent);
+        partition_state.answered.push_back(record);
     }
 
     fn on_read(&mut self, partition: usize, stored: Vec<StoredRecord>) {
-        let Some(probed) = self.partitions.get_mut(partition) else {
+        let Some(partition_state) = self.partitions.get_mut(partition) else {
             return;
         };
+
         let newest = stored.iter().map(|record| record.number).max();
-        probed.read = probed.read.max(newest.unwrap_or_default());
-        probed.stored.extend(stored);
-        let (checked, violations) = probed.compare();
-        self.checked += checked;
+        partition_state.read = partition_state.read.max(newest.unwrap_or_default());
+        partition_state.stored.extend(stored);
+
+        let (checked_count, violations) = partition_state.compare();
+        self.checked += checked_count;
         for violation in violations {
             match violation {
                 Violation::Lost(_) | Violation::Moved(..) => self.lost += 1,
-                // A copy that comes after its record was compared looks as if nobody had sent it.
+                // A duplicate that is read after the original has been checked looks like a record that was never sent.
                 Violation::Duplicate(_) | Violation::Invented(_) => self.duplicates += 1,
                 Violation::OutOfOrder(_) => {}
             }
@@ -218,15 +233,16 @@ impl ProbeState {
         writes.cancel();
     }
 
-    /// Notes how long the partitions have paused since the faults that are not over.
+    /// Updates the gaps and acknowledgments of the faults that are not over.
     fn follow_faults(&mut self, now: u64) {
         let partitions = &self.partitions;
         for fault in self.faults.iter_mut().filter(|fault| !fault.is_over) {
             let times = || partitions.iter().map(|partition| &partition.times);
-            let settled = fault.at + SETTLED;
-            fault.is_over = times().all(|each| each.back().is_some_and(|last| *last > settled));
-            for (gap, each) in fault.gaps.iter_mut().zip(times()) {
-                *gap = longest_pause(each, fault.at, now).max(*gap);
+            let settled_at = fault.at + SETTLE_TIME_US;
+            fault.is_over =
+                times().all(|ack_times| ack_times.back().is_some_and(|last| *last > settled_at));
+            for (gap, ack_times) in fault.gaps.iter_mut().zip(times()) {
+                *gap = longest_pause(ack_times, fault.at, now).max(*gap);
             }
             let around = |times: &VecDeque<u64>| {
                 let from = times.partition_point(|time| *time + 2_000_000 < fault.at);
@@ -238,41 +254,44 @@ impl ProbeState {
 }
 
 impl WriteProbe {
-    /// Starts to write to a topic: 125 records a second to each partition, at most 12 of them. Creates the topic if there
-    /// is none.
+    /// Starts writing 125 records per second to each of the topic's first 12 partitions. Creates the topic if it does
+    /// not exist.
     ///
     /// # Errors
     /// [`ClientError`] if the topic cannot be created, or its leaders do not answer.
     #[boxed]
     pub async fn start(client: &Client, topic: &str) -> Result<Self, ClientError> {
-        let created = client
-            .create_topic(topic, NEW_PARTITIONS, 0, BTreeMap::new())
+        let result = client
+            .create_topic(topic, DEFAULT_PARTITIONS, 0, BTreeMap::new())
             .await;
-        match created {
+        match result {
             Err(error) if error.code() != Some(ErrorCode::TopicAlreadyExists) => return Err(error),
             _ => {}
         }
+
         let count = client.topic(topic).await?.partitions.len();
         let partitions = u32::try_from(count).unwrap_or(u32::MAX).min(MAX_PARTITIONS);
-        let mut from = Vec::new();
+        let mut positions = Vec::new();
         for partition in (0..partitions).map(PartitionId::new) {
             let end = client.list_offset(topic, partition, Position::Latest(Latest {}));
             let offset = Offset::from_signed(end.await?.unwrap_or_default()).unwrap_or_default();
-            from.push(TopicPartitionOffset {
+            positions.push(TopicPartitionOffset {
                 topic: topic.to_owned(),
                 partition,
                 offset,
             });
         }
+
         let state = Arc::new(Mutex::new(ProbeState {
             partitions: (0..partitions)
                 .map(|_| ProbedPartition::default())
                 .collect(),
-            asked: micros_now(),
+            last_report: micros_now(),
             ..ProbeState::default()
         }));
         let stopped = CancellationToken::new();
-        // Others may write to the topic, too. Their records have other keys.
+
+        // Other clients may also write to the topic, so mark this probe's records with a random key.
         let key = format!("failover-{:08x}", rand::random::<u32>());
         let producer = client.producer(ProducerOptions {
             linger: Duration::ZERO,
@@ -286,14 +305,15 @@ impl WriteProbe {
                 key.clone(),
                 Arc::clone(&state),
             );
-            let until = stopped.clone();
-            tokio::spawn(async move { until.run_until_cancelled(writes).await });
+            let stop = stopped.clone();
+            tokio::spawn(async move { stop.run_until_cancelled(writes).await });
         }
-        let reads = read(client.clone(), from, key, Arc::clone(&state));
-        let until = stopped.clone();
-        tokio::spawn(async move { until.run_until_cancelled(reads).await });
-        let forgotten = end_when_forgotten(Arc::clone(&state), stopped.clone());
-        tokio::spawn(forgotten);
+
+        let reads = read(client.clone(), positions, key, Arc::clone(&state));
+        let stop = stopped.clone();
+        tokio::spawn(async move { stop.run_until_cancelled(reads).await });
+        tokio::spawn(end_when_idle(Arc::clone(&state), stopped.clone()));
+
         Ok(Self {
             topic: topic.to_owned(),
             state,
@@ -302,24 +322,24 @@ impl WriteProbe {
         })
     }
 
-    /// Ends the writes. What they have shown stays.
+    /// Stops writing. The results remain available.
     pub fn stop(&self) {
         self.state.lock().end(&self.stopped);
     }
 
-    /// Notes that something happens to a node now.
+    /// Records a fault that is happening to a node now.
     pub fn add_fault(&self, node: NodeId, fault: Fault) {
         self.add_fault_at(micros_now(), node, fault);
     }
 
-    /// Notes that something happened to a node, which was noticed at `noticed`, in µs since 1970. It happened when the
-    /// partitions fell silent. It is left out if the writes around it are forgotten.
+    /// Records a fault that was detected at `noticed`, in µs since 1970. The fault is dated to when the first partition
+    /// fell silent before that. It is ignored if no acknowledgment from before then is still kept.
     pub fn add_noticed_fault(&self, noticed: u64, node: NodeId, fault: Fault) {
         let silent_since = {
             let state = self.state.lock();
             let last = state.partitions.iter().filter_map(|partition| {
-                let at = partition.times.partition_point(|time| *time <= noticed);
-                partition.times.get(at.checked_sub(1)?).copied()
+                let index = partition.times.partition_point(|time| *time <= noticed);
+                partition.times.get(index.checked_sub(1)?).copied()
             });
             last.min()
         };
@@ -333,6 +353,7 @@ impl WriteProbe {
         if state.ended.is_some() {
             return;
         }
+
         if state.faults.len() == MAX_FAULTS {
             state.faults.pop_front();
         }
@@ -347,18 +368,20 @@ impl WriteProbe {
         });
     }
 
-    /// What the writes have shown so far.
+    /// Returns the results so far, and resets the idle timeout.
     pub fn report(&self) -> ProbeReport {
         let mut state = self.state.lock();
-        state.asked = micros_now();
-        let now = state.ended.unwrap_or(state.asked);
+        state.last_report = micros_now();
+        let now = state.ended.unwrap_or(state.last_report);
         state.follow_faults(now);
+
         let recent = |partition: &ProbedPartition| {
             let from = partition
                 .times
                 .partition_point(|time| *time + 10_000_000 < now);
             partition.times.range(from..).copied().collect()
         };
+
         let mut faults: Vec<ProbedFault> = state.faults.iter().cloned().collect();
         if let Some((_, earlier)) = faults.split_last_mut() {
             earlier
@@ -380,14 +403,14 @@ impl WriteProbe {
     }
 }
 
-async fn end_when_forgotten(state: Arc<Mutex<ProbeState>>, stopped: CancellationToken) {
-    let mut again = interval(Duration::from_secs(1));
+async fn end_when_idle(state: Arc<Mutex<ProbeState>>, stopped: CancellationToken) {
+    let mut ticker = interval(Duration::from_secs(1));
     while !stopped.is_cancelled() {
-        again.tick().await;
+        ticker.tick().await;
         let now = micros_now();
         let mut probe = state.lock();
         probe.follow_faults(now);
-        if probe.asked + FORGOTTEN < now {
+        if probe.last_report + IDLE_TIMEOUT_US < now {
             probe.end(&stopped);
         }
     }
@@ -403,19 +426,20 @@ async fn write(
 ) {
     let (sender, mut pending) = mpsc::channel::<(SentRecord, Delivery)>(MAX_PENDING);
     let index = partition.get() as usize;
-    let answers = async {
-        while let Some((sent, delivery)) = pending.recv().await {
-            let answer = delivery.wait().await;
-            state.lock().on_answer(index, sent, answer);
+    let deliveries = async {
+        while let Some((record, delivery)) = pending.recv().await {
+            let result = delivery.wait().await;
+            state.lock().on_answer(index, record, result);
         }
     };
+
     let writes = async {
-        let mut ticks = interval(EVERY);
+        let mut ticks = interval(WRITE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         for number in 1.. {
             ticks.tick().await;
-            // While the partition does not answer, the channel fills up, and this waits.
-            let Ok(place) = sender.reserve().await else {
+            // This blocks when the channel is full because the partition is not responding.
+            let Ok(permit) = sender.reserve().await else {
                 return;
             };
             let value = number.to_string();
@@ -426,7 +450,7 @@ async fn write(
                 ..ProducerRecord::default()
             };
             match producer.send(&topic, record).await {
-                Ok(delivery) => place.send((
+                Ok(delivery) => permit.send((
                     SentRecord {
                         key: key.clone(),
                         number,
@@ -441,40 +465,44 @@ async fn write(
             }
         }
     };
-    tokio::join!(answers, writes);
+
+    tokio::join!(deliveries, writes);
 }
 
 /// Reads the records back.
 async fn read(
     client: Client,
-    from: Vec<TopicPartitionOffset>,
+    positions: Vec<TopicPartitionOffset>,
     key: String,
     state: Arc<Mutex<ProbeState>>,
 ) {
-    let mut consumer = client.consumer(from, ConsumerOptions::default());
-    while let Some(polled) = consumer.poll().await {
-        let read = match polled {
-            Ok(read) => read,
+    let mut consumer = client.consumer(positions, ConsumerOptions::default());
+    while let Some(result) = consumer.poll().await {
+        let batch = match result {
+            Ok(batch) => batch,
             Err(error) => {
                 state.lock().error = Some(format!("cannot read the records back: {error}"));
                 return;
             }
         };
-        let own = read
+
+        let own_records = batch
             .records
             .iter()
             .filter(|record| record.key.as_deref() == Some(key.as_bytes()));
-        let decoded = own.filter_map(|record| {
+        let records = own_records.filter_map(|record| {
             let number = std::str::from_utf8(record.value.as_deref()?).ok()?;
             Some(StoredRecord {
-                partition: read.partition.get(),
+                partition: batch.partition.get(),
                 offset: record.offset.to_signed(),
                 key: key.clone(),
                 number: number.parse().ok()?,
             })
         });
-        let stored = decoded.collect();
-        state.lock().on_read(read.partition.get() as usize, stored);
+        let stored_records = records.collect();
+        state
+            .lock()
+            .on_read(batch.partition.get() as usize, stored_records);
     }
 }
 

@@ -79,15 +79,15 @@ fn lost_and_repeated_records_are_counted() {
 async fn writes_end_when_nobody_looks_at_them() {
     let ended = async |last_looked_at| {
         let state = ProbeState {
-            asked: last_looked_at,
+            last_report: last_looked_at,
             ..ProbeState::default()
         };
         let stopped = CancellationToken::new();
-        let watching = end_when_forgotten(Arc::new(Mutex::new(state)), stopped.clone());
+        let watching = end_when_idle(Arc::new(Mutex::new(state)), stopped.clone());
         let _running = tokio::time::timeout(Duration::from_millis(100), watching).await;
         stopped.is_cancelled()
     };
-    assert!(ended(micros_now() - FORGOTTEN - 1).await);
+    assert!(ended(micros_now() - IDLE_TIMEOUT_US - 1).await);
     assert!(!ended(micros_now()).await);
 }
 
@@ -133,8 +133,8 @@ fn a_partition_that_goes_on_while_another_waits_has_a_short_pause() {
     let went_on = killed + SECOND / 2;
     state.partitions[0].times.push_back(went_on);
     state.follow_faults(went_on);
-    // Two minutes later, that acknowledgement is forgotten.
-    let later = (0..REMEMBERED as u64).map(|number| went_on + 60 * SECOND + number * 8_000);
+    // Two minutes later, that acknowledgment is forgotten.
+    let later = (0..MAX_ACK_TIMES as u64).map(|number| went_on + 60 * SECOND + number * 8_000);
     state.partitions[0].times = later.collect();
     let now = went_on + 120 * SECOND;
     state.follow_faults(now);

@@ -26,16 +26,16 @@ pub struct ProduceOptions {
     pub plan: Plan,
     /// The size of a record's value; there are no keys.
     pub record_bytes: usize,
-    /// The most unacknowledged records per producer.
+    /// The maximum number of unacknowledged records per producer.
     pub max_in_flight: usize,
     /// Options of the producers. With `one_per_request`, only acks, compression and request
     /// timeout apply.
     pub producer: ProducerOptions,
-    /// Sends each record as a request of its own, on one stream per producer.
+    /// Whether each record is sent in its own request, on one stream per producer.
     pub one_per_request: bool,
 }
 
-/// Writes with one producer per client, and reports.
+/// Writes with one producer per client, and returns a report.
 ///
 /// # Errors
 /// [`LoadFailed`] if the load could not start or a task panicked. Records that fail are counted.
@@ -51,6 +51,7 @@ pub async fn produce(
         let sinks = batch_sinks(clients, options, partitions);
         return run(sinks, options, processes, monitor).await;
     }
+
     let requests = RequestOptions {
         acks: options.producer.acks,
         compression: options.producer.compression,
@@ -59,8 +60,8 @@ pub async fn produce(
     let mut sinks = Vec::new();
     for (index, client) in clients.iter().enumerate() {
         let mut sink = RequestSink::new(client, requests, &options.topic, partitions, index);
-        let opened = sink.open().await;
-        opened.map_err(LoadFailed::client("cannot open a stream"))?;
+        let result = sink.open().await;
+        result.map_err(LoadFailed::client("cannot open a stream"))?;
         sinks.push(sink);
     }
     run(sinks, options, processes, monitor).await
@@ -80,7 +81,7 @@ pub(crate) async fn run<S: Sink>(
     Ok(report(tally, &stats, &schedule, payload.size(), meter, monitor).await)
 }
 
-/// Makes one producer per client, each starting at another partition.
+/// Creates one producer per client, each starting at a different partition.
 pub(crate) fn batch_sinks(
     clients: &[Client],
     options: &ProduceOptions,
@@ -102,12 +103,12 @@ pub(crate) fn batch_sinks(
         .collect()
 }
 
-/// The topic's partition count. After this call, every client knows the leaders.
+/// Returns the topic's partition count. As a side effect, every client learns the leaders.
 pub(crate) async fn partitions_of(clients: &[Client], topic: &str) -> Result<u32, LoadFailed> {
     let mut partitions = 0;
     for client in clients {
-        let answer = client.topic(topic).await;
-        let info = answer.map_err(LoadFailed::client("cannot look up the topic"))?;
+        let response = client.topic(topic).await;
+        let info = response.map_err(LoadFailed::client("cannot look up the topic"))?;
         partitions = u32::try_from(info.partitions.len()).unwrap_or(u32::MAX);
     }
     Ok(partitions)
@@ -118,8 +119,8 @@ pub(crate) async fn find_processes(clients: &[Client]) -> Result<Processes, Load
     let Some(client) = clients.first() else {
         return Ok(Processes::default());
     };
-    let answer = client.refresh().await;
-    let metadata = answer.map_err(LoadFailed::client("the cluster is not responding"))?;
+    let response = client.refresh().await;
+    let metadata = response.map_err(LoadFailed::client("the cluster is not responding"))?;
     let nodes: Vec<_> = metadata.brokers.values().cloned().collect();
     Ok(tokio::task::spawn_blocking(move || Processes::find(&nodes)).await?)
 }
@@ -132,10 +133,10 @@ pub(crate) struct CpuMeter {
 
 impl CpuMeter {
     pub(crate) fn start(processes: Processes, from: Instant) -> Self {
-        let measured = processes.clone();
+        let task_processes = processes.clone();
         let before = tokio::spawn(async move {
             sleep_until(from.into()).await;
-            measured.cpu()
+            task_processes.cpu()
         });
         Self { processes, before }
     }
@@ -153,7 +154,7 @@ impl CpuMeter {
     }
 }
 
-/// Makes the report of a load that wrote records.
+/// Builds the report of a load that wrote records.
 pub(crate) async fn report(
     tally: Tally,
     stats: &SendStats,
@@ -163,9 +164,10 @@ pub(crate) async fn report(
     monitor: &Monitor,
 ) -> Report {
     let (cpu_seconds, nodes_cpu_seconds) = meter.finish().await;
-    let took = tally.last.map_or(Duration::ZERO, |last| {
+    let elapsed = tally.last.map_or(Duration::ZERO, |last| {
         last.saturating_duration_since(schedule.measure_from())
     });
+
     let mut report = Report {
         records: tally.acknowledged,
         warm_up_records: tally.warm_up,
@@ -179,6 +181,6 @@ pub(crate) async fn report(
         nodes_cpu_seconds,
         ..Report::default()
     };
-    report.set_rates(tally.acknowledged * record_bytes as u64, took);
+    report.set_rates(tally.acknowledged * record_bytes as u64, elapsed);
     report
 }

@@ -29,7 +29,7 @@ pub enum ReadFailed {
     },
 }
 
-/// Reads a topic from its beginning to its present high watermarks, each partition in offset order.
+/// Reads a topic from its beginning to its current high watermarks, each partition in offset order.
 ///
 /// # Errors
 /// [`ReadFailed`]; the records read so far are dropped.
@@ -49,9 +49,9 @@ pub async fn read_from(
     topic: &str,
     starts: &BTreeMap<u32, i64>,
 ) -> Result<Vec<StoredRecord>, ReadFailed> {
-    let described = client.describe_topic(topic).await?;
-    let mut stored = Vec::new();
-    for partition in described.partitions {
+    let description = client.describe_topic(topic).await?;
+    let mut stored_records = Vec::new();
+    for partition in description.partitions {
         let id = PartitionId::new(partition.partition.unsigned_abs());
         let unexpected = |offset, why| ReadFailed::Unexpected {
             topic: topic.to_owned(),
@@ -59,18 +59,21 @@ pub async fn read_from(
             offset,
             why,
         };
-        // This look-up is retried if the leader has just changed.
+
+        // Unlike the high watermark in the description, this lookup is retried if the leader has just changed.
         let latest = Position::Latest(Latest {});
-        let found = client.list_offset(topic, id, latest).await?;
-        let end = found.ok_or_else(|| unexpected(-1, "the leader has no high watermark yet"))?;
+        let end = client.list_offset(topic, id, latest).await?;
+        let end = end.ok_or_else(|| unexpected(-1, "the leader has no high watermark yet"))?;
+
         let mut next = starts.get(&id.get()).copied().unwrap_or(0);
         let offset = Offset::from_signed(next);
-        let assigned = vec![TopicPartitionOffset {
+        let positions = vec![TopicPartitionOffset {
             topic: topic.to_owned(),
             partition: id,
             offset: offset.map_err(|_| unexpected(next, "not an offset"))?,
         }];
-        let mut consumer = client.consumer(assigned, ConsumerOptions::default());
+        let mut consumer = client.consumer(positions, ConsumerOptions::default());
+
         while next < end {
             let consumed = match consumer.poll().await {
                 Some(consumed) => consumed?,
@@ -82,11 +85,11 @@ pub async fn read_from(
                 let text = |field: Option<&[u8]>| {
                     field.and_then(|bytes| String::from_utf8(bytes.to_vec()).ok())
                 };
-                let parsed = text(record.value.as_deref()).and_then(|value| value.parse().ok());
-                let (Some(key), Some(number)) = (text(record.key.as_deref()), parsed) else {
+                let number = text(record.value.as_deref()).and_then(|value| value.parse().ok());
+                let (Some(key), Some(number)) = (text(record.key.as_deref()), number) else {
                     return Err(unexpected(offset, "not a numbered record"));
                 };
-                stored.push(StoredRecord {
+                stored_records.push(StoredRecord {
                     partition: id.get(),
                     offset,
                     key,
@@ -95,5 +98,5 @@ pub async fn read_from(
             }
         }
     }
-    Ok(stored)
+    Ok(stored_records)
 }

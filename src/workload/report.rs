@@ -1,4 +1,4 @@
-//! The results of a load, and the errors that keep one from running.
+//! The results of a load, and the errors that prevent a load from running.
 
 use std::time::Duration;
 
@@ -47,7 +47,7 @@ pub struct Report {
     pub nodes_cpu_seconds: Option<f64>,
     /// The same for each 10^9 bytes of records.
     pub nodes_cpu_seconds_per_gb: Option<f64>,
-    /// For transactions with a reader: the time from the answer to a commit until the reader has its records.
+    /// For transactions with a reader: the time from the commit response until the reader receives the records.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub readable: Option<Percentiles>,
     /// Additional results of a failover load.
@@ -55,10 +55,10 @@ pub struct Report {
     pub failover: Option<FailoverReport>,
 }
 
-/// Results of a failover load beside its latencies.
+/// The results of a failover load, in addition to its latencies.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct FailoverReport {
-    /// The longest time without an acknowledgement in any partition: one entry per kill, or,
+    /// The longest time without an acknowledgment in any partition: one entry per kill, or,
     /// without kills, one per event that changed leaders.
     pub gaps_ms: Vec<f64>,
     /// The same gaps with their causes.
@@ -70,13 +70,13 @@ pub struct FailoverReport {
     /// The number of errors found in the log: acknowledged records that are lost or moved, and
     /// records that are duplicated, invented or out of order.
     pub violations: u64,
-    /// Some of them in full.
+    /// The first few violations in full.
     pub violations_seen: Vec<String>,
     /// The number of acknowledged records that were checked.
     pub checked: u64,
 }
 
-/// A gap in the acknowledgements.
+/// A gap in the acknowledgments.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Gap {
     /// Its length.
@@ -109,7 +109,7 @@ pub enum LoadFailed {
         what: &'static str,
         /// How long the load waited for it.
         seconds: u64,
-        /// What was seen last.
+        /// The last state that was observed.
         why: String,
     },
     /// A node could not be killed or started.
@@ -146,9 +146,9 @@ pub(crate) fn millis(duration: Duration) -> f64 {
 
 impl Report {
     /// Computes the rates. `bytes` are those of the measured records.
-    pub(crate) fn set_rates(&mut self, bytes: u64, took: Duration) {
-        self.seconds = took.as_secs_f64();
-        if took > Duration::ZERO {
+    pub(crate) fn set_rates(&mut self, bytes: u64, elapsed: Duration) {
+        self.seconds = elapsed.as_secs_f64();
+        if elapsed > Duration::ZERO {
             self.records_per_second = self.records as f64 / self.seconds;
             self.mb_per_second = bytes as f64 / 1e6 / self.seconds;
         }

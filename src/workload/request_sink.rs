@@ -1,4 +1,4 @@
-//! Sends each record as a request of its own, pipelined over one `ProduceStream` on one connection.
+//! Sends each record in its own request, pipelined over one `ProduceStream` on one connection.
 //!
 //! The stream goes to one node, and records go in turn to the partitions that this node leads, so
 //! that nothing is forwarded. If the stream breaks, its pending records fail: sending them again
@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use quorate_client::{Client, ClientError};
 use quorate_proto::v1;
 use quorate_proto::v1::produce_request::Payload;
-use quorate_proto::v1::produce_stream_response::Result as Answer;
+use quorate_proto::v1::produce_stream_response::Result as StreamResult;
 use quorate_proto::v1::producer_client::ProducerClient;
 use quorate_record::{BatchBuilder, Compression};
 use quorate_types::{Acks, Endpoint, PartitionId, Timestamp};
@@ -24,9 +24,9 @@ use tonic::Streaming;
 
 use crate::drive::{PendingDelivery, Sink};
 
-/// How many requests may wait for the connection.
+/// The maximum number of requests that are queued for the connection.
 const QUEUE_REQUESTS: usize = 1_024;
-/// How long opening a stream may take.
+/// The maximum time to open a stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause after a failed attempt.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -39,7 +39,7 @@ pub(crate) struct RequestOptions {
     pub(crate) timeout: Duration,
 }
 
-/// Requests without an answer; `None` once the stream has broken.
+/// The requests that await a response, by request ID. It is `None` once the stream has broken.
 type PendingRequests = Arc<Mutex<Option<HashMap<u64, oneshot::Sender<Result<(), String>>>>>>;
 
 struct Stream {
@@ -68,8 +68,7 @@ pub(crate) struct RequestSink {
 }
 
 impl RequestSink {
-    /// Makes a sink whose stream goes to the leader of `first_partition`, or of the next one that
-    /// has a leader.
+    /// Creates a sink whose stream goes to the leader of `first_partition`, or of the next partition that has a leader.
     pub(crate) fn new(
         client: &Client,
         options: RequestOptions,
@@ -95,20 +94,21 @@ impl RequestSink {
     pub(crate) async fn open(&mut self) -> Result<(), ClientError> {
         let metadata = self.client.refresh().await?;
         let leader = |partition| metadata.leader(&self.topic, PartitionId::new(partition));
-        let at = |offset| (self.first_partition + offset) % self.partitions;
-        let found = (0..self.partitions).find_map(|offset| leader(at(offset)));
-        let none = || ClientError::Connection("no partition has a leader".into());
-        let (node, _) = found.ok_or_else(none)?;
+        let partition_at = |offset| (self.first_partition + offset) % self.partitions;
+        let first_leader = (0..self.partitions).find_map(|offset| leader(partition_at(offset)));
+        let no_leader = || ClientError::Connection("no partition has a leader".into());
+        let (node, _) = first_leader.ok_or_else(no_leader)?;
         let led_partitions = (0..self.partitions)
-            .filter(|partition| leader(*partition).is_some_and(|(at, _)| at == node))
+            .filter(|partition| leader(*partition).is_some_and(|(address, _)| address == node))
             .collect();
-        let opened = timeout(OPEN_TIMEOUT, connect(&self.client, &node)).await;
-        let (outgoing, answers) = opened
+
+        let connection = timeout(OPEN_TIMEOUT, connect(&self.client, &node)).await;
+        let (outgoing, responses) = connection
             .map_err(|_| ClientError::Connection(format!("{node}: no response in time")))??;
         let pending = PendingRequests::new(Mutex::new(Some(HashMap::new())));
         self.stream = Some(Stream {
             outgoing,
-            reader: tokio::spawn(receive_answers(answers, Arc::clone(&pending))),
+            reader: tokio::spawn(receive_responses(responses, Arc::clone(&pending))),
             pending,
             led_partitions,
         });
@@ -158,6 +158,7 @@ impl Sink for RequestSink {
             request_id,
             request: Some(self.request(partition, value)),
         };
+
         if self.stream.is_none()
             && let Err(error) = self.open().await
         {
@@ -168,6 +169,7 @@ impl Sink for RequestSink {
         let Some(stream) = &self.stream else {
             return Err(broken());
         };
+
         let (sender, delivery) = oneshot::channel();
         let is_pending = match stream.pending.lock().as_mut() {
             Some(pending) => pending.insert(request_id, sender).is_none(),
@@ -195,37 +197,38 @@ type ProduceStream = (
     Streaming<v1::ProduceStreamResponse>,
 );
 
-/// Opens a connection of its own, not the client's, because each sink stands for a separate
-/// program.
+/// Opens a dedicated connection instead of using the client's, because each sink simulates a separate application.
 async fn connect(client: &Client, node: &Endpoint) -> Result<ProduceStream, ClientError> {
     let channel = client.connect(node, OPEN_TIMEOUT).await?;
     let (outgoing, requests) = mpsc::channel(QUEUE_REQUESTS);
-    let answers = ProducerClient::new(channel)
+    let responses = ProducerClient::new(channel)
         .produce_stream(ReceiverStream::new(requests))
         .await?
         .into_inner();
-    Ok((outgoing, answers))
+    Ok((outgoing, responses))
 }
 
-async fn receive_answers(
-    mut answers: Streaming<v1::ProduceStreamResponse>,
+async fn receive_responses(
+    mut responses: Streaming<v1::ProduceStreamResponse>,
     pending: PendingRequests,
 ) {
-    while let Ok(Some(answer)) = answers.message().await {
-        let result = match answer.result {
-            Some(Answer::Response(_)) => Ok(()),
-            Some(Answer::Error(error)) => Err(format!("{}: {}", error.reason, error.message)),
+    while let Ok(Some(response)) = responses.message().await {
+        let result = match response.result {
+            Some(StreamResult::Response(_)) => Ok(()),
+            Some(StreamResult::Error(error)) => Err(format!("{}: {}", error.reason, error.message)),
             None => Err("the response is empty".to_owned()),
         };
-        let known = pending
+
+        let delivery = pending
             .lock()
             .as_mut()
-            .and_then(|deliveries| deliveries.remove(&answer.request_id));
-        if let Some(delivery) = known {
-            // The load may have ended.
-            let _ended = delivery.send(result);
+            .and_then(|deliveries| deliveries.remove(&response.request_id));
+        if let Some(delivery) = delivery {
+            // The receiver is gone if the load has ended.
+            let _ = delivery.send(result);
         }
     }
+
     // Dropping the senders tells all pending records that the stream broke.
     drop(pending.lock().take());
 }

@@ -1,7 +1,7 @@
 //! When each record is sent, and which ones are measured.
 //!
-//! Open loop: with a rate, record n is scheduled for n / rate, whatever happens to the records
-//! before it. Closed loop: without a rate, the next record is sent as soon as there is space.
+//! Open loop: with a rate, record n is scheduled for n / rate, regardless of what happens to earlier records. Closed
+//! loop: without a rate, the next record is sent as soon as there is space.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 /// How long a load runs, and how fast.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Plan {
-    /// Records of this first part are not measured.
+    /// The length of the warm-up, whose records are not measured.
     pub warm_up: Duration,
     /// The length of the measured part.
     pub duration: Duration,
@@ -70,14 +70,15 @@ impl ProducerSchedule {
         }
     }
 
-    /// When the next record has to be sent; `None` after the last one. In an open loop the time may
-    /// be in the past, in a closed loop it is now.
+    /// Returns the intended send time of the next record, or `None` after the last one. In an open loop, the time may
+    /// be in the past. In a closed loop, it is `now`.
     pub(crate) fn next(&mut self, now: Instant) -> Option<Instant> {
         let Schedule {
             begin,
             plan,
             measured_records,
         } = &*self.schedule;
+
         let Some(rate) = plan.rate else {
             if now >= self.schedule.until() {
                 return None;
@@ -90,14 +91,17 @@ impl ProducerSchedule {
             }
             return Some(now);
         };
-        let at = *begin + Duration::from_secs_f64(self.next as f64 / rate);
-        let before = (plan.warm_up.as_secs_f64() * rate).ceil() as u64;
-        let last = plan.records.map(|records| before.saturating_add(records));
-        if at >= self.schedule.until() || last.is_some_and(|end| self.next >= end) {
+
+        let send_time = *begin + Duration::from_secs_f64(self.next as f64 / rate);
+        let warm_up_records = (plan.warm_up.as_secs_f64() * rate).ceil() as u64;
+        let end = plan
+            .records
+            .map(|records| warm_up_records.saturating_add(records));
+        if send_time >= self.schedule.until() || end.is_some_and(|end| self.next >= end) {
             return None;
         }
         self.next += self.step;
-        Some(at)
+        Some(send_time)
     }
 }
 

@@ -1,4 +1,5 @@
-//! The load of `bench transactions`. Each transaction is one call, which writes to several partitions and commits an offset.
+//! The load of `bench transactions`. Each transaction is one call, which writes to several partitions and
+//! commits an offset.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,10 +19,11 @@ use crate::monitor::Monitor;
 use crate::produce_load::{ProduceOptions, find_processes, partitions_of, run};
 use crate::report::{LoadFailed, Report};
 
-/// The most records whose commit or arrival is waited for. Further ones are not measured.
+/// The maximum number of records that have been either committed or read, but not both. Further records are not
+/// measured.
 const MAX_PENDING: usize = 1_000_000;
 
-/// Measures the time from the answer to a commit until a committed reader has its records.
+/// Measures the time from the commit response until a read-committed consumer receives the records.
 #[derive(Default)]
 struct ReadDelays {
     /// By the record's number: when it was committed or read, whichever came first.
@@ -30,9 +32,11 @@ struct ReadDelays {
 }
 
 impl ReadDelays {
+    /// Records that a record was committed or read. If it was read before the commit response arrived, the delay is
+    /// zero.
     fn note(&mut self, number: u64, was_read: bool) {
         match self.pending.remove(&number) {
-            Some(committed) if was_read => self.latencies.record(committed.elapsed()),
+            Some(commit_time) if was_read => self.latencies.record(commit_time.elapsed()),
             Some(_) => self.latencies.record(Default::default()),
             None if self.pending.len() < MAX_PENDING => {
                 self.pending.extend([(number, Instant::now())])
@@ -46,7 +50,7 @@ struct TransactionSink {
     client: Client,
     topic: String,
     partitions: u32,
-    /// The partitions of each transaction.
+    /// The number of records in each transaction, each written to a different partition.
     writes: u32,
     in_flight: usize,
     /// The number of the next record, which is its key.
@@ -63,7 +67,7 @@ impl PendingDelivery for JoinHandle<Result<(), ClientError>> {
 impl Sink for TransactionSink {
     type Delivery = JoinHandle<Result<(), ClientError>>;
 
-    // Transactions end in any order, so each one in flight has a queue of its own.
+    // Transactions complete in any order, so each one in flight gets its own delivery queue.
     fn next_partition(&mut self) -> usize {
         (self.next / u64::from(self.writes)) as usize % self.in_flight
     }
@@ -75,15 +79,12 @@ impl Sink for TransactionSink {
     async fn send(&mut self, _queue: usize, value: &[u8]) -> Result<Self::Delivery, ClientError> {
         let numbers = self.next..self.next + u64::from(self.writes);
         self.next = numbers.end;
+
         let partition_of = |number| (number % u64::from(self.partitions)) as i32;
         let writes = numbers.clone().map(|number| {
-            let (key, content) = (
-                Bytes::copy_from_slice(&number.to_be_bytes()),
-                Bytes::copy_from_slice(value),
-            );
             let records = vec![v1::Record {
-                key: Some(key),
-                value: Some(content),
+                key: Some(Bytes::copy_from_slice(&number.to_be_bytes())),
+                value: Some(Bytes::copy_from_slice(value)),
                 ..v1::Record::default()
             }];
             v1::ProduceRequest {
@@ -95,6 +96,7 @@ impl Sink for TransactionSink {
                 ..v1::ProduceRequest::default()
             }
         });
+
         let offset = v1::OffsetToCommit {
             topic: self.topic.clone(),
             partition: partition_of(numbers.start),
@@ -110,35 +112,38 @@ impl Sink for TransactionSink {
             }),
             ..v1::ProduceTransactionRequest::default()
         };
-        let (client, delays) = (self.client.clone(), self.delays.clone());
+
+        let client = self.client.clone();
+        let delays = self.delays.clone();
         Ok(tokio::spawn(async move {
             client.produce_transaction(&request).await?;
-            if let Some(mut measured) = delays.as_ref().map(|shared| shared.lock()) {
-                numbers.for_each(|number| measured.note(number, false));
+            if let Some(mut delays) = delays.as_ref().map(|delays| delays.lock()) {
+                numbers.for_each(|number| delays.note(number, false));
             }
             Ok(())
         }))
     }
 }
 
-/// The group whose offsets the load commits. Its name is that of the load's own topics, so that the same rights suffice.
+/// Returns the group whose offsets the load commits. It has the same prefix as the load's temporary topics, so that the
+/// same ACL prefix covers both.
 fn group_of(topic: &str) -> String {
     format!("bench-{}", topic.trim_start_matches("bench-"))
 }
 
-async fn note_arrivals(mut consumer: Consumer, delays: Arc<Mutex<ReadDelays>>) {
-    while let Some(Ok(read)) = consumer.poll().await {
-        let keys = read
+async fn record_arrivals(mut consumer: Consumer, delays: Arc<Mutex<ReadDelays>>) {
+    while let Some(Ok(batch)) = consumer.poll().await {
+        let keys = batch
             .records
             .iter()
             .filter_map(|record| record.key.as_deref()?.first_chunk());
-        let mut measured = delays.lock();
-        keys.for_each(|key| measured.note(u64::from_be_bytes(*key), true));
+        let mut delays = delays.lock();
+        keys.for_each(|key| delays.note(u64::from_be_bytes(*key), true));
     }
 }
 
-/// Makes transactions of `writes` records each, and reports: a record of the report is a transaction. With a `reader`, it
-/// also measures how soon committed records can be read.
+/// Runs transactions of `writes` records each, and returns a report that counts transactions instead of records. With a
+/// `reader`, it also measures how soon committed records can be read.
 ///
 /// # Errors
 /// [`LoadFailed`] if the load could not start or a task panicked. Transactions that fail are counted.
@@ -152,16 +157,19 @@ pub async fn transactions(
 ) -> Result<Report, LoadFailed> {
     let clients = std::slice::from_ref(client);
     let partitions = partitions_of(clients, &options.topic).await?;
-    let (delays, mut readers) = (reader.map(|_| Arc::default()), JoinSet::new());
-    if let Some((reading, measured)) = reader.zip(delays.clone()) {
-        let from = assignments(clients, &options.topic, partitions)
+
+    let delays = reader.map(|_| Arc::default());
+    let mut readers = JoinSet::new();
+    if let Some((reader, delays)) = reader.zip(delays.clone()) {
+        let positions = assignments(clients, &options.topic, partitions)
             .await?
             .remove(0);
-        readers.spawn(note_arrivals(
-            reading.consumer(from, ConsumerOptions::default()),
-            measured,
+        readers.spawn(record_arrivals(
+            reader.consumer(positions, ConsumerOptions::default()),
+            delays,
         ));
     }
+
     let sink = TransactionSink {
         client: client.clone(),
         topic: options.topic.clone(),
@@ -172,7 +180,8 @@ pub async fn transactions(
         delays: delays.clone(),
     };
     let mut report = run(vec![sink], options, find_processes(clients).await?, monitor).await?;
-    report.readable = delays.map(|measured| measured.lock().latencies.percentiles());
+    report.readable = delays.map(|delays| delays.lock().latencies.percentiles());
+
     // If this fails, the group expires like any other.
     let _ = client.delete_group(&group_of(&options.topic)).await;
     Ok(report)

@@ -1,6 +1,6 @@
-//! Writes numbered records with keys and `acks=all`, and remembers which were acknowledged, where
-//! and when. It is an open loop: each record has a scheduled time, whatever happened to the records
-//! before it, and its latency counts from that time.
+//! Writes numbered records with keys and `acks=all`, and remembers which were acknowledged, at which offset and when.
+//! It is an open loop: each record has a scheduled time regardless of what happened to earlier records, and its latency
+//! is measured from that time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use crate::gaps::longest_gap;
 use crate::history::{History, SentRecord};
 use crate::latencies::Latencies;
 
-/// The most pending deliveries per partition. The writer waits while there are as many.
+/// The maximum number of pending deliveries per partition. At the limit, the writer waits.
 const MAX_PENDING: usize = 100_000;
 
 /// Options of a [`Writer`].
@@ -32,12 +32,12 @@ pub struct WriterOptions {
     pub topic: String,
     /// The topic's partition count.
     pub partitions: u32,
-    /// The number of keys. Within a key, record numbers rise.
+    /// The number of keys. The records of one key have increasing numbers.
     pub keys: u64,
     /// The number of records per write.
     pub records: u32,
     /// The interval between two writes.
-    pub every: Duration,
+    pub interval: Duration,
 }
 
 /// A record that is not acknowledged yet.
@@ -48,18 +48,18 @@ struct PendingRecord {
     delivery: Delivery,
 }
 
-/// A leader change, seen between two acknowledgements of a partition.
+/// A leader change, seen between two acknowledgments of a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeaderChange {
     /// The partition.
     pub partition: PartitionId,
-    /// The last acknowledgement in the earlier leader epoch.
+    /// The last acknowledgment in the earlier leader epoch.
     pub last: Instant,
     /// The first one in the new epoch.
     pub next: Instant,
 }
 
-/// The acknowledgements of one partition.
+/// The acknowledgments of one partition.
 #[derive(Default)]
 struct PartitionAcks {
     times: Vec<Instant>,
@@ -68,7 +68,7 @@ struct PartitionAcks {
     latencies: Latencies,
     measure_from: Option<Instant>,
     leader_epoch: Option<i32>,
-    /// The scheduled time of the record that is awaited now.
+    /// The scheduled time of the record whose delivery is currently awaited.
     awaited_since: Option<Instant>,
     changes: Vec<LeaderChange>,
     first_error: Option<ClientError>,
@@ -116,7 +116,8 @@ impl Writer {
     /// earlier writer to this topic, which must be finished.
     pub fn start_after(client: &Client, options: WriterOptions, last: u64) -> Self {
         let producer = client.producer(ProducerOptions::default());
-        let (stop, stopped) = watch::channel(false);
+        let (stop, stop_receiver) = watch::channel(false);
+
         let mut acks = BTreeMap::new();
         let mut recorders = Vec::new();
         let mut queues = Vec::new();
@@ -128,10 +129,16 @@ impl Writer {
             acks.insert(partition, partition_acks);
             queues.push(queue);
         }
+
         let behind_us = Arc::<AtomicU64>::default();
         let behind = Arc::clone(&behind_us);
         let sender = tokio::spawn(send_records(
-            producer, options, last, queues, stopped, behind,
+            producer,
+            options,
+            last,
+            queues,
+            stop_receiver,
+            behind,
         ));
         Self {
             stop,
@@ -154,7 +161,7 @@ impl Writer {
         partitions.all(|acks| acks.lock().times.last().is_some_and(|time| *time > at))
     }
 
-    /// The longest gap in the acknowledgements of each partition since `since`.
+    /// The longest gap in the acknowledgments of each partition since `since`.
     pub fn gaps(&self, since: Instant) -> BTreeMap<PartitionId, Duration> {
         let now = Instant::now();
         let partitions = self.acks.iter();
@@ -166,7 +173,7 @@ impl Writer {
             .collect()
     }
 
-    /// Only counts latencies and bytes of records that are scheduled at this time or later.
+    /// Resets the latencies and bytes, and from now on counts only records that are scheduled at `at` or later.
     pub fn measure_from(&self, at: Instant) {
         for partition in self.acks.values() {
             let mut acks = partition.lock();
@@ -202,7 +209,7 @@ impl Writer {
     }
 
     /// The partitions that have acknowledged nothing for longer than `limit` although a record is
-    /// pending. Each counts as a leader change that began with the last acknowledgement, or at
+    /// pending. Each counts as a leader change that began with the last acknowledgment, or at
     /// `since`, and lasts until now.
     pub(crate) fn stalled(&self, since: Instant, limit: Duration) -> Vec<LeaderChange> {
         let now = Instant::now();
@@ -231,7 +238,7 @@ impl Writer {
     #[boxed]
     pub async fn finish(mut self) -> Result<History, WriterFailed> {
         self.stop_and_wait().await?;
-        self.history.sort_by_key(|sent| sent.number);
+        self.history.sort_by_key(|record| record.number);
         Ok(self.history)
     }
 }
@@ -241,16 +248,17 @@ async fn send_records(
     options: WriterOptions,
     last: u64,
     queues: Vec<mpsc::Sender<PendingRecord>>,
-    stopped: watch::Receiver<bool>,
+    stop: watch::Receiver<bool>,
     behind_us: Arc<AtomicU64>,
 ) -> Result<(), ClientError> {
-    let mut ticks = interval(options.every);
+    let mut ticks = interval(options.interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Burst);
     let mut number = last;
-    while !*stopped.borrow() {
+    while !*stop.borrow() {
         let scheduled = ticks.tick().await;
         let behind = u64::try_from(scheduled.elapsed().as_micros()).unwrap_or(u64::MAX);
         behind_us.fetch_max(behind, Ordering::Relaxed);
+
         for _ in 0..options.records {
             number += 1;
             let key = format!("key-{}", number % options.keys);
@@ -261,6 +269,7 @@ async fn send_records(
                 value: Some(value.as_bytes()),
                 ..ProducerRecord::default()
             };
+
             let delivery = producer.send(&options.topic, record).await?;
             let pending = PendingRecord {
                 key,
@@ -269,11 +278,12 @@ async fn send_records(
                 delivery,
             };
             if let Some(queue) = queues.get(partition.get() as usize) {
-                // The recorder only ends after this sender.
-                let _ends_later = queue.send(pending).await;
+                // This cannot fail, because the recorder ends only after this sender.
+                let _ = queue.send(pending).await;
             }
         }
     }
+
     producer.close().await;
     Ok(())
 }
@@ -296,6 +306,7 @@ async fn record_deliveries(
         let result = delivery.wait().await;
         acks.lock()
             .on_result(partition, scheduled, bytes as u64, &result);
+
         let acked = result.ok();
         let position = |acked: Acked| Some((acked.partition.get(), acked.offset?));
         history.push(SentRecord {
@@ -323,10 +334,11 @@ impl PartitionAcks {
                 return;
             }
         };
+
         let now = Instant::now();
-        let before = self.leader_epoch.replace(acked.leader_epoch);
+        let previous_epoch = self.leader_epoch.replace(acked.leader_epoch);
         if let Some(last) = self.times.last().copied()
-            && before.is_some_and(|epoch| epoch < acked.leader_epoch)
+            && previous_epoch.is_some_and(|epoch| epoch < acked.leader_epoch)
         {
             self.changes.push(LeaderChange {
                 partition,
@@ -334,6 +346,7 @@ impl PartitionAcks {
                 next: now,
             });
         }
+
         self.count += 1;
         self.times.push(now);
         if self.measure_from.is_none_or(|from| scheduled >= from) {
@@ -350,7 +363,7 @@ impl PartitionAcks {
         now: Instant,
         limit: Duration,
     ) -> Option<LeaderChange> {
-        // Without a pending record there is no gap: the rate may be low.
+        // Without a pending record there is no gap, because the silence may only be due to a low rate.
         let awaited_since = self.awaited_since?;
         let last = self.times.last().map_or(since, |last| since.max(*last));
         (now.saturating_duration_since(awaited_since.max(last)) > limit).then_some(LeaderChange {

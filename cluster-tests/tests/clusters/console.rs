@@ -204,13 +204,13 @@ fn pictures() -> PathBuf {
 }
 
 /// Steady writes to a topic with 6 partitions, one record to each at a time.
-fn write(client: &Client, topic: &str, every: Duration) -> Writer {
+fn write(client: &Client, topic: &str, interval: Duration) -> Writer {
     let options = WriterOptions {
         topic: topic.to_owned(),
         partitions: 6,
         keys: 60,
         records: 6,
-        every,
+        interval,
     };
     Writer::start(client, options)
 }

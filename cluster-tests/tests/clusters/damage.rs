@@ -134,7 +134,7 @@ impl Test {
             partitions: PARTITIONS,
             keys: 12,
             records: 6,
-            every: Duration::from_millis(20),
+            interval: Duration::from_millis(20),
         };
         let writer = Writer::start(&cluster.client, options);
         eventually("several segments", || async {

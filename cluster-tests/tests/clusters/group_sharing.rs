@@ -71,7 +71,7 @@ impl Test {
             partitions: PARTITIONS,
             keys: 60,
             records: 2,
-            every: Duration::from_millis(2),
+            interval: Duration::from_millis(2),
         };
         let writer = Writer::start(&cluster.client, options);
         acknowledged_after(&writer, Instant::now(), "every partition to be written").await;

@@ -55,7 +55,7 @@ fn write_after(client: &Client, last: u64) -> Writer {
         partitions: PARTITIONS,
         keys: 60,
         records: 8,
-        every: Duration::from_millis(2),
+        interval: Duration::from_millis(2),
     };
     Writer::start_after(client, options, last)
 }

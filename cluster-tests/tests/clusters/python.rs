@@ -247,13 +247,13 @@ fn write(cluster: &Cluster, last: u64) -> Writer {
     write_every(cluster, last, Duration::from_millis(10))
 }
 
-fn write_every(cluster: &Cluster, last: u64, every: Duration) -> Writer {
+fn write_every(cluster: &Cluster, last: u64, interval: Duration) -> Writer {
     let options = WriterOptions {
         topic: TOPIC.to_owned(),
         partitions: PARTITIONS,
         keys: 60,
         records: 4,
-        every,
+        interval,
     };
     Writer::start_after(&cluster.client, options, last)
 }

@@ -150,7 +150,7 @@ async fn write_by(node: &Endpoint, topic: &str) -> Writer {
         partitions: 6,
         keys: 60,
         records: 1,
-        every: Duration::from_millis(10),
+        interval: Duration::from_millis(10),
     };
     Writer::start(&client, options)
 }

@@ -162,7 +162,7 @@ async fn many_leaders() {
         partitions: written,
         keys: u64::from(written) * 10,
         records: written,
-        every: Duration::from_millis(20),
+        interval: Duration::from_millis(20),
     };
     let writer = Writer::start(&cluster.client, options);
     acknowledged_after(&writer, Instant::now(), "every partition to be written").await;

@@ -71,7 +71,7 @@ pub async fn write(cluster: &Cluster) -> Writer {
         partitions: PARTITIONS,
         keys: 600,
         records: PARTITIONS,
-        every: Duration::from_millis(4),
+        interval: Duration::from_millis(4),
     };
     Writer::start(&cluster.client, options)
 }

@@ -1,8 +1,9 @@
-//! The least that a replication factor of three needs on this machine. `.ci/bench` compares Quorate with it.
+//! A baseline that does the minimum work for a replication factor of three. `.ci/bench` compares Quorate with it.
 //!
 //! A producer sends batches to a leader, which forwards them to two followers, all over loopback TCP. Each of the three
-//! nodes computes a batch's CRC and writes it to a file. With `fsync` it syncs as often as the disk allows. The leader
-//! acknowledges what all three have. The program prints its figures as `quorate bench produce --output json` does.
+//! nodes computes a batch's CRC and writes it to a file. With `fsync`, it syncs as often as the disk allows. The leader
+//! acknowledges a batch once all three have it. The results are printed in the format of `quorate bench produce
+//! --output json`.
 //!
 //! Usage: `minimal_replication DIRECTORY MEGABYTES BATCH_BYTES fsync|page-cache [overwrite]`. With `overwrite`, the nodes
 //! write over blocks that were written before.
@@ -25,7 +26,7 @@ use nix::sys::time::TimeValLike;
 use parking_lot::Mutex;
 use quorate_workload::Latencies;
 
-/// Unacknowledged batches of the producer.
+/// The maximum number of unacknowledged batches.
 const WINDOW: usize = 16;
 
 #[derive(Clone, Copy)]
@@ -46,6 +47,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         batch_bytes,
         syncs: durability == "fsync",
     };
+
     let open = |name| {
         create(
             &Path::new(directory).join(name),
@@ -54,26 +56,33 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         )
     };
     let files = [open("leader")?, open("follower-1")?, open("follower-2")?];
-    let [(producer, leader), (to_first, first), (to_second, second)] = [pair()?, pair()?, pair()?];
-    // How many batches each node has.
+    let (producer, leader) = pair()?;
+    let (to_first, first) = pair()?;
+    let (to_second, second) = pair()?;
+
+    // The number of batches that each node has stored.
     let positions = Mutex::new([0; 3]);
     let advance = |node: usize, count: u64| {
-        let mut known = positions.lock();
-        let before = known.iter().copied().min();
-        known[node] = count;
-        match known.iter().copied().min() {
-            Some(all) if Some(all) > before => send_count(&leader, all),
+        let mut counts = positions.lock();
+        let before = counts.iter().copied().min();
+        counts[node] = count;
+        match counts.iter().copied().min() {
+            Some(minimum) if Some(minimum) > before => send_count(&leader, minimum),
             _ => Ok(()),
         }
     };
-    let (began, process, own) = (Instant::now(), cpu(UsageWho::RUSAGE_SELF)?, own_cpu()?);
+
+    let start = Instant::now();
+    let process_cpu = cpu(UsageWho::RUSAGE_SELF)?;
+    let producer_cpu = own_cpu()?;
     let latencies = thread::scope(|threads| {
         let followers = [&to_first, &to_second];
         let ends = [(&first, &to_first), (&second, &to_second)];
         run_node(
             threads,
             load,
-            (&leader, followers.into()),
+            &leader,
+            followers.into(),
             &files[0],
             |count| advance(0, count),
         );
@@ -82,7 +91,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             run_node(
                 threads,
                 load,
-                (follower, Vec::new()),
+                follower,
+                Vec::new(),
                 &files[node],
                 acknowledge,
             );
@@ -97,15 +107,16 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         }
         produce(&producer, load)
     })?;
-    let nodes = cpu(UsageWho::RUSAGE_SELF)? - process - (own_cpu()? - own);
-    print_report(load, began, nodes, &latencies);
+
+    let nodes = cpu(UsageWho::RUSAGE_SELF)? - process_cpu - (own_cpu()? - producer_cpu);
+    print_report(load, start, nodes, &latencies);
     Ok(())
 }
 
-fn print_report(load: Load, began: Instant, cpu_seconds: f64, latencies: &Latencies) {
+fn print_report(load: Load, start: Instant, cpu_seconds: f64, latencies: &Latencies) {
     let gigabytes = (load.batches * load.batch_bytes as u64) as f64 / 1e9;
     let report = serde_json::json!({
-        "mb_per_second": gigabytes * 1e3 / began.elapsed().as_secs_f64(),
+        "mb_per_second": gigabytes * 1e3 / start.elapsed().as_secs_f64(),
         "nodes_cpu_seconds_per_gb": cpu_seconds / gigabytes,
         "p99_ms": latencies.percentiles().p99_ms,
     });
@@ -131,7 +142,7 @@ fn create(path: &Path, load: Load, is_written: bool) -> io::Result<File> {
     Ok(file)
 }
 
-/// Both ends of a connection.
+/// Returns both ends of a new loopback connection.
 fn pair() -> io::Result<(TcpStream, TcpStream)> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let near = TcpStream::connect(listener.local_addr()?)?;
@@ -141,7 +152,7 @@ fn pair() -> io::Result<(TcpStream, TcpStream)> {
     Ok((near, far))
 }
 
-/// Runs work on a thread. A failure ends the process, because the other threads would wait for ever.
+/// Runs `work` on a thread. A failure exits the process, because the other threads would wait forever.
 fn spawn<'a>(threads: &'a Scope<'a, '_>, work: impl FnOnce() -> io::Result<()> + Send + 'a) {
     threads.spawn(|| {
         if let Err(error) = work() {
@@ -167,11 +178,12 @@ fn receive_count(from: &TcpStream) -> io::Result<u64> {
     Ok(u64::from_be_bytes(bytes))
 }
 
-/// Stores and forwards all batches. Calls `on_stored` with the number of those that count as stored.
+/// Stores and forwards all batches. Calls `on_stored` with the number of batches that count as stored so far.
 fn run_node<'a>(
     threads: &'a Scope<'a, '_>,
     load: Load,
-    (source, followers): (&'a TcpStream, Vec<&'a TcpStream>),
+    source: &'a TcpStream,
+    followers: Vec<&'a TcpStream>,
     file: &'a File,
     on_stored: impl Fn(u64) -> io::Result<()> + Copy + Send + 'a,
 ) {
@@ -184,6 +196,7 @@ fn run_node<'a>(
         }
         Ok(())
     });
+
     spawn(threads, move || {
         let mut batch = vec![0; load.batch_bytes];
         for number in 0..load.batches {
@@ -206,7 +219,9 @@ fn run_node<'a>(
 fn produce(mut leader: &TcpStream, load: Load) -> io::Result<Latencies> {
     let mut batch = vec![0; load.batch_bytes];
     rand::fill(&mut batch[..]);
-    let (mut latencies, mut sent_at) = (Latencies::default(), VecDeque::new());
+
+    let mut latencies = Latencies::default();
+    let mut sent_at = VecDeque::new();
     let mut acknowledged = 0;
     while acknowledged < load.batches {
         while sent_at.len() < WINDOW && acknowledged + (sent_at.len() as u64) < load.batches {
@@ -214,8 +229,8 @@ fn produce(mut leader: &TcpStream, load: Load) -> io::Result<Latencies> {
             leader.write_all(&batch)?;
         }
         let count = receive_count(leader)?;
-        for sent in sent_at.drain(..(count - acknowledged) as usize) {
-            latencies.record(sent.elapsed());
+        for send_time in sent_at.drain(..(count - acknowledged) as usize) {
+            latencies.record(send_time.elapsed());
         }
         acknowledged = count;
     }

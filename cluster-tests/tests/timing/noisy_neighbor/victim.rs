@@ -115,7 +115,7 @@ impl Victim {
             partitions: STEADY_PARTITIONS,
             keys: 60,
             records: STEADY_PARTITIONS,
-            every: Duration::from_millis(50),
+            interval: Duration::from_millis(50),
         };
         let observer = Observer::default();
         let (total, expected) = oneshot::channel();
