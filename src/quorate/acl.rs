@@ -1,4 +1,4 @@
-//! `quorate acl` and `quorate quota`: what callers may do, and how much of it.
+//! `quorate acl` and `quorate quota`: manage the permissions and the throughput limits of clients.
 
 use quorate_auth::{
     Acl, Hosts, Operation, Pattern, Permission, Principal, QuotaKind, Resource, ResourceType,
@@ -15,7 +15,7 @@ use crate::output::{self, Column};
 use crate::security::{alter, describe};
 use crate::security_args::{AclArgs, AclCommand, QuotaCommand, QuotaEntityArgs};
 
-/// The ACLs that the flags stand for: each operation on each resource that has it.
+/// Expands the flags into ACLs: one for each pair of a resource and an operation that applies to it.
 fn acls(args: &AclArgs, permission: Permission) -> Result<Vec<Acl>, String> {
     let name = args.user.strip_prefix("User:").unwrap_or(&args.user);
     let principal = Principal::in_acl(name).map_err(|error| error.message)?;
@@ -23,6 +23,7 @@ fn acls(args: &AclArgs, permission: Permission) -> Result<Vec<Acl>, String> {
         .host
         .parse()
         .map_err(|error: quorate_types::RequestError| error.message)?;
+
     let flags = [
         (args.all, Operation::All),
         (args.read, Operation::Read),
@@ -37,30 +38,34 @@ fn acls(args: &AclArgs, permission: Permission) -> Result<Vec<Acl>, String> {
     ];
     let operations: Vec<Operation> = flags
         .into_iter()
-        .filter_map(|(is_set, it)| is_set.then_some(it))
+        .filter_map(|(is_set, operation)| is_set.then_some(operation))
         .collect();
+
     let lists = [
         (ResourceType::Topic, &args.topic),
         (ResourceType::Group, &args.group),
         (ResourceType::TransactionalId, &args.transactional_id),
     ];
-    let named = lists
+    let resources = lists
         .into_iter()
-        .flat_map(|(kind, names)| names.iter().map(move |it| Resource { kind, name: it }));
+        .flat_map(|(kind, names)| names.iter().map(move |name| Resource { kind, name: name }));
     let cluster = (args.cluster.as_deref() == Some("")).then_some(Resource::CLUSTER);
-    let mut all = Vec::new();
-    for resource in named.chain(cluster) {
-        let has =
-            |it: &&Operation| **it == Operation::All || resource.kind.operations().contains(it);
-        if !operations.iter().any(|it| has(&it)) {
+
+    let mut acls = Vec::new();
+    for resource in resources.chain(cluster) {
+        let applies = |operation: &&Operation| {
+            **operation == Operation::All || resource.kind.operations().contains(operation)
+        };
+        if !operations.iter().any(|operation| applies(&operation)) {
             return Err(format!(
                 "none of these operations applies to a {}; its operations are {}",
                 resource.kind,
                 output::list(resource.kind.operations())
             ));
         }
+
         let is_prefix = args.prefix && resource != Resource::CLUSTER;
-        all.extend(operations.iter().filter(has).map(|operation| Acl {
+        acls.extend(operations.iter().filter(applies).map(|operation| Acl {
             pattern: if is_prefix {
                 Pattern::Prefixed
             } else {
@@ -71,20 +76,21 @@ fn acls(args: &AclArgs, permission: Permission) -> Result<Vec<Acl>, String> {
             ..Acl::allow(principal.clone(), *operation, resource)
         }));
     }
+
     match operations
         .iter()
-        .find(|it| all.iter().all(|acl| acl.operation != **it))
+        .find(|operation| acls.iter().all(|acl| acl.operation != **operation))
     {
         Some(unused) => Err(format!(
             "the operation {unused} does not apply to any of the specified resources"
         )),
-        None => Ok(all),
+        None => Ok(acls),
     }
 }
 
-async fn existing(global: &Global) -> Result<Vec<Acl>, Failure> {
-    let described = describe(&client(global)?, false).await?;
-    Ok(described
+async fn existing_acls(global: &Global) -> Result<Vec<Acl>, Failure> {
+    let security = describe(&client(global)?, false).await?;
+    Ok(security
         .acls
         .iter()
         .filter_map(|acl| quorate_wire::acl(acl).ok())
@@ -93,30 +99,31 @@ async fn existing(global: &Global) -> Result<Vec<Acl>, Failure> {
 
 pub(crate) async fn run(global: &Global, command: AclCommand) -> Outcome {
     let parse = |args, permission| {
-        acls(args, permission).map_err(|why| Failure::usage("nothing was changed", why))
+        acls(args, permission).map_err(|reason| Failure::usage("nothing was changed", reason))
     };
     let (rules, change, verb): (_, fn(v1::Acl) -> Change, _) = match &command {
         AclCommand::Allow(args) => (parse(args, Permission::Allow)?, Change::AddAcl, "added"),
         AclCommand::Deny(args) => (parse(args, Permission::Deny)?, Change::AddAcl, "added"),
         AclCommand::Remove(args) => {
-            let named = [
+            let candidates = [
                 parse(args, Permission::Allow)?,
                 parse(args, Permission::Deny)?,
             ]
             .concat();
-            let mut found = existing(global).await?;
-            found.retain(|acl| named.contains(acl));
-            if found.is_empty() {
+            let mut matching_acls = existing_acls(global).await?;
+            matching_acls.retain(|acl| candidates.contains(acl));
+            if matching_acls.is_empty() {
                 let hint = "list the ACLs with `quorate acl list`; --prefix and --host must match the \
                      ACL exactly";
                 return Err(
                     Failure::new("nothing was removed", "no ACL matches these flags").hint(hint),
                 );
             }
-            (found, Change::RemoveAcl, "removed")
+            (matching_acls, Change::RemoveAcl, "removed")
         }
         AclCommand::List { user } => return list(global, user.as_deref()).await,
     };
+
     let lines: Vec<String> = rules.iter().map(|acl| format!("{verb}: {acl}")).collect();
     alter(
         global,
@@ -128,8 +135,9 @@ pub(crate) async fn run(global: &Global, command: AclCommand) -> Outcome {
 }
 
 async fn list(global: &Global, user: Option<&str>) -> Outcome {
-    let mut rules = existing(global).await?;
+    let mut rules = existing_acls(global).await?;
     rules.retain(|acl| user.is_none_or(|name| [name, "*"].contains(&acl.principal.as_str())));
+
     if global.output == OutputFormat::Json {
         let row = |acl: &Acl| {
             json!({
@@ -139,6 +147,7 @@ async fn list(global: &Global, user: Option<&str>) -> Outcome {
         };
         return output::json(&rules.iter().map(row).collect::<Vec<_>>());
     }
+
     let columns: [Column<Acl>; 7] = [
         Column::name("PRINCIPAL", Acl::shown_principal),
         Column::words("PERMISSION", |acl| acl.permission.to_string()),
@@ -159,6 +168,7 @@ pub(crate) async fn run_quota(global: &Global, command: QuotaCommand) -> Outcome
         name: kind.name().to_owned(),
         value,
     };
+
     let (quotas, verb): (Vec<_>, _) = match command {
         QuotaCommand::Set {
             entity,
@@ -166,13 +176,15 @@ pub(crate) async fn run_quota(global: &Global, command: QuotaCommand) -> Outcome
             consumer_byte_rate,
             request_percentage,
         } => {
-            let [produced, consumed] =
-                [producer_byte_rate, consumer_byte_rate].map(|it| it.map(|bytes| bytes as f64));
-            let all = QuotaKind::ALL
-                .into_iter()
-                .zip([produced, consumed, request_percentage]);
+            let [producer_rate, consumer_rate] =
+                [producer_byte_rate, consumer_byte_rate].map(|rate| rate.map(|bytes| bytes as f64));
+            let values =
+                QuotaKind::ALL
+                    .into_iter()
+                    .zip([producer_rate, consumer_rate, request_percentage]);
             (
-                all.filter(|(_, value)| value.is_some())
+                values
+                    .filter(|(_, value)| value.is_some())
                     .map(|(kind, value)| quota(&entity, kind, value))
                     .collect(),
                 "set",
@@ -184,12 +196,13 @@ pub(crate) async fn run_quota(global: &Global, command: QuotaCommand) -> Outcome
         ),
         QuotaCommand::List => return list_quotas(global).await,
     };
-    let done = format!("the quotas of {} are {verb}", quota_entity(&quotas[0]));
+
+    let message = format!("the quotas of {} are {verb}", quota_entity(&quotas[0]));
     alter(
         global,
         quotas.into_iter().map(Change::SetQuota),
         false,
-        &done,
+        &message,
     )
     .await
 }
@@ -197,13 +210,14 @@ pub(crate) async fn run_quota(global: &Global, command: QuotaCommand) -> Outcome
 async fn list_quotas(global: &Global) -> Outcome {
     let quotas = describe(&client(global)?, false).await?.quotas;
     if global.output == OutputFormat::Json {
-        let row = |it: &v1::Quota| json!({ "user": it.user, "client_id": it.client_id, "ip": it.ip, "name": it.name, "value": it.value });
+        let row = |quota: &v1::Quota| json!({ "user": quota.user, "client_id": quota.client_id, "ip": quota.ip, "name": quota.name, "value": quota.value });
         return output::json(&quotas.iter().map(row).collect::<Vec<_>>());
     }
+
     let columns: [Column<v1::Quota>; 3] = [
-        Column::name("APPLIES TO", |it| quota_entity(it).to_string()),
-        Column::words("QUOTA", |it| it.name.clone()),
-        Column::number("PER NODE", |it| it.value().to_string()),
+        Column::name("APPLIES TO", |quota| quota_entity(quota).to_string()),
+        Column::words("QUOTA", |quota| quota.name.clone()),
+        Column::number("PER NODE", |quota| quota.value().to_string()),
     ];
     output::line(output::table(&columns, &quotas))
 }

@@ -26,7 +26,8 @@ struct LoadRow {
 
 /// Formats one of a node's [`AMOUNTS`], with its percentage of the total of all `nodes` unless that total is zero.
 fn cell(node: &v1::BrokerShare, nodes: &[v1::BrokerShare], index: usize) -> String {
-    let amount_of = |share: &v1::BrokerShare| share.amounts.get(index).map_or(0, |it| *it as u64);
+    let amount_of =
+        |share: &v1::BrokerShare| share.amounts.get(index).map_or(0, |amount| *amount as u64);
     let amount = amount_of(node);
     let total: u64 = nodes.iter().map(amount_of).sum();
 
@@ -60,28 +61,30 @@ fn load_table(nodes: &[v1::BrokerShare]) -> String {
 }
 
 pub(crate) async fn run(global: &Global, client: &Client) -> Outcome {
-    let described = client
+    let response = client
         .describe_balance(&v1::DescribeBalanceRequest {})
         .await;
-    let balance = described
+    let balance = response
         .map_err(|error| client_failure("cannot describe the cluster's balance", &error))?;
-    let listed = moves::list(client, Vec::new()).await?;
+    let move_list = moves::list(client, Vec::new()).await?;
+
     if global.output == OutputFormat::Json {
-        let named = |values: &[f64]| {
+        let by_name = |values: &[f64]| {
             AMOUNTS
                 .iter()
                 .zip(values)
-                .map(|(name, it)| ((*name).to_owned(), json!(it)))
+                .map(|(name, value)| ((*name).to_owned(), json!(value)))
                 .collect::<Map<_, _>>()
         };
-        let brokers = balance.brokers.iter().map(|it| json!({"node_id": it.node_id, "amounts": named(&it.amounts), "deviations": named(&it.deviations)}));
+        let brokers = balance.brokers.iter().map(|broker| json!({"node_id": broker.node_id, "amounts": by_name(&broker.amounts), "deviations": by_name(&broker.deviations)}));
         return output::json(&json!({
             "brokers": brokers.collect::<Vec<_>>(),
             "pause": balance.pause,
             "reasons": balance.reasons,
-            "moves": listed.moves.iter().map(moves::as_json).collect::<Vec<_>>(),
+            "moves": move_list.moves.iter().map(moves::as_json).collect::<Vec<_>>(),
         }));
     }
+
     output::line(load_table(&balance.brokers))?;
     output::line(
         "\nPercentages are shares of the cluster's total. Nodes report their load every 30 s, and\n\
@@ -90,7 +93,7 @@ pub(crate) async fn run(global: &Global, client: &Client) -> Outcome {
     for reason in balance.pause.iter().chain(&balance.reasons) {
         output::line(reason)?;
     }
-    moves::print(&listed)
+    moves::print(&move_list)
 }
 
 pub(crate) async fn set(
@@ -104,27 +107,30 @@ pub(crate) async fn set(
     } else {
         "the settings were not changed"
     };
+
     let request = v1::ClusterSettingsRequest {
         set: set.into_iter().collect(),
         unset,
     };
-    let answer = client.cluster_settings(&request).await;
-    let settings = answer
+    let response = client.cluster_settings(&request).await;
+    let settings = response
         .map_err(|error| client_failure(what, &error))?
         .settings;
+
     if global.output == OutputFormat::Json {
         let values = settings
             .into_iter()
-            .map(|it| (it.name, Value::from(it.value)));
+            .map(|setting| (setting.name, Value::from(setting.value)));
         return output::json(&values.collect::<Map<_, _>>());
     }
+
     let columns: [Column<v1::ClusterSetting>; 4] = [
-        Column::words("SETTING", |it| it.name.clone()),
-        Column::words("VALUE", |it| it.value.clone()),
-        Column::words("SOURCE", |it| {
-            if it.is_set { "cluster" } else { "default" }.to_owned()
+        Column::words("SETTING", |setting| setting.name.clone()),
+        Column::words("VALUE", |setting| setting.value.clone()),
+        Column::words("SOURCE", |setting| {
+            if setting.is_set { "cluster" } else { "default" }.to_owned()
         }),
-        Column::words("MEANING", |it| it.help.clone()),
+        Column::words("MEANING", |setting| setting.help.clone()),
     ];
     output::line(output::table(&columns, &settings))
 }

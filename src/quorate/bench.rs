@@ -1,4 +1,4 @@
-//! `quorate bench`: runs the loads of the crate `workload`. This file creates their topic and clients,
+//! `quorate bench`: runs the load generators of the `workload` crate. This module creates their topic and clients,
 //! handles Ctrl-C, and collects the settings that are printed with the result.
 
 use std::sync::Arc;
@@ -24,23 +24,26 @@ use crate::produce_args::AcksArg;
 use crate::stop::Stop;
 use crate::{bench_failover, bench_report};
 
-/// Default length of a run, and its longest with --records.
-const DURATION: Duration = Duration::from_secs(10);
-const DURATION_OF_RECORDS: Duration = Duration::from_secs(600);
-/// Records that `bench consume` writes to a new topic by default.
+/// The default duration of a run.
+const DEFAULT_DURATION: Duration = Duration::from_secs(10);
+/// The default time limit of a run with --records.
+const DEFAULT_DURATION_WITH_RECORDS: Duration = Duration::from_secs(600);
+/// The default number of records that `bench consume` writes to a temporary topic.
 const RECORDS_TO_READ: u64 = 1_000_000;
 /// Delivery timeout of a record.
-const DELIVERY: Duration = Duration::from_secs(30);
-/// Default of --max-in-flight: as many records as have [`IN_FLIGHT_BYTES`], at most [`IN_FLIGHT`]; with
-/// --one-per-request [`REQUESTS_IN_FLIGHT`].
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
+/// By default, --max-in-flight is the number of records that fit in this many bytes.
 const IN_FLIGHT_BYTES: usize = 16 << 20;
-const IN_FLIGHT: usize = 100_000;
+/// The upper bound on the default of --max-in-flight.
+const MAX_RECORDS_IN_FLIGHT: usize = 100_000;
+/// The default of --max-in-flight with --one-per-request.
 const REQUESTS_IN_FLIGHT: usize = 1_000;
 /// Bytes of a record in the producer's buffer, in addition to its value.
 const RECORD_OVERHEAD: usize = 32;
-/// Smallest and largest buffer of the producer, in bytes. With records that do not fit into the largest
-/// one, --max-in-flight is not reached.
-const BUFFER: (usize, usize) = (32 << 20, 512 << 20);
+/// The minimum size of the producer's buffer.
+const MIN_BUFFER_BYTES: usize = 32 << 20;
+/// The maximum size of the producer's buffer. Large records can fill it before --max-in-flight is reached.
+const MAX_BUFFER_BYTES: usize = 512 << 20;
 
 /// Printed to stderr, so that JSON on stdout stays valid.
 const DEBUG_BUILD_WARNING: &str = "warning: this is a debug build, so the results do not reflect Quorate's performance\n  \
@@ -61,9 +64,10 @@ pub(crate) async fn run(global: &Global, command: BenchCommand) -> Outcome {
         BenchCommand::Failover(args) => ("failover", &args.topic),
     };
     let client = clients(global, 1)?.remove(0);
-    let killed = KilledNode::default();
-    let used = BenchTopic::new(&client, topic).await?;
-    let topic = used.name.clone();
+    let killed_node = KilledNode::default();
+    let bench_topic = BenchTopic::new(&client, topic).await?;
+    let topic = bench_topic.name.clone();
+
     let load = async {
         match &command {
             BenchCommand::Produce(args) => produce(global, &topic, args, &monitor).await,
@@ -71,53 +75,58 @@ pub(crate) async fn run(global: &Global, command: BenchCommand) -> Outcome {
             BenchCommand::EndToEnd(args) => end_to_end(global, &topic, args, &monitor).await,
             BenchCommand::Transactions(args) => transactions(global, &topic, args, &monitor).await,
             BenchCommand::Failover(args) => {
-                bench_failover::run(global, &client, &topic, args, &killed, &monitor).await
+                bench_failover::run(global, &client, &topic, args, &killed_node, &monitor).await
             }
         }
     };
+
     let stop = Stop::new()?;
     let bar = output::records_so_far(true);
-    let measured = tokio::select! {
-        measured = load => measured,
+    let result = tokio::select! {
+        result = load => result,
         failure = on_signals(stop, &monitor, &bar) => Err(failure),
         () = bench_report::show_progress(Arc::clone(&monitor), bar.clone()) => Err(Failure::Reported),
     };
-    // The load may have ended between a kill and the restart.
-    killed.restart().await;
-    let cleaned_up = used.clean_up(&client).await;
-    let (report, settings) = measured?;
+
+    // The load may have ended after it killed a node and before it restarted it.
+    killed_node.restart().await;
+    let cleanup = bench_topic.clean_up(&client).await;
+    let (report, settings) = result?;
     bench_report::print(global.output, name, settings, &report)?;
-    cleaned_up
+    cleanup
 }
 
-/// The first signal ends the load early, with a report. Returns at the second, which gives up.
+/// Handles signals. The first one ends the load early, with a report. The second makes this function return, which
+/// aborts the benchmark.
 async fn on_signals(mut stop: Stop, monitor: &Monitor, bar: &ProgressBar) -> Failure {
     stop.wait().await;
     monitor.stop.cancel();
     bar.suspend(|| output::notice("stopping early; press Ctrl-C again to exit without a result"));
+
     stop.wait_again().await;
-    let done = counted(monitor.done(), "record", "records");
-    let why = format!("interrupted twice after {done}");
-    Failure::new("the benchmark was aborted", why)
+    let records = counted(monitor.done(), "record", "records");
+    let reason = format!("interrupted twice after {records}");
+    Failure::new("the benchmark was aborted", reason)
 }
 
 /// Creates clients that share no connections.
 fn clients(global: &Global, count: u16) -> Result<Vec<Client>, Failure> {
-    let one = || global.client_of(global.nodes(), ClientOptions::default());
-    let clients: Result<Vec<Client>, _> = (0..count).map(|_| one()).collect();
+    let new_client = || global.client_of(global.nodes(), ClientOptions::default());
+    let clients: Result<Vec<Client>, _> = (0..count).map(|_| new_client()).collect();
     clients.map_err(|error| Failure::new("cannot connect to the cluster", error))
 }
 
-/// The value of a flag as a user types it.
+/// Returns the value of a flag as a user would type it.
 fn flag_value(value: &impl ValueEnum) -> String {
-    let possible = value.to_possible_value();
-    possible.map_or_else(String::new, |known| known.get_name().to_owned())
+    value
+        .to_possible_value()
+        .map_or_else(String::new, |value| value.get_name().to_owned())
 }
 
 fn plan(length: &LengthArgs, rate: Option<f64>) -> Plan {
     let default = match length.records {
-        Some(_) => DURATION_OF_RECORDS,
-        None => DURATION,
+        Some(_) => DEFAULT_DURATION_WITH_RECORDS,
+        None => DEFAULT_DURATION,
     };
     Plan {
         warm_up: length.warm_up,
@@ -127,6 +136,7 @@ fn plan(length: &LengthArgs, rate: Option<f64>) -> Plan {
     }
 }
 
+/// Builds the options of a produce load, and adds them to the `settings` that are printed with the result.
 fn produce_options(
     topic: &str,
     plan: Plan,
@@ -135,13 +145,14 @@ fn produce_options(
     settings: &mut Value,
 ) -> ProduceOptions {
     let record_bytes = write.record_size as usize;
-    let each = record_bytes + RECORD_OVERHEAD;
+    let bytes_per_record = record_bytes + RECORD_OVERHEAD;
     let default = if one_per_request {
         REQUESTS_IN_FLIGHT
     } else {
-        (IN_FLIGHT_BYTES / each).clamp(1, IN_FLIGHT)
+        (IN_FLIGHT_BYTES / bytes_per_record).clamp(1, MAX_RECORDS_IN_FLIGHT)
     };
-    let max_in_flight = write.max_in_flight.map_or(default, |most| most as usize);
+    let max_in_flight = write.max_in_flight.map_or(default, |max| max as usize);
+
     settings["record_size"] = json!(write.record_size);
     settings["producers"] = json!(write.producers);
     settings["acks"] = json!(flag_value(&write.acks));
@@ -157,6 +168,7 @@ fn produce_options(
         settings["batch_size"] = json!(write.batch_size);
         settings["linger_ms"] = json!(in_ms(write.linger));
     }
+
     ProduceOptions {
         topic: topic.to_owned(),
         plan,
@@ -167,8 +179,9 @@ fn produce_options(
             linger: write.linger,
             batch_bytes: write.batch_size as usize,
             compression: write.compression.into(),
-            buffer_bytes: (max_in_flight * each).clamp(BUFFER.0, BUFFER.1),
-            delivery_timeout: DELIVERY,
+            buffer_bytes: (max_in_flight * bytes_per_record)
+                .clamp(MIN_BUFFER_BYTES, MAX_BUFFER_BYTES),
+            delivery_timeout: DELIVERY_TIMEOUT,
             ..ProducerOptions::default()
         },
         one_per_request,
@@ -184,8 +197,13 @@ async fn produce(
     let clients = clients(global, args.write.producers)?;
     let mut settings = describe_topic(&clients[0], topic).await?;
     let plan = plan(&args.length, args.rate);
-    let one = args.one_per_request;
-    let options = produce_options(topic, plan, &args.write, one, &mut settings);
+    let options = produce_options(
+        topic,
+        plan,
+        &args.write,
+        args.one_per_request,
+        &mut settings,
+    );
     let report = quorate_workload::produce(&clients, &options, monitor).await;
     Ok((report.map_err(load_failure)?, settings))
 }
@@ -202,6 +220,7 @@ async fn transactions(
     settings["writes"] = json!(args.writes);
     settings["record_size"] = json!(args.record_size);
     settings["rate"] = json!(args.rate);
+
     let options = ProduceOptions {
         topic: topic.to_owned(),
         plan: plan(&args.length, args.rate),
@@ -210,6 +229,7 @@ async fn transactions(
         producer: ProducerOptions::default(),
         one_per_request: true,
     };
+
     let reader = args.read.then_some(&clients[1]);
     let report =
         quorate_workload::transactions(&clients[0], reader, &options, args.writes, monitor).await;
@@ -236,11 +256,13 @@ async fn consume(
         settings["compression"] = json!(flag_value(&args.compression));
         fill(&clients[0], topic, args, monitor).await?;
     }
+
     settings["consumers"] = json!(args.read.consumers);
     settings["fetch_size"] = json!(args.read.fetch_size);
     settings["records"] = json!(args.records);
     settings["duration_ms"] = json!(in_ms(args.duration));
     settings["warm_up_ms"] = json!(in_ms(args.warm_up));
+
     let options = ConsumeOptions {
         topic: topic.to_owned(),
         plan: Plan {
@@ -255,8 +277,8 @@ async fn consume(
     Ok((report.map_err(load_failure)?, settings))
 }
 
-/// Fills a new topic with the records to read, in batches as a producer makes them. --duration limits only
-/// the reading.
+/// Fills a temporary topic with the records to read, batched as a normal producer would. --duration does not limit this
+/// phase.
 async fn fill(
     client: &Client,
     topic: &str,
@@ -272,27 +294,32 @@ async fn fill(
         linger: Duration::from_millis(5),
         max_in_flight: None,
     };
-    let wanted = args.records.unwrap_or(RECORDS_TO_READ);
+
+    let expected_records = args.records.unwrap_or(RECORDS_TO_READ);
     let plan = Plan {
         warm_up: Duration::ZERO,
-        duration: DURATION_OF_RECORDS,
-        records: Some(wanted),
+        duration: DEFAULT_DURATION_WITH_RECORDS,
+        records: Some(expected_records),
         rate: None,
     };
     let options = produce_options(topic, plan, &write, false, &mut json!({}));
+
     let clients = [client.clone()];
-    let filled = quorate_workload::produce(&clients, &options, monitor).await;
-    check_filled(wanted, &filled.map_err(load_failure)?)
+    let report = quorate_workload::produce(&clients, &options, monitor).await;
+    check_filled(expected_records, &report.map_err(load_failure)?)
 }
 
 /// Fails unless all records were written: reading fewer would measure something else.
-fn check_filled(wanted: u64, filled: &Report) -> Outcome {
+fn check_filled(expected_records: u64, report: &Report) -> Outcome {
     let what = "the topic could not be filled";
-    match &filled.first_error {
+    match &report.first_error {
         Some(error) => Err(Failure::new(what, error)),
-        None if filled.records < wanted => {
-            let why = format!("only {} of {wanted} records were written", filled.records);
-            Err(Failure::new(what, why))
+        None if report.records < expected_records => {
+            let reason = format!(
+                "only {} of {expected_records} records were written",
+                report.records
+            );
+            Err(Failure::new(what, reason))
         }
         None => Ok(()),
     }
@@ -311,9 +338,11 @@ async fn end_to_end(
     let options = produce_options(topic, plan, &args.write, false, &mut settings);
     settings["consumers"] = json!(args.read.consumers);
     settings["fetch_size"] = json!(args.read.fetch_size);
-    let fetching = consumer_options(&args.read);
+
+    let consumer_options = consumer_options(&args.read);
     let report =
-        quorate_workload::end_to_end(&producers, &consumers, &options, fetching, monitor).await;
+        quorate_workload::end_to_end(&producers, &consumers, &options, consumer_options, monitor)
+            .await;
     Ok((report.map_err(load_failure)?, settings))
 }
 

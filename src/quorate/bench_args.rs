@@ -10,8 +10,8 @@ use crate::completion::topics;
 use crate::parse::config_pair;
 use crate::produce_args::{AcksArg, CompressionArg};
 
-/// The longest run.
-const LONGEST: Duration = Duration::from_secs(24 * 3_600);
+/// The maximum duration of a run.
+const MAX_DURATION: Duration = Duration::from_secs(24 * 3_600);
 
 /// `quorate bench`.
 #[derive(Debug, Subcommand)]
@@ -339,7 +339,7 @@ fn rate(text: &str) -> Result<f64, String> {
     }
 }
 
-/// Parses a duration above 0 and up to [`LONGEST`].
+/// Parses a duration above 0 and up to [`MAX_DURATION`].
 fn run_duration(text: &str) -> Result<Duration, String> {
     match warm_up(text)? {
         Duration::ZERO => Err("must be more than 0s".to_owned()),
@@ -347,10 +347,10 @@ fn run_duration(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Parses a duration up to [`LONGEST`], which may be 0.
+/// Parses a duration up to [`MAX_DURATION`], which may be 0.
 fn warm_up(text: &str) -> Result<Duration, String> {
     match duration(text)? {
-        long if long > LONGEST => Err("must be at most 24h".to_owned()),
+        duration if duration > MAX_DURATION => Err("must be at most 24h".to_owned()),
         duration => Ok(duration),
     }
 }
@@ -365,7 +365,7 @@ mod tests {
         for wrong in ["0", "-1", "NaN", "inf", "fast", "1e9"] {
             assert!(rate(wrong).is_err(), "{wrong:?}");
         }
-        assert_eq!(run_duration("24h"), Ok(LONGEST));
+        assert_eq!(run_duration("24h"), Ok(MAX_DURATION));
         assert!(run_duration("25h").is_err());
         assert!(run_duration("0s").is_err());
         assert_eq!(warm_up("0s"), Ok(Duration::ZERO));

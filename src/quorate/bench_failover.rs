@@ -19,14 +19,15 @@ use crate::failure::Failure;
 use crate::global_args::Global;
 use crate::{dev_clusters, dev_control, output};
 
-/// Default length of a run without kills, and for each kill.
-const WATCH: Duration = Duration::from_secs(30);
-const PER_KILL: Duration = Duration::from_secs(60);
-/// The most records of a run: their history is kept in memory.
-const RECORDS: f64 = 20e6;
+/// The default duration of a run without --kill.
+const DEFAULT_DURATION: Duration = Duration::from_secs(30);
+/// The default time limit for each kill of a run with --kill.
+const DEFAULT_DURATION_PER_KILL: Duration = Duration::from_secs(60);
+/// The maximum number of records in a run, which is limited because their history is kept in memory.
+const MAX_RECORDS: f64 = 20e6;
 
-/// The node that was killed and is not restarted yet, with its cluster's directory. It outlives a load that
-/// is aborted, so that the node can still be restarted.
+/// The node that has been killed and not yet restarted, with the data directory of its cluster. This outlives the load,
+/// so that the node can still be restarted if the load is aborted.
 #[derive(Clone, Default)]
 pub(crate) struct KilledNode(Arc<Mutex<Option<(PathBuf, NodeId)>>>);
 
@@ -45,7 +46,7 @@ impl KilledNode {
     }
 }
 
-/// The nodes of a `quorate dev`.
+/// The nodes of a running `quorate dev` cluster.
 struct DevNodes {
     directory: PathBuf,
     killed: KilledNode,
@@ -53,15 +54,14 @@ struct DevNodes {
 
 async fn send_action(directory: &Path, action: String) -> io::Result<()> {
     match dev_control::send(directory, &action).await? {
-        answer if answer.is_empty() => Ok(()),
-        why => Err(io::Error::other(why)),
+        response if response.is_empty() => Ok(()),
+        reason => Err(io::Error::other(reason)),
     }
 }
 
 impl Nodes for DevNodes {
     async fn kill(&mut self, node: NodeId) -> io::Result<()> {
-        // Noted first: the load may be aborted while this waits for the answer, and the node is dead all
-        // the same.
+        // Record the kill first. If the load is aborted while it waits for the response, the node is still dead.
         *self.killed.0.lock() = Some((self.directory.clone(), node));
         send_action(&self.directory, format!("kill {node}")).await
     }
@@ -82,9 +82,9 @@ pub(crate) async fn run(
     monitor: &Arc<Monitor>,
 ) -> BenchResult {
     let default = if args.kill {
-        PER_KILL * args.kills
+        DEFAULT_DURATION_PER_KILL * args.kills
     } else {
-        WATCH
+        DEFAULT_DURATION
     };
     let options = FailoverOptions {
         topic: topic.to_owned(),
@@ -92,12 +92,14 @@ pub(crate) async fn run(
         warm_up: args.warm_up,
         duration: args.duration.unwrap_or(default),
     };
+
     let seconds = (options.warm_up + options.duration).as_secs_f64();
-    if options.rate * seconds > RECORDS {
-        let why = "--rate multiplied by --duration exceeds 20 million records, the most that can be \
+    if options.rate * seconds > MAX_RECORDS {
+        let reason = "--rate multiplied by --duration exceeds 20 million records, the most that can be \
              verified; lower one of them";
-        return Err(Failure::new("the benchmark could not run", why));
+        return Err(Failure::new("the benchmark could not run", reason));
     }
+
     let mut settings = describe_topic(client, topic).await?;
     settings["acks"] = json!("all");
     settings["rate"] = json!(options.rate);
@@ -106,6 +108,7 @@ pub(crate) async fn run(
     settings["warm_up_ms"] = json!(in_ms(options.warm_up));
     settings["kills"] = json!(if args.kill { args.kills } else { 0 });
     settings["controller"] = json!(args.controller);
+
     let report = if args.kill {
         let plan = KillPlan {
             kills: args.kills,
@@ -122,27 +125,28 @@ pub(crate) async fn run(
     Ok((report.map_err(load_failure)?, settings))
 }
 
-/// Finds the directory of the running `quorate dev`. Fails unless it is the cluster that the load writes
-/// to: no other cluster's nodes may be killed.
+/// Finds the data directory of the running `quorate dev` cluster. Fails unless it is the cluster that the load writes
+/// to, so that the nodes of another cluster are never killed.
 async fn find_dev_directory(
     global: &Global,
     client: &Client,
-    named: Option<PathBuf>,
+    data_dir: Option<PathBuf>,
 ) -> Result<PathBuf, Failure> {
     let what = "cannot kill nodes";
-    let dev = dev_clusters::find(what, global, named, None)?;
-    let answer = client.describe_cluster().await;
-    let cluster = answer.map_err(|error| client_failure(what, &error))?;
+    let dev = dev_clusters::find(what, global, data_dir, None)?;
+    let response = client.describe_cluster().await;
+    let cluster = response.map_err(|error| client_failure(what, &error))?;
+
     for broker in &cluster.brokers {
         let id = dev_control::cluster_id(&dev.directory, broker.node_id);
         if id.as_ref() != Some(&cluster.cluster_id) {
-            let why = format!(
+            let reason = format!(
                 "--bootstrap points to a different cluster than the `quorate dev` cluster at \
                  {dev}"
             );
             let hint = "set --bootstrap to the addresses in that cluster's `ready:` line, or select \
                  another cluster with --data-dir";
-            return Err(Failure::new(what, why).hint(hint));
+            return Err(Failure::new(what, reason).hint(hint));
         }
     }
     Ok(dev.directory)

@@ -14,8 +14,8 @@ use crate::global_args::OutputFormat;
 use crate::output::{self, counted, grouped};
 
 /// Time between updates of the progress line.
-const RENEW: Duration = Duration::from_millis(200);
-/// If the generator was this far behind, the load did not have the requested rate.
+const REFRESH_INTERVAL: Duration = Duration::from_millis(200);
+/// If the generator fell this far behind its schedule, the report says that the requested rate was not reached.
 const TOO_FAR_BEHIND_MS: f64 = 100.0;
 
 /// The report of a load, and the settings that it ran with.
@@ -35,14 +35,14 @@ pub(crate) fn in_ms(duration: Duration) -> u64 {
 
 /// Shows the progress of a load on a terminal. Runs until it is dropped.
 pub(crate) async fn show_progress(monitor: Arc<Monitor>, bar: ProgressBar) {
-    let _cleared = ClearOnDrop(bar.clone());
-    let mut again = interval(RENEW);
+    let _clear_on_drop = ClearOnDrop(bar.clone());
+    let mut ticker = interval(REFRESH_INTERVAL);
     loop {
-        again.tick().await;
+        ticker.tick().await;
         bar.set_position(monitor.done());
-        let failed = monitor.failed();
-        if failed > 0 {
-            bar.set_message(format!(", {} failed", grouped(failed)));
+        let failures = monitor.failed();
+        if failures > 0 {
+            bar.set_message(format!(", {} failed", grouped(failures)));
         }
         bar.tick();
     }
@@ -74,30 +74,32 @@ pub(crate) fn print(
 /// Fails unless the load did everything that was requested, without failures.
 fn check_complete(report: &Report) -> Outcome {
     let failover = report.failover.as_ref();
-    let violations = failover.map_or(0, |seen| seen.violations);
+    let violations = failover.map_or(0, |failover| failover.violations);
     if violations > 0 {
         let what = "the log does not match the acknowledged records";
         return Err(Failure::new(what, format!("{violations} violations")));
     }
+
     if report.failed > 0 {
-        let why = report.first_error.clone();
+        let reason = report.first_error.clone();
         return Err(Failure::new(
             format!("{} records failed", grouped(report.failed)),
-            why.unwrap_or_else(|| "the reason is unknown".to_owned()),
+            reason.unwrap_or_else(|| "the reason is unknown".to_owned()),
         ));
     }
-    let stopped = "the benchmark ended early";
+
+    let what = "the benchmark ended early";
     if report.stopped_early {
-        return Err(Failure::new(stopped, "it was interrupted"));
+        return Err(Failure::new(what, "it was interrupted"));
     }
-    match failover.map_or(0, |seen| seen.kills_missing) {
+    match failover.map_or(0, |failover| failover.kills_missing) {
         0 => Ok(()),
         missing => {
-            let why = format!(
+            let reason = format!(
                 "the time ran out with {} remaining",
                 counted(missing, "kill", "kills")
             );
-            Err(Failure::new(stopped, why).hint("use a longer --duration"))
+            Err(Failure::new(what, reason).hint("use a longer --duration"))
         }
     }
 }
@@ -119,6 +121,7 @@ fn print_text(bench: &str, settings: &Value, report: &Report) -> Outcome {
     };
     row("bench", format!("{bench}{early}"))?;
     row("settings", pairs(settings))?;
+
     let warm_up = match report.warm_up_records {
         0 => "no warm-up".to_owned(),
         records => format!("{} more during warm-up, not counted", grouped(records)),
@@ -132,7 +135,9 @@ fn print_text(bench: &str, settings: &Value, report: &Report) -> Outcome {
         unit,
         format!("{} measured; {warm_up}", grouped(report.records)),
     )?;
-    let (rate, seconds) = (grouped(report.records_per_second as u64), report.seconds);
+
+    let rate = grouped(report.records_per_second as u64);
+    let seconds = report.seconds;
     let bytes = if unit == bench {
         String::new()
     } else {
@@ -143,83 +148,95 @@ fn print_text(bench: &str, settings: &Value, report: &Report) -> Outcome {
         format!("{rate} {unit}/s,{bytes} over {seconds:.2} s"),
     )?;
     print_latencies(bench, report, row)?;
+
     if let Some(behind) = report.behind_ms {
-        let waited = report.waited_for_room_ms;
-        let mut said = format!("up to {behind:.1} ms behind schedule");
-        if waited > 0.0 {
-            said += &format!(", {waited:.0} ms spent waiting for buffer space");
+        let waited_ms = report.waited_for_room_ms;
+        let mut text = format!("up to {behind:.1} ms behind schedule");
+        if waited_ms > 0.0 {
+            text += &format!(", {waited_ms:.0} ms spent waiting for buffer space");
         }
         if behind > TOO_FAR_BEHIND_MS {
-            said += "; the requested --rate was not reached";
+            text += "; the requested --rate was not reached";
         }
-        row("generator", said)?;
+        row("generator", text)?;
     }
+
     let cpu = |seconds: f64, per_gb: Option<f64>| match per_gb {
         Some(_) if unit == bench => format!(
             "{seconds:.2} s ({:.0} µs each)",
             seconds * 1e6 / report.records as f64
         ),
-        Some(each) => format!("{seconds:.2} s ({each:.2} s/GB)"),
+        Some(seconds_per_gb) => format!("{seconds:.2} s ({seconds_per_gb:.2} s/GB)"),
         None => format!("{seconds:.2} s"),
     };
-    let known = report.nodes_cpu_seconds;
-    let nodes = known.map_or("unknown".to_owned(), |seconds| {
-        cpu(seconds, report.nodes_cpu_seconds_per_gb)
-    });
+    let nodes = report
+        .nodes_cpu_seconds
+        .map_or("unknown".to_owned(), |seconds| {
+            cpu(seconds, report.nodes_cpu_seconds_per_gb)
+        });
     let own = cpu(report.cpu_seconds, report.cpu_seconds_per_gb);
     if report.failover.is_none() {
         row("CPU", format!("this process {own}, nodes {nodes}"))?;
     }
-    if let Some(seen) = &report.failover {
-        print_failover(seen, row)?;
+
+    if let Some(failover) = &report.failover {
+        print_failover(failover, row)?;
     }
     row("failed", grouped(report.failed))
 }
 
 fn print_latencies(bench: &str, report: &Report, row: impl Fn(&str, String) -> Outcome) -> Outcome {
     let ms = |value: Option<f64>| value.map_or("-".to_owned(), |time| format!("{time:.2}"));
-    let since = match (bench, report.behind_ms) {
+    let reference = match (bench, report.behind_ms) {
         ("consume", _) => "per fetch",
         (_, Some(_)) => "measured from each record's scheduled send time",
         (_, None) => "measured from the send time",
     };
-    let spread = |times: &Percentiles| {
+    let format_percentiles = |times: &Percentiles| {
         let [p50, p99, p999, max] =
             [times.p50_ms, times.p99_ms, times.p999_ms, times.max_ms].map(ms);
         format!("p50 {p50}  p99 {p99}  p99.9 {p999}  max {max} ms")
     };
-    row("latency", format!("{}, {since}", spread(&report.latency)))?;
+
+    row(
+        "latency",
+        format!("{}, {reference}", format_percentiles(&report.latency)),
+    )?;
     if let Some(readable) = &report.readable {
         row(
             "readable",
-            format!("{}, measured from the commit response", spread(readable)),
+            format!(
+                "{}, measured from the commit response",
+                format_percentiles(readable)
+            ),
         )?;
     }
     Ok(())
 }
 
-fn print_failover(seen: &FailoverReport, row: impl Fn(&str, String) -> Outcome) -> Outcome {
-    for gap in &seen.gaps {
+fn print_failover(failover: &FailoverReport, row: impl Fn(&str, String) -> Outcome) -> Outcome {
+    for gap in &failover.gaps {
         let cause = match (gap.killed, gap.controller) {
             (Some(node), Some(true)) => format!("kill of node {node}, the active controller"),
             (Some(node), _) => format!("kill of node {node}"),
             (None, _) if gap.open => "still ongoing when the run ended".to_owned(),
             (None, _) => "leader change".to_owned(),
         };
-        let led = output::list(&gap.partitions);
+        let partitions = output::list(&gap.partitions);
         row(
             "gap",
             format!(
-                "{:.0} ms: {cause}; new leaders for partitions {led}",
+                "{:.0} ms: {cause}; new leaders for partitions {partitions}",
                 gap.gap_ms
             ),
         )?;
     }
-    if seen.gaps.is_empty() {
+    if failover.gaps.is_empty() {
         row("gaps", "none, because no leader changed".to_owned())?;
     }
-    let checked = grouped(seen.checked);
-    let found = match seen.violations {
+
+    let checked = grouped(failover.checked);
+    let verdict = match failover.violations {
         0 => {
             format!("all {checked} acknowledged records are in the log, exactly once and in order")
         }
@@ -228,8 +245,8 @@ fn print_failover(seen: &FailoverReport, row: impl Fn(&str, String) -> Outcome) 
             grouped(violations)
         ),
     };
-    row("check", found)?;
-    for violation in &seen.violations_seen {
+    row("check", verdict)?;
+    for violation in &failover.violations_seen {
         row("", violation.clone())?;
     }
     Ok(())
@@ -237,9 +254,9 @@ fn print_failover(seen: &FailoverReport, row: impl Fn(&str, String) -> Outcome) 
 
 /// Formats settings as `key=value`, without those that are null.
 fn pairs(settings: &Value) -> String {
-    let all = settings.as_object().into_iter().flatten();
-    let set = all.filter(|(_, value)| !value.is_null());
-    let pairs = set.map(|(key, value)| match value {
+    let entries = settings.as_object().into_iter().flatten();
+    let non_null = entries.filter(|(_, value)| !value.is_null());
+    let pairs = non_null.map(|(key, value)| match value {
         Value::String(text) => format!("{key}={text}"),
         other => format!("{key}={other}"),
     });

@@ -1,4 +1,4 @@
-//! The topic of `quorate bench`: an existing one, or a new one that is deleted at the end.
+//! The topic of `quorate bench`: either an existing topic, or a temporary one that is deleted at the end.
 
 use std::time::Duration;
 
@@ -11,8 +11,8 @@ use crate::bench_args::TopicArgs;
 use crate::client::client_failure;
 use crate::failure::{Failure, Outcome};
 
-/// How long a new topic may be unknown to some nodes.
-const KNOWN: Duration = Duration::from_secs(2);
+/// The maximum time to wait for a node to learn about a new topic.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The topic of a run, which is deleted at the end if it was created for it.
 pub(crate) struct BenchTopic {
@@ -22,13 +22,13 @@ pub(crate) struct BenchTopic {
 
 impl BenchTopic {
     pub(crate) async fn new(client: &Client, args: &TopicArgs) -> Result<Self, Failure> {
-        if let Some(named) = &args.topic {
-            let name = named.clone();
+        if let Some(name) = &args.topic {
             return Ok(Self {
-                name,
+                name: name.clone(),
                 delete: false,
             });
         }
+
         let name = format!("bench-{:016x}", rand::random::<u64>());
         let config = args.config.iter().cloned().collect();
         let replicas = args.replication_factor.unwrap_or(0);
@@ -45,6 +45,7 @@ impl BenchTopic {
                     None => failure,
                 }
             })?;
+
         Ok(Self {
             name,
             delete: !args.keep_topic,
@@ -55,20 +56,21 @@ impl BenchTopic {
         if !self.delete {
             return Ok(());
         }
-        let deleted = client.delete_topic(&self.name).await;
-        deleted
+        let result = client.delete_topic(&self.name).await;
+        result
             .map_err(|error| client_failure(format!("topic {} was not deleted", self.name), &error))
     }
 }
 
-/// The topic's name, size and settings, for the result. Retries, since a node may not know a new topic yet.
+/// Returns the topic's name, layout and settings for the report. Retries while the topic is unknown, because a node may
+/// not have learned about a new topic yet.
 pub(crate) async fn describe_topic(client: &Client, topic: &str) -> Result<Value, Failure> {
-    let deadline = Instant::now() + KNOWN;
-    let mut again = interval(Duration::from_millis(20));
-    let found = loop {
-        again.tick().await;
+    let deadline = Instant::now() + PROPAGATION_TIMEOUT;
+    let mut ticker = interval(Duration::from_millis(20));
+    let description = loop {
+        ticker.tick().await;
         match client.describe_topic(topic).await {
-            Ok(found) => break found,
+            Ok(description) => break description,
             Err(error)
                 if error.code() == Some(ErrorCode::UnknownTopicOrPartition)
                     && Instant::now() < deadline => {}
@@ -80,11 +82,15 @@ pub(crate) async fn describe_topic(client: &Client, topic: &str) -> Result<Value
             }
         }
     };
-    let replicas = found.partitions.first().map_or(0, |p| p.replicas.len());
+
+    let replicas = description
+        .partitions
+        .first()
+        .map_or(0, |partition| partition.replicas.len());
     Ok(json!({
         "topic": topic,
-        "partitions": found.partitions.len(),
+        "partitions": description.partitions.len(),
         "replication_factor": replicas,
-        "config": found.config,
+        "config": description.config,
     }))
 }

@@ -73,18 +73,21 @@ pub(crate) async fn run(global: &Global, command: BrokerCommand) -> Outcome {
             (v1::BrokerMark::Leaves, args)
         }
     };
+
     let request = v1::MarkBrokerRequest {
         node_id: node.get(),
         mark: mark.into(),
         dry_run: options.dry_run,
     };
-    let marked = client.mark_broker(&request).await;
+    let response = client.mark_broker(&request).await;
     let mut drain =
-        marked.map_err(|error| client_failure(format!("node {node} was not changed"), &error))?;
+        response.map_err(|error| client_failure(format!("node {node} was not changed"), &error))?;
+
     let mut is_removed = false;
     if options.wait {
         is_removed = wait(&client, &mut drain).await?;
     }
+
     match global.output {
         OutputFormat::Json => output::json(&json!({
             "node_id": node.get(),
@@ -97,6 +100,7 @@ pub(crate) async fn run(global: &Global, command: BrokerCommand) -> Outcome {
         OutputFormat::Text if is_removed => output::line(format!("node {node} was removed"))?,
         OutputFormat::Text => print(&drain, options)?,
     }
+
     let is_done = is_removed || drain.replicas == 0 && mark == v1::BrokerMark::Drains;
     if options.wait && !is_done {
         let verb = if mark == v1::BrokerMark::Leaves {
@@ -104,8 +108,8 @@ pub(crate) async fn run(global: &Global, command: BrokerCommand) -> Outcome {
         } else {
             "drained"
         };
-        let why = drain.obstacles.first().cloned().unwrap_or_default();
-        let failure = Failure::new(format!("node {node} was not {verb}"), why);
+        let reason = drain.obstacles.first().cloned().unwrap_or_default();
+        let failure = Failure::new(format!("node {node} was not {verb}"), reason);
         return Err(failure.hint(format!(
             "the request remains in effect; cancel it with `quorate broker undrain {node}`"
         )));
@@ -129,40 +133,47 @@ fn print(drain: &v1::Drain, options: MoveOptions) -> Outcome {
     drain.obstacles.iter().try_for_each(output::line)
 }
 
-/// Waits until nothing more can leave the broker, and keeps `drain` up to date. Returns whether the broker was removed.
+/// Waits until no more replicas can move off the broker, updating `drain` meanwhile. Returns whether the broker was
+/// removed.
 async fn wait(client: &Client, drain: &mut v1::Drain) -> Result<bool, Failure> {
-    let (node, at_first) = (drain.node_id, drain.replicas);
+    let node = drain.node_id;
+    let initial_replicas = drain.replicas;
     let mut is_marked = true;
-    moves::wait(client, Vec::new(), |listed| {
-        let found = listed.drains.iter().find(|it| it.node_id == node);
-        is_marked = found.is_some();
-        drain.clone_from(found?);
-        let is_next =
+    moves::wait(client, Vec::new(), |move_list| {
+        let current_drain = move_list.drains.iter().find(|drain| drain.node_id == node);
+        is_marked = current_drain.is_some();
+        drain.clone_from(current_drain?);
+
+        let awaits_removal =
             drain.replicas == 0 && drain.mark() == v1::BrokerMark::Leaves && !drain.is_voter;
-        let moved = at_first.saturating_sub(drain.replicas);
+        let moved = initial_replicas.saturating_sub(drain.replicas);
         let line = || {
             format!(
-                "{moved} of {at_first} replicas have moved; {}",
-                moves::progress(listed)
+                "{moved} of {initial_replicas} replicas have moved; {}",
+                moves::progress(move_list)
             )
         };
-        (drain.replicas > drain.stuck || is_next).then(line)
+        (drain.replicas > drain.stuck || awaits_removal).then(line)
     })
     .await?;
+
     if is_marked {
         return Ok(false);
     }
+
+    // The drain is no longer listed, so the broker was either removed or undrained.
     if cluster::describe(client)
         .await?
         .brokers
         .iter()
-        .any(|it| it.node_id == node)
+        .any(|broker| broker.node_id == node)
     {
         return Err(Failure::new(
             format!("node {node} was not drained"),
             "the drain was canceled with `quorate broker undrain`",
         ));
     }
+
     drain.replicas = 0;
     Ok(true)
 }

@@ -1,4 +1,4 @@
-//! Brokers in words, and why a node is not ready.
+//! Formats the state of brokers for output, and asks a node why it is not ready.
 
 use std::time::Duration;
 
@@ -7,8 +7,8 @@ use quorate_proto::v1;
 use quorate_types::Endpoint;
 use tokio::time::timeout;
 
-/// How long to wait for the reasons before leaving them out.
-const REASONS: Duration = Duration::from_secs(2);
+/// The maximum time to wait for a node to say why it is not ready.
+const NOT_READY_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) fn state_name(state: v1::BrokerState) -> &'static str {
     match state {
@@ -43,17 +43,23 @@ pub(crate) fn state_and_mark(broker: &v1::BrokerDescription) -> String {
 }
 
 pub(crate) fn address(endpoint: Option<&v1::Endpoint>) -> String {
-    endpoint.map_or_else(|| "-".to_owned(), |at| format!("{}:{}", at.host, at.port))
+    endpoint.map_or_else(
+        || "-".to_owned(),
+        |endpoint| format!("{}:{}", endpoint.host, endpoint.port),
+    )
 }
 
-/// Asks the node at an address why it is not ready. Returns its id and the reason, or `None` if it is ready or does not
-/// answer.
+/// Asks the node at an address why it is not ready. Returns its ID and the reason, or `None` if it is ready or does not
+/// respond.
 pub(crate) async fn ask_why_not_ready(
     node: Endpoint,
     credentials: Credentials,
 ) -> Option<(u32, String)> {
     let client =
         Client::with_credentials(vec![node], ClientOptions::default(), credentials).ok()?;
-    let answer = timeout(REASONS, client.describe_nodes()).await.ok()?.ok()?;
-    Some((answer.node_id, answer.not_ready?))
+    let response = timeout(NOT_READY_TIMEOUT, client.describe_nodes())
+        .await
+        .ok()?
+        .ok()?;
+    Some((response.node_id, response.not_ready?))
 }

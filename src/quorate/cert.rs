@@ -1,4 +1,4 @@
-//! `quorate cert`: makes, shows and revokes certificates (SEC-2, SEC-11).
+//! `quorate cert`: creates, shows and revokes certificates (SEC-2, SEC-11).
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -21,11 +21,11 @@ use crate::output::{self, Column};
 use crate::security::{alter, day};
 use crate::security_args::{CertCommand, CertCreateArgs};
 
-/// A certificate that ends sooner is made anew, in milliseconds.
+/// A certificate is renewed if it expires within this many milliseconds.
 const RENEW_BEFORE_MS: i64 = 60 * 86_400_000;
-/// The folder of the CA, and its files besides `ca.crt`.
-const AUTHORITY: &str = "ca";
-const AUTHORITY_KEY: &str = "ca.key";
+/// The subdirectory of the CA. It contains `ca.crt` and the two files named below.
+const CA_DIRECTORY: &str = "ca";
+const CA_KEY_FILE: &str = "ca.key";
 const DOMAIN_FILE: &str = "domain";
 const PEM_BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 
@@ -40,36 +40,38 @@ pub(crate) async fn run(global: &Global, command: CertCommand) -> Outcome {
                 path
             };
             let what = "the certificate was not revoked";
-            let own = Certificate::read_all(&file)
+            let certificate = Certificate::read_all(&file)
                 .map_err(|error| Failure::new(what, error))?
                 .remove(0);
-            if own.is_authority && !force {
+            if certificate.is_authority && !force {
                 return Err(Failure::usage(what, "it is a CA certificate").hint(
                     "if it is in ca.crt, follow \"Replacing the CA\" in the security guide; \
                      otherwise, use --force to revoke it together with all certificates that it has signed",
                 ));
             }
-            let done = format!("certificate {} is revoked", own.name);
-            let (fingerprint, name) = (own.fingerprint.to_string(), own.name);
+
+            let message = format!("certificate {} is revoked", certificate.name);
+            let fingerprint = certificate.fingerprint.to_string();
+            let name = certificate.name;
             alter(
                 global,
                 [Change::Revoke(v1::RevokedCertificate { fingerprint, name })],
                 force,
-                &done,
+                &message,
             )
             .await
         }
     }
 }
 
-/// The owner of a folder.
+/// A node, administrator or client that gets a certificate, in a directory named after it.
 struct Holder {
     name: String,
     hosts: Vec<String>,
     role: CertificateRole,
 }
 
-/// What became of a folder.
+/// The state of a certificate directory after `quorate cert create`.
 pub(crate) struct FolderState {
     folder: PathBuf,
     role: CertificateRole,
@@ -88,8 +90,11 @@ fn role_name(role: CertificateRole) -> &'static str {
 fn holders(args: &CertCreateArgs) -> Result<Vec<Holder>, String> {
     let nodes = args.node.iter().map(|list| {
         let hosts: Vec<String> = list.split(',').map(|host| host.trim().to_owned()).collect();
-        let (name, role) = (hosts[0].clone(), CertificateRole::Node);
-        Holder { name, hosts, role }
+        Holder {
+            name: hosts[0].clone(),
+            hosts,
+            role: CertificateRole::Node,
+        }
     });
     let others = [
         (&args.admin, CertificateRole::Admin),
@@ -102,9 +107,10 @@ fn holders(args: &CertCreateArgs) -> Result<Vec<Holder>, String> {
             role,
         })
     });
-    let all: Vec<Holder> = nodes.chain(callers).collect();
-    let mut folders = BTreeSet::from([AUTHORITY]);
-    for holder in &all {
+    let holders: Vec<Holder> = nodes.chain(callers).collect();
+
+    let mut folders = BTreeSet::from([CA_DIRECTORY]);
+    for holder in &holders {
         let is_host = |host: &&String| {
             let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-._*".contains(letter);
             host.parse::<std::net::IpAddr>().is_ok()
@@ -115,6 +121,7 @@ fn holders(args: &CertCreateArgs) -> Result<Vec<Holder>, String> {
                 "{host:?} is neither a host name nor an IP address; do not include a port"
             ));
         }
+
         let name = &holder.name;
         Principal::new(name).map_err(|error| error.message)?;
         if name.contains('/') || name.starts_with('.') || !folders.insert(name) {
@@ -124,38 +131,42 @@ fn holders(args: &CertCreateArgs) -> Result<Vec<Holder>, String> {
             ));
         }
     }
-    Ok(all)
+    Ok(holders)
 }
 
-/// The CA of a directory.
+/// The CA of a certificate directory, which signs the certificates of all holders.
 struct Signer {
     authority: Authority,
-    /// The content of every `ca.crt`. The CA that signs is the last one.
+    /// The content of each holder's `ca.crt`: the trusted CAs in PEM format. The last one signs new certificates.
     trusted: String,
-    /// The names of those CAs.
+    /// The names of the trusted CAs.
     names: Vec<String>,
     domain: String,
 }
 
 impl Signer {
     fn open(args: &CertCreateArgs) -> Result<Self, Box<dyn Error>> {
-        let folder = args.directory.join(AUTHORITY);
-        let (certificate, key) = (folder.join(CA_FILE), folder.join(AUTHORITY_KEY));
+        let folder = args.directory.join(CA_DIRECTORY);
+        let certificate = folder.join(CA_FILE);
+        let key = folder.join(CA_KEY_FILE);
+
         let mut trusted = String::new();
         if certificate.exists() {
             trusted = fs::read_to_string(&certificate)?;
         }
         if trusted.is_empty() || args.new_ca {
-            let (_, new) = Authority::generate(Timestamp::now())?;
-            trusted += &new.certificate;
+            let (_, new_ca) = Authority::generate(Timestamp::now())?;
+            trusted += &new_ca.certificate;
             write_file(&folder, CA_FILE, trusted.as_bytes())?;
-            write_file(&folder, AUTHORITY_KEY, new.key.expose())?;
+            write_file(&folder, CA_KEY_FILE, new_ca.key.expose())?;
         }
+
         let authority = Authority::read(&certificate, &key)?;
         if args.drop_old_ca {
             trusted.drain(..trusted.rfind(PEM_BEGIN).unwrap_or(0));
             write_file(&folder, CA_FILE, trusted.as_bytes())?;
         }
+
         if !folder.join(DOMAIN_FILE).exists() {
             write_file(
                 &folder,
@@ -163,12 +174,13 @@ impl Signer {
                 format!("quorate-{:016x}\n", rand::random::<u64>()).as_bytes(),
             )?;
         }
+
         Ok(Self {
             authority,
             trusted,
             names: Certificate::read_all(&certificate)?
                 .into_iter()
-                .map(|it| it.name)
+                .map(|certificate| certificate.name)
                 .collect(),
             domain: fs::read_to_string(folder.join(DOMAIN_FILE))?
                 .trim()
@@ -176,108 +188,133 @@ impl Signer {
         })
     }
 
+    /// Writes a holder's directory, issuing a certificate unless the existing one is still suitable.
     fn fill(&self, args: &CertCreateArgs, holder: &Holder) -> Result<FolderState, Box<dyn Error>> {
-        let (folder, now) = (args.directory.join(&holder.name), Timestamp::now());
-        let read =
-            || Certificate::read_all(&folder.join(CERTIFICATE_FILE)).map(|mut all| all.remove(0));
-        let is_good = |old: Certificate| {
-            // Nobody trusts a new CA yet.
-            let lasts = args.new_ca || old.ends.millis() - now.millis() > RENEW_BEFORE_MS;
+        let folder = args.directory.join(&holder.name);
+        let now = Timestamp::now();
+        let read = || {
+            Certificate::read_all(&folder.join(CERTIFICATE_FILE)).map(|mut chain| chain.remove(0))
+        };
+        let is_reusable = |old: Certificate| {
+            // Do not renew together with --new-ca, because no peer trusts the new CA yet.
+            let is_unexpired = args.new_ca || old.ends.millis() - now.millis() > RENEW_BEFORE_MS;
             let is_same =
                 old.role == holder.role && holder.hosts.iter().all(|host| old.is_for(host));
-            lasts && is_same && self.names.contains(&old.issuer) && folder.join(KEY_FILE).exists()
+            is_unexpired
+                && is_same
+                && self.names.contains(&old.issuer)
+                && folder.join(KEY_FILE).exists()
         };
+
         write_file(&folder, CA_FILE, self.trusted.as_bytes())?;
-        let is_new = args.renew || !read().is_ok_and(is_good);
+        let is_new = args.renew || !read().is_ok_and(is_reusable);
         if is_new {
-            let issued = self.authority.issue(&CertificateRequest {
+            let credentials = self.authority.issue(&CertificateRequest {
                 name: &holder.name,
                 hosts: &holder.hosts,
                 role: holder.role,
                 domain: &self.domain,
                 now,
             })?;
-            write_file(&folder, KEY_FILE, issued.key.expose())?;
-            write_file(&folder, CERTIFICATE_FILE, issued.certificate.as_bytes())?;
+            write_file(&folder, KEY_FILE, credentials.key.expose())?;
+            write_file(
+                &folder,
+                CERTIFICATE_FILE,
+                credentials.certificate.as_bytes(),
+            )?;
         }
+
         if holder.role != CertificateRole::Node {
             write_kafka_settings(&folder)?;
         }
-        let (role, ends) = (holder.role, read()?.ends);
+
+        let ends = read()?.ends;
         Ok(FolderState {
             folder,
-            role,
+            role: holder.role,
             is_new,
             ends,
         })
     }
 }
 
-/// Makes what is missing or ends soon.
+/// Creates the certificates that are missing or expire soon.
 pub(crate) fn create(args: &CertCreateArgs) -> Result<Vec<FolderState>, Failure> {
     let what = format!("cannot create certificates in {}", args.directory.display());
-    let all = holders(args).map_err(|why| Failure::usage(&what, why))?;
-    if all.is_empty() {
+    let holders = holders(args).map_err(|reason| Failure::usage(&what, reason))?;
+    if holders.is_empty() {
         return Err(
             Failure::usage(what, "no node, administrator or client was specified")
                 .hint("add --node NAME, --admin NAME or --client NAME"),
         );
     }
-    let made = Signer::open(args)
-        .and_then(|signer| all.iter().map(|holder| signer.fill(args, holder)).collect());
-    made.map_err(|error| Failure::new(what, error))
+
+    let folders = Signer::open(args).and_then(|signer| {
+        holders
+            .iter()
+            .map(|holder| signer.fill(args, holder))
+            .collect()
+    });
+    folders.map_err(|error| Failure::new(what, error))
 }
 
 fn print_folders(global: &Global, folders: &[FolderState]) -> Outcome {
     if global.output == OutputFormat::Json {
-        let row = |it: &FolderState| json!({ "folder": it.folder, "role": role_name(it.role), "new": it.is_new, "ends_ms": it.ends.millis() });
+        let row = |state: &FolderState| json!({ "folder": state.folder, "role": role_name(state.role), "new": state.is_new, "ends_ms": state.ends.millis() });
         return output::json(&folders.iter().map(row).collect::<Vec<_>>());
     }
+
     let columns: [Column<FolderState>; 4] = [
-        Column::words("DIRECTORY", |it| it.folder.display().to_string()),
-        Column::words("ROLE", |it| role_name(it.role).to_owned()),
-        Column::words("CERTIFICATE", |it| {
-            if it.is_new { "new" } else { "kept" }.to_owned()
+        Column::words("DIRECTORY", |state| state.folder.display().to_string()),
+        Column::words("ROLE", |state| role_name(state.role).to_owned()),
+        Column::words("CERTIFICATE", |state| {
+            if state.is_new { "new" } else { "kept" }.to_owned()
         }),
-        Column::words("EXPIRES", |it| day(it.ends.millis())),
+        Column::words("EXPIRES", |state| day(state.ends.millis())),
     ];
     output::line(output::table(&columns, folders))
 }
 
 fn show(global: &Global, path: &Path) -> Outcome {
-    let inside = [CERTIFICATE_FILE, "public.crt", CA_FILE].map(|name| path.join(name));
-    let mut files: Vec<PathBuf> = inside.into_iter().filter(|file| file.exists()).collect();
+    let candidates = [CERTIFICATE_FILE, "public.crt", CA_FILE].map(|name| path.join(name));
+    let mut files: Vec<PathBuf> = candidates
+        .into_iter()
+        .filter(|file| file.exists())
+        .collect();
     if files.is_empty() {
         files.push(path.to_owned());
     }
+
     let mut rows = Vec::new();
     for file in files {
-        let all = Certificate::read_all(&file)
+        let certificates = Certificate::read_all(&file)
             .map_err(|error| Failure::new("cannot show the certificate", error))?;
-        for it in all {
-            let role = if it.is_authority {
+        for certificate in certificates {
+            let role = if certificate.is_authority {
                 "CA"
             } else {
-                role_name(it.role)
+                role_name(certificate.role)
             };
             rows.push(json!({
-                "file": file, "name": it.name, "subject": it.subject.to_string(), "role": role, "hosts": it.hosts, "domain": it.domain, "issuer": it.issuer,
-                "begins_ms": it.begins.millis(), "ends_ms": it.ends.millis(), "fingerprint": it.fingerprint,
+                "file": file, "name": certificate.name, "subject": certificate.subject.to_string(), "role": role, "hosts": certificate.hosts, "domain": certificate.domain, "issuer": certificate.issuer,
+                "begins_ms": certificate.begins.millis(), "ends_ms": certificate.ends.millis(), "fingerprint": certificate.fingerprint,
             }));
             if global.output == OutputFormat::Text {
-                let (begins, ends) = (day(it.begins.millis()), day(it.ends.millis()));
+                let begins = day(certificate.begins.millis());
+                let ends = day(certificate.ends.millis());
                 output::line(format!(
                     "{}: {role} {}\n  subject:    {}\n  hosts:      {}\n  valid:      {begins} to {ends}\n  signed by:  {}\n  key:        {}",
                     file.display(),
-                    it.name,
-                    it.subject,
-                    output::list(&it.hosts),
-                    it.issuer,
-                    it.fingerprint
+                    certificate.name,
+                    certificate.subject,
+                    output::list(&certificate.hosts),
+                    certificate.issuer,
+                    certificate.fingerprint
                 ))?;
             }
         }
     }
+
     match global.output {
         OutputFormat::Json => output::json(&rows),
         OutputFormat::Text => Ok(()),

@@ -1,4 +1,5 @@
-//! The commands. `X_args.rs` has the flags of `quorate X`, and `global_args.rs` those of every command.
+//! The command-line grammar. Each command's flags are defined in a module of their own, and those common to all
+//! commands in [`crate::global_args`].
 
 use std::path::PathBuf;
 
@@ -195,8 +196,8 @@ pub enum Command {
     },
 }
 
-/// The commands as `--help` and completion show them: flags are hidden from commands that do not use them,
-/// and help and version stand among the common options.
+/// Builds the command tree for `--help` and completion. Common flags are hidden from the commands that do not use them,
+/// and `--help` and `--version` are listed among the common options.
 pub fn command() -> clap::Command {
     let help = Arg::new("help")
         .short('h')
@@ -206,12 +207,13 @@ pub fn command() -> clap::Command {
         .short('V')
         .action(ArgAction::Version)
         .help("Print the version");
-    let mut shown = Cli::command()
+    let mut root = Cli::command()
         .disable_help_flag(true)
         .disable_version_flag(true);
     for (name, flag) in [("help", help), ("version", version)] {
-        shown = shown.arg(flag.long(name).global(true).help_heading(COMMON_HEADING));
+        root = root.arg(flag.long(name).global(true).help_heading(COMMON_HEADING));
     }
+
     for (name, flags) in [
         ("dev", &["tls-dir", "bootstrap", "cluster", "watch"][..]),
         ("server", &["bootstrap", "cluster", "watch"]),
@@ -231,23 +233,23 @@ pub fn command() -> clap::Command {
         ("top", &["output", "watch"]),
     ] {
         for flag in flags {
-            let found = find(&shown, flag).map(|arg| arg.hide(true));
-            if let Some(hidden) = found {
-                shown = shown.mut_subcommand(name, |command| command.arg(hidden));
+            if let Some(arg) = find(&root, flag) {
+                root = root.mut_subcommand(name, |command| command.arg(arg.hide(true)));
             }
         }
     }
-    // `dev` itself starts a cluster; its actions go to a running one, which these flags select.
-    let bootstrap = find(&shown, "bootstrap");
-    shown.mut_subcommand("dev", |dev| {
+
+    // `dev` itself starts a cluster. Its actions apply to a running cluster, which these flags select.
+    let bootstrap = find(&root, "bootstrap");
+    root.mut_subcommand("dev", |dev| {
         let directory = find(&dev, "data_dir");
         let data_dir =
             directory.map(|arg| arg.help("Select the cluster that uses this data directory"));
         let port = find(&dev, "base_port");
         let base_port =
             port.map(|arg| arg.help("Select the cluster that was started with this --base-port"));
-        let select = [bootstrap, data_dir, base_port];
-        dev.mut_subcommands(|action| action.args(select.iter().flatten()))
+        let selectors = [bootstrap, data_dir, base_port];
+        dev.mut_subcommands(|action| action.args(selectors.iter().flatten()))
     })
 }
 
@@ -276,23 +278,24 @@ fn with_command_tip(mut error: clap::Error) -> clap::Error {
     error
 }
 
-/// Parses the command line. Ends the process after wrong usage, `--help` and `--version`.
+/// Parses the command line. Exits the process on invalid usage, `--help` and `--version`.
 pub fn parse() -> Cli {
-    let parsed = |command: clap::Command| {
+    let try_parse = |command: clap::Command| {
         let matches = command.try_get_matches().map_err(with_command_tip)?;
         Cli::from_arg_matches(&matches)
     };
-    parsed(command()).unwrap_or_else(|error| {
+
+    try_parse(command()).unwrap_or_else(|error| {
         if error.use_stderr() {
-            // clap's usage line names flags that were set by variables, as if they had been typed. So
-            // parse again without the variables, and show that error.
+            // clap's usage line lists flags that were set by environment variables as if they had been typed. Parse
+            // again without the variables, and show that error instead.
             let unset = |arg: Arg| arg.env(Resettable::Reset);
-            let typed = command()
+            let without_env = command()
                 .mut_arg("bootstrap", unset)
                 .mut_arg("tls-dir", unset)
                 .mut_arg("output", unset);
-            if let Err(plainer) = parsed(typed) {
-                plainer.exit();
+            if let Err(error) = try_parse(without_env) {
+                error.exit();
             }
         }
         error.exit()

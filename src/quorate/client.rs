@@ -1,4 +1,4 @@
-//! The client with which commands call the cluster, and hints for its errors.
+//! Creates the client that commands use to call the cluster, and adds hints to its errors.
 
 use quorate_client::{Client, ClientError, ClientOptions};
 use quorate_types::ErrorCode;
@@ -7,7 +7,7 @@ use crate::failure::Failure;
 use crate::global_args::Global;
 use crate::{dev_clusters, output, waiting};
 
-/// Creates a client of the cluster that --bootstrap names. When it has to wait, stderr says why.
+/// Creates a client for the cluster selected by --bootstrap. Whenever it has to wait, it prints the reason to stderr.
 pub(crate) fn client(global: &Global) -> Result<Client, Failure> {
     client_with_notices(global, |line| output::notice(line))
 }
@@ -23,7 +23,7 @@ pub(crate) fn client_with_notices(
     Ok(client)
 }
 
-/// Describes a client's error, with a hint for the errors that people can do something about.
+/// Converts a client error to a [`Failure`], with a hint if the user can do something about it.
 pub(crate) fn client_failure(what: impl Into<String>, error: &ClientError) -> Failure {
     let failure = Failure::new(what, error);
     match error {
@@ -58,10 +58,10 @@ pub(crate) fn client_failure(what: impl Into<String>, error: &ClientError) -> Fa
     }
 }
 
-/// Says that too few nodes are up to change anything, if so.
+/// Prints a notice if too few controllers are up to change any metadata.
 pub(crate) async fn notice_outage(client: &Client) {
     let metadata = client.refresh().await;
-    if let Some(outage) = metadata.ok().and_then(|known| known.outage.clone()) {
+    if let Some(outage) = metadata.ok().and_then(|metadata| metadata.outage.clone()) {
         output::notice(outage);
     }
 }

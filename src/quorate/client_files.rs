@@ -1,4 +1,4 @@
-//! Writes the folders of nodes and clients, with settings for Java and librdkafka beside them (SEC-1).
+//! Writes the credentials directories of nodes and clients, including settings for Java and librdkafka (SEC-1).
 
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Write};
@@ -10,53 +10,59 @@ use quorate_net::tls::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, LOGIN_FILE};
 const JAVA_FILE: &str = "client.properties";
 const LIBRDKAFKA_FILE: &str = "librdkafka.conf";
 
-/// Creates a folder that only its owner can enter.
+/// Creates a directory that only its owner can access.
 pub(crate) fn create_folder(folder: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(folder)
 }
 
-/// Replaces a file at once, unless it has this content. Only certificates can be read by others.
+/// Replaces a file atomically, unless it already has this content. Only certificates are readable by other users.
 pub(crate) fn write_file(folder: &Path, name: &str, content: &[u8]) -> io::Result<()> {
-    let (file, temporary) = (folder.join(name), folder.join(format!(".{name}.new")));
-    if fs::read(&file).is_ok_and(|old| old == content) {
+    let path = folder.join(name);
+    let temporary_path = folder.join(format!(".{name}.new"));
+    if fs::read(&path).is_ok_and(|old| old == content) {
         return Ok(());
     }
+
     create_folder(folder)?;
     let mode = if name.ends_with(".crt") { 0o644 } else { 0o600 };
-    let mut open = OpenOptions::new()
+    let mut file = OpenOptions::new()
         .write(true)
         .create(true)
         .truncate(true)
         .mode(mode)
-        .open(&temporary)?;
-    open.write_all(content)?;
-    open.sync_all()?;
-    fs::rename(temporary, file)
+        .open(&temporary_path)?;
+    file.write_all(content)?;
+    file.sync_all()?;
+
+    fs::rename(temporary_path, path)
 }
 
-/// A value in a Java properties file.
+/// Escapes a value for a Java properties file.
 fn property(text: &str) -> String {
-    let each = text.encode_utf16().map(|unit| match u8::try_from(unit) {
+    let escapes = text.encode_utf16().map(|unit| match u8::try_from(unit) {
         Ok(b'\n') => "\\n".to_owned(),
         Ok(b'\\') => "\\\\".to_owned(),
         Ok(plain @ b' '..=b'~') => char::from(plain).to_string(),
         _ => format!("\\u{unit:04x}"),
     });
-    each.collect()
+    escapes.collect()
 }
 
-/// Writes the settings with which Kafka's clients use the files of a folder. Java's have everything in them, so they work
-/// wherever they are copied.
+/// Writes the Kafka client settings for the credentials in a directory. The Java settings embed the certificates and
+/// the key, so they work wherever they are copied.
 pub(crate) fn write_kafka_settings(folder: &Path) -> io::Result<()> {
     let read = |name| fs::read_to_string(folder.join(name)).ok();
-    let whole = std::path::absolute(folder)?;
-    let path = |name| whole.join(name).display().to_string();
+    let absolute_folder = std::path::absolute(folder)?;
+    let path = |name| absolute_folder.join(name).display().to_string();
     let login = read(LOGIN_FILE);
+
     let protocol = format!(
         "security.protocol={}",
         if login.is_some() { "SASL_SSL" } else { "SSL" }
     );
-    let (mut java, mut librdkafka) = (vec![protocol.clone()], vec![protocol]);
+    let mut java = vec![protocol.clone()];
+    let mut librdkafka = vec![protocol];
+
     if let Some(authorities) = read(CA_FILE) {
         java.push("ssl.truststore.type=PEM".to_owned());
         java.push(format!(
@@ -65,6 +71,7 @@ pub(crate) fn write_kafka_settings(folder: &Path) -> io::Result<()> {
         ));
         librdkafka.push(format!("ssl.ca.location={}", path(CA_FILE)));
     }
+
     if let Some((chain, key)) = read(CERTIFICATE_FILE).zip(read(KEY_FILE)) {
         java.push("ssl.keystore.type=PEM".to_owned());
         java.push(format!(
@@ -78,17 +85,18 @@ pub(crate) fn write_kafka_settings(folder: &Path) -> io::Result<()> {
         ));
         librdkafka.push(format!("ssl.key.location={}", path(KEY_FILE)));
     }
+
     if let Some((user, password)) = login
         .as_deref()
         .and_then(|line| line.trim().split_once(':'))
     {
-        let quoted = |text: &str| property(&text.replace('\\', "\\\\").replace('"', "\\\""));
+        let quote = |text: &str| property(&text.replace('\\', "\\\\").replace('"', "\\\""));
         let module = "org.apache.kafka.common.security.scram.ScramLoginModule";
         java.push("sasl.mechanism=SCRAM-SHA-512".to_owned());
         java.push(format!(
             "sasl.jaas.config={module} required username=\"{}\" password=\"{}\";",
-            quoted(user),
-            quoted(password)
+            quote(user),
+            quote(password)
         ));
         librdkafka.push("sasl.mechanism=SCRAM-SHA-512".to_owned());
         librdkafka.extend([
@@ -96,6 +104,7 @@ pub(crate) fn write_kafka_settings(folder: &Path) -> io::Result<()> {
             format!("sasl.password={password}"),
         ]);
     }
+
     write_file(folder, JAVA_FILE, (java.join("\n") + "\n").as_bytes())?;
     write_file(
         folder,

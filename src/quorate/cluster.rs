@@ -1,4 +1,5 @@
-//! `quorate cluster`: health, brokers and metadata quorum; feature level and log levels.
+//! `quorate cluster`: dispatches the subcommands, and implements those for brokers, the metadata quorum, the feature
+//! level and log levels.
 
 use quorate_client::{Client, ClientError};
 use quorate_config::Key;
@@ -33,12 +34,12 @@ pub(crate) async fn run(global: &Global, command: ClusterCommand) -> Outcome {
 }
 
 pub(crate) async fn describe(client: &Client) -> Result<v1::DescribeClusterResponse, Failure> {
-    let described = client.describe_state(true).await;
-    described.map_err(|error| client_failure("cannot describe the cluster", &error))
+    let response = client.describe_state(true).await;
+    response.map_err(|error| client_failure("cannot describe the cluster", &error))
 }
 
 async fn set_feature(global: &Global, client: &Client, level: u32) -> Outcome {
-    let answer = client.set_feature(level).await.map_err(|error| {
+    let response = client.set_feature(level).await.map_err(|error| {
         let what = match &error {
             ClientError::Refused(info) if !info.code.is_retriable() => {
                 "the feature level was not raised"
@@ -48,8 +49,8 @@ async fn set_feature(global: &Global, client: &Client, level: u32) -> Outcome {
         client_failure(what, &error)
     })?;
     match global.output {
-        OutputFormat::Json => output::json(&json!({ "feature_level": answer.level })),
-        OutputFormat::Text => output::line(format!("feature level {}", answer.level)),
+        OutputFormat::Json => output::json(&json!({ "feature_level": response.level })),
+        OutputFormat::Text => output::line(format!("feature level {}", response.level)),
     }
 }
 
@@ -62,35 +63,39 @@ async fn log_level(
     const UNCHANGED: &str = "the log levels were not changed";
     if let Some(levels) = level.as_deref().filter(|text| *text != DEFAULT_LEVELS) {
         let key = Key::find("log-level").expect("it is a setting");
-        key.check(levels).map_err(|why| {
-            Failure::usage(UNCHANGED, format!("{levels:?}: {why}")).hint(
+        key.check(levels).map_err(|reason| {
+            Failure::usage(UNCHANGED, format!("{levels:?}: {reason}")).hint(
                 "use one level for all modules (info), levels per module \
                  (info,quorate_broker=debug), or `default` to restore the levels that the node \
                  started with",
             )
         })?;
     }
-    let changes = level.is_some();
-    let answer = client.log_level(node, level).await.map_err(|error| {
+
+    let is_change = level.is_some();
+    let response = client.log_level(node, level).await.map_err(|error| {
         let what = match &error {
-            _ if !changes => "cannot show the log levels",
+            _ if !is_change => "cannot show the log levels",
             ClientError::Refused(info) if !info.code.is_retriable() => UNCHANGED,
             _ => "the log levels may not have been changed",
         };
         client_failure(what, &error)
     })?;
-    if changes && node.is_none() {
+
+    if is_change && node.is_none() {
         output::notice(format!(
             "only node {} was changed; use --node to change another node",
-            answer.node_id
+            response.node_id
         ));
     }
     match global.output {
         OutputFormat::Json => output::json(&json!({
-            "node_id": answer.node_id,
-            "level": answer.level,
+            "node_id": response.node_id,
+            "level": response.level,
         })),
-        OutputFormat::Text => output::line(format!("node {}: {}", answer.node_id, answer.level)),
+        OutputFormat::Text => {
+            output::line(format!("node {}: {}", response.node_id, response.level))
+        }
     }
 }
 
@@ -118,44 +123,61 @@ pub(crate) fn print_brokers(global: &Global, cluster: &v1::DescribeClusterRespon
             .collect();
         return output::json(&rows);
     }
+
     let columns: [Column<v1::BrokerDescription>; 7] = [
-        Column::number("NODE", |b| b.node_id.to_string()),
+        Column::number("NODE", |broker| broker.node_id.to_string()),
         Column::words("STATE", state_and_mark),
-        Column::words("CLIENT ADDRESS", |b| address(b.endpoint.as_ref())),
-        Column::words("INTERNAL ADDRESS", |b| {
-            address(b.internal_endpoint.as_ref())
+        Column::words("CLIENT ADDRESS", |broker| address(broker.endpoint.as_ref())),
+        Column::words("INTERNAL ADDRESS", |broker| {
+            address(broker.internal_endpoint.as_ref())
         }),
-        Column::number("LEADERS", |b| b.leaders.to_string()),
-        Column::number("REPLICAS", |b| b.replicas.to_string()),
-        Column::number("OUT OF SYNC", |b| b.out_of_sync.to_string()),
+        Column::number("LEADERS", |broker| broker.leaders.to_string()),
+        Column::number("REPLICAS", |broker| broker.replicas.to_string()),
+        Column::number("OUT OF SYNC", |broker| broker.out_of_sync.to_string()),
     ];
     output::line(output::table(&columns, &cluster.brokers))
 }
 
+/// A member of the metadata quorum, as a row of its table.
+struct QuorumRow {
+    role: &'static str,
+    member: v1::QuorumMember,
+    is_leader: bool,
+}
+
 fn print_quorum(global: &Global, cluster: &v1::DescribeClusterResponse) -> Outcome {
     let quorum = cluster.quorum.clone().unwrap_or_default();
-    let member = |role: &'static str, member: &v1::QuorumMember| {
-        (role, member.clone(), quorum.leader == Some(member.node_id))
+    let row = |role: &'static str, member: &v1::QuorumMember| QuorumRow {
+        role,
+        member: member.clone(),
+        is_leader: quorum.leader == Some(member.node_id),
     };
-    let voters = quorum.voters.iter().map(|voter| member("voter", voter));
+    let voters = quorum.voters.iter().map(|voter| row("voter", voter));
     let observers = quorum
         .observers
         .iter()
-        .map(|observer| member("observer", observer));
-    let rows: Vec<(&str, v1::QuorumMember, bool)> = voters.chain(observers).collect();
+        .map(|observer| row("observer", observer));
+    let rows: Vec<QuorumRow> = voters.chain(observers).collect();
+
     if global.output == OutputFormat::Json {
         let members: Vec<Value> = rows
             .iter()
-            .map(|(role, member, leads)| {
-                json!({
-                    "node_id": member.node_id,
-                    "role": role,
-                    "leader": leads,
-                    "directory_id": member.directory_id,
-                    "address": member.address,
-                    "matched_index": member.matched_index,
-                })
-            })
+            .map(
+                |QuorumRow {
+                     role,
+                     member,
+                     is_leader,
+                 }| {
+                    json!({
+                        "node_id": member.node_id,
+                        "role": role,
+                        "leader": is_leader,
+                        "directory_id": member.directory_id,
+                        "address": member.address,
+                        "matched_index": member.matched_index,
+                    })
+                },
+            )
             .collect();
         return output::json(&json!({
             "term": quorum.term,
@@ -167,6 +189,7 @@ fn print_quorum(global: &Global, cluster: &v1::DescribeClusterResponse) -> Outco
             "outage": quorum.outage,
         }));
     }
+
     output::line(format!(
         "term {}, leader {}, as seen by node {}\n\
          metadata log: last entry {}, snapshot up to {}, purged up to {}",
@@ -177,20 +200,17 @@ fn print_quorum(global: &Global, cluster: &v1::DescribeClusterResponse) -> Outco
         quorum.snapshot_index,
         quorum.purged_index
     ))?;
-    if let Some(why) = &quorum.outage {
-        output::line(why)?;
+    if let Some(outage) = &quorum.outage {
+        output::line(outage)?;
     }
-    let columns: [Column<(&str, v1::QuorumMember, bool)>; 4] = [
-        Column::number("NODE", |row| row.1.node_id.to_string()),
+
+    let columns: [Column<QuorumRow>; 4] = [
+        Column::number("NODE", |row| row.member.node_id.to_string()),
         Column::words("ROLE", |row| {
-            if row.2 {
-                "leader".to_owned()
-            } else {
-                row.0.to_owned()
-            }
+            if row.is_leader { "leader" } else { row.role }.to_owned()
         }),
-        Column::words("ADDRESS", |row| row.1.address.clone()),
-        Column::number("MATCHED", |row| output::or_dash(row.1.matched_index)),
+        Column::words("ADDRESS", |row| row.member.address.clone()),
+        Column::number("MATCHED", |row| output::or_dash(row.member.matched_index)),
     ];
     output::line(output::table(&columns, &rows))
 }

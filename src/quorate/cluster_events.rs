@@ -1,5 +1,5 @@
-//! `quorate cluster events`: prints the events that one node remembers. With `--follow` it prints new ones
-//! too, and continues at another node when the first one goes away.
+//! `quorate cluster events --all`: prints the event history of one node. With `--follow` it also prints new events, and
+//! switches to another node if the connection is lost.
 
 use std::time::Duration;
 
@@ -16,37 +16,42 @@ use crate::global_args::{Global, OutputFormat};
 use crate::output;
 use crate::parse::rfc3339;
 
-/// The command ends if no node answers for this long.
-const RECONNECT: Duration = Duration::from_secs(10);
-/// How long to wait for one node, and the pause before all are tried again.
-const ONE_NODE: Duration = Duration::from_secs(2);
-const PAUSE: Duration = Duration::from_millis(100);
-/// How often to ask for the addresses of all nodes.
-const LEARN: Duration = Duration::from_secs(5);
+/// The command fails if no node responds for this long.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The maximum time to wait for one node to respond.
+const NODE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The minimum time between two rounds of connection attempts.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval at which the addresses of all nodes are refreshed.
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How far events have been printed. Every node has them in the same order, by their index in the metadata
-/// log. One entry of that log may cause several events.
+/// The position of the last printed event. All nodes have the events in the same order, that of their indexes in the
+/// metadata log. One log entry can cause several events.
 #[derive(Debug, Default)]
 struct PrintedEvents {
     index: i64,
-    /// Events of `index` that were printed.
-    of_index: usize,
+    /// The number of printed events that have this index.
+    count_at_index: usize,
 }
 
 impl PrintedEvents {
-    /// Whether to print an event. `seen` counts the events of [`Self::index`] in the current stream.
-    fn admit(&mut self, index: i64, seen: &mut usize) -> bool {
+    /// Returns whether an event is new and should be printed. `stream_count` counts the events with [`Self::index`]
+    /// that the current stream has delivered.
+    fn admit(&mut self, index: i64, stream_count: &mut usize) -> bool {
         if index < self.index {
             return false;
         }
         if index > self.index {
-            *self = Self { index, of_index: 0 };
-            *seen = 0;
+            *self = Self {
+                index,
+                count_at_index: 0,
+            };
+            *stream_count = 0;
         }
-        *seen += 1;
-        let new = *seen > self.of_index;
-        self.of_index = self.of_index.max(*seen);
-        new
+        *stream_count += 1;
+        let is_new = *stream_count > self.count_at_index;
+        self.count_at_index = self.count_at_index.max(*stream_count);
+        is_new
     }
 }
 
@@ -79,7 +84,7 @@ pub(crate) fn as_json(event: &v1::ClusterEvent) -> Value {
 }
 
 pub(crate) async fn run(global: &Global, follow: bool) -> Outcome {
-    let printed = print_remembered(global).await?;
+    let printed = print_history(global).await?;
     if follow {
         follow_events(global, printed).await
     } else {
@@ -87,17 +92,26 @@ pub(crate) async fn run(global: &Global, follow: bool) -> Outcome {
     }
 }
 
-/// Prints what a node remembers in the order of time. The log may have it in another one, because the nodes' clocks
+/// Prints a node's event history, sorted by time. This can differ from the order in the log, because the nodes' clocks
 /// differ.
-async fn print_remembered(global: &Global) -> Result<PrintedEvents, Failure> {
-    let failed = |error| client_failure("cannot watch events", &error);
-    let mut stream = client(global)?.watch_events(false).await.map_err(failed)?;
-    let (mut printed, mut seen) = (PrintedEvents::default(), 0);
+async fn print_history(global: &Global) -> Result<PrintedEvents, Failure> {
+    let to_failure = |error| client_failure("cannot watch events", &error);
+    let mut stream = client(global)?
+        .watch_events(false)
+        .await
+        .map_err(to_failure)?;
+    let mut printed = PrintedEvents::default();
+    let mut stream_count = 0;
     let mut events = Vec::new();
-    while let Some(event) = stream.message().await.map_err(|why| failed(why.into()))? {
-        printed.admit(event.index, &mut seen);
+    while let Some(event) = stream
+        .message()
+        .await
+        .map_err(|status| to_failure(status.into()))?
+    {
+        printed.admit(event.index, &mut stream_count);
         events.push(event);
     }
+
     events.sort_by_key(|event| event.time_ms);
     for event in &events {
         print(global, event)?;
@@ -105,66 +119,72 @@ async fn print_remembered(global: &Global) -> Result<PrintedEvents, Failure> {
     Ok(printed)
 }
 
-async fn follow_events(global: &Global, mut shown: PrintedEvents) -> Outcome {
+async fn follow_events(global: &Global, mut printed: PrintedEvents) -> Outcome {
     let mut nodes = global.nodes();
-    let mut gone: Option<(Endpoint, String)> = None;
+    let mut lost_connection: Option<(Endpoint, String)> = None;
     loop {
-        let (node, client, mut events) = match (connect(global, &nodes).await, &gone) {
-            (Ok(reached), _) => reached,
+        let (node, client, mut events) = match (connect(global, &nodes).await, &lost_connection) {
+            (Ok(connection), _) => connection,
             (Err(error), None) => return Err(client_failure("cannot watch events", &error)),
-            (Err(_), Some((old, reason))) => {
-                let why =
-                    format!("lost the connection to {old} ({reason}), and no other node responds");
-                return Err(Failure::new("cannot continue following events", why));
+            (Err(_), Some((old_node, reason))) => {
+                let reason = format!(
+                    "lost the connection to {old_node} ({reason}), and no other node responds"
+                );
+                return Err(Failure::new("cannot continue following events", reason));
             }
         };
-        if let Some((old, why)) = &gone {
+
+        if let Some((old_node, reason)) = &lost_connection {
             output::notice(format!(
-                "lost the connection to {old} ({why}); continuing with {node}"
+                "lost the connection to {old_node} ({reason}); continuing with {node}"
             ));
         }
-        let (mut seen, mut first) = (0, true);
-        let mut again = interval(LEARN);
-        let why = loop {
-            let next = tokio::select! {
+
+        let mut stream_count = 0;
+        let mut is_first = true;
+        let mut ticker = interval(DISCOVERY_INTERVAL);
+        let reason = loop {
+            let message = tokio::select! {
                 event = events.message() => event,
-                _ = again.tick() => {
-                    learn_nodes(&client, &mut nodes).await;
+                _ = ticker.tick() => {
+                    discover_nodes(&client, &mut nodes).await;
                     continue;
                 }
             };
-            let event = match next {
+            let event = match message {
                 Ok(Some(event)) => event,
                 Ok(None) => break "the node closed the stream".to_owned(),
                 Err(status) => break status.message().to_owned(),
             };
-            if first && shown.index > 0 && event.index > shown.index {
+
+            if is_first && printed.index > 0 && event.index > printed.index {
                 output::notice(format!(
                     "some events may be missing here, because {node} has no older events"
                 ));
             }
-            first = false;
-            if shown.admit(event.index, &mut seen) {
+            is_first = false;
+            if printed.admit(event.index, &mut stream_count) {
                 print(global, &event)?;
             }
         };
-        // Try it last when reconnecting.
+
+        // Try the failed node last when reconnecting.
         nodes.retain(|other| *other != node);
         nodes.push(node.clone());
-        gone = Some((node, why));
+        lost_connection = Some((node, reason));
     }
 }
 
-/// Watches events at the first node that answers, with a client that knows only this node.
+/// Opens an event stream at the first node that responds, using a client that knows only that node.
 async fn connect(
     global: &Global,
     nodes: &[Endpoint],
 ) -> Result<(Endpoint, Client, Streaming<v1::ClusterEvent>), ClientError> {
-    let deadline = Instant::now() + RECONNECT;
-    let mut again = interval(PAUSE);
+    let deadline = Instant::now() + RECONNECT_TIMEOUT;
+    let mut ticker = interval(RETRY_INTERVAL);
     loop {
-        again.tick().await;
-        let mut last = ClientError::Connection("no node address is known".into());
+        ticker.tick().await;
+        let mut last_error = ClientError::Connection("no node address is known".into());
         for node in nodes {
             let options = ClientOptions {
                 // This client has no other node to try.
@@ -172,36 +192,40 @@ async fn connect(
                 ..ClientOptions::default()
             };
             let client = global.client_of(vec![node.clone()], options)?;
-            let asked = timeout(ONE_NODE, client.watch_events(true)).await;
-            match asked
+            let response = timeout(NODE_TIMEOUT, client.watch_events(true)).await;
+            match response
                 .unwrap_or_else(|_| Err(ClientError::Connection(format!("{node}: no response"))))
             {
                 Err(error) if !error.is_retriable() => return Err(error),
                 Ok(events) => return Ok((node.clone(), client, events)),
                 Err(error) if !error.is_retriable() => return Err(error),
-                Err(error) => last = error,
+                Err(error) => last_error = error,
             }
         }
         if Instant::now() >= deadline {
-            return Err(last);
+            return Err(last_error);
         }
     }
 }
 
 /// Adds the addresses of nodes that are not known yet.
-async fn learn_nodes(client: &Client, nodes: &mut Vec<Endpoint>) {
-    let Ok(Ok(cluster)) = timeout(ONE_NODE, client.describe_cluster()).await else {
+async fn discover_nodes(client: &Client, nodes: &mut Vec<Endpoint>) {
+    let Ok(Ok(cluster)) = timeout(NODE_TIMEOUT, client.describe_cluster()).await else {
         return;
     };
-    for at in cluster
+
+    for endpoint in cluster
         .brokers
         .into_iter()
         .filter_map(|broker| broker.endpoint)
     {
-        let known = |node: &Endpoint| node.host == at.host && u32::from(node.port) == at.port;
-        if let (false, Ok(port)) = (nodes.iter().any(known), u16::try_from(at.port)) {
+        let is_same =
+            |node: &Endpoint| node.host == endpoint.host && u32::from(node.port) == endpoint.port;
+        if !nodes.iter().any(is_same)
+            && let Ok(port) = u16::try_from(endpoint.port)
+        {
             nodes.push(Endpoint {
-                host: at.host,
+                host: endpoint.host,
                 port,
             });
         }

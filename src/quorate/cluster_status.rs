@@ -1,4 +1,4 @@
-//! `quorate cluster status`: whether the cluster is healthy, on one page.
+//! `quorate cluster status`: a one-page summary of the cluster's health.
 
 use std::collections::BTreeSet;
 
@@ -11,57 +11,69 @@ use crate::global_args::{Global, OutputFormat};
 use crate::output;
 use crate::parse::rfc3339;
 
-/// Brokers and partitions by their state.
+/// The numbers of brokers and partitions in each state.
 struct StatusCounts {
     active_brokers: usize,
     partitions: usize,
     offline: usize,
     under_replicated: usize,
-    /// Those that refuse writes with `acks=all`.
+    /// Partitions that reject writes with `acks=all`.
     under_min_isr: usize,
 }
 
-/// The in-sync replicas that writes to a topic's partitions need.
+/// Returns the topic's `min.insync.replicas`.
 fn min_isr(topic: &v1::TopicDescription) -> usize {
     let mut settings = topic.settings.iter();
     let setting = settings.find(|setting| setting.name == "min.insync.replicas");
-    setting.map_or(1, |found| found.value.parse().unwrap_or(1))
+    setting.map_or(1, |setting| setting.value.parse().unwrap_or(1))
 }
 
 impl StatusCounts {
     fn new(cluster: &v1::DescribeClusterResponse) -> Self {
         let is_active = |broker: &&v1::BrokerDescription| broker.state() == v1::BrokerState::Active;
-        let each = cluster.brokers.iter().filter(is_active);
-        let active: BTreeSet<u32> = each.map(|broker| broker.node_id).collect();
+        let active_brokers = cluster.brokers.iter().filter(is_active);
+        let active: BTreeSet<u32> = active_brokers.map(|broker| broker.node_id).collect();
+
         let partitions = || cluster.topics.iter().flat_map(|topic| &topic.partitions);
-        // Without a quorum, nobody can take dead nodes out of the metadata.
-        let is_offline =
-            |p: &&v1::PartitionDescription| p.leader.is_none_or(|leader| !active.contains(&leader));
-        let in_sync = |p: &v1::PartitionDescription| {
-            p.isr.iter().filter(|node| active.contains(node)).count()
+        // Without a quorum, dead nodes cannot be removed from the metadata, so a partition's leader may be down.
+        let is_offline = |partition: &&v1::PartitionDescription| {
+            partition
+                .leader
+                .is_none_or(|leader| !active.contains(&leader))
         };
-        let refuse = cluster.topics.iter().map(|topic| {
-            let min = min_isr(topic);
+        let in_sync = |partition: &v1::PartitionDescription| {
+            partition
+                .isr
+                .iter()
+                .filter(|node| active.contains(node))
+                .count()
+        };
+        let under_min_isr_by_topic = cluster.topics.iter().map(|topic| {
+            let min_isr = min_isr(topic);
             let partitions = topic.partitions.iter();
             partitions
-                .filter(|p| {
-                    // Without a quorum, a dead replica stays in the ISR and holds up every write.
-                    let needed = min.min(p.replicas.len() - p.adding.len()).max(p.isr.len());
-                    !is_offline(p) && in_sync(p) < needed
+                .filter(|partition| {
+                    // Without a quorum, a dead replica stays in the ISR and blocks every write.
+                    let required = min_isr
+                        .min(partition.replicas.len() - partition.adding.len())
+                        .max(partition.isr.len());
+                    !is_offline(partition) && in_sync(partition) < required
                 })
                 .count()
         });
+
         Self {
-            under_min_isr: refuse.sum(),
+            under_min_isr: under_min_isr_by_topic.sum(),
             active_brokers: active.len(),
             partitions: partitions().count(),
             offline: partitions().filter(is_offline).count(),
             under_replicated: partitions()
-                .filter(|p| {
-                    let is_well = |node| p.isr.contains(node) && active.contains(node);
-                    p.replicas
+                .filter(|partition| {
+                    let is_in_sync = |node| partition.isr.contains(node) && active.contains(node);
+                    partition
+                        .replicas
                         .iter()
-                        .any(|node| !is_well(node) && !p.adding.contains(node))
+                        .any(|node| !is_in_sync(node) && !partition.adding.contains(node))
                 })
                 .count(),
         }
@@ -76,6 +88,7 @@ pub(crate) fn run(global: &Global, cluster: &v1::DescribeClusterResponse) -> Out
         OutputFormat::Json => print_json(cluster, &counts)?,
         OutputFormat::Text => print_text(cluster, &counts)?,
     }
+
     let has_controller = cluster.controller.is_some() && cluster.outage.is_none();
     if counts.offline + counts.under_min_isr == 0 && has_controller {
         Ok(())
@@ -84,7 +97,7 @@ pub(crate) fn run(global: &Global, cluster: &v1::DescribeClusterResponse) -> Out
     }
 }
 
-/// The disks of the brokers that have answered.
+/// Returns the disk usage of the brokers that responded.
 fn disks(cluster: &v1::DescribeClusterResponse) -> impl Iterator<Item = (u32, &v1::NodeStorage)> {
     let brokers = cluster.brokers.iter();
     brokers.filter_map(|broker| Some((broker.node_id, broker.storage.as_ref()?)))
@@ -108,8 +121,8 @@ fn print_json(cluster: &v1::DescribeClusterResponse, counts: &StatusCounts) -> O
     output::json(&json!({
         "cluster_id": cluster.cluster_id,
         "controller": cluster.controller,
-        "outage": quorum.and_then(|known| known.outage.as_ref()).or(cluster.outage.as_ref()),
-        "lists_differ": quorum.and_then(|known| known.lists_differ.as_ref()),
+        "outage": quorum.and_then(|quorum| quorum.outage.as_ref()).or(cluster.outage.as_ref()),
+        "lists_differ": quorum.and_then(|quorum| quorum.lists_differ.as_ref()),
         "warnings": cluster.warnings,
         "feature_level": cluster.feature_level,
         "failure_detection": cluster.failure_detection,
@@ -135,16 +148,17 @@ fn print_json(cluster: &v1::DescribeClusterResponse, counts: &StatusCounts) -> O
 fn print_text(cluster: &v1::DescribeClusterResponse, counts: &StatusCounts) -> Outcome {
     let row = |name: &str, text: &str| output::line(format!("{name:<12}{text}"));
     let quorum = cluster.quorum.as_ref();
-    let outage = quorum.and_then(|known| known.outage.as_deref());
+    let outage = quorum.and_then(|quorum| quorum.outage.as_deref());
     let node = cluster.node_id;
     if cluster.cluster_id.is_empty() {
-        let waits = format!("not formed yet: node {node} is waiting for the other controllers");
-        row("cluster", &waits)?;
-        if let Some(why) = outage {
-            row("quorum", why)?;
+        let text = format!("not formed yet: node {node} is waiting for the other controllers");
+        row("cluster", &text)?;
+        if let Some(outage) = outage {
+            row("quorum", outage)?;
         }
         return Err(Failure::Reported);
     }
+
     row("cluster", &cluster.cluster_id)?;
     let controller = cluster.controller.map_or_else(
         || {
@@ -157,8 +171,10 @@ fn print_text(cluster: &v1::DescribeClusterResponse, counts: &StatusCounts) -> O
     );
     row("controller", &controller)?;
     row("features", &format!("level {}", feature_level(cluster)))?;
-    let (active, all) = (counts.active_brokers, cluster.brokers.len());
-    row("nodes", &format!("{active} of {all} active"))?;
+    let active = counts.active_brokers;
+    let total = cluster.brokers.len();
+    row("nodes", &format!("{active} of {total} active"))?;
+
     for (name, lines) in [
         ("moves", &cluster.moves),
         ("failover", &cluster.failure_detection),
@@ -175,6 +191,7 @@ fn print_text(cluster: &v1::DescribeClusterResponse, counts: &StatusCounts) -> O
             &format!("node {node}: {logs} of records, {free} of {size} free"),
         )?;
     }
+
     let topics = output::counted(cluster.topics.len() as u64, "topic", "topics");
     let StatusCounts {
         partitions,
@@ -193,8 +210,8 @@ fn print_text(cluster: &v1::DescribeClusterResponse, counts: &StatusCounts) -> O
 
 /// Prints what is wrong, since when, why, and what to do.
 fn print_finding(finding: &v1::Finding) -> Outcome {
-    let began = finding.since_ms.map(Timestamp::from_millis);
-    let since = began.map_or_else(String::new, |time| format!(" (since {})", rfc3339(time)));
+    let start = finding.since_ms.map(Timestamp::from_millis);
+    let since = start.map_or_else(String::new, |time| format!(" (since {})", rfc3339(time)));
     output::line(format!("\n{}{since}", finding.what))?;
     for sentences in [&finding.why, &finding.advice] {
         if !sentences.is_empty() {
@@ -204,15 +221,19 @@ fn print_finding(finding: &v1::Finding) -> Outcome {
     Ok(())
 }
 
-/// The current level, and a higher one if every broker supports it.
+/// Formats the current feature level, and mentions a higher one if all brokers support it.
 fn feature_level(cluster: &v1::DescribeClusterResponse) -> String {
     let level = cluster.feature_level;
-    let of_all = cluster.brokers.iter().map(|b| b.max_feature_level).min();
-    match of_all.filter(|highest| *highest > level) {
-        Some(more) => {
+    let common_level = cluster
+        .brokers
+        .iter()
+        .map(|broker| broker.max_feature_level)
+        .min();
+    match common_level.filter(|highest| *highest > level) {
+        Some(highest) => {
             format!(
-                "{level}; all nodes support level {more}, which you can enable with `quorate \
-                 cluster set-feature {more}`"
+                "{level}; all nodes support level {highest}, which you can enable with `quorate \
+                 cluster set-feature {highest}`"
             )
         }
         None => level.to_string(),

@@ -1,5 +1,5 @@
-//! Shell completion of commands, flags, topics and groups. The script that the shell runs calls this
-//! binary with [`VARIABLE`] set and the words typed so far; topics and groups come from the cluster.
+//! Shell completion of commands, flags, topics and groups. The shell's completion script calls this binary with
+//! [`VARIABLE`] set and the words typed so far. Topic and group names are fetched from the cluster.
 
 use std::ffi::OsStr;
 use std::time::Duration;
@@ -17,27 +17,30 @@ use crate::global_args::{Global, OutputFormat};
 use crate::output;
 
 const VARIABLE: &str = "QUORATE_COMPLETE";
-/// Offer nothing if the cluster has not answered by then: somebody is waiting at the prompt.
-const PATIENCE: Duration = Duration::from_millis(750);
+/// The maximum time to wait for the cluster. It is short because the user is waiting at the prompt.
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(750);
 
-/// If a shell asks for completions of `command`, prints them and ends the process.
+/// If a shell is requesting completions for `command`, prints them and exits the process.
 pub(crate) fn answer(command: fn() -> clap::Command) {
     CompleteEnv::with_factory(command).var(VARIABLE).complete();
 }
 
-/// Prints the script that makes a shell ask this binary.
+/// Prints the script that registers this binary as the shell's completer.
 pub(crate) fn script(shell: Shell) -> Outcome {
-    let failed = |why: &dyn std::fmt::Display| Failure::new("cannot print completions", why);
+    let to_failure =
+        |reason: &dyn std::fmt::Display| Failure::new("cannot print completions", reason);
     let shells = Shells::builtins();
-    let found = shells.completer(&shell.to_string());
-    let adapter = found.ok_or_else(|| failed(&"this shell is not supported"))?;
-    // Called by a path, this binary may not be in the shell's PATH: name it by its absolute path.
-    let called = std::env::args().next().unwrap_or_default();
-    let binary = if called.contains('/') {
-        std::env::current_exe().map_err(|error| failed(&error))?
+    let adapter = shells.completer(&shell.to_string());
+    let adapter = adapter.ok_or_else(|| to_failure(&"this shell is not supported"))?;
+
+    // If this binary was invoked by a path, it may not be in the shell's PATH, so use its absolute path.
+    let program = std::env::args().next().unwrap_or_default();
+    let binary = if program.contains('/') {
+        std::env::current_exe().map_err(|error| to_failure(&error))?
     } else {
-        called.into()
+        program.into()
     };
+
     let mut script = Vec::new();
     adapter
         .write_registration(
@@ -47,9 +50,10 @@ pub(crate) fn script(shell: Shell) -> Outcome {
             &binary.to_string_lossy(),
             &mut script,
         )
-        .map_err(|error| failed(&error))?;
+        .map_err(|error| to_failure(&error))?;
+
     if shell == Shell::Bash {
-        // By default bash splits words at colons, and with them HOST:PORT.
+        // By default, bash splits words at colons, which would break HOST:PORT apart.
         output::line("COMP_WORDBREAKS=${COMP_WORDBREAKS//:}")?;
     }
     output::line(String::from_utf8_lossy(&script).trim())
@@ -57,8 +61,8 @@ pub(crate) fn script(shell: Shell) -> Outcome {
 
 /// Completes names of topics.
 pub(crate) fn topics() -> ArgValueCompleter {
-    ArgValueCompleter::new(|typed: &OsStr| {
-        candidates(typed, async |client| {
+    ArgValueCompleter::new(|prefix: &OsStr| {
+        candidates(prefix, async |client| {
             let topics = client.list_topics().await?;
             Ok(topics.into_iter().map(|topic| topic.name).collect())
         })
@@ -67,62 +71,68 @@ pub(crate) fn topics() -> ArgValueCompleter {
 
 /// Completes names of consumer groups.
 pub(crate) fn groups() -> ArgValueCompleter {
-    ArgValueCompleter::new(|typed: &OsStr| {
-        candidates(typed, async |client| {
+    ArgValueCompleter::new(|prefix: &OsStr| {
+        candidates(prefix, async |client| {
             let groups = client.list_groups().await?;
             Ok(groups.into_iter().map(|group| group.group).collect())
         })
     })
 }
 
-/// Names that begin with what was typed, from the node that answers first; none if no node answers.
+/// Returns the names that begin with `prefix`, from the first node that responds. Returns none if no node responds.
 fn candidates(
-    typed: &OsStr,
+    prefix: &OsStr,
     list: impl AsyncFn(Client) -> Result<Vec<String>, ClientError>,
 ) -> Vec<CompletionCandidate> {
     let Ok(runtime) = Builder::new_current_thread().enable_all().build() else {
         return Vec::new();
     };
+
     let global = Global {
         cluster: None,
         tls_dir: None,
         watch: None,
-        bootstrap: named_nodes(&mut std::env::args()),
+        bootstrap: bootstrap_addresses(&mut std::env::args()),
         output: OutputFormat::Text,
     };
-    let asked = global.nodes().into_iter().map(|node| {
+    let lookups = global.nodes().into_iter().map(|node| {
         Box::pin(async {
             let options = ClientOptions {
-                call_timeout: PATIENCE,
+                call_timeout: LOOKUP_TIMEOUT,
                 ..ClientOptions::default()
             };
             list(Client::new(vec![node], options)?).await
         })
     });
-    let answer = runtime.block_on(async { timeout(PATIENCE, select_ok(asked)).await });
-    let Ok(Ok((mut names, _slower))) = answer else {
+    let result = runtime.block_on(async { timeout(LOOKUP_TIMEOUT, select_ok(lookups)).await });
+    let Ok(Ok((mut names, _slower))) = result else {
         return Vec::new();
     };
-    let start = typed.to_string_lossy();
-    names.retain(|name| name.starts_with(start.as_ref()));
+
+    let prefix = prefix.to_string_lossy();
+    names.retain(|name| name.starts_with(prefix.as_ref()));
     names.into_iter().map(CompletionCandidate::new).collect()
 }
 
-/// The bootstrap addresses among the words typed so far, or else those of the environment.
-fn named_nodes(words: &mut impl Iterator<Item = String>) -> Vec<Endpoint> {
-    let mut named = std::env::var("QUORATE_BOOTSTRAP").unwrap_or_default();
+/// Returns the bootstrap addresses from the words typed so far, or otherwise from the environment.
+fn bootstrap_addresses(words: &mut impl Iterator<Item = String>) -> Vec<Endpoint> {
+    let mut addresses = std::env::var("QUORATE_BOOTSTRAP").unwrap_or_default();
     while let Some(word) = words.next() {
         let long = word.strip_prefix("--bootstrap=");
         let attached = long.or_else(|| word.strip_prefix("-b").filter(|rest| !rest.is_empty()));
         if let Some(value) = attached {
-            named = value.trim_start_matches('=').to_owned();
+            addresses = value.trim_start_matches('=').to_owned();
         } else if word == "--bootstrap" || word == "-b" {
             // bash splits words at `=`, and passes it as a word of its own.
             let value = words.find(|word| word != "=");
-            named = value.unwrap_or_default();
+            addresses = value.unwrap_or_default();
         }
     }
-    named.split(',').filter_map(|at| at.parse().ok()).collect()
+
+    addresses
+        .split(',')
+        .filter_map(|address| address.parse().ok())
+        .collect()
 }
 
 #[cfg(test)]
@@ -138,7 +148,7 @@ mod tests {
             "quorate -- quorate topic describe -b a:1,b:2 t",
             "quorate -- quorate topic describe -ba:1,b:2 t",
         ] {
-            let named = named_nodes(&mut line.split(' ').map(str::to_owned));
+            let named = bootstrap_addresses(&mut line.split(' ').map(str::to_owned));
             let nodes: Vec<String> = named.iter().map(ToString::to_string).collect();
             assert_eq!(nodes, ["a:1", "b:2"], "{line}");
         }

@@ -26,32 +26,33 @@ use crate::reading::{
 };
 use crate::{consume_group, consume_last, output};
 
-/// Partitions whose offsets are looked up at a time.
-const LOOKUPS: usize = 64;
-/// Pause before a partition without a leader is tried again.
-const RETRY: Duration = Duration::from_millis(500);
+/// The maximum number of partitions whose offsets are looked up concurrently.
+const MAX_CONCURRENT_LOOKUPS: usize = 64;
+/// The delay before a partition without a leader is tried again.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// How long nothing may be printed before the reason is told.
-const SILENCE: Duration = Duration::from_secs(2);
+/// The time without output after which a notice explains that the command is waiting for new records.
+const SILENCE_NOTICE_DELAY: Duration = Duration::from_secs(2);
 
-/// Where to start reading a partition, and its end, where `--exit-at-end` stops.
+/// The start position in a partition, and the end offset at which `--exit-at-end` stops.
 struct ReadRange {
     start: TopicPartitionOffset,
     end: Offset,
 }
 
-/// Checks the arguments, and returns how to print records.
+/// Validates the arguments, and returns the format in which records are printed.
 fn record_format(output: OutputFormat, args: &ConsumeArgs) -> Result<Format, Failure> {
     let what = "cannot start reading";
     refuse_duplicates(what, "topic", &args.topics)?;
     refuse_duplicates(what, "partition", &args.partition)?;
+
     let template = match (&args.format, output) {
         (Some(format), _) => format,
         (None, OutputFormat::Json) => return Ok(Format::Json),
         (None, OutputFormat::Text) => "{value}",
     };
     let format = Format::parse(template, &args.null_marker)
-        .map_err(|why| Failure::usage("the value of --format is invalid", why))?;
+        .map_err(|reason| Failure::usage("the value of --format is invalid", reason))?;
     if let Some(warning) = format.warning(template) {
         output::notice(warning);
     }
@@ -63,27 +64,28 @@ async fn partitions_to_read(
     client: &Client,
     args: &ConsumeArgs,
 ) -> Result<Vec<TopicPartition>, Failure> {
-    let mut all = Vec::new();
+    let mut partitions = Vec::new();
     for topic in &args.topics {
         let what = format!("cannot read {topic}");
-        let answer = client.topic(topic).await;
-        let info = answer.map_err(|error| client_failure(&what, &error))?;
+        let response = client.topic(topic).await;
+        let info = response.map_err(|error| client_failure(&what, &error))?;
         let count = u32::try_from(info.partitions.len()).unwrap_or(u32::MAX);
-        let wanted: Vec<u32> = match &args.partition[..] {
+
+        let ids: Vec<u32> = match &args.partition[..] {
             [] => (0..count).collect(),
-            named => named.to_vec(),
+            ids => ids.to_vec(),
         };
-        for partition in wanted.into_iter().map(PartitionId::new) {
+        for partition in ids.into_iter().map(PartitionId::new) {
             if partition.get() >= count {
                 return Err(Failure::new(what, partition.missing_message(topic, count)));
             }
-            all.push(TopicPartition::new(topic.clone(), partition));
+            partitions.push(TopicPartition::new(topic.clone(), partition));
         }
     }
-    Ok(all)
+    Ok(partitions)
 }
 
-/// Asks the partition's leader for the offsets.
+/// Asks the partition's leader for the start and end offsets.
 async fn find_range(
     client: &Client,
     args: &ConsumeArgs,
@@ -98,11 +100,12 @@ async fn find_range(
             .await?
             .unwrap_or_default(),
         Start::End => end,
-        Start::At(at) => at,
-        Start::Time(at) => offset(Position::TimestampMs(at.millis()))
+        Start::At(start) => start,
+        Start::Time(time) => offset(Position::TimestampMs(time.millis()))
             .await?
             .unwrap_or(end),
     };
+
     let start = TopicPartitionOffset {
         topic: partition.topic.clone(),
         partition: partition.partition,
@@ -111,13 +114,13 @@ async fn find_range(
     Ok(ReadRange { start, end })
 }
 
-/// Whether the partition may become readable.
+/// Returns whether a partition that fails with this error may become readable later.
 fn is_temporary(error: &ClientError) -> bool {
     error.is_retriable() && error.code() != Some(ErrorCode::UnknownTopicOrPartition)
 }
 
-/// As [`find_range`], until it succeeds: meanwhile the other partitions are read. With `--exit-at-end` it gives
-/// up after one call.
+/// Retries [`find_range`] until it succeeds, while the other partitions are already being read. With `--exit-at-end`,
+/// it gives up after one attempt.
 async fn find_range_with_retries(
     client: &Client,
     args: &ConsumeArgs,
@@ -135,7 +138,7 @@ async fn find_range_with_retries(
             }
         }
         drop(permit);
-        sleep(RETRY).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
@@ -147,6 +150,7 @@ pub(crate) async fn run(global: &Global, args: ConsumeArgs) -> Outcome {
              beginning",
         );
     }
+
     let client = client(global)?.with_isolation(args.isolation.into());
     if let Some(group) = &args.group {
         return consume_group::run(&client, &args, group, &format).await;
@@ -155,20 +159,21 @@ pub(crate) async fn run(global: &Global, args: ConsumeArgs) -> Outcome {
         let partitions = partitions_to_read(&client, &args).await?;
         return consume_last::print(&client, &args, &format, partitions, count as usize).await;
     }
+
     let has_printed = Cell::new(false);
     tokio::select! {
-        read = read(&client, &args, &format, &has_printed) => read,
-        // Whoever types the command without --from sees nothing, and wonders.
+        outcome = read(&client, &args, &format, &has_printed) => outcome,
+        // Without --from, existing records are not printed, which surprises new users.
         never = explain_silence(&args, &has_printed) => match never {},
-        // Without this, `consume … | head` would end only when the next record comes.
+        // Without this, `consume … | head` would end only when the next record arrives.
         () = output::stdout_closed() => Err(Failure::ClosedPipe),
     }
 }
 
-/// Says on a terminal that the command waits for new records, if it does.
+/// Prints a notice if stdout is a terminal and the command has only been waiting for new records. Never returns.
 async fn explain_silence(args: &ConsumeArgs, has_printed: &Cell<bool>) -> Infallible {
     if args.from == Start::End && !args.exit_at_end && io::stdout().is_terminal() {
-        sleep(SILENCE).await;
+        sleep(SILENCE_NOTICE_DELAY).await;
         if !has_printed.get() {
             output::notice(
                 "waiting for new records; use --from beginning to print existing records, or \
@@ -185,12 +190,14 @@ async fn read(
     format: &Format,
     has_printed: &Cell<bool>,
 ) -> Outcome {
-    let lookups = Semaphore::new(LOOKUPS);
+    let lookups = Semaphore::new(MAX_CONCURRENT_LOOKUPS);
     let partitions = partitions_to_read(client, args).await?.into_iter();
-    let searches = partitions.map(|at| find_range_with_retries(client, args, at, &lookups));
+    let searches =
+        partitions.map(|partition| find_range_with_retries(client, args, partition, &lookups));
     let mut ranges: FuturesUnordered<_> = searches.collect();
+
     let mut out = BufWriter::with_capacity(1 << 16, io::stdout());
-    let mut left = args.max.unwrap_or(u64::MAX);
+    let mut remaining = args.max.unwrap_or(u64::MAX);
     let options = ConsumerOptions {
         skip_corrupt: args.skip_corrupt,
         ..ConsumerOptions::default()
@@ -198,25 +205,25 @@ async fn read(
     let mut consumer = client.consumer(Vec::new(), options);
     // The partitions that are being read, with the offsets where `--exit-at-end` stops.
     let mut ends = BTreeMap::new();
-    let mut unread = Ok(());
-    while left > 0 && !(ranges.is_empty() && ends.is_empty()) {
-        let polled = tokio::select! {
+    let mut outcome = Ok(());
+    while remaining > 0 && !(ranges.is_empty() && ends.is_empty()) {
+        let result = tokio::select! {
             Some(range) = ranges.next() => {
-                match range.and_then(|found| range_to_read(args, found)) {
+                match range.and_then(|range| range_to_read(args, range)) {
                     Ok(Some(ReadRange { start, end })) => {
                         ends.insert(start.topic_partition(), end);
                         consumer.assign([start]);
                     }
                     Ok(None) => {}
-                    // Read the others first, and report this one at the end.
-                    Err(failure) if args.exit_at_end => unread = unread.and(Err(failure)),
+                    // Read the other partitions first, and report this failure at the end.
+                    Err(failure) if args.exit_at_end => outcome = outcome.and(Err(failure)),
                     Err(failure) => return Err(failure),
                 }
                 continue;
             }
             consumed = consumer.poll(), if !ends.is_empty() => consumed,
         };
-        let Some(result) = polled else {
+        let Some(result) = result else {
             break;
         };
         let mut consumed = match result {
@@ -229,28 +236,30 @@ async fn read(
                 continue;
             }
         };
+
         let key = TopicPartition::new(consumed.topic.clone(), consumed.partition);
         let end = ends.get(&key).copied();
         if args.exit_at_end && end.is_none() {
             continue;
         }
+
         let partition = consumed.partition;
         consumed
             .records
             .retain(|record| args.filter.matches(partition, record));
-        let until = end.filter(|_| args.exit_at_end);
-        let written = format.write_all(&mut out, &consumed, until, &mut left);
-        has_printed.set(has_printed.get() || written.map_err(Failure::stdout)? > 0);
+        let until = if args.exit_at_end { end } else { None };
+        let count = format.write_all(&mut out, &consumed, until, &mut remaining);
+        has_printed.set(has_printed.get() || count.map_err(Failure::stdout)? > 0);
         if until.is_some_and(|end| consumed.next >= end) {
             ends.remove(&key);
         }
         // Show the records before waiting for more.
         out.flush().map_err(Failure::stdout)?;
     }
-    unread
+    outcome
 }
 
-/// Goes on after records that were deleted or cannot be decoded. Returns their partition and the next offset.
+/// Skips records that were deleted or cannot be decoded. Returns their partition and the next offset to read.
 fn skip_records(
     consumer: &mut Consumer,
     error: ClientError,
@@ -259,24 +268,27 @@ fn skip_records(
     let Some((partition, next)) = skip_deleted_records(&error) else {
         return skip_corrupt_records(error, args.skip_corrupt);
     };
-    let moved = consumer.seek(&partition, next);
-    moved.map_err(|error| Failure::new("cannot continue reading", error))?;
+    let result = consumer.seek(&partition, next);
+    result.map_err(|error| Failure::new("cannot continue reading", error))?;
     Ok((partition, next))
 }
 
-/// Returns the range if there is anything to read; none if `--exit-at-end` is already at the end.
+/// Returns the range, or `None` if `--exit-at-end` is set and the range is empty.
 fn range_to_read(args: &ConsumeArgs, range: ReadRange) -> Result<Option<ReadRange>, Failure> {
-    let (start, end) = (&range.start, range.end);
+    let start = &range.start;
+    let end = range.end;
     if !args.exit_at_end || start.offset < end {
         return Ok(Some(range));
     }
     if start.offset == end {
         return Ok(None);
     }
-    let (topic, partition) = (&start.topic, start.partition);
-    let why = format!("OFFSET_OUT_OF_RANGE: {topic}-{partition} ends at offset {end}");
+
+    let topic = &start.topic;
+    let partition = start.partition;
+    let reason = format!("OFFSET_OUT_OF_RANGE: {topic}-{partition} ends at offset {end}");
     let what = format!("cannot read {topic} from offset {}", start.offset);
-    Err(Failure::new(what, why).hint(start_hint()))
+    Err(Failure::new(what, reason).hint(start_hint()))
 }
 
 #[cfg(test)]

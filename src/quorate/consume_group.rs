@@ -1,7 +1,7 @@
 //! `quorate consume --group`: reads as a member of a consumer group.
 //!
-//! Invariant: only records that were written to stdout and flushed are committed. The member commits what
-//! earlier polls returned, so a failed write moves its position back.
+//! Invariant: only records that were written to stdout and flushed are committed. The group consumer commits whatever
+//! earlier polls returned, so its position must be moved back after a failed write.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -26,20 +26,21 @@ use crate::parse::Start;
 use crate::reading::{find_offset, report_move, skip_corrupt_records};
 use crate::stop::Stop;
 
-/// How often a member without partitions checks whether it will get any.
-const CHECK: Duration = Duration::from_secs(1);
-/// Leaving a group takes less than this if the cluster answers. After it, a notice says what the command
-/// waits for.
-const NOTICE: Duration = Duration::from_secs(1);
+/// The interval at which a member without partitions checks whether it will get any.
+const ASSIGNMENT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Leaving a group takes less than this if the cluster responds. After this time, a notice says what the command is
+/// waiting for. It also limits the wait for the last write to stdout.
+const SHUTDOWN_NOTICE_DELAY: Duration = Duration::from_secs(1);
 
-/// What remains to be read.
+/// The member's progress toward `--max` and `--exit-at-end`.
 struct Progress {
+    /// The number of records that may still be printed.
     records: u64,
-    /// With `--exit-at-end`: the partitions that are not read to their end, and that end.
+    /// With `--exit-at-end`: the end offset of each partition that has not been read to its end.
     ends: Option<BTreeMap<TopicPartition, Offset>>,
-    /// Whether the member has got its partitions.
+    /// Whether the member has received its assignment.
     assigned: bool,
-    /// The write to stdout that is under way.
+    /// The write to stdout that is in progress.
     writing: Option<OutputWrite>,
 }
 
@@ -47,22 +48,24 @@ struct Progress {
 struct OutputWrite {
     partition: TopicPartition,
     first: Offset,
-    /// The first record that was read but is not written, since `--max` or the end was reached.
+    /// The first record that was fetched but is not written, because `--max` or the end offset was reached.
     rest: Option<Offset>,
-    done: JoinHandle<io::Result<()>>,
+    task: JoinHandle<io::Result<()>>,
 }
 
 impl OutputWrite {
-    /// Writes in a thread of its own, so that the member can leave its group although nobody reads stdout.
+    /// Starts the write on a separate thread, so that the member can leave its group even if stdout is blocked.
     fn begin(
         partition: TopicPartition,
-        read: &ConsumerRecords,
-        printed: usize,
+        batch: &ConsumerRecords,
+        record_count: usize,
         text: Vec<u8>,
     ) -> Option<Self> {
-        let offset = |place: usize| read.records.get(place).map(|record| record.offset);
-        let (first, rest) = (offset(0)?, offset(printed));
-        let done = tokio::task::spawn_blocking(move || {
+        let offset = |index: usize| batch.records.get(index).map(|record| record.offset);
+        let first = offset(0)?;
+        let rest = offset(record_count);
+
+        let task = tokio::task::spawn_blocking(move || {
             let mut out = io::stdout().lock();
             out.write_all(&text).and_then(|()| out.flush())
         });
@@ -70,13 +73,17 @@ impl OutputWrite {
             partition,
             first,
             rest,
-            done,
+            task,
         })
     }
 
     /// Moves the member back to the first record that was not written, so that it is not committed.
-    fn rewind(&self, member: &mut GroupConsumer, written: bool) -> Result<(), ClientError> {
-        let from = if written { self.rest } else { Some(self.first) };
+    fn rewind(&self, member: &mut GroupConsumer, is_written: bool) -> Result<(), ClientError> {
+        let from = if is_written {
+            self.rest
+        } else {
+            Some(self.first)
+        };
         from.map_or(Ok(()), |offset| member.seek(&self.partition, offset))
     }
 }
@@ -95,7 +102,7 @@ impl Progress {
         }
     }
 
-    /// The partition is read up to `next`. Returns whether `--exit-at-end` is done with it.
+    /// Records that the partition has been read up to `next`. Returns whether `--exit-at-end` has finished with it.
     fn advance(&mut self, partition: &TopicPartition, next: Offset) -> bool {
         let Some(ends) = &mut self.ends else {
             return false;
@@ -115,15 +122,17 @@ pub(crate) async fn run(
 ) -> Outcome {
     if !args.partition.is_empty() {
         let what = format!("cannot read as a member of group {group}");
-        let why = "--partition cannot be combined with --group, because the group assigns partitions \
+        let reason = "--partition cannot be combined with --group, because the group assigns partitions \
              to its members";
-        return Err(Failure::usage(what, why).hint("remove either --partition or --group"));
+        return Err(Failure::usage(what, reason).hint("remove either --partition or --group"));
     }
-    // A member would wait for a topic that does not exist.
+
+    // Check the topics first, because a member would wait forever for one that does not exist.
     for topic in &args.topics {
-        let known = client.topic(topic).await;
-        known.map_err(|error| client_failure(format!("cannot read {topic}"), &error))?;
+        let response = client.topic(topic).await;
+        response.map_err(|error| client_failure(format!("cannot read {topic}"), &error))?;
     }
+
     let mut progress = Progress {
         records: args.max.unwrap_or(u64::MAX),
         ends: args.exit_at_end.then(BTreeMap::new),
@@ -133,21 +142,24 @@ pub(crate) async fn run(
     if progress.is_over() {
         return Ok(());
     }
+
     let mut member = join(client, args, group)?;
     let mut stop = Stop::new()?;
-    let read = tokio::select! {
-        read = read(client, args, format, &mut member, &mut progress) => read,
+    let outcome = tokio::select! {
+        outcome = read(client, args, format, &mut member, &mut progress) => outcome,
         () = stop.wait() => Ok(()),
         () = output::stdout_closed() => Ok(()),
     };
-    // Nobody may be reading stdout any more. A partition that the member has lost cannot be moved back, and
-    // is not committed either.
+
+    // Stdout may be blocked, so wait only briefly for the last write. Rewinding fails if the member has lost the
+    // partition, but then its offset is not committed either.
     if let Some(mut writing) = progress.writing.take() {
-        let written = timeout(NOTICE, &mut writing.done).await;
-        let _lost = writing.rewind(&mut member, matches!(written, Ok(Ok(Ok(())))));
+        let result = timeout(SHUTDOWN_NOTICE_DELAY, &mut writing.task).await;
+        let _lost = writing.rewind(&mut member, matches!(result, Ok(Ok(Ok(())))));
     }
+
     let notice = async {
-        sleep(NOTICE).await;
+        sleep(SHUTDOWN_NOTICE_DELAY).await;
         output::notice(format!(
             "committing offsets and leaving group {group}; press Ctrl-C again to exit immediately"
         ));
@@ -155,18 +167,18 @@ pub(crate) async fn run(
     };
     // A second signal ends the wait.
     let what = format!("the last offsets of group {group} may not have been committed");
-    let closed = tokio::select! {
-        closed = member.close() => closed,
+    let close_result = tokio::select! {
+        close_result = member.close() => close_result,
         () = stop.wait_again() => {
             return Err(Failure::new(what, "interrupted before the group's coordinator responded"));
         }
         () = notice => Ok(()),
     };
-    read.and(closed.map_err(|error| client_failure(what, &error)))
+    outcome.and(close_result.map_err(|error| client_failure(what, &error)))
 }
 
 fn join(client: &Client, args: &ConsumeArgs, group: &str) -> Result<GroupConsumer, Failure> {
-    let joined = client.group(GroupOptions {
+    let member = client.group(GroupOptions {
         start: match args.from {
             Start::Beginning => StartPosition::Earliest,
             Start::End => StartPosition::Latest,
@@ -181,10 +193,11 @@ fn join(client: &Client, args: &ConsumeArgs, group: &str) -> Result<GroupConsume
         ..GroupOptions::new(group, args.topics.clone())
     });
     let what = format!("cannot join group {group}");
-    joined.map_err(|error| Failure::usage(what, error))
+    member.map_err(|error| Failure::usage(what, error))
 }
 
-/// Reads until nothing remains. May be dropped while it waits: `progress` keeps the write under way.
+/// Reads until `--max` or `--exit-at-end` is satisfied. The future may be dropped at any await point, because
+/// `progress` keeps the write that is in progress.
 async fn read(
     client: &Client,
     args: &ConsumeArgs,
@@ -192,13 +205,13 @@ async fn read(
     member: &mut GroupConsumer,
     progress: &mut Progress,
 ) -> Outcome {
-    let mut check = interval(CHECK);
+    let mut check = interval(ASSIGNMENT_CHECK_INTERVAL);
     check.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while !progress.is_over() {
-        let waits = progress.ends.is_some() && !progress.assigned && member.is_member();
+        let awaits_assignment = progress.ends.is_some() && !progress.assigned && member.is_member();
         let event = tokio::select! {
             event = member.poll() => event,
-            _ = check.tick(), if waits => {
+            _ = check.tick(), if awaits_assignment => {
                 if has_no_partitions(client, &args.group, &member.member_id()).await {
                     output::notice(
                         "this member has no partitions, because all of them are assigned to \
@@ -209,16 +222,18 @@ async fn read(
                 continue;
             }
         };
+
         match event {
-            Ok(GroupEvent::Records(read)) => write(format, member, &read, progress).await?,
-            Ok(GroupEvent::Assigned(assigned)) => {
-                note_ends(client, member, progress, assigned).await?
+            Ok(GroupEvent::Records(batch)) => write(format, member, &batch, progress).await?,
+            Ok(GroupEvent::Assigned(positions)) => {
+                record_end_offsets(client, member, progress, positions).await?
             }
-            Ok(GroupEvent::Revoked(revoked)) => progress.forget(&revoked),
-            Ok(GroupEvent::Lost(lost)) => {
-                progress.forget(&lost);
+            Ok(GroupEvent::Revoked(partitions)) => progress.forget(&partitions),
+            Ok(GroupEvent::Lost(lost_partitions)) => {
+                progress.forget(&lost_partitions);
                 progress.assigned = !member.assignment().is_empty();
-                let partitions = output::counted(lost.len() as u64, "partition", "partitions");
+                let partitions =
+                    output::counted(lost_partitions.len() as u64, "partition", "partitions");
                 let next = if progress.assigned {
                     "continuing with the remaining partitions"
                 } else {
@@ -253,44 +268,50 @@ async fn read(
 
 /// Whether the group is stable and this member has no partitions.
 async fn has_no_partitions(client: &Client, group: &Option<String>, member: &str) -> bool {
-    let Ok(described) = client
+    let Ok(description) = client
         .describe_group(group.as_deref().unwrap_or_default())
         .await
     else {
         return false;
     };
-    let state = described.group.map(|group| group.state());
-    let mine = described.members.iter().find(|me| me.member_id == member);
-    let none = mine.is_some_and(|me| {
-        me.partitions
+
+    let state = description.group.map(|group| group.state());
+    let own_description = description
+        .members
+        .iter()
+        .find(|other| other.member_id == member);
+    let has_none = own_description.is_some_and(|member| {
+        member
+            .partitions
             .iter()
             .all(|topic| topic.partitions.is_empty())
     });
-    state == Some(v1::GroupState::Stable) && none
+    state == Some(v1::GroupState::Stable) && has_none
 }
 
-/// Keeps the partition, but reads no records after its end.
+/// Stops fetching from a partition that has been read to its end, without giving up its assignment.
 fn pause(member: &mut GroupConsumer, partition: &TopicPartition) -> Outcome {
-    let paused = member.pause(partition);
-    paused.map_err(|error| Failure::new("cannot continue reading", error))
+    let result = member.pause(partition);
+    result.map_err(|error| Failure::new("cannot continue reading", error))
 }
 
-async fn note_ends(
+/// With `--exit-at-end`, looks up the end offsets of newly assigned partitions.
+async fn record_end_offsets(
     client: &Client,
     member: &mut GroupConsumer,
     progress: &mut Progress,
-    assigned: Vec<TopicPartitionOffset>,
+    positions: Vec<TopicPartitionOffset>,
 ) -> Outcome {
     let Some(ends) = &mut progress.ends else {
         return Ok(());
     };
-    for start in assigned {
+    for start in positions {
         let latest = Position::Latest(Latest {});
-        let answer = find_offset(client, &start.topic, start.partition, latest).await;
+        let response = find_offset(client, &start.topic, start.partition, latest).await;
         let what = || format!("cannot read {}-{}", start.topic, start.partition);
-        let found = answer.map_err(|error| client_failure(what(), &error))?;
-        let end = found.unwrap_or_default();
-        // A member that begins beyond the end is moved into the log.
+        let end = response.map_err(|error| client_failure(what(), &error))?;
+        let end = end.unwrap_or_default();
+        // A start offset beyond the end is not paused, because the consumer resets it to an offset within the log.
         if start.offset == end {
             pause(member, &start.topic_partition())?;
         } else {
@@ -304,26 +325,28 @@ async fn note_ends(
 async fn write(
     format: &Format,
     member: &mut GroupConsumer,
-    read: &ConsumerRecords,
+    batch: &ConsumerRecords,
     progress: &mut Progress,
 ) -> Outcome {
-    let partition = TopicPartition::new(read.topic.clone(), read.partition);
+    let partition = TopicPartition::new(batch.topic.clone(), batch.partition);
     let ends = progress.ends.as_ref();
-    let until = ends.and_then(|known| known.get(&partition).copied());
+    let until = ends.and_then(|ends| ends.get(&partition).copied());
     let mut text = Vec::new();
-    let result = format.write_all(&mut text, read, until, &mut progress.records);
-    let printed = result.map_err(Failure::stdout)?;
-    progress.writing = OutputWrite::begin(partition.clone(), read, printed, text);
+    let result = format.write_all(&mut text, batch, until, &mut progress.records);
+    let record_count = result.map_err(Failure::stdout)?;
+
+    progress.writing = OutputWrite::begin(partition.clone(), batch, record_count, text);
     let mut outcome = Ok(());
     if let Some(writing) = &mut progress.writing {
-        let done = (&mut writing.done).await.map_err(io::Error::other);
-        let written = done.and_then(|written| written);
-        let back = writing.rewind(member, written.is_ok());
-        back.map_err(|error| Failure::new("cannot continue reading", error))?;
-        outcome = written.map_err(Failure::stdout);
+        let task_result = (&mut writing.task).await.map_err(io::Error::other);
+        let write_result = task_result.and_then(|write_result| write_result);
+        let rewind_result = writing.rewind(member, write_result.is_ok());
+        rewind_result.map_err(|error| Failure::new("cannot continue reading", error))?;
+        outcome = write_result.map_err(Failure::stdout);
     }
     progress.writing = None;
-    if progress.advance(&partition, read.next) {
+
+    if progress.advance(&partition, batch.next) {
         pause(member, &partition)?;
     }
     outcome

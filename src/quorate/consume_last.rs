@@ -1,4 +1,4 @@
-//! `quorate consume --last N`: the newest records of all partitions.
+//! `quorate consume --last N`: prints the newest records across all partitions, by reading backward from their ends.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufWriter, Write};
@@ -16,100 +16,112 @@ use crate::failure::{Failure, Outcome};
 use crate::format::Format;
 use crate::reading::{find_offset, skip_corrupt_records};
 
-/// Partitions whose offsets are looked up at a time.
-const LOOKUPS: usize = 64;
-/// With a filter, each round reads this many times as many offsets as the one before.
-const GROWTH: u64 = 4;
+/// The maximum number of partitions whose offsets are looked up concurrently.
+const MAX_CONCURRENT_LOOKUPS: usize = 64;
+/// The factor by which the window grows in each round that does not find enough matching records.
+const WINDOW_GROWTH: u64 = 4;
 
-/// The offsets of a partition that are not read yet: from `start` to before `end`.
+/// The offsets of a partition that have not been read yet: `start..end`.
 #[derive(Debug, Clone, Copy)]
-struct Rest {
+struct UnreadRange {
     start: Offset,
     end: Offset,
-    /// The time of the oldest record that was read.
-    reached: Option<Timestamp>,
+    /// The timestamp of the oldest record that was read.
+    oldest_read: Option<Timestamp>,
 }
 
-/// One record, with what [`Format`] needs to know about it.
+/// A matching record that may be among the newest ones.
 struct Candidate {
-    place: (Timestamp, TopicPartition, Offset),
-    read: ConsumerRecords,
+    sort_key: (Timestamp, TopicPartition, Offset),
+    /// The record as a batch of one, which is what [`Format`] prints.
+    batch: ConsumerRecords,
 }
 
-/// Looks up where the partition begins and ends.
-async fn range(client: &Client, at: TopicPartition) -> Result<(TopicPartition, Rest), Failure> {
+/// Looks up the partition's start and end offsets.
+async fn range(
+    client: &Client,
+    partition: TopicPartition,
+) -> Result<(TopicPartition, UnreadRange), Failure> {
     let find = async |position| {
-        let answer = find_offset(client, &at.topic, at.partition, position).await;
-        let found = answer.map_err(|error| client_failure(format!("cannot read {at}"), &error));
-        found.map(Option::unwrap_or_default)
+        let response = find_offset(client, &partition.topic, partition.partition, position).await;
+        let offset =
+            response.map_err(|error| client_failure(format!("cannot read {partition}"), &error));
+        offset.map(Option::unwrap_or_default)
     };
-    let rest = Rest {
+    let range = UnreadRange {
         start: find(Position::Earliest(Earliest {})).await?,
         end: find(Position::Latest(Latest {})).await?,
-        reached: None,
+        oldest_read: None,
     };
-    Ok((at, rest))
+    Ok((partition, range))
 }
 
-/// Reads the last `window` offsets that are left of each partition.
+/// Reads the last `window` unread offsets of each partition, and adds the matching records to `candidates`.
 async fn read_back(
     client: &Client,
     args: &ConsumeArgs,
     window: u64,
-    rest: &mut BTreeMap<TopicPartition, Rest>,
-    found: &mut Vec<Candidate>,
+    unread: &mut BTreeMap<TopicPartition, UnreadRange>,
+    candidates: &mut Vec<Candidate>,
 ) -> Outcome {
     let options = ConsumerOptions {
         skip_corrupt: args.skip_corrupt,
         ..ConsumerOptions::default()
     };
+
     let mut ends = BTreeMap::new();
-    let mut from = Vec::new();
-    for (partition, left) in rest.iter_mut().filter(|(_, left)| left.start < left.end) {
-        let begin = left
+    let mut positions = Vec::new();
+    for (partition, range) in unread
+        .iter_mut()
+        .filter(|(_, range)| range.start < range.end)
+    {
+        let begin = range
             .start
-            .max(Offset::new(left.end.get().saturating_sub(window)));
-        ends.insert(partition.clone(), left.end);
-        from.push(TopicPartitionOffset {
+            .max(Offset::new(range.end.get().saturating_sub(window)));
+        ends.insert(partition.clone(), range.end);
+        positions.push(TopicPartitionOffset {
             topic: partition.topic.clone(),
             partition: partition.partition,
             offset: begin,
         });
-        left.end = begin;
-        left.reached = None;
+        range.end = begin;
+        range.oldest_read = None;
     }
-    let mut consumer = client.consumer(from, options);
+
+    let mut consumer = client.consumer(positions, options);
     while !ends.is_empty() {
-        let Some(polled) = consumer.poll().await else {
+        let Some(result) = consumer.poll().await else {
             return Ok(());
         };
-        let mut read = match polled {
-            Ok(read) => read,
+        let mut batch = match result {
+            Ok(batch) => batch,
             Err(error) => {
                 let (partition, next) = skip_corrupt_records(error, args.skip_corrupt)?;
-                ends.retain(|known, end| *known != partition || next < *end);
+                ends.retain(|other, end| *other != partition || next < *end);
                 continue;
             }
         };
-        let partition = TopicPartition::new(read.topic.clone(), read.partition);
+
+        let partition = TopicPartition::new(batch.topic.clone(), batch.partition);
         let Some(end) = ends.get(&partition).copied() else {
             continue;
         };
-        for record in std::mem::take(&mut read.records) {
-            if let Some(left) = rest.get_mut(&partition) {
-                left.reached.get_or_insert(record.timestamp);
+        for record in std::mem::take(&mut batch.records) {
+            if let Some(range) = unread.get_mut(&partition) {
+                range.oldest_read.get_or_insert(record.timestamp);
             }
             if record.offset < end && args.filter.matches(partition.partition, &record) {
-                found.push(Candidate {
-                    place: (record.timestamp, partition.clone(), record.offset),
-                    read: ConsumerRecords {
+                candidates.push(Candidate {
+                    sort_key: (record.timestamp, partition.clone(), record.offset),
+                    batch: ConsumerRecords {
                         records: vec![record],
-                        ..read.clone()
+                        ..batch.clone()
                     },
                 });
             }
         }
-        if read.next >= end {
+
+        if batch.next >= end {
             ends.remove(&partition);
             consumer.unassign(&partition);
         }
@@ -117,7 +129,7 @@ async fn read_back(
     Ok(())
 }
 
-/// Prints the newest `count` records of the partitions that match, oldest first.
+/// Prints the newest `count` matching records of the partitions, oldest first.
 pub(crate) async fn print(
     client: &Client,
     args: &ConsumeArgs,
@@ -125,31 +137,42 @@ pub(crate) async fn print(
     partitions: Vec<TopicPartition>,
     count: usize,
 ) -> Outcome {
-    let lookups = stream::iter(partitions).map(|at| range(client, at));
-    let ranges = lookups.buffer_unordered(LOOKUPS).try_collect().await;
-    let mut rest: BTreeMap<TopicPartition, Rest> = ranges?;
-    let mut found: Vec<Candidate> = Vec::new();
+    let lookups = stream::iter(partitions).map(|partition| range(client, partition));
+    let ranges = lookups
+        .buffer_unordered(MAX_CONCURRENT_LOOKUPS)
+        .try_collect()
+        .await;
+    let mut unread: BTreeMap<TopicPartition, UnreadRange> = ranges?;
+
+    let mut candidates: Vec<Candidate> = Vec::new();
     let mut window = count as u64;
     loop {
-        read_back(client, args, window, &mut rest, &mut found).await?;
-        found.sort_by(|a, b| a.place.cmp(&b.place));
-        found.drain(..found.len().saturating_sub(count));
-        // Older records of a partition matter only if they may be newer than the oldest one found.
-        let first = found.first().filter(|_| found.len() == count);
-        let oldest = first.map(|candidate| candidate.place.0);
-        rest.retain(|_, left| {
-            left.start < left.end && (left.reached.is_none() || left.reached >= oldest)
+        read_back(client, args, window, &mut unread, &mut candidates).await?;
+        candidates.sort_by(|a, b| a.sort_key.cmp(&b.sort_key));
+        candidates.drain(..candidates.len().saturating_sub(count));
+
+        // Once there are enough candidates, a partition's unread records matter only if they may be newer than the
+        // oldest candidate.
+        let oldest = if candidates.len() == count {
+            candidates.first().map(|candidate| candidate.sort_key.0)
+        } else {
+            None
+        };
+        unread.retain(|_, range| {
+            range.start < range.end && (range.oldest_read.is_none() || range.oldest_read >= oldest)
         });
-        if rest.is_empty() {
+        if unread.is_empty() {
             break;
         }
-        window = window.saturating_mul(GROWTH);
+        window = window.saturating_mul(WINDOW_GROWTH);
     }
+
     let mut out = BufWriter::new(io::stdout());
-    let mut left = u64::MAX;
-    for candidate in &found {
-        let written = format.write_all(&mut out, &candidate.read, None, &mut left);
-        written.map_err(Failure::stdout)?;
+    let mut remaining = u64::MAX;
+    for candidate in &candidates {
+        format
+            .write_all(&mut out, &candidate.batch, None, &mut remaining)
+            .map_err(Failure::stdout)?;
     }
     out.flush().map_err(Failure::stdout)
 }

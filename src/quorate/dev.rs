@@ -28,12 +28,12 @@ use crate::node_plan::{BASE_PORT, NodePlan};
 use crate::stop::Stop;
 use crate::{dev_clusters, dev_control, output};
 
-/// Default of --nodes.
-const NODES: u32 = 3;
-/// How long all nodes together may take to stop.
-const STOP: Duration = Duration::from_secs(15);
-/// Time between checks that no node has ended before all are ready.
-const CHECK: Duration = Duration::from_millis(50);
+/// The default of --nodes.
+const DEFAULT_NODES: u32 = 3;
+/// The maximum time for all nodes to stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
+/// The interval at which startup checks whether a node has exited.
+const STARTUP_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(crate) async fn run(global: &Global, args: DevArgs) -> Outcome {
     match args.action {
@@ -42,7 +42,7 @@ pub(crate) async fn run(global: &Global, args: DevArgs) -> Outcome {
     }
 }
 
-/// What was done to a node.
+/// Returns the past participle of an action's verb, for messages such as "node 2 was killed".
 fn participle(verb: &str) -> &'static str {
     match verb {
         "kill" => "killed",
@@ -64,13 +64,14 @@ async fn send_action(global: &Global, args: &DevArgs, action: DevAction) -> Outc
     let text = node.map_or_else(|| verb.to_owned(), |id| format!("{verb} {id}"));
     let what = format!("`quorate dev {text}` failed");
     let cluster = dev_clusters::find(&what, global, args.data_dir.clone(), args.base_port)?;
+
     match dev_control::send(&cluster.directory, &text).await {
-        Ok(answer) if answer.is_empty() => match global.output {
+        Ok(response) if response.is_empty() => match global.output {
             OutputFormat::Text => {
-                let done = participle(verb);
+                let participle = participle(verb);
                 output::line(match node {
-                    Some(id) => format!("node {id} was {done} in the cluster at {cluster}"),
-                    None => format!("the cluster at {cluster} was {done}"),
+                    Some(id) => format!("node {id} was {participle} in the cluster at {cluster}"),
+                    None => format!("the cluster at {cluster} was {participle}"),
                 })
             }
             OutputFormat::Json => {
@@ -83,9 +84,9 @@ async fn send_action(global: &Global, args: &DevArgs, action: DevAction) -> Outc
                 }))
             }
         },
-        Ok(why) => Err(Failure::new(
+        Ok(reason) => Err(Failure::new(
             what,
-            format!("{why}; the cluster is at {cluster}"),
+            format!("{reason}; the cluster is at {cluster}"),
         )),
         Err(error) => Err(Failure::new(what, error).hint(
             "start a cluster with `quorate dev`, or select one with --bootstrap or --data-dir",
@@ -93,9 +94,9 @@ async fn send_action(global: &Global, args: &DevArgs, action: DevAction) -> Outc
     }
 }
 
-/// The data directory, and the guard that removes it at the end if it is a temporary one.
-fn data_directory(named: Option<&PathBuf>) -> io::Result<(PathBuf, Option<TempDir>)> {
-    if let Some(path) = named {
+/// Returns the data directory and, if it is temporary, the guard that removes it.
+fn data_directory(data_dir: Option<&PathBuf>) -> io::Result<(PathBuf, Option<TempDir>)> {
+    if let Some(path) = data_dir {
         return Ok((std::path::absolute(path)?, None));
     }
     let temporary = tempfile::Builder::new()
@@ -105,57 +106,67 @@ fn data_directory(named: Option<&PathBuf>) -> io::Result<(PathBuf, Option<TempDi
     Ok((temporary.path().to_owned(), Some(temporary)))
 }
 
+/// Returns the number of nodes to start.
+///
 /// # Errors
-/// If --nodes is not the number of nodes that the directory has data of.
+/// Fails if the directory contains the data of a different number of nodes than --nodes.
 fn node_count(args: &DevArgs, directory: &Path) -> Result<u32, Failure> {
-    let kept = dev_control::nodes(directory);
-    let count = args.nodes.or(kept).unwrap_or(NODES);
-    if let Some(other) = kept.filter(|known| *known != count) {
-        let held = output::counted(other.into(), "node", "nodes");
-        let why = format!("{} contains the data of {held}", directory.display());
+    let existing_count = dev_control::nodes(directory);
+    let count = args.nodes.or(existing_count).unwrap_or(DEFAULT_NODES);
+    if let Some(existing_count) = existing_count
+        && existing_count != count
+    {
+        let nodes = output::counted(existing_count.into(), "node", "nodes");
+        let reason = format!("{} contains the data of {nodes}", directory.display());
         let hint = "omit --nodes, or use a different --data-dir";
-        return Err(Failure::new(NOT_STARTED, why).hint(hint));
+        return Err(Failure::new(NOT_STARTED, reason).hint(hint));
     }
     Ok(count)
 }
 
 async fn run_cluster(global: &Global, args: DevArgs) -> Outcome {
     let what = NOT_STARTED;
-    let failed = |error: io::Error| Failure::new(what, error);
-    // This removes the temporary data of clusters whose `quorate dev` was killed.
+    let to_failure = |error: io::Error| Failure::new(what, error);
+
+    // As a side effect, listing the clusters removes the temporary data of any `quorate dev` that was killed.
     dev_clusters::running();
-    let (directory, temporary) = data_directory(args.data_dir.as_ref()).map_err(failed)?;
+    let (directory, temporary) = data_directory(args.data_dir.as_ref()).map_err(to_failure)?;
     let count = node_count(&args, &directory)?;
     let plans = NodePlan::at_base_port(count, args.base_port.unwrap_or(BASE_PORT));
-    let nodes = without_taken_kafka_ports(plans.map_err(failed)?);
+    let nodes = without_taken_kafka_ports(plans.map_err(to_failure)?);
     let _lock = dev_control::lock(&directory).map_err(|error| {
-        failed(error).hint(
+        to_failure(error).hint(
             "stop the other cluster with `quorate dev stop --data-dir …`, or use a different \
              --data-dir",
         )
     })?;
-    let mut starting = StartupCheck::new(&nodes)?;
-    let control = dev_control::listen(&directory).map_err(failed)?;
+
+    let mut startup = StartupCheck::new(&nodes)?;
+    let control = dev_control::listen(&directory).map_err(to_failure)?;
     let addresses: Vec<Endpoint> = nodes.iter().map(|plan| plan.client.clone()).collect();
-    let announced = DevCluster {
+    let dev_cluster = DevCluster {
         directory: directory.clone(),
         addresses: addresses.clone(),
     };
-    let _marker = announced.announce(temporary.is_some()).map_err(failed)?;
+    let _marker = dev_cluster
+        .announce(temporary.is_some())
+        .map_err(to_failure)?;
     print_directory(global, &directory, temporary.is_some(), args.logs)?;
-    let logs = LogForwarder::start(&nodes, &directory, args.logs).map_err(failed)?;
+
+    let logs = LogForwarder::start(&nodes, &directory, args.logs).map_err(to_failure)?;
     let secure = DevSecurity::prepare(&directory, args.secure)?;
-    let mut cluster = start_nodes(nodes, &directory, secure.as_ref()).map_err(failed)?;
+    let mut cluster = start_nodes(nodes, &directory, secure.as_ref()).map_err(to_failure)?;
     let watch = DevWatch::new(addresses.clone(), credentials(secure.as_ref()));
+
     let mut signals = Stop::new()?;
-    let mut becoming_ready = tokio::spawn(become_ready(
+    let mut readiness = tokio::spawn(become_ready(
         addresses.clone(),
         directory,
         count,
         secure.clone(),
     ));
-    let mut check = interval(CHECK);
-    let mut started = false;
+    let mut check = interval(STARTUP_CHECK_INTERVAL);
+    let mut is_ready = false;
     loop {
         tokio::select! {
             () = signals.wait() => {
@@ -163,29 +174,32 @@ async fn run_cluster(global: &Global, args: DevArgs) -> Outcome {
                 output::notice("\nstopping the cluster");
                 break;
             }
-            _ = check.tick(), if !started => starting.check(&mut cluster)?,
-            ready = &mut becoming_ready, if !started => {
+            _ = check.tick(), if !is_ready => startup.check(&mut cluster)?,
+            ready = &mut readiness, if !is_ready => {
                 ready.map_err(|error| Failure::new(what, error))??;
-                // Another cluster may have answered, if a node of this one could not start.
-                starting.check(&mut cluster)?;
-                started = true;
+                // If a node of this cluster could not start, the response may have come from another cluster.
+                startup.check(&mut cluster)?;
+                is_ready = true;
                 print_ready(global, &addresses, &cluster.kafka_addresses(), secure.as_ref())?;
             }
-            accepted = control.accept() => {
-                let (stream, _) = accepted.map_err(failed)?;
-                if carry_out(&mut cluster, &mut starting, &watch, &logs, stream).await {
+            connection = control.accept() => {
+                let (stream, _) = connection.map_err(to_failure)?;
+                if handle_action(&mut cluster, &mut startup, &watch, &logs, stream).await {
                     return Ok(());
                 }
             }
         }
     }
+
     stop(&mut cluster, &logs)
         .await
         .map_err(|error| Failure::new("the cluster did not stop", error))
 }
 
 fn credentials(secure: Option<&DevSecurity>) -> Credentials {
-    secure.map(|it| it.credentials.clone()).unwrap_or_default()
+    secure
+        .map(|security| security.credentials.clone())
+        .unwrap_or_default()
 }
 
 async fn become_ready(
@@ -196,7 +210,7 @@ async fn become_ready(
 ) -> Outcome {
     let client = make_ready(addresses, directory, nodes, credentials(secure.as_ref())).await?;
     match secure {
-        Some(folders) => folders.complete(&client).await,
+        Some(security) => security.complete(&client).await,
         None => Ok(()),
     }
 }
@@ -206,13 +220,13 @@ fn start_nodes(
     directory: &Path,
     secure: Option<&DevSecurity>,
 ) -> io::Result<LocalCluster> {
-    let folder = secure.map(|it| format!("--tls-dir={}", it.node.display()));
+    let tls_dir_flag = secure.map(|security| format!("--tls-dir={}", security.node.display()));
     LocalCluster::start(LocalClusterOptions {
         binary: std::env::current_exe()?,
         nodes,
         directory: directory.to_owned(),
-        // The usual limit of open files allows no more connections. The default reserve may be
-        // more than a developer's disk has free.
+        // The usual limit on open files does not allow more connections, and the default disk reserve may exceed the
+        // free space on a developer's disk.
         server_arguments: [
             "--max-connections",
             "2000",
@@ -223,15 +237,16 @@ fn start_nodes(
         ]
         .map(str::to_owned)
         .into_iter()
-        .chain(folder)
+        .chain(tls_dir_flag)
         .collect(),
     })
 }
 
-/// Apache Kafka may run on this machine, too. The cluster then serves gRPC clients only.
+/// Disables the Kafka ports if one of them is in use, for example by Apache Kafka. The cluster then serves only gRPC
+/// clients.
 fn without_taken_kafka_ports(mut nodes: Vec<NodePlan>) -> Vec<NodePlan> {
-    let taken = nodes.iter().find_map(NodePlan::kafka_address_in_use);
-    if let Some(port) = taken.map(|at| at.port) {
+    let used_address = nodes.iter().find_map(NodePlan::kafka_address_in_use);
+    if let Some(port) = used_address.map(|address| address.port) {
         output::notice(format!(
             "the Kafka ports are disabled, because port {port} is in use; free it, or choose \
              other ports with --base-port"
@@ -243,21 +258,22 @@ fn without_taken_kafka_ports(mut nodes: Vec<NodePlan>) -> Vec<NodePlan> {
 
 /// Prints where the cluster keeps its data and logs.
 fn print_directory(global: &Global, directory: &Path, temporary: bool, logs: bool) -> Outcome {
-    let fate = if temporary {
+    let retention = if temporary {
         "removed at the end"
     } else {
         "kept"
     };
     if global.output == OutputFormat::Json {
-        return output::json_line(&json!({ "data": directory, "data_is": fate }));
+        return output::json_line(&json!({ "data": directory, "data_is": retention }));
     }
-    let shown_here = if logs {
+
+    let log_note = if logs {
         ""
     } else {
         " (only warnings and errors are shown here; use --logs to see everything)"
     };
     output::line(format!(
-        "data:  {0} ({fate})\nlogs:  {0}/node-N.log{shown_here}",
+        "data:  {0} ({retention})\nlogs:  {0}/node-N.log{log_note}",
         directory.display(),
     ))
 }
@@ -272,12 +288,13 @@ fn print_ready(
         let list: Vec<String> = addresses.iter().map(ToString::to_string).collect();
         let listeners: Vec<String> = kafka.iter().map(ToString::to_string).collect();
         let mut ready = json!({ "ready": list, "kafka": listeners });
-        if let Some(it) = secure {
+        if let Some(security) = secure {
             ready["security"] =
-                json!({ "tls_dir": it.admin, "user": ADMIN, "password": it.password });
+                json!({ "tls_dir": security.admin, "user": ADMIN, "password": security.password });
         }
         return output::json_line(&ready);
     }
+
     let list = output::list(addresses);
     output::line(format!("ready: {list}"))?;
     if let Some(first) = addresses.first() {
@@ -286,14 +303,15 @@ fn print_ready(
             web_address(first, secure.is_some())
         ))?;
     }
-    if let Some(password) = secure.map(|it| &it.password) {
+    if let Some(password) = secure.map(|security| &security.password) {
         output::line(format!(
             "login: {ADMIN}, password {password} (your browser will warn about the certificate \
              once)"
         ))?;
     }
-    // A script that waits for the line above may have closed the pipe.
-    let _unread = output::line(what_next(
+
+    // A script that waits for the `ready:` line may have closed the pipe by now.
+    let _unread = output::line(next_steps(
         &list,
         &output::list(kafka),
         addresses.len(),
@@ -302,19 +320,20 @@ fn print_ready(
     Ok(())
 }
 
-/// Shows what to type in another terminal.
-fn what_next(addresses: &str, kafka: &str, nodes: usize, secure: Option<&DevSecurity>) -> String {
-    // Called by a path, the binary may not be in PATH: show the path.
-    let called = std::env::args().next().filter(|name| name.contains('/'));
-    let quorate = called.as_deref().unwrap_or("quorate");
+/// Returns example commands to type in another terminal.
+fn next_steps(addresses: &str, kafka: &str, nodes: usize, secure: Option<&DevSecurity>) -> String {
+    // If the binary was invoked by a path, it may not be in PATH, so show that path.
+    let program_path = std::env::args().next().filter(|name| name.contains('/'));
+    let quorate = program_path.as_deref().unwrap_or("quorate");
     // `cargo run` calls it by a relative path, such as `target/debug/quorate`.
-    let place = if called.is_some() && Path::new(quorate).is_relative() {
+    let place = if program_path.is_some() && Path::new(quorate).is_relative() {
         ", in this directory"
     } else {
         ""
     };
-    let killed = nodes.min(2);
-    let folder = secure.map(|it| it.admin.display());
+
+    let node_to_kill = nodes.min(2);
+    let folder = secure.map(|security| security.admin.display());
     let tls = folder
         .as_ref()
         .map(|path| format!(" QUORATE_TLS_DIR={path}"))
@@ -326,32 +345,33 @@ fn what_next(addresses: &str, kafka: &str, nodes: usize, secure: Option<&DevSecu
         "" => String::new(),
         servers => format!("Kafka clients: bootstrap.servers={servers}{settings}\n"),
     };
+
     format!(
         "\n\
          In another terminal{place}:\n  \
          export QUORATE_BOOTSTRAP={addresses}{tls}\n  \
          echo hello | {quorate} produce demo\n  \
          {quorate} consume demo --from beginning\n  \
-         {quorate} dev kill {killed}\n\
+         {quorate} dev kill {node_to_kill}\n\
          {clients}Press Ctrl-C to stop the cluster."
     )
 }
 
 async fn stop(cluster: &mut LocalCluster, logs: &LogForwarder) -> io::Result<()> {
     logs.expect_stop();
-    for node in cluster.stop(STOP).await? {
+    for node in cluster.stop(STOP_TIMEOUT).await? {
         output::notice(format!(
             "node {node} did not stop within {} s and was killed",
-            STOP.as_secs()
+            STOP_TIMEOUT.as_secs()
         ));
     }
     Ok(())
 }
 
-/// Carries out one action. Returns whether it stopped the cluster.
-async fn carry_out(
+/// Executes one action from the control socket. Returns whether it stopped the cluster.
+async fn handle_action(
     cluster: &mut LocalCluster,
-    starting: &mut StartupCheck,
+    startup: &mut StartupCheck,
     watch: &DevWatch,
     logs: &LogForwarder,
     connection: UnixStream,
@@ -360,25 +380,28 @@ async fn carry_out(
         return false;
     };
     let (verb, argument) = line.split_once(' ').unwrap_or((line.as_str(), ""));
+
     if verb == "watch" {
-        let _gone = dev_control::answer(stream, &watch.report(cluster)).await;
+        let _ = dev_control::answer(stream, &watch.report(cluster)).await;
         return false;
     }
     if verb == "write" {
-        let (watching, topic) = (watch.clone(), argument.to_owned());
-        // Without a leader this takes long, and other actions must go on.
+        let watch = watch.clone();
+        let topic = argument.to_owned();
+        // Starting can take a long time if there is no leader, and must not block other actions.
         tokio::spawn(async move {
-            let started = watching.start(&topic).await;
-            let why = started.err().map(|error| error.to_string());
-            dev_control::answer(stream, &why.unwrap_or_default()).await
+            let result = watch.start(&topic).await;
+            let reason = result.err().map(|error| error.to_string());
+            dev_control::answer(stream, &reason.unwrap_or_default()).await
         });
         return false;
     }
-    let named = argument.parse::<NodeId>().ok();
-    let result = match (verb, named) {
+
+    let node_id = argument.parse::<NodeId>().ok();
+    let result = match (verb, node_id) {
         ("stop", _) => stop(cluster, logs).await,
         ("kill", Some(node)) => {
-            starting.forget(node);
+            startup.forget(node);
             logs.expect_silence(node);
             watch.add_fault(node, Fault::Killed);
             cluster.kill(node)
@@ -402,7 +425,8 @@ async fn carry_out(
         }
         _ => Err(io::Error::other(format!("unknown action {line:?}"))),
     };
-    if let (Ok(()), Some(node)) = (&result, named) {
+
+    if let (Ok(()), Some(node)) = (&result, node_id) {
         output::notice(format!("node {node} was {}", participle(verb)));
     }
     let text = result
@@ -410,7 +434,7 @@ async fn carry_out(
         .err()
         .map(ToString::to_string)
         .unwrap_or_default();
-    // The command that asked may have ended; the action is done all the same.
-    let _gone = dev_control::answer(stream, &text).await;
+    // Ignore errors: the requesting command may have exited, but the action has been executed anyway.
+    let _ = dev_control::answer(stream, &text).await;
     verb == "stop"
 }

@@ -1,9 +1,9 @@
-//! Finds the clusters that `quorate dev` runs on this machine, and selects the one that an action is for.
-//! Each cluster has a marker file among the user's temporary files. It contains the data directory, which
-//! has the addresses.
+//! Finds the clusters that `quorate dev` runs on this machine, and selects the one that an action applies to. Each
+//! cluster has a marker file in the temporary directory. The marker contains the path of the cluster's data directory,
+//! where a file lists its addresses.
 //!
-//! Other local users can create files there, too. A marker is never trusted, and a directory never removed, unless it
-//! belongs to this user.
+//! Other local users can also create files in the temporary directory. A marker is therefore never trusted, and a
+//! directory never removed, unless it belongs to this user.
 
 use std::fmt;
 use std::fs;
@@ -23,7 +23,7 @@ use crate::output::{list, notice};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DevCluster {
     pub(crate) directory: PathBuf,
-    /// Where its nodes listen for clients.
+    /// The client addresses of its nodes.
     pub(crate) addresses: Vec<Endpoint>,
 }
 
@@ -44,14 +44,14 @@ impl Drop for Marker {
     }
 }
 
-/// The directory of the marker files; each user has one.
+/// Returns this user's directory of marker files.
 fn markers() -> PathBuf {
     let user = nix::unistd::geteuid();
     std::env::temp_dir().join(format!("quorate-dev-clusters-{user}"))
 }
 
-/// Whether a file or a directory belongs to this user, and no other user can change it. A symbolic link never counts, because
-/// its mode allows everything.
+/// Whether a file or a directory belongs to this user, and no other user can change it. A symbolic link never counts,
+/// because its mode allows everything.
 fn is_own(path: &Path) -> bool {
     const WRITABLE_BY_OTHERS: u32 = 0o022;
 
@@ -61,28 +61,28 @@ fn is_own(path: &Path) -> bool {
     })
 }
 
-fn addresses_of(directory: &Path) -> PathBuf {
+fn addresses_path(directory: &Path) -> PathBuf {
     directory.join("dev.addresses")
 }
 
-/// The file that marks a data directory as temporary: it is removed with its cluster.
+/// Returns the path of the file that marks a data directory as temporary, so that it is removed with its cluster.
 fn temporary_mark(directory: &Path) -> PathBuf {
     directory.join("dev.temporary")
 }
 
 impl DevCluster {
-    /// Lets actions find the cluster; its socket must be open. If this process is killed, the next
-    /// `quorate dev` removes a `temporary` directory.
+    /// Writes the marker through which actions find the cluster. The control socket must already be open. If this
+    /// process is killed, the next `quorate dev` removes the data directory if it is `temporary`.
     ///
     /// Returns `None` if another user controls the directory of the markers. The cluster can run without one.
     pub(crate) fn announce(&self, temporary: bool) -> io::Result<Option<Marker>> {
-        fs::write(addresses_of(&self.directory), list(&self.addresses))?;
+        fs::write(addresses_path(&self.directory), list(&self.addresses))?;
         if temporary {
             fs::write(temporary_mark(&self.directory), "")?;
         }
 
         let markers = markers();
-        let created = create_folder(&markers);
+        let result = create_folder(&markers);
         if fs::symlink_metadata(&markers).is_ok() && !is_own(&markers) {
             notice(format_args!(
                 "warning: other users can change {}, so commands such as `quorate dev stop` need --data-dir; \
@@ -91,7 +91,7 @@ impl DevCluster {
             ));
             return Ok(None);
         }
-        created?;
+        result?;
 
         let marker = markers.join(std::process::id().to_string());
         fs::write(&marker, self.directory.as_os_str().as_encoded_bytes())?;
@@ -99,25 +99,25 @@ impl DevCluster {
     }
 
     fn read(directory: PathBuf) -> Self {
-        let text = fs::read_to_string(addresses_of(&directory)).unwrap_or_default();
-        let addresses = text.split(',').filter_map(|at| at.parse().ok());
+        let text = fs::read_to_string(addresses_path(&directory)).unwrap_or_default();
+        let addresses = text.split(',').filter_map(|address| address.parse().ok());
         Self {
             addresses: addresses.collect(),
             directory,
         }
     }
 
-    fn listens_at(&self, named: &Endpoint) -> bool {
-        let host = match named.host.as_str() {
+    fn listens_at(&self, endpoint: &Endpoint) -> bool {
+        let host = match endpoint.host.as_str() {
             "localhost" => "127.0.0.1",
             host => host,
         };
         let mut addresses = self.addresses.iter();
-        addresses.any(|at| at.host == host && at.port == named.port)
+        addresses.any(|address| address.host == host && address.port == endpoint.port)
     }
 }
 
-/// Lists the running clusters by their addresses. Removes the markers and temporary data of dead ones.
+/// Lists the running clusters, sorted by address. Also removes the markers and temporary data of dead clusters.
 pub(crate) fn running() -> Vec<DevCluster> {
     running_in(&markers())
 }
@@ -135,7 +135,7 @@ fn running_in(markers: &Path) -> Vec<DevCluster> {
                 return Some(DevCluster::read(directory));
             }
             if is_own(&directory) && temporary_mark(&directory).exists() {
-                let _in_use = fs::remove_dir_all(&directory);
+                let _ = fs::remove_dir_all(&directory);
             }
             drop(Marker(marker.path()));
             None
@@ -145,35 +145,36 @@ fn running_in(markers: &Path) -> Vec<DevCluster> {
     running
 }
 
-/// Finds the cluster that an action is for: the one that `--data-dir`, `--base-port` or `--bootstrap`
-/// names, or the only one.
+/// Finds the cluster that an action applies to: the one selected by `--data-dir`, `--base-port` or `--bootstrap`, or
+/// otherwise the only running one.
 ///
 /// # Errors
-/// `what` failed because no cluster matches, or several do. The error lists the running ones.
+/// Fails with the headline `what` if no cluster or several clusters match. The error lists the running ones.
 pub(crate) fn find(
     what: &str,
     global: &Global,
     directory: Option<PathBuf>,
     base_port: Option<u16>,
 ) -> Result<DevCluster, Failure> {
-    if let Some(named) = directory {
-        return Ok(DevCluster::read(named));
+    if let Some(directory) = directory {
+        return Ok(DevCluster::read(directory));
     }
-    let at_port = base_port.map(|port| Endpoint {
+
+    let port_address = base_port.map(|port| Endpoint {
         host: "127.0.0.1".to_owned(),
         port,
     });
-    let named = at_port.map_or_else(|| global.bootstrap.clone(), |at| vec![at]);
-    choose(running(), &named).map_err(|(why, hint)| Failure::new(what, why).hint(hint))
+    let selectors = port_address.map_or_else(|| global.bootstrap.clone(), |address| vec![address]);
+    choose(running(), &selectors).map_err(|(reason, hint)| Failure::new(what, reason).hint(hint))
 }
 
-/// The hint for a command that reached no node at `tried`: a cluster that runs here at other addresses, or
-/// a new one.
-pub(crate) fn address_hint(tried: &str) -> String {
+/// Returns the hint for a command that could not reach any node. `error_text` names the addresses that it tried. The
+/// hint suggests a local cluster at other addresses if one is running, and otherwise starting one.
+pub(crate) fn address_hint(error_text: &str) -> String {
     let mut running = running().into_iter();
     let other = running.find(|cluster| {
         let mut addresses = cluster.addresses.iter();
-        !addresses.any(|at| tried.contains(&at.to_string()))
+        !addresses.any(|address| error_text.contains(&address.to_string()))
     });
     match other {
         Some(cluster) => format!(
@@ -189,32 +190,35 @@ pub(crate) fn address_hint(tried: &str) -> String {
 
 fn choose(
     running: Vec<DevCluster>,
-    named: &[Endpoint],
+    selectors: &[Endpoint],
 ) -> Result<DevCluster, (String, &'static str)> {
-    let meant =
-        |cluster: &&DevCluster| named.is_empty() || named.iter().any(|at| cluster.listens_at(at));
-    let found: Vec<&DevCluster> = running.iter().filter(meant).collect();
-    if let [cluster] = found[..] {
+    let is_selected = |cluster: &&DevCluster| {
+        selectors.is_empty() || selectors.iter().any(|address| cluster.listens_at(address))
+    };
+    let matches: Vec<&DevCluster> = running.iter().filter(is_selected).collect();
+    if let [cluster] = matches[..] {
         return Ok(cluster.clone());
     }
+
     if running.is_empty() {
-        let why = "no running `quorate dev` cluster was found".to_owned();
+        let reason = "no running `quorate dev` cluster was found".to_owned();
         return Err((
-            why,
+            reason,
             "start a cluster with `quorate dev`, or select one with --data-dir",
         ));
     }
-    let why = match (named.is_empty(), found.is_empty()) {
+
+    let reason = match (selectors.is_empty(), matches.is_empty()) {
         (true, _) => "several clusters are running on this machine".to_owned(),
-        (_, none) => format!(
+        (_, is_none) => format!(
             "{} belongs to {} of the running clusters",
-            list(named),
-            if none { "none" } else { "several" },
+            list(selectors),
+            if is_none { "none" } else { "several" },
         ),
     };
     let clusters = running.iter().map(|cluster| format!("\n    {cluster}"));
     let hint = "select one with --bootstrap HOST:PORT or --data-dir DIR";
-    Err((format!("{why}:{}", clusters.collect::<String>()), hint))
+    Err((format!("{reason}:{}", clusters.collect::<String>()), hint))
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! The control socket of `quorate dev`, in its data directory: `quorate dev kill 2` and other actions use
-//! it.
+//! The control socket of `quorate dev`, a Unix socket in its data directory. It receives actions such as `quorate dev
+//! kill 2`.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -15,18 +15,17 @@ use tokio::time::timeout;
 
 use crate::client_files::create_folder;
 
-/// The longest time for an action and its answer.
-const ANSWER: Duration = Duration::from_secs(60);
-/// The longest request, in bytes.
-const LINE: u64 = 256;
+/// The maximum time to wait for a connection's request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// The maximum length of a request line.
+const MAX_REQUEST_BYTES: u64 = 256;
 
 /// The path of the socket in the data directory.
 pub(crate) fn socket(directory: &Path) -> PathBuf {
     directory.join("dev.sock")
 }
 
-/// Locks the directory until the returned guard is dropped. Two clusters in one directory would share
-/// socket and data.
+/// Locks the directory until the returned guard is dropped, so that two clusters cannot share its socket and data.
 ///
 /// # Errors
 /// [`io::ErrorKind::ResourceBusy`] if another `quorate dev` has the lock.
@@ -45,7 +44,7 @@ pub(crate) fn lock(directory: &Path) -> io::Result<Flock<File>> {
     })
 }
 
-/// The cluster id in a node's data, once the node has noted it.
+/// Returns the cluster ID from a node's data directory, once the node has written it.
 pub(crate) fn cluster_id(directory: &Path, node: u32) -> Option<String> {
     let path = directory.join(format!("node-{node}/meta.properties"));
     let text = fs::read_to_string(path).ok()?;
@@ -53,7 +52,7 @@ pub(crate) fn cluster_id(directory: &Path, node: u32) -> Option<String> {
     lines.find_map(|line| Some(line.strip_prefix("cluster.id=")?.trim().to_owned()))
 }
 
-/// The number of nodes that have data in `directory`; none if there is no data.
+/// Returns the number of nodes that have data in `directory`, or `None` if there is no data.
 pub(crate) fn nodes(directory: &Path) -> Option<u32> {
     let has_data = |node: &u32| cluster_id(directory, *node).is_some();
     (1..=9).rev().find(has_data)
@@ -62,8 +61,8 @@ pub(crate) fn nodes(directory: &Path) -> Option<u32> {
 /// Opens the socket. The caller must hold the [lock] of the directory.
 pub(crate) fn listen(directory: &Path) -> io::Result<UnixListener> {
     let path = socket(directory);
-    // A process that was killed has left its socket behind. A live one would hold the lock.
-    let _none = fs::remove_file(&path);
+    // A killed process may have left its socket behind. It cannot belong to a live process, which would hold the lock.
+    let _ = fs::remove_file(&path);
     let listener = UnixListener::bind(&path)?;
 
     // Any process that connects can kill the nodes.
@@ -73,15 +72,15 @@ pub(crate) fn listen(directory: &Path) -> io::Result<UnixListener> {
 
 /// Reads one action from a connection.
 pub(crate) async fn receive(stream: UnixStream) -> io::Result<(String, UnixStream)> {
-    let mut reader = BufReader::new(stream.take(LINE));
+    let mut reader = BufReader::new(stream.take(MAX_REQUEST_BYTES));
     let mut line = String::new();
-    timeout(ANSWER, reader.read_line(&mut line))
+    timeout(REQUEST_TIMEOUT, reader.read_line(&mut line))
         .await
         .map_err(io::Error::other)??;
     Ok((line.trim().to_owned(), reader.into_inner().into_inner()))
 }
 
-/// Answers an action: with an empty text for success, or the reason why it failed.
+/// Responds to an action. `text` is empty on success, and otherwise the reason for the failure.
 pub(crate) async fn answer(mut stream: UnixStream, text: &str) -> io::Result<()> {
     stream.write_all(text.as_bytes()).await
 }
@@ -93,14 +92,14 @@ pub(crate) fn is_running(directory: &Path) -> bool {
 
 /// Sends an action to the `quorate dev` in `directory`, and returns the text of its [`answer`].
 pub(crate) async fn send(directory: &Path, action: &str) -> io::Result<String> {
-    let sent = quorate_console::send_to_dev(&socket(directory), action).await;
-    sent.map_err(|error| match error.kind() {
+    let response = quorate_console::send_to_dev(&socket(directory), action).await;
+    response.map_err(|error| match error.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => {
-            let why = format!(
+            let reason = format!(
                 "no `quorate dev` cluster is running in {}",
                 directory.display()
             );
-            io::Error::new(io::ErrorKind::NotFound, why)
+            io::Error::new(io::ErrorKind::NotFound, reason)
         }
         _ => error,
     })

@@ -17,11 +17,11 @@ use quorate_types::NodeId;
 use crate::node_plan::NodePlan;
 
 /// Time between checks for new lines.
-const CHECK: Duration = Duration::from_millis(100);
-/// How long to wait for the last lines to be written: the terminal may be stopped.
-const LAST: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The maximum time to wait for the last lines to be written. Writing blocks if the terminal is stopped.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A node's log file, read from the end that it had when it was opened.
+/// A node's log file, from which only lines written after it was opened are read.
 struct NodeLog {
     node: NodeId,
     file: BufReader<File>,
@@ -29,46 +29,49 @@ struct NodeLog {
     line: Vec<u8>,
 }
 
-/// Levels that are hidden. The first [`WHILE_RUNNING`] are hidden always; warnings are hidden while all
-/// nodes stop, since each then warns that the others do not answer.
-const QUIET: [&str; 4] = ["INFO", "DEBUG", "TRACE", "WARN"];
-const WHILE_RUNNING: usize = 3;
+/// The log levels that are hidden while the cluster runs.
+const HIDDEN_LEVELS: &[&str] = &["INFO", "DEBUG", "TRACE"];
+/// The log levels that are hidden while the cluster stops, when each node warns that the others do not respond.
+const HIDDEN_LEVELS_WHILE_STOPPING: &[&str] = &["INFO", "DEBUG", "TRACE", "WARN"];
 
-/// What `quorate dev` does to the nodes, so that nobody needs a warning of its effects.
+/// The outages that `quorate dev` has caused on purpose. Warnings about them are hidden.
 #[derive(Default)]
 struct ExpectedSilence {
-    /// All nodes are told to stop.
+    /// Whether all nodes have been asked to stop.
     stop: bool,
     /// Nodes that were killed or paused.
     silent: BTreeSet<NodeId>,
 }
 
 impl ExpectedSilence {
-    /// Whether a line is not worth showing.
+    /// Returns whether a line should be hidden, because its level is low or it reports an expected outage.
     fn explains(&self, line: &[u8]) -> bool {
-        let quiet = if self.stop {
-            &QUIET[..]
+        let hidden_levels = if self.stop {
+            HIDDEN_LEVELS_WHILE_STOPPING
         } else {
-            &QUIET[..WHILE_RUNNING]
+            HIDDEN_LEVELS
         };
-        has_level(quiet, line) || self.silent.iter().any(|node| misses(*node, line))
+        has_level(hidden_levels, line)
+            || self
+                .silent
+                .iter()
+                .any(|node| is_unresponsive_warning(*node, line))
     }
 }
 
-/// Whether a line warns that a member of the quorum does not answer, and names this node.
-fn misses(node: NodeId, line: &[u8]) -> bool {
+/// Returns whether a line warns that `node`, as a member of the quorum, is not responding.
+fn is_unresponsive_warning(node: NodeId, line: &[u8]) -> bool {
     let text = String::from_utf8_lossy(line);
     text.contains("a quorum member is not responding") && text.contains(&format!(" member={node}."))
 }
 
-/// Whether a line has one of these levels. Lines without a level, such as the reason of a failed start, do
-/// not.
+/// Returns whether a line has one of these levels. Some lines have no level, such as the reason for a failed start.
 fn has_level(levels: &[&str], line: &[u8]) -> bool {
     let text = String::from_utf8_lossy(line);
-    let first = text.split_whitespace().nth(1);
+    let level_field = text.split_whitespace().nth(1);
     levels
         .iter()
-        .any(|level| first == Some(level) || text.contains(&format!("\"level\":\"{level}\"")))
+        .any(|level| level_field == Some(level) || text.contains(&format!("\"level\":\"{level}\"")))
 }
 
 impl NodeLog {
@@ -88,7 +91,7 @@ impl NodeLog {
         })
     }
 
-    /// Copies complete new lines, except those to `hide`. Puts the node's number before each.
+    /// Copies complete new lines to `out`, prefixed with the node's ID, except those for which `hide` returns true.
     fn forward(&mut self, hide: impl Fn(&[u8]) -> bool, out: &mut impl Write) -> io::Result<()> {
         while self.file.read_until(b'\n', &mut self.line)? > 0 && self.line.ends_with(b"\n") {
             if !hide(&self.line) {
@@ -101,7 +104,7 @@ impl NodeLog {
     }
 }
 
-/// Copies new lines until it is dropped, and then the last ones.
+/// A thread that copies new log lines to stderr. When dropped, it copies the remaining lines and exits.
 pub(crate) struct LogForwarder {
     stop: Option<Sender<()>>,
     done: Receiver<()>,
@@ -109,32 +112,34 @@ pub(crate) struct LogForwarder {
 }
 
 impl LogForwarder {
-    /// Call it before the nodes start, so that no line is missed.
+    /// Starts forwarding. Call this before the nodes start, so that no line is missed.
     ///
     /// # Errors
     /// If a log file cannot be opened.
     pub(crate) fn start(nodes: &[NodePlan], directory: &Path, all: bool) -> io::Result<Self> {
         let open = |plan: &NodePlan| NodeLog::open(plan.node, &plan.log_path(directory));
-        let opened = nodes.iter().map(open);
-        let mut logs = opened.collect::<io::Result<Vec<_>>>()?;
-        let (stop, stopped) = channel::<()>();
-        let (ended, done) = channel();
+        let mut logs = nodes.iter().map(open).collect::<io::Result<Vec<_>>>()?;
+
+        let (stop, stop_receiver) = channel::<()>();
+        let (done_sender, done) = channel();
         let expected = Arc::<Mutex<ExpectedSilence>>::default();
-        let known = Arc::clone(&expected);
+        let thread_expected = Arc::clone(&expected);
         thread::spawn(move || {
             loop {
-                let last = stopped.recv_timeout(CHECK) != Err(RecvTimeoutError::Timeout);
-                let hide = |line: &[u8]| !all && known.lock().explains(line);
+                let is_last =
+                    stop_receiver.recv_timeout(POLL_INTERVAL) != Err(RecvTimeoutError::Timeout);
+                let hide = |line: &[u8]| !all && thread_expected.lock().explains(line);
                 for log in &mut logs {
                     // If stderr is closed, there is nowhere to report it.
                     let _ = log.forward(hide, &mut io::stderr().lock());
                 }
-                if last {
-                    let _gone = ended.send(());
+                if is_last {
+                    let _ = done_sender.send(());
                     return;
                 }
             }
         });
+
         Ok(Self {
             stop: Some(stop),
             done,
@@ -142,17 +147,17 @@ impl LogForwarder {
         })
     }
 
-    /// Call it before all nodes are told to stop.
+    /// Hides all warnings from now on. Call this before all nodes are asked to stop.
     pub(crate) fn expect_stop(&self) {
         self.expected.lock().stop = true;
     }
 
-    /// Call it before a node is killed or paused.
+    /// Hides warnings that `node` is not responding. Call this before it is killed or paused.
     pub(crate) fn expect_silence(&self, node: NodeId) {
         self.expected.lock().silent.insert(node);
     }
 
-    /// Call it before a node goes on.
+    /// Shows warnings about `node` again. Call this before it is restarted or resumed.
     pub(crate) fn expect_answers(&self, node: NodeId) {
         self.expected.lock().silent.remove(&node);
     }
@@ -161,7 +166,7 @@ impl LogForwarder {
 impl Drop for LogForwarder {
     fn drop(&mut self) {
         drop(self.stop.take());
-        let _late = self.done.recv_timeout(LAST);
+        let _ = self.done.recv_timeout(DRAIN_TIMEOUT);
     }
 }
 

@@ -1,5 +1,5 @@
-//! Checks the start of `quorate dev`: its ports are free, none of its nodes ends, and its own cluster (not
-//! another one at the same addresses) accepts records.
+//! Checks the startup of `quorate dev`: that its ports are free, that none of its nodes exits, and that its own cluster
+//! (not another one at the same addresses) accepts records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -22,38 +22,38 @@ use crate::output;
 /// The topic that `quorate dev` creates.
 const TOPIC: &str = "demo";
 const PARTITIONS: u32 = 6;
-/// How long the cluster may take until it accepts records, and the pause between attempts.
-const READY: Duration = Duration::from_secs(60);
-const RETRY: Duration = Duration::from_millis(20);
-/// How often a start that takes long says what the nodes are doing.
-const TOLD: Duration = Duration::from_secs(1);
+/// The maximum time until the cluster accepts records.
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// The interval at which a slow startup reports what the nodes are doing.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) const NOT_STARTED: &str = "the cluster did not start";
 
-/// Watches the nodes until the cluster is ready: meanwhile none may end, except those that the user kills.
+/// Checks that no node exits before the cluster is ready, except those that the user kills.
 pub(crate) struct StartupCheck {
     plans: Vec<NodePlan>,
     /// Nodes that the user has not killed.
     nodes: BTreeSet<NodeId>,
 }
 
-fn in_use(at: &Endpoint) -> Failure {
-    let why = format!(
+fn in_use(address: &Endpoint) -> Failure {
+    let reason = format!(
         "port {} is in use, possibly by another `quorate dev` cluster",
-        at.port
+        address.port
     );
-    Failure::new(NOT_STARTED, why)
+    Failure::new(NOT_STARTED, reason)
         .hint("stop the other process, or choose other ports with --base-port")
 }
 
 impl StartupCheck {
-    /// Call it before any node starts.
+    /// Checks that the ports are free. Call this before any node starts.
     ///
     /// # Errors
     /// If a port is in use.
     pub(crate) fn new(plans: &[NodePlan]) -> Result<Self, Failure> {
         match plans.iter().find_map(NodePlan::address_in_use) {
-            Some(at) => Err(in_use(at)),
+            Some(address) => Err(in_use(address)),
             None => Ok(Self {
                 plans: plans.to_vec(),
                 nodes: plans.iter().map(|plan| plan.node).collect(),
@@ -61,36 +61,37 @@ impl StartupCheck {
         }
     }
 
-    /// The user kills this node: its end is not a failed start.
+    /// Stops watching a node that the user kills, so that its exit does not count as a failed start.
     pub(crate) fn forget(&mut self, node: NodeId) {
         self.nodes.remove(&node);
     }
 
-    /// # Errors
-    /// If a node has ended by itself; names the reason if it is known.
+    /// Fails if a node has exited by itself, with the reason if it is known.
     pub(crate) fn check(&self, cluster: &mut LocalCluster) -> Outcome {
         for plan in &self.plans {
             let state = cluster.state(plan.node);
-            if !self.nodes.contains(&plan.node) || state.is_ok_and(|now| now != NodeState::Down) {
+            if !self.nodes.contains(&plan.node) || state.is_ok_and(|state| state != NodeState::Down)
+            {
                 continue;
             }
-            if let Some(at) = plan.address_in_use() {
-                return Err(in_use(at));
+
+            if let Some(address) = plan.address_in_use() {
+                return Err(in_use(address));
             }
-            let why = match cluster.last_exit(plan.node) {
+            let reason = match cluster.last_exit(plan.node) {
                 Ok(Some(status)) => format!("node {} exited unexpectedly ({status})", plan.node),
                 _ => format!("node {} exited unexpectedly", plan.node),
             };
             return Err(
-                Failure::new(NOT_STARTED, why).hint("check the node's last log lines above")
+                Failure::new(NOT_STARTED, reason).hint("check the node's last log lines above")
             );
         }
         Ok(())
     }
 }
 
-/// Creates the topic, and waits until every partition accepts records. The cluster that answers must be the
-/// one in `directory`.
+/// Creates the demo topic, and waits until every partition accepts records. The responding cluster must be the one
+/// whose data is in `directory`.
 pub(crate) async fn make_ready(
     addresses: Vec<Endpoint>,
     directory: PathBuf,
@@ -104,35 +105,36 @@ pub(crate) async fn make_ready(
         credentials.clone(),
     )
     .map_err(|error| Failure::new(what, error))?;
+
     let attempts = async {
-        let mut again = interval(RETRY);
-        let deadline = Instant::now() + READY;
+        let mut ticker = interval(RETRY_INTERVAL);
+        let deadline = Instant::now() + READY_TIMEOUT;
         while !is_own_cluster(&client, &directory, nodes).await {
-            again.tick().await;
+            ticker.tick().await;
         }
         loop {
-            again.tick().await;
-            let made = client
+            ticker.tick().await;
+            let result = client
                 .create_topic(TOPIC, PARTITIONS, nodes.min(3), Default::default())
                 .await;
-            match made {
+            match result {
                 Ok(_) => return Ok(()),
                 Err(error) if error.code() == Some(ErrorCode::TopicAlreadyExists) => return Ok(()),
                 Err(error) if Instant::now() >= deadline => return Err(error),
-                Err(_not_yet) => {}
+                Err(_) => {}
             }
         }
     };
-    let limited = timeout(READY, attempts);
-    let ready = tokio::select! {
-        made = limited => made,
-        never = tell_progress(addresses, credentials) => match never {},
+
+    let result = tokio::select! {
+        result = timeout(READY_TIMEOUT, attempts) => result,
+        never = report_progress(addresses, credentials) => match never {},
     };
-    ready
+    result
         .map_err(|_| {
             Failure::new(
                 what,
-                format!("it was not ready within {} s", READY.as_secs()),
+                format!("it was not ready within {} s", READY_TIMEOUT.as_secs()),
             )
         })?
         .map_err(|error| Failure::new(what, error))?;
@@ -142,26 +144,26 @@ pub(crate) async fn make_ready(
     Ok(client)
 }
 
-/// Says why nodes are not ready, such as how many logs they have recovered, and says it again when it changes.
-async fn tell_progress(nodes: Vec<Endpoint>, credentials: Credentials) -> Infallible {
-    let mut again = interval(TOLD);
-    again.tick().await;
-    let mut told = BTreeMap::new();
+/// Prints why each node is not ready, such as its progress in log recovery, whenever the reason changes.
+async fn report_progress(nodes: Vec<Endpoint>, credentials: Credentials) -> Infallible {
+    let mut ticker = interval(PROGRESS_INTERVAL);
+    ticker.tick().await;
+    let mut last_reasons = BTreeMap::new();
     loop {
-        again.tick().await;
-        let asked = nodes
+        ticker.tick().await;
+        let requests = nodes
             .iter()
             .map(|node| ask_why_not_ready(node.clone(), credentials.clone()));
-        for (node, why) in join_all(asked).await.into_iter().flatten() {
-            if told.get(&node) != Some(&why) {
-                output::notice(format!("still waiting for node {node}: {why}"));
-                told.insert(node, why);
+        for (node, reason) in join_all(requests).await.into_iter().flatten() {
+            if last_reasons.get(&node) != Some(&reason) {
+                output::notice(format!("still waiting for node {node}: {reason}"));
+                last_reasons.insert(node, reason);
             }
         }
     }
 }
 
-/// Whether the cluster that answers has its data in `directory`.
+/// Returns whether the responding cluster is the one whose data is in `directory`.
 async fn is_own_cluster(client: &Client, directory: &Path, nodes: u32) -> bool {
     let Ok(cluster) = client.describe_cluster().await else {
         return false;
@@ -170,8 +172,7 @@ async fn is_own_cluster(client: &Client, directory: &Path, nodes: u32) -> bool {
         .any(|node| dev_control::cluster_id(directory, node).as_ref() == Some(&cluster.cluster_id))
 }
 
-/// Asks each partition's leader for its high watermark. An answer means that it leads and that its epoch
-/// has begun.
+/// Asks each partition's leader for its high watermark. A response shows that the leader is ready to serve its epoch.
 async fn probe(client: &Client) -> Result<(), ClientError> {
     use quorate_proto::v1::list_offsets_request::{Latest, Position};
     for partition in (0..PARTITIONS).map(PartitionId::new) {

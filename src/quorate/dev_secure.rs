@@ -1,4 +1,4 @@
-//! `quorate dev --secure`: certificates, an administrator's folder, and a password for the console.
+//! `quorate dev --secure`: creates certificates, an administrator's credentials, and a password for the console.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,26 +16,29 @@ use crate::security::{describe, propose};
 use crate::security_args::CertCreateArgs;
 use crate::user::{with_password, write_login};
 
-/// The name in the administrator's certificate, and the user for the console.
+/// The name in the administrator's certificate, which is also the user name for the console.
 pub(crate) const ADMIN: &str = "admin";
 
-/// The folders of a secure development cluster.
+/// The credentials of a secure development cluster.
 #[derive(Clone)]
 pub(crate) struct DevSecurity {
-    /// All nodes share one certificate, so that a browser asks only once.
+    /// The nodes' certificate directory. All nodes share one certificate, so that a browser warns only once.
     pub(crate) node: PathBuf,
+    /// The administrator's credentials directory.
     pub(crate) admin: PathBuf,
     pub(crate) password: String,
     pub(crate) credentials: Credentials,
 }
 
 impl DevSecurity {
-    /// Makes what is missing. `None` unless it is `wanted`, or the directory has been secure before.
-    pub(crate) fn prepare(directory: &Path, wanted: bool) -> Result<Option<Self>, Failure> {
+    /// Creates any missing credentials. Returns `None` unless `is_requested` is set or the data directory was secure
+    /// before.
+    pub(crate) fn prepare(directory: &Path, is_requested: bool) -> Result<Option<Self>, Failure> {
         let certificates = directory.join("certs");
-        if !wanted && !certificates.exists() {
+        if !is_requested && !certificates.exists() {
             return Ok(None);
         }
+
         let [node, admin, user] =
             ["localhost", ADMIN, "console"].map(|name| certificates.join(name));
         cert::create(&CertCreateArgs {
@@ -44,14 +47,16 @@ impl DevSecurity {
             admin: vec![ADMIN.to_owned()],
             ..CertCreateArgs::default()
         })?;
-        let kept = fs::read_to_string(user.join(LOGIN_FILE)).unwrap_or_default();
-        let known = kept
+
+        let login = fs::read_to_string(user.join(LOGIN_FILE)).unwrap_or_default();
+        let stored_password = login
             .trim()
             .split_once(':')
             .map(|(_, password)| password.to_owned());
-        let password = known.unwrap_or_else(|| draw_password(rand::random()));
+        let password = stored_password.unwrap_or_else(|| draw_password(rand::random()));
         write_login(&user, Some(&admin), ADMIN, &password)
             .map_err(|error| Failure::new(NOT_STARTED, error))?;
+
         let credentials =
             Credentials::from_folder(&admin).map_err(|error| Failure::new(NOT_STARTED, error))?;
         Ok(Some(Self {
@@ -62,21 +67,27 @@ impl DevSecurity {
         }))
     }
 
-    /// At the first secure start, creates the user for the console, and secures a cluster that was open.
+    /// On the first secure start, creates the console user and turns security on if it is off.
     pub(crate) async fn complete(&self, client: &Client) -> Outcome {
-        let described = describe(client, false).await?;
-        if described.users.iter().any(|user| user.name == ADMIN) {
+        let security = describe(client, false).await?;
+        if security.users.iter().any(|user| user.name == ADMIN) {
             return Ok(());
         }
+
         let user = v1::UserPassword {
             is_super: true,
             ..with_password(ADMIN, &self.password)
         };
-        let on = Some(quorate_wire::policy_to_proto(Policy::new(Mode::On)));
-        let policy = on.filter(|_| described.policy != on).map(Change::SetPolicy);
+        let policy = Some(quorate_wire::policy_to_proto(Policy::new(Mode::On)));
+        let policy_change = if security.policy == policy {
+            None
+        } else {
+            policy.map(Change::SetPolicy)
+        };
+
         propose(
             client,
-            [Change::CreateUser(user)].into_iter().chain(policy),
+            [Change::CreateUser(user)].into_iter().chain(policy_change),
             true,
         )
         .await

@@ -1,5 +1,5 @@
-//! The writes that the console's failover page shows. They run in the process of `quorate dev`, so that every node can be
-//! killed meanwhile.
+//! The write probe behind the console's failover page. It runs in the `quorate dev` process, so that it survives the
+//! kill of any node.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use quorate_workload::{Fault, WriteProbe};
 use crate::local_cluster::LocalCluster;
 use crate::local_node::NodeState;
 
-/// The writes, if somebody has started them. Cheap to clone.
+/// A handle to the write probe, which runs once the console has started it. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct DevWatch {
     nodes: Vec<Endpoint>,
@@ -29,34 +29,34 @@ impl DevWatch {
         }
     }
 
-    /// Starts to write to a topic. This waits for the cluster.
+    /// Starts writing to a topic. Waits until the cluster responds.
     pub(crate) async fn start(&self, topic: &str) -> std::io::Result<()> {
-        let built = Client::with_credentials(
+        let client = Client::with_credentials(
             self.nodes.clone(),
             ClientOptions::default(),
             self.credentials.clone(),
         );
-        let client = built.map_err(std::io::Error::other)?;
+        let client = client.map_err(std::io::Error::other)?;
         let writes = WriteProbe::start(&client, topic).await;
         *self.writes.lock() = Some(writes.map_err(std::io::Error::other)?);
         Ok(())
     }
 
-    /// Ends the writes. Their result stays until the next start.
+    /// Stops writing. The results remain available until the next start.
     pub(crate) fn stop(&self) {
         if let Some(writes) = &*self.writes.lock() {
             writes.stop();
         }
     }
 
-    /// Notes that something happens to a node now.
+    /// Records that a node is being killed or paused now.
     pub(crate) fn add_fault(&self, node: NodeId, fault: Fault) {
         if let Some(writes) = &*self.writes.lock() {
             writes.add_fault(node, fault);
         }
     }
 
-    /// What the page shows, as JSON.
+    /// Returns the data of the failover page as JSON.
     pub(crate) fn report(&self, cluster: &mut LocalCluster) -> String {
         let writes = self.writes.lock();
         let processes = cluster.node_ids().into_iter().filter_map(|node| {
@@ -71,6 +71,6 @@ impl DevWatch {
             processes: processes.collect(),
             writes: writes.as_ref().map(WriteProbe::report),
         };
-        serde_json::to_string(&report).expect("a report has no key that is not a text")
+        serde_json::to_string(&report).expect("all keys of a report are strings")
     }
 }

@@ -16,10 +16,10 @@ pub enum Failure {
         why: String,
         /// What to try.
         hint: Option<String>,
-        /// The command line is wrong, whatever the state of the cluster: exit code 2.
+        /// Whether the command line is invalid regardless of the cluster's state, which means exit code 2.
         usage: bool,
     },
-    /// The failure was already printed; only the exit code is left.
+    /// The failure has already been printed, and only determines the exit code.
     Reported,
 }
 
@@ -27,7 +27,7 @@ pub enum Failure {
 pub type Outcome = Result<(), Failure>;
 
 impl Failure {
-    /// `what` failed because of `why`.
+    /// Creates a failure from a headline that says what failed, and the reason.
     pub fn new(what: impl Into<String>, why: impl fmt::Display) -> Self {
         Self::Message {
             what: what.into(),
@@ -37,7 +37,7 @@ impl Failure {
         }
     }
 
-    /// As [`Self::new`], for wrong usage.
+    /// Like [`Self::new`], for invalid usage.
     pub fn usage(what: impl Into<String>, why: impl fmt::Display) -> Self {
         Self::Message {
             what: what.into(),
@@ -56,7 +56,7 @@ impl Failure {
         }
     }
 
-    /// Adds what to try.
+    /// Adds a hint about what to try.
     #[must_use]
     pub fn hint(self, text: impl Into<String>) -> Self {
         match self {
@@ -72,7 +72,7 @@ impl Failure {
         }
     }
 
-    /// A write to stdout failed.
+    /// Converts the error of a write to stdout.
     pub fn stdout(error: io::Error) -> Self {
         if error.kind() == io::ErrorKind::BrokenPipe {
             Self::ClosedPipe
@@ -91,8 +91,8 @@ impl fmt::Display for Failure {
             return Ok(());
         };
         write!(f, "error: {what}\n  why: {why}")?;
-        if let Some(advice) = hint {
-            write!(f, "\n  try: {advice}")?;
+        if let Some(hint) = hint {
+            write!(f, "\n  try: {hint}")?;
         }
         Ok(())
     }

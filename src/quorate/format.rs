@@ -1,4 +1,4 @@
-//! How a consumed record is printed.
+//! The output formats of `quorate consume`.
 
 use std::io::{self, Write};
 
@@ -9,10 +9,10 @@ use quorate_types::Offset;
 
 use crate::parse::rfc3339;
 
-/// A record's printed form.
+/// The format in which records are printed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Format {
-    /// The parts, then a new line.
+    /// The parts of a template, followed by a newline.
     Template {
         parts: Vec<TemplatePart>,
         /// Printed for a key or value that is null.
@@ -45,19 +45,20 @@ pub(crate) enum Field {
 }
 
 impl Format {
-    /// Parses `json`, `raw` or a template, which prints `null` for a key or value that is null.
+    /// Parses `json`, `raw` or a template. A template prints the text `null` in place of a null key or value.
     pub(crate) fn parse(text: &str, null: &str) -> Result<Self, String> {
         match text {
             "json" => return Ok(Self::Json),
             "raw" => return Ok(Self::Raw),
             _ => {}
         }
+
         let mut parts = Vec::new();
-        let mut plain = String::new();
+        let mut literal = String::new();
         let mut chars = text.chars().peekable();
         while let Some(next) = chars.next() {
             match next {
-                '\\' => plain.push(match chars.next() {
+                '\\' => literal.push(match chars.next() {
                     Some('t') => '\t',
                     Some('n') => '\n',
                     Some('\\') => '\\',
@@ -70,7 +71,7 @@ impl Format {
                 }),
                 '{' | '}' if chars.peek() == Some(&next) => {
                     chars.next();
-                    plain.push(next);
+                    literal.push(next);
                 }
                 '}' => return Err("unmatched }; write }} for a literal }".to_owned()),
                 '{' => {
@@ -78,7 +79,7 @@ impl Format {
                     loop {
                         match chars.next() {
                             Some('}') => break,
-                            Some(of_name) => name.push(of_name),
+                            Some(character) => name.push(character),
                             None => {
                                 return Err(format!(
                                     "{{{name} is not closed; write {{{{ for a literal {{"
@@ -86,16 +87,17 @@ impl Format {
                             }
                         }
                     }
-                    if !plain.is_empty() {
-                        parts.push(TemplatePart::Text(std::mem::take(&mut plain)));
+                    if !literal.is_empty() {
+                        parts.push(TemplatePart::Text(std::mem::take(&mut literal)));
                     }
                     parts.push(TemplatePart::Field(field(&name)?));
                 }
-                other => plain.push(other),
+                other => literal.push(other),
             }
         }
-        if !plain.is_empty() {
-            parts.push(TemplatePart::Text(plain));
+
+        if !literal.is_empty() {
+            parts.push(TemplatePart::Text(literal));
         }
         Ok(Self::Template {
             parts,
@@ -103,8 +105,8 @@ impl Format {
         })
     }
 
-    /// A warning for a template that prints the same text for each record. It translates kcat's and rpk's
-    /// fields.
+    /// Returns a warning if the template has no fields, and so prints the same text for each record. If it uses the `%`
+    /// fields of kcat or rpk, the warning includes a translation.
     pub(crate) fn warning(&self, template: &str) -> Option<String> {
         let Self::Template { parts, .. } = self else {
             return None;
@@ -115,25 +117,32 @@ impl Format {
         {
             return None;
         }
-        let (mut ours, mut known) = (String::new(), Vec::new());
+
+        let mut translation = String::new();
+        let mut explanations = Vec::new();
         let mut chars = template.chars().peekable();
         while let Some(next) = chars.next() {
-            let field = chars.peek().and_then(|letter| of_other_tools(*letter));
-            match field.filter(|_| next == '%') {
+            let field = if next == '%' {
+                chars.peek().and_then(|letter| kcat_field(*letter))
+            } else {
+                None
+            };
+            match field {
                 Some(name) => {
                     let letter = chars.next().unwrap_or_default();
-                    known.push(format!("%{letter} is {name}"));
-                    ours.push_str(name);
+                    explanations.push(format!("%{letter} is {name}"));
+                    translation.push_str(name);
                 }
-                None => ours.push(next),
+                None => translation.push(next),
             }
         }
-        // A new line follows each record anyway.
-        let fields = ours.strip_suffix("\\n").unwrap_or(&ours);
-        let hint = if known.is_empty() {
+
+        // Every record is followed by a newline anyway.
+        let fields = translation.strip_suffix("\\n").unwrap_or(&translation);
+        let hint = if explanations.is_empty() {
             "write fields in braces, such as {offset} {value}".to_owned()
         } else {
-            format!("{}; use --format '{fields}'", known.join(", "))
+            format!("{}; use --format '{fields}'", explanations.join(", "))
         };
         let escaped = template.escape_debug();
         Some(format!(
@@ -142,24 +151,25 @@ impl Format {
         ))
     }
 
-    /// Prints records below `until`, at most `left`. Returns how many it printed.
+    /// Prints at most `remaining` records with offsets below `until`, and subtracts them from `remaining`. Returns the
+    /// number of records printed.
     pub(crate) fn write_all(
         &self,
         out: &mut impl Write,
         consumed: &ConsumerRecords,
         until: Option<Offset>,
-        left: &mut u64,
+        remaining: &mut u64,
     ) -> io::Result<usize> {
-        let mut printed = 0;
+        let mut count = 0;
         for record in &consumed.records {
-            if *left == 0 || until.is_some_and(|end| record.offset >= end) {
+            if *remaining == 0 || until.is_some_and(|end| record.offset >= end) {
                 break;
             }
             self.write(out, &consumed.topic, consumed.partition.get(), record)?;
-            *left -= 1;
-            printed += 1;
+            *remaining -= 1;
+            count += 1;
         }
-        Ok(printed)
+        Ok(count)
     }
 
     fn write(
@@ -190,8 +200,8 @@ impl Format {
     }
 }
 
-/// The field that kcat or rpk write as `%` and this letter.
-fn of_other_tools(letter: char) -> Option<&'static str> {
+/// Returns the template field that corresponds to `%letter` in kcat or rpk.
+fn kcat_field(letter: char) -> Option<&'static str> {
     Some(match letter {
         't' => "{topic}",
         'p' => "{partition}",

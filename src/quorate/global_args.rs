@@ -66,7 +66,7 @@ pub struct Global {
 }
 
 impl Global {
-    /// The client's folder. An empty name stands for none.
+    /// Returns the client's credentials directory. An empty value means that there is none.
     pub fn tls_dir(&self) -> Option<&Path> {
         self.tls_dir
             .as_deref()
@@ -74,7 +74,7 @@ impl Global {
             .map(Path::new)
     }
 
-    /// A client of these nodes, with the folder of --tls-dir.
+    /// Creates a client for these nodes, with the credentials from --tls-dir.
     pub fn client_of(
         &self,
         nodes: Vec<Endpoint>,

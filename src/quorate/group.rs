@@ -24,13 +24,13 @@ pub(crate) async fn run(global: &Global, command: GroupCommand) -> Outcome {
         GroupCommand::List => list(global).await,
         GroupCommand::Describe { group } => {
             let client = client(global)?;
-            let answer = client.describe_group(&group).await;
+            let response = client.describe_group(&group).await;
             let what = format!("cannot describe group {group}");
-            let described = answer.map_err(|error| client_failure(what, &error))?;
+            let description = response.map_err(|error| client_failure(what, &error))?;
             notice_outage(&client).await;
             match global.output {
-                OutputFormat::Json => output::json(&described_json(&described)),
-                OutputFormat::Text => print_description(&described),
+                OutputFormat::Json => output::json(&description_json(&description)),
+                OutputFormat::Text => print_description(&description),
             }
         }
         GroupCommand::ResetOffsets(args) => group_reset::run(global, args).await,
@@ -45,10 +45,19 @@ pub(crate) async fn run(global: &Global, command: GroupCommand) -> Outcome {
     }
 }
 
+/// A row of `quorate group list`.
+struct GroupRow {
+    group: v1::GroupSummary,
+    lag: String,
+    /// The age of the oldest unread record.
+    behind: String,
+}
+
 async fn list(global: &Global) -> Outcome {
     let client = client(global)?;
-    let (answer, latest) = join(client.list_groups(), Latest::read(&client)).await;
-    let groups = answer.map_err(|error| client_failure("cannot list groups", &error))?;
+    let (response, latest) = join(client.list_groups(), Latest::read(&client)).await;
+    let groups = response.map_err(|error| client_failure("cannot list groups", &error))?;
+
     match global.output {
         OutputFormat::Json => {
             let row = |group: &v1::GroupSummary| {
@@ -65,25 +74,33 @@ async fn list(global: &Global) -> Outcome {
             let rows = groups.into_iter().map(|group| {
                 let lag = latest.group_lag(&group.group);
                 let behind = latest.group_behind(&group.group);
-                let age = behind.filter(|_| lag > Some(0)).map(Duration::from_secs);
-                (group, [or_dash(lag), or_dash(age.map(format_duration))])
+                let age = if lag > Some(0) {
+                    behind.map(Duration::from_secs)
+                } else {
+                    None
+                };
+                GroupRow {
+                    group,
+                    lag: or_dash(lag),
+                    behind: or_dash(age.map(format_duration)),
+                }
             });
-            let columns: [Column<(v1::GroupSummary, [String; 2])>; 6] = [
-                Column::name("GROUP", |row| row.0.group.clone()),
-                Column::words("STATE", |row| state_name(row.0.state()).to_owned()),
-                Column::number("MEMBERS", |row| row.0.members.to_string()),
-                Column::number("LAG", |row| row.1[0].clone()),
-                Column::number("BEHIND", |row| row.1[1].clone()),
-                Column::number("COORDINATOR", |row| or_dash(row.0.coordinator)),
+            let columns: [Column<GroupRow>; 6] = [
+                Column::name("GROUP", |row| row.group.group.clone()),
+                Column::words("STATE", |row| state_name(row.group.state()).to_owned()),
+                Column::number("MEMBERS", |row| row.group.members.to_string()),
+                Column::number("LAG", |row| row.lag.clone()),
+                Column::number("BEHIND", |row| row.behind.clone()),
+                Column::number("COORDINATOR", |row| or_dash(row.group.coordinator)),
             ];
             output::line(output::table(&columns, &rows.collect::<Vec<_>>()))
         }
     }
 }
 
-/// Deletes each group that can be deleted. Reports the others, and fails in the end.
+/// Deletes the groups one by one. Reports each group that cannot be deleted, and fails at the end if there was any.
 async fn delete(global: &Global, client: &Client, groups: Vec<String>) -> Outcome {
-    let mut deleted = Vec::new();
+    let mut deletions = Vec::new();
     let mut outcome = Ok(());
     for group in groups {
         match client.delete_group(&group).await {
@@ -91,7 +108,7 @@ async fn delete(global: &Global, client: &Client, groups: Vec<String>) -> Outcom
                 if global.output == OutputFormat::Text {
                     output::line(format!("deleted group {group}"))?;
                 }
-                deleted.push(json!({ "group": group, "deleted": true }));
+                deletions.push(json!({ "group": group, "deleted": true }));
             }
             Err(error) => {
                 let failure = client_failure(format!("group {group} was not deleted"), &error);
@@ -100,8 +117,9 @@ async fn delete(global: &Global, client: &Client, groups: Vec<String>) -> Outcom
             }
         }
     }
+
     if global.output == OutputFormat::Json {
-        output::json(&deleted)?;
+        output::json(&deletions)?;
     }
     outcome
 }
@@ -124,8 +142,8 @@ fn summary_json(group: &v1::GroupSummary) -> Value {
     })
 }
 
-fn print_description(described: &v1::DescribeGroupResponse) -> Outcome {
-    let group = described.group.clone().unwrap_or_default();
+fn print_description(description: &v1::DescribeGroupResponse) -> Outcome {
+    let group = description.group.clone().unwrap_or_default();
     output::line(format!(
         "group {}: {}, epoch {}, coordinator {}",
         group.group,
@@ -134,12 +152,12 @@ fn print_description(described: &v1::DescribeGroupResponse) -> Outcome {
         or_dash(group.coordinator),
     ))?;
     output::line("")?;
-    output::line(member_table(&described.members))?;
+    output::line(member_table(&description.members))?;
     output::line("")?;
-    if !described.offsets.is_empty() {
-        output::line(lag_by_topic(&described.offsets))?;
+    if !description.offsets.is_empty() {
+        output::line(lag_by_topic(&description.offsets))?;
     }
-    output::line(offset_table(&described.offsets))
+    output::line(offset_table(&description.offsets))
 }
 
 pub(crate) fn member_table(members: &[v1::MemberDescription]) -> String {
@@ -147,49 +165,53 @@ pub(crate) fn member_table(members: &[v1::MemberDescription]) -> String {
         return "no members".to_owned();
     }
     let columns: [Column<v1::MemberDescription>; 7] = [
-        Column::name("MEMBER", |m| short(&m.member_id).to_owned()),
-        Column::name("INSTANCE", |m| or_dash(m.instance_id.as_ref())),
-        Column::name("CLIENT", |m| m.client_id.clone()),
-        Column::words("HOST", |m| m.client_host.clone()),
-        Column::number("EPOCH", |m| m.member_epoch.to_string()),
-        Column::words("PARTITIONS", |m| partition_list(&m.partitions)),
-        Column::words("REVOKING", |m| partition_list(&m.revoking)),
+        Column::name("MEMBER", |member| {
+            short_member_id(&member.member_id).to_owned()
+        }),
+        Column::name("INSTANCE", |member| or_dash(member.instance_id.as_ref())),
+        Column::name("CLIENT", |member| member.client_id.clone()),
+        Column::words("HOST", |member| member.client_host.clone()),
+        Column::number("EPOCH", |member| member.member_epoch.to_string()),
+        Column::words("PARTITIONS", |member| partition_list(&member.partitions)),
+        Column::words("REVOKING", |member| partition_list(&member.revoking)),
     ];
     output::table(&columns, members)
 }
 
-/// The first part of a member id, which tells the members of a group apart. JSON has all of it.
-fn short(member: &str) -> &str {
+/// Abbreviates a UUID member ID to its first part, which is enough to tell members apart. JSON output has the full ID.
+fn short_member_id(member: &str) -> &str {
     let is_uuid = member.len() == 36 && member.matches('-').count() == 4;
     if is_uuid { &member[..8] } else { member }
 }
 
-/// The lag of all partitions of each topic.
+/// Formats the total lag of each topic.
 fn lag_by_topic(offsets: &[v1::GroupOffset]) -> String {
     let mut topics: BTreeMap<&str, Option<i64>> = BTreeMap::new();
     for offset in offsets {
-        // Without its leader, nobody knows the end of a partition.
+        // The lag is unknown if the partition's leader did not report its high watermark.
         let lag = offset
             .high_watermark
             .map(|_| offset.lag.unwrap_or_default());
         let sum = topics.entry(&offset.topic).or_insert(Some(0));
-        *sum = sum.zip(lag).map(|(known, more)| known + more);
+        *sum = sum.zip(lag).map(|(sum, lag)| sum + lag);
     }
-    let each = topics
+
+    let texts = topics
         .iter()
         .map(|(topic, lag)| format!("{topic} {}", or_dash(*lag)));
-    format!("lag: {}", each.collect::<Vec<_>>().join(", "))
+    format!("lag: {}", texts.collect::<Vec<_>>().join(", "))
 }
 
-/// `orders 0,1,2; returns 0`.
+/// Formats an assignment as `orders 0,1,2; returns 0`.
 fn partition_list(topics: &[v1::TopicPartitions]) -> String {
-    let held = topics.iter().filter(|topic| !topic.partitions.is_empty());
-    let texts = held.map(|topic| format!("{} {}", topic.topic, output::list(&topic.partitions)));
-    let each: Vec<String> = texts.collect();
-    if each.is_empty() {
+    let non_empty = topics.iter().filter(|topic| !topic.partitions.is_empty());
+    let texts =
+        non_empty.map(|topic| format!("{} {}", topic.topic, output::list(&topic.partitions)));
+    let texts: Vec<String> = texts.collect();
+    if texts.is_empty() {
         "-".to_owned()
     } else {
-        each.join("; ")
+        texts.join("; ")
     }
 }
 
@@ -204,16 +226,16 @@ pub(crate) fn offset_table(offsets: &[v1::GroupOffset]) -> String {
         Column::number("END", |offset| or_dash(offset.high_watermark)),
         Column::number("LAG", |offset| or_dash(offset.lag)),
         Column::name("MEMBER", |offset| {
-            or_dash(offset.member_id.as_deref().map(short))
+            or_dash(offset.member_id.as_deref().map(short_member_id))
         }),
     ];
     output::table(&columns, offsets)
 }
 
-/// The protocol's fields; the partitions of a member are listed one by one.
-fn described_json(described: &v1::DescribeGroupResponse) -> Value {
+/// Converts a description to JSON with the protocol's field names. Each partition of a member is a separate object.
+fn description_json(description: &v1::DescribeGroupResponse) -> Value {
     let partitions = |topics: &[v1::TopicPartitions]| -> Vec<Value> {
-        let each = topics.iter().flat_map(|topic| {
+        let objects = topics.iter().flat_map(|topic| {
             let numbers = topic.partitions.iter();
             numbers.map(|partition| {
                 json!({
@@ -223,9 +245,10 @@ fn described_json(described: &v1::DescribeGroupResponse) -> Value {
                 })
             })
         });
-        each.collect()
+        objects.collect()
     };
-    let members = described.members.iter().map(|member| {
+
+    let members = description.members.iter().map(|member| {
         json!({
             "member_id": member.member_id,
             "member_epoch": member.member_epoch,
@@ -243,7 +266,8 @@ fn described_json(described: &v1::DescribeGroupResponse) -> Value {
             "revoking": partitions(&member.revoking),
         })
     });
-    let offsets = described.offsets.iter().map(|offset| {
+
+    let offsets = description.offsets.iter().map(|offset| {
         json!({
             "topic": offset.topic,
             "topic_id": hex(&offset.topic_id),
@@ -255,10 +279,11 @@ fn described_json(described: &v1::DescribeGroupResponse) -> Value {
             "metadata": offset.metadata,
         })
     });
-    let mut shown = summary_json(&described.group.clone().unwrap_or_default());
-    shown["members"] = members.collect();
-    shown["offsets"] = offsets.collect();
-    shown
+
+    let mut object = summary_json(&description.group.clone().unwrap_or_default());
+    object["members"] = members.collect();
+    object["offsets"] = offsets.collect();
+    object
 }
 
 #[cfg(test)]
@@ -320,7 +345,7 @@ mod tests {
         };
         let offsets = [sample.offsets[0].clone(), unknown];
         assert_eq!(lag_by_topic(&offsets), "lag: orders -");
-        let shown = described_json(&sample);
+        let shown = description_json(&sample);
         assert_eq!(
             (&shown["group"], &shown["state"]),
             (&json!("billing"), &json!("reconciling"))

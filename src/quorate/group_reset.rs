@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::{StreamExt, TryStreamExt, stream};
-use quorate_client::{Client, ClientError, OffsetToCommit};
+use quorate_client::{Client, OffsetToCommit};
 use quorate_proto::v1;
 use quorate_proto::v1::list_offsets_request::{Earliest, Latest, Position};
 use quorate_types::{ErrorCode, Offset, PartitionId, Timestamp};
@@ -17,8 +17,8 @@ use crate::group_args::{ResetArgs, ResetTo};
 use crate::output::{self, Column};
 use crate::reading::{find_offset, refuse_duplicates};
 
-/// Partitions whose offsets are looked up at a time.
-const LOOKUPS: usize = 32;
+/// The maximum number of partitions whose offsets are looked up concurrently.
+const MAX_CONCURRENT_LOOKUPS: usize = 32;
 
 /// The committed offset of one partition, before and after.
 struct OffsetChange {
@@ -38,7 +38,7 @@ struct LogRange {
 }
 
 impl LogRange {
-    /// The committed offset, or that of the end of the log that was committed.
+    /// Returns the committed offset. A committed `Earliest` or `Latest` position resolves to that end of the log.
     fn resolve(self, committed: &v1::CommittedOffset) -> Option<Offset> {
         match committed.position.map(|_| committed.position()) {
             Some(v1::Position::Earliest) => Some(self.start),
@@ -47,10 +47,12 @@ impl LogRange {
         }
     }
 
+    /// Clamps an offset to the log.
     fn nearest(self, offset: i128) -> Offset {
-        let (start, end) = (i128::from(self.start.get()), i128::from(self.end.get()));
-        let inside = offset.clamp(start, end.max(start));
-        Offset::new(u64::try_from(inside).unwrap_or_default())
+        let start = i128::from(self.start.get());
+        let end = i128::from(self.end.get());
+        let offset = offset.clamp(start, end.max(start));
+        Offset::new(u64::try_from(offset).unwrap_or_default())
     }
 }
 
@@ -58,12 +60,12 @@ pub(crate) async fn run(global: &Global, args: ResetArgs) -> Outcome {
     refuse_duplicates(&not_reset(&args), "partition", &args.partition)?;
     refuse_duplicates(&not_reset(&args), "topic", &args.topic)?;
     if !args.partition.is_empty() && args.topic.len() != 1 {
-        let why = "--partition requires exactly one --topic";
-        return Err(Failure::usage(not_reset(&args), why));
+        let reason = "--partition requires exactly one --topic";
+        return Err(Failure::usage(not_reset(&args), reason));
     }
     let client = client(global)?;
-    let failed = |error: &ClientError| client_failure(not_reset(&args), error);
-    // Report topics that do not exist before the state of the group.
+
+    // Look up the topics first, so that a missing topic is reported before any problem with the group.
     let mut partitions = Vec::new();
     for topic in &args.topic {
         partitions.extend(partitions_to_reset(&client, &args, topic).await?);
@@ -81,12 +83,11 @@ pub(crate) async fn run(global: &Global, args: ResetArgs) -> Outcome {
             partitions.extend(partitions_to_reset(&client, &args, topic).await?);
         }
     }
+
     let lookups = stream::iter(partitions)
         .map(async |(topic, partition)| {
-            let place = (topic, partition);
-            let committed = before.get(&place);
-            let (before, after) = new_offset(&client, &args, &place, committed).await?;
-            let (topic, partition) = place;
+            let committed = before.get(&(topic.clone(), partition));
+            let (before, after) = new_offset(&client, &args, &topic, partition, committed).await?;
             Ok(OffsetChange {
                 topic,
                 partition,
@@ -94,15 +95,18 @@ pub(crate) async fn run(global: &Global, args: ResetArgs) -> Outcome {
                 after,
             })
         })
-        .buffered(LOOKUPS);
+        .buffered(MAX_CONCURRENT_LOOKUPS);
     let changes: Vec<OffsetChange> = lookups.try_collect().await?;
+
     if !args.dry_run {
         let offset = |change: &OffsetChange| {
             OffsetToCommit::new(change.topic.clone(), change.partition, change.after)
         };
         let offsets: Vec<OffsetToCommit> = changes.iter().map(offset).collect();
-        let altered = client.alter_offsets(&args.group, &offsets).await;
-        altered.map_err(|error| failed(&error))?;
+        client
+            .alter_offsets(&args.group, &offsets)
+            .await
+            .map_err(|error| client_failure(not_reset(&args), &error))?;
     }
     print_changes(global, &args, &changes)
 }
@@ -113,19 +117,21 @@ async fn partitions_to_reset(
     args: &ResetArgs,
     topic: &str,
 ) -> Result<Vec<(String, PartitionId)>, Failure> {
-    let answer = client.topic(topic).await;
-    let info = answer.map_err(|error| client_failure(not_reset(args), &error))?;
+    let response = client.topic(topic).await;
+    let info = response.map_err(|error| client_failure(not_reset(args), &error))?;
     let count = u32::try_from(info.partitions.len()).unwrap_or(u32::MAX);
+
     let numbers: Vec<u32> = match &args.partition[..] {
         [] => (0..count).collect(),
-        named => named.to_vec(),
+        numbers => numbers.to_vec(),
     };
     if let Some(number) = numbers.iter().find(|number| **number >= count) {
-        let why = PartitionId::new(*number).missing_message(topic, count);
-        return Err(Failure::new(not_reset(args), why));
+        let reason = PartitionId::new(*number).missing_message(topic, count);
+        return Err(Failure::new(not_reset(args), reason));
     }
-    let each = numbers.into_iter().map(PartitionId::new);
-    Ok(each
+
+    let partitions = numbers.into_iter().map(PartitionId::new);
+    Ok(partitions
         .map(|partition| (topic.to_owned(), partition))
         .collect())
 }
@@ -136,15 +142,16 @@ fn not_reset(args: &ResetArgs) -> String {
 
 /// Reads the group's committed offsets. Fails if it has members.
 async fn committed_offsets(client: &Client, args: &ResetArgs) -> Result<CommittedOffsets, Failure> {
-    let described = match client.describe_group(&args.group).await {
-        Ok(described) => described,
+    let description = match client.describe_group(&args.group).await {
+        Ok(description) => description,
         // Committing offsets creates the group.
         Err(error) if error.code() == Some(ErrorCode::GroupIdNotFound) => {
             return Ok(CommittedOffsets::new());
         }
         Err(error) => return Err(client_failure(not_reset(args), &error)),
     };
-    let count = described.members.len() as u64;
+
+    let count = description.members.len() as u64;
     if count > 0 {
         let members = output::counted(count, "member", "members");
         let failure = Failure::new(
@@ -155,27 +162,31 @@ async fn committed_offsets(client: &Client, args: &ResetArgs) -> Result<Committe
             failure.hint("stop the group's members first, or wait until their sessions time out")
         );
     }
-    // These include every commit that was acknowledged, which `describe_group` does not promise.
-    let answer = client.committed_offsets(&args.group).await;
-    let offsets = answer.map_err(|error| client_failure(not_reset(args), &error))?;
-    let each = offsets.into_iter().filter_map(|offset| {
+
+    // Unlike `describe_group`, this call is guaranteed to include every acknowledged commit.
+    let response = client.committed_offsets(&args.group).await;
+    let offsets = response.map_err(|error| client_failure(not_reset(args), &error))?;
+    let entries = offsets.into_iter().filter_map(|offset| {
         let partition = PartitionId::from_signed(offset.partition).ok()?;
         Some(((offset.topic.clone(), partition), offset))
     });
-    Ok(each.collect())
+    Ok(entries.collect())
 }
 
-/// The committed offset of a partition, and the new one, moved into its log if it lies outside.
+/// Returns a partition's committed offset and its new offset, which is clamped to the log.
 async fn new_offset(
     client: &Client,
     args: &ResetArgs,
-    (topic, partition): &(String, PartitionId),
+    topic: &str,
+    partition: PartitionId,
     committed: Option<&v1::CommittedOffset>,
 ) -> Result<(Option<Offset>, Offset), Failure> {
     let find = async |position| {
-        let found = find_offset(client, topic, *partition, position).await;
-        found.map_err(|error| client_failure(format!("cannot read {topic}-{partition}"), &error))
+        find_offset(client, topic, partition, position)
+            .await
+            .map_err(|error| client_failure(format!("cannot read {topic}-{partition}"), &error))
     };
+
     let log = LogRange {
         start: find(Position::Earliest(Earliest {}))
             .await?
@@ -183,6 +194,7 @@ async fn new_offset(
         end: find(Position::Latest(Latest {})).await?.unwrap_or_default(),
     };
     let before = committed.and_then(|position| log.resolve(position));
+
     let ResetTo {
         to_offset,
         to_earliest,
@@ -194,32 +206,33 @@ async fn new_offset(
     } = args.to;
     let name = format!("{topic}-{partition}");
     let time = to_timestamp.or_else(|| by_duration.map(|ago| before_now(SystemTime::now(), ago)));
-    let wanted = if let Some(offset) = to_offset {
+    let target = if let Some(offset) = to_offset {
         i128::from(offset.get())
-    } else if let Some(by) = shift_by {
+    } else if let Some(shift) = shift_by {
         let Some(start) = before else {
-            let why = format!(
+            let reason = format!(
                 "{name} has no committed offset, so --shift-by has no offset to start from"
             );
-            return Err(Failure::new(not_reset(args), why)
+            return Err(Failure::new(not_reset(args), reason)
                 .hint("use --partition to select only partitions that have a committed offset"));
         };
-        i128::from(start.get()) + i128::from(by)
-    } else if let Some(current) = before.filter(|_| to_current) {
+        i128::from(start.get()) + i128::from(shift)
+    } else if to_current && let Some(current) = before {
         i128::from(current.get())
-    } else if let Some(at) = time {
-        let found = find(Position::TimestampMs(at.millis())).await?;
-        i128::from(found.unwrap_or(log.end).get())
+    } else if let Some(time) = time {
+        let offset = find(Position::TimestampMs(time.millis())).await?;
+        i128::from(offset.unwrap_or(log.end).get())
     } else if to_earliest {
         i128::from(log.start.get())
     } else {
         i128::from(log.end.get())
     };
-    let after = log.nearest(wanted);
-    if i128::from(after.get()) != wanted {
+
+    let after = log.nearest(target);
+    if i128::from(after.get()) != target {
         let LogRange { start, end } = log;
         output::notice(format!(
-            "{name}: offset {wanted} is outside the log ({start} to {end}); using {after} instead"
+            "{name}: offset {target} is outside the log ({start} to {end}); using {after} instead"
         ));
     }
     Ok((before, after))
@@ -253,12 +266,12 @@ fn print_changes(global: &Global, args: &ResetArgs, changes: &[OffsetChange]) ->
                 Column::number("BEFORE", |change| output::or_dash(change.before)),
                 Column::number("AFTER", |change| change.after.to_string()),
             ];
-            let done = if args.dry_run {
+            let verb = if args.dry_run {
                 "would change"
             } else {
                 "changed"
             };
-            output::line(format!("committed offsets of group {} {done}:", args.group))?;
+            output::line(format!("committed offsets of group {} {verb}:", args.group))?;
             output::line(output::table(&columns, changes))
         }
     }

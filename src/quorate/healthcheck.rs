@@ -1,4 +1,4 @@
-//! `quorate healthcheck`: checks one node over HTTP, so that an image needs no other program for its health
+//! `quorate healthcheck`: checks one node over HTTP, so that a container image needs no other program for its health
 //! check. It says nothing about the rest of the cluster.
 
 use std::time::Duration;
@@ -14,33 +14,37 @@ use crate::global_args::{Global, OutputFormat};
 use crate::healthcheck_args::HealthcheckArgs;
 use crate::output;
 
-/// The most bytes to read of an answer.
-const ANSWER_BYTES: u64 = 64 << 10;
+/// The maximum number of bytes to read from a response.
+const MAX_RESPONSE_BYTES: u64 = 64 << 10;
 
-/// The HTTP status of a node's answer, and the reason in its body.
+/// The HTTP status of a node's response, and the reason given in its body.
 #[derive(Debug, PartialEq, Eq)]
-struct Answer {
+struct HealthResponse {
     status: u16,
     reason: Option<String>,
 }
 
-/// Parses an answer; none if it is not from a node.
-fn parse(answer: &str) -> Option<Answer> {
-    let (head, text) = answer.split_once("\r\n\r\n")?;
+/// Parses an HTTP response. Returns `None` if it is not from a Quorate node.
+fn parse(response: &str) -> Option<HealthResponse> {
+    let (head, text) = response.split_once("\r\n\r\n")?;
     let status = head.strip_prefix("HTTP/1.1 ")?.get(..3)?.parse().ok()?;
     let body: Value = serde_json::from_str(text).ok()?;
-    let said = body.get("reason").and_then(Value::as_str);
-    let reason = said.map(str::to_owned);
-    Some(Answer { status, reason })
+    let reason = body.get("reason").and_then(Value::as_str);
+    let reason = reason.map(str::to_owned);
+    Some(HealthResponse { status, reason })
 }
 
-async fn ask(node: &Endpoint, path: &str) -> std::io::Result<String> {
+async fn http_get(node: &Endpoint, path: &str) -> std::io::Result<String> {
     let mut stream = Conn::open(node).await?;
     let request = format!("GET {path} HTTP/1.1\r\nHost: {node}\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
-    let mut answer = Vec::new();
-    stream.take(ANSWER_BYTES).read_to_end(&mut answer).await?;
-    Ok(String::from_utf8_lossy(&answer).into_owned())
+
+    let mut response = Vec::new();
+    stream
+        .take(MAX_RESPONSE_BYTES)
+        .read_to_end(&mut response)
+        .await?;
+    Ok(String::from_utf8_lossy(&response).into_owned())
 }
 
 pub(crate) async fn run(global: &Global, args: HealthcheckArgs) -> Outcome {
@@ -51,24 +55,31 @@ pub(crate) async fn run(global: &Global, args: HealthcheckArgs) -> Outcome {
         ("/readyz", "ready")
     };
     let what = format!("{node} is not {state}");
-    let within = args.timeout.unwrap_or(Duration::from_secs(3));
-    let answer = match timeout(within, ask(node, path)).await {
-        Err(_) => return Err(Failure::new(what, format!("no response within {within:?}"))),
+
+    let time_limit = args.timeout.unwrap_or(Duration::from_secs(3));
+    let response = match timeout(time_limit, http_get(node, path)).await {
+        Err(_) => {
+            return Err(Failure::new(
+                what,
+                format!("no response within {time_limit:?}"),
+            ));
+        }
         Ok(Err(error)) => {
             return Err(Failure::new(what, error)
                 .hint("start the node, or check the address in --bootstrap"));
         }
-        Ok(Ok(answer)) => answer,
+        Ok(Ok(response)) => response,
     };
-    match parse(&answer) {
-        Some(Answer { status: 200, .. }) => match global.output {
+
+    match parse(&response) {
+        Some(HealthResponse { status: 200, .. }) => match global.output {
             OutputFormat::Text => output::line(format!("{node} is {state}")),
             OutputFormat::Json => output::json(&json!({ "node": node.to_string(), state: true })),
         },
-        Some(Answer { status, reason }) => {
-            let why =
+        Some(HealthResponse { status, reason }) => {
+            let reason =
                 reason.unwrap_or_else(|| format!("the node responded with HTTP status {status}"));
-            Err(Failure::new(what, why))
+            Err(Failure::new(what, reason))
         }
         None => Err(
             Failure::new(what, "this address is not the gRPC port of a Quorate node").hint(

@@ -1,4 +1,4 @@
-//! `quorate cluster events`: one line for all events of one cause.
+//! `quorate cluster events`: prints incidents. An incident summarizes all events that share a cause.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,8 +15,8 @@ use crate::global_args::{Global, OutputFormat};
 use crate::output;
 use crate::parse::rfc3339;
 
-/// Time between two looks with `--follow`. An incident is printed when nothing was added to it meanwhile.
-const AGAIN: Duration = Duration::from_millis(500);
+/// The polling interval of `--follow`. An incident is printed once it has gained no events between two polls.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 fn print(global: &Global, incident: &v1::Incident) -> Outcome {
     if global.output == OutputFormat::Json {
@@ -33,51 +33,58 @@ fn print(global: &Global, incident: &v1::Incident) -> Outcome {
             "group": incident.group,
         }));
     }
+
     let time = rfc3339(Timestamp::from_millis(incident.began_ms));
     output::line(format!("{time}  {}. {}", incident.what, incident.details).trim_end())
 }
 
-/// Prints what the answering node remembers. With `follow`, it then prints what is new. The next answer may come from
-/// another node, which remembers other old incidents: they are left out.
+/// Prints the incidents in the responding node's history and, with `follow`, new ones as they occur. A later response
+/// may come from another node whose history has other old incidents, which are skipped.
 pub(crate) async fn run(global: &Global, client: &Client, follow: bool) -> Outcome {
-    /// The incident was printed.
+    /// The value in `event_counts` for an incident that has been printed.
     const PRINTED: u32 = u32::MAX;
-    // One entry of the metadata log may begin several.
-    let mut known: BTreeMap<(i64, String), u32> = BTreeMap::new();
+
+    // The number of events that each incident had at the last poll. The key includes the incident's text, because one
+    // entry of the metadata log can start several incidents.
+    let mut event_counts: BTreeMap<(i64, String), u32> = BTreeMap::new();
     let list = async || {
-        let answer = client.list_incidents().await;
-        let mut incidents = answer.map_err(|error| client_failure("cannot list events", &error))?;
+        let response = client.list_incidents().await;
+        let mut incidents =
+            response.map_err(|error| client_failure("cannot list events", &error))?;
         // Nodes list the newest first.
         incidents.reverse();
         Ok(incidents)
     };
-    let remembered = list().await?;
-    for incident in &remembered {
+
+    let history = list().await?;
+    for incident in &history {
         print(global, incident)?;
     }
     if !follow {
         return Ok(());
     }
-    let last = remembered.iter().map(|incident| incident.last_index).max();
-    known.extend(
-        remembered
+
+    let last_index = history.iter().map(|incident| incident.last_index).max();
+    event_counts.extend(
+        history
             .into_iter()
-            .map(|old| ((old.first_index, old.what), PRINTED)),
+            .map(|incident| ((incident.first_index, incident.what), PRINTED)),
     );
-    let mut again = interval(AGAIN);
+
+    let mut ticker = interval(POLL_INTERVAL);
     loop {
-        again.tick().await;
+        ticker.tick().await;
         for incident in list()
             .await?
             .iter()
-            .filter(|new| Some(new.first_index) >= last)
+            .filter(|incident| Some(incident.first_index) >= last_index)
         {
-            let name = (incident.first_index, incident.what.clone());
-            let before = known.insert(name.clone(), incident.events);
-            if before == Some(PRINTED) || before == Some(incident.events) {
-                known.insert(name, PRINTED);
+            let key = (incident.first_index, incident.what.clone());
+            let previous_count = event_counts.insert(key.clone(), incident.events);
+            if previous_count == Some(PRINTED) || previous_count == Some(incident.events) {
+                event_counts.insert(key, PRINTED);
             }
-            if before == Some(incident.events) {
+            if previous_count == Some(incident.events) {
                 print(global, incident)?;
             }
         }

@@ -18,7 +18,7 @@ pub(crate) struct InputRecord {
 }
 
 impl InputRecord {
-    /// The record to send. A `partition` wins over its own.
+    /// Returns the record to send. `partition`, if set, overrides the record's own partition.
     pub(crate) fn to_record(&self, partition: Option<PartitionId>) -> ProducerRecord<'_> {
         ProducerRecord {
             key: self.key.as_deref(),
@@ -30,7 +30,8 @@ impl InputRecord {
     }
 }
 
-/// Removes a field with bytes; none if it is missing, `Some(None)` if it is null.
+/// Removes the field `name` or `name_base64` and returns its bytes. Returns `None` if it is missing, and `Some(None)`
+/// if it is null.
 fn take_bytes(
     object: &mut Map<String, Value>,
     name: &str,
@@ -44,7 +45,7 @@ fn take_bytes(
         (Some(_), None) => Err(format!("{name} must be a string or null")),
         (None, Some(Value::String(text))) => match STANDARD.decode(text) {
             Ok(bytes) => Ok(Some(Some(bytes))),
-            Err(why) => Err(format!("{encoded}: {why}")),
+            Err(error) => Err(format!("{encoded}: {error}")),
         },
         (None, Some(_)) => Err(format!("{encoded} must be a string or null")),
     }
@@ -54,10 +55,11 @@ fn take_bytes(
 /// the topic, and the log assigns the offset.
 ///
 /// # Errors
-/// Names the field that is wrong.
+/// The message names the invalid field.
 pub(crate) fn from_json(line: &[u8]) -> Result<InputRecord, String> {
     let mut object: Map<String, Value> =
         serde_json::from_slice(line).map_err(|error| format!("not a JSON object: {error}"))?;
+
     let value = take_bytes(&mut object, "value")?
         .ok_or("value is missing; for a null value, write \"value\": null")?;
     let key = take_bytes(&mut object, "key")?.flatten();
@@ -71,21 +73,22 @@ pub(crate) fn from_json(line: &[u8]) -> Result<InputRecord, String> {
     };
     let timestamp = match object.remove("timestamp_ms") {
         None | Some(Value::Null) => None,
-        Some(given) => {
-            let number = given.as_i64();
+        Some(json) => {
+            let number = json.as_i64();
             let millis = number.ok_or("timestamp_ms must be milliseconds since 1970")?;
             Some(Timestamp::from_millis(millis))
         }
     };
     let partition = match object.remove("partition") {
         None | Some(Value::Null) => None,
-        Some(given) => {
-            let number = given.as_u64().and_then(|number| u32::try_from(number).ok());
+        Some(json) => {
+            let number = json.as_u64().and_then(|number| u32::try_from(number).ok());
             Some(PartitionId::new(
                 number.ok_or("partition must be a number")?,
             ))
         }
     };
+
     object.retain(|name, _| !matches!(name.as_str(), "topic" | "offset"));
     if let Some(unknown) = object.keys().next() {
         return Err(format!("{unknown} is not a field of a record"));
@@ -99,14 +102,15 @@ pub(crate) fn from_json(line: &[u8]) -> Result<InputRecord, String> {
     })
 }
 
-fn header(given: Value) -> Result<RecordHeader, String> {
-    let Value::Object(mut header) = given else {
+fn header(json: Value) -> Result<RecordHeader, String> {
+    let Value::Object(mut header) = json else {
         return Err("a header must be an object with key and value".to_owned());
     };
     let Some(Value::String(key)) = header.remove("key") else {
         return Err("a header must have a key that is a string".to_owned());
     };
-    let value = take_bytes(&mut header, "value").map_err(|why| format!("header {key}: {why}"))?;
+    let value =
+        take_bytes(&mut header, "value").map_err(|error| format!("header {key}: {error}"))?;
     if let Some(unknown) = header.keys().next() {
         return Err(format!(
             "header {key}: {unknown} is not a field of a header"

@@ -1,27 +1,27 @@
-//! The last rates and lags of all topics and groups, for the lists that show them.
+//! The most recent rates and lags of all topics and groups, for `quorate topic list` and `quorate group list`.
 
 use std::collections::BTreeMap;
 
 use quorate_client::Client;
 use quorate_proto::v1;
 
-/// The topic or the group of a sample, and its quantity.
+/// The key of a sample: its topic, its group, and the name of its quantity.
 type Key = (Option<String>, Option<String>, String);
 
-/// What happened in the last 10 s. Each figure is `None` if it is unknown.
+/// The samples of the last 10 seconds. Each getter returns `None` if the value is unknown.
 #[derive(Debug, Default)]
 pub(crate) struct Latest(Option<BTreeMap<Key, f32>>);
 
 impl Latest {
-    /// Asks the cluster. The rest of a list is worth showing even if it does not answer.
+    /// Reads the samples from the cluster. Errors are ignored, because a list is useful without these values.
     pub(crate) async fn read(client: &Client) -> Self {
         let request = v1::ReadHistoryRequest {
             latest: true,
             sizes: true,
             ..v1::ReadHistoryRequest::default()
         };
-        let answer = client.read_history(request).await.ok();
-        Self(answer.map(|history| {
+        let response = client.read_history(request).await.ok();
+        Self(response.map(|history| {
             let samples = history.series.into_iter().map(|series| {
                 let last = series.samples.last().copied().unwrap_or_default();
                 ((series.topic, series.group, series.quantity), last)
@@ -43,27 +43,27 @@ impl Latest {
         self.get((None, Some(group.to_owned()), quantity.to_owned()))
     }
 
-    /// Records that are written to a topic in a second.
+    /// The number of records written to a topic per second.
     pub(crate) fn writes(&self, topic: &str) -> Option<u64> {
         self.of_topic(topic, "records")
     }
 
-    /// Bytes of a topic, without copies. Rounded to seven digits.
+    /// The size of a topic in bytes, counting one replica of each partition. Accurate to about seven digits.
     pub(crate) fn size(&self, topic: &str) -> Option<u64> {
         self.of_topic(topic, "size")
     }
 
-    /// Records of a topic that groups have not read.
+    /// The number of records in a topic that its groups have not read.
     pub(crate) fn topic_lag(&self, topic: &str) -> Option<u64> {
         self.of_topic(topic, "lag")
     }
 
-    /// Records that a group has not read.
+    /// The number of records that a group has not read.
     pub(crate) fn group_lag(&self, group: &str) -> Option<u64> {
         self.of_group(group, "lag")
     }
 
-    /// The age in seconds of the oldest record that a group has not read; 0 if it has read all.
+    /// The age in seconds of the oldest record that a group has not read, or 0 if it has read everything.
     pub(crate) fn group_behind(&self, group: &str) -> Option<u64> {
         self.of_group(group, "behind")
     }

@@ -1,7 +1,7 @@
 //! The `quorate` command: runs nodes and local clusters, and administers, writes to and reads from any
 //! cluster. `quorate dev` and the tests share [`LocalCluster`], which runs nodes as child processes.
 
-// `println!` and `eprintln!` panic when nobody reads the output: use `output`.
+// `println!` and `eprintln!` panic if the pipe is closed. Use the `output` module instead.
 #![warn(clippy::print_stderr, clippy::print_stdout)]
 
 mod acl;
@@ -97,17 +97,18 @@ use crate::cli::{Cli, Command};
 use crate::failure::{Failure, Outcome};
 use crate::global_args::Global;
 use crate::log_writer::LogWriter;
-use crate::logging::{LAST_LINES, Logging};
+use crate::logging::{LOG_FLUSH_TIMEOUT, Logging};
 
 pub use crate::local_cluster::{LocalCluster, LocalClusterOptions};
 pub use crate::local_node::NodeState;
 pub use crate::node_plan::{NodePlan, controllers};
 
-/// Runs the command line. Exits with 0 if everything was done, 2 for wrong usage, 1 for other failures.
+/// Runs the command line. The exit code is 0 on success, 2 for invalid usage, and 1 for any other failure.
 pub fn main() -> ExitCode {
     completion::answer(cli::command);
     let cli = cli::parse();
     let is_node = matches!(cli.command, Command::Server(_));
+
     let mut log = match LogWriter::start(io::stderr()) {
         Ok(log) => log,
         Err(error) => {
@@ -115,16 +116,18 @@ pub fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
+
     let outcome = execute(cli, &log);
     match &outcome {
-        // Nobody may be reading stderr, and a node must end all the same: `log` does not block.
+        // A node must exit even if stderr is blocked, so write through `log`, which never blocks.
         Err(failure @ Failure::Message { .. }) if is_node => {
             let _ = log.write_all(format!("{failure}\n").as_bytes());
         }
         Err(failure @ Failure::Message { .. }) => output::notice(failure),
         Ok(()) | Err(Failure::ClosedPipe | Failure::Reported) => {}
     }
-    log.flush_within(LAST_LINES);
+
+    log.flush_within(LOG_FLUSH_TIMEOUT);
     outcome.map_or_else(
         |failure| ExitCode::from(failure.exit_code()),
         |()| ExitCode::SUCCESS,
@@ -133,17 +136,17 @@ pub fn main() -> ExitCode {
 
 /// Writes a man page for each command.
 fn man_pages(directory: &Path) -> Outcome {
-    let written = std::fs::create_dir_all(directory)
+    let result = std::fs::create_dir_all(directory)
         .and_then(|()| clap_mangen::generate_to(cli::command(), directory));
     let what = format!("cannot write man pages to {}", directory.display());
-    written.map_err(|error| Failure::new(what, error))
+    result.map_err(|error| Failure::new(what, error))
 }
 
-fn could_not_start(why: impl Display) -> Failure {
-    Failure::new("could not start", why)
+fn could_not_start(reason: impl Display) -> Failure {
+    Failure::new("could not start", reason)
 }
 
-/// Runs the command. A node's settings are read first, since they say how to log.
+/// Runs the command. For `quorate server`, the settings are read first, because they configure logging.
 fn execute(cli: Cli, log: &LogWriter) -> Outcome {
     let settings = match &cli.command {
         Command::Completions { shell } => return completion::script(*shell),
@@ -154,31 +157,35 @@ fn execute(cli: Cli, log: &LogWriter) -> Outcome {
         },
         _ => None,
     };
+
     let (levels, json) = match &settings {
-        Some(known) => (known.log_level.as_str(), known.log_format == "json"),
+        Some(settings) => (settings.log_level.as_str(), settings.log_format == "json"),
         None => ("error", false),
     };
     let logging = Logging::start(log, levels, json)
-        .map_err(|why| Failure::usage("the log-level setting is invalid", why))?;
+        .map_err(|reason| Failure::usage("the log-level setting is invalid", reason))?;
+
     let runtime = Runtime::new().map_err(could_not_start)?;
-    // In a box, because the runtime has several places that wait for it: each would be compiled with the whole command.
-    let running: LocalBoxFuture<'_, Outcome> = match (cli.command, settings) {
-        (Command::Server(args), Some(node)) => {
-            Box::pin(server::run(node, args.exit_with_parent, &logging, log))
+    // Box the future. `block_on` polls it in several places, and each would get its own copy of the command's code.
+    let future: LocalBoxFuture<'_, Outcome> = match (cli.command, settings) {
+        (Command::Server(args), Some(settings)) => {
+            Box::pin(server::run(settings, args.exit_with_parent, &logging, log))
         }
         (command, _) => Box::pin(run(cli.global, command)),
     };
-    let outcome = runtime.block_on(running);
-    // A thread may still block, in a read of stdin for example: do not wait for it.
+    let outcome = runtime.block_on(future);
+
+    // Do not wait for threads that are still blocked, for example in a read of stdin.
     runtime.shutdown_background();
     outcome
 }
 
 async fn run(mut global: Global, command: Command) -> Outcome {
-    if let Some(pause) = global.watch {
-        return watch::run(&command, pause).await;
+    if let Some(interval) = global.watch {
+        return watch::run(&command, interval).await;
     }
     named_clusters::resolve(&mut global)?;
+
     match command {
         Command::Dev(args) => dev::run(&global, args).await,
         Command::Topic(action) => topic::run(&global, action).await,

@@ -1,6 +1,6 @@
 //! A cluster of child processes on this machine, for `quorate dev`, fault injection and tests.
 //!
-//! Invariant: it signals only processes that it started, by process id, and kills all of them on drop.
+//! Invariant: it signals only processes that it started, by process ID, and kills all of them on drop.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -22,9 +22,9 @@ pub struct LocalClusterOptions {
     pub binary: PathBuf,
     /// One plan for each node.
     pub nodes: Vec<NodePlan>,
-    /// Node N keeps its data here in `node-N`, and appends its log of every start to `node-N.log`.
+    /// The parent directory. Node N keeps its data in `node-N`, and appends its log output to `node-N.log`.
     pub directory: PathBuf,
-    /// More arguments of `quorate server`, for every node.
+    /// Additional arguments of `quorate server`, passed to every node.
     pub server_arguments: Vec<String>,
 }
 
@@ -46,6 +46,7 @@ impl LocalCluster {
             .iter()
             .map(|plan| (plan.node, LocalNode::new(plan.clone())))
             .collect();
+
         let mut cluster = Self { options, nodes };
         for node in cluster.node_ids() {
             cluster.start_node(node)?;
@@ -53,12 +54,12 @@ impl LocalCluster {
         Ok(cluster)
     }
 
-    /// The numbers of all nodes, running or not.
+    /// The IDs of all nodes, running or not.
     pub fn node_ids(&self) -> Vec<NodeId> {
         self.nodes.keys().copied().collect()
     }
 
-    /// Addresses for clients of all nodes, running or not.
+    /// The client addresses of all nodes, running or not.
     pub fn addresses(&self) -> Vec<Endpoint> {
         self.nodes
             .values()
@@ -66,7 +67,7 @@ impl LocalCluster {
             .collect()
     }
 
-    /// Addresses for other nodes of all nodes, running or not.
+    /// The internal addresses of all nodes, running or not.
     pub fn internal_addresses(&self) -> Vec<Endpoint> {
         self.nodes
             .values()
@@ -74,7 +75,7 @@ impl LocalCluster {
             .collect()
     }
 
-    /// Addresses for Kafka clients of all nodes that have one, running or not.
+    /// The Kafka addresses of all nodes that have one, running or not.
     pub fn kafka_addresses(&self) -> Vec<Endpoint> {
         let nodes = self.nodes.values();
         nodes.filter_map(|node| node.plan.kafka.clone()).collect()
@@ -90,17 +91,17 @@ impl LocalCluster {
         Ok(self.node(node)?.plan.log_path(&self.options.directory))
     }
 
-    /// Whether a node runs.
+    /// The state of a node's process.
     pub fn state(&mut self, node: NodeId) -> io::Result<NodeState> {
         Ok(self.node_mut(node)?.state())
     }
 
-    /// How a node's process last ended; `None` while it runs.
+    /// The exit status of a node's last process, or `None` while it is running.
     pub fn last_exit(&self, node: NodeId) -> io::Result<Option<ExitStatus>> {
         Ok(self.node(node)?.last_exit())
     }
 
-    /// The process id of a running node.
+    /// The process ID of a running node.
     pub fn pid(&self, node: NodeId) -> io::Result<Option<u32>> {
         Ok(self.node(node)?.pid())
     }
@@ -108,11 +109,12 @@ impl LocalCluster {
     /// Starts a node that is down, with its existing data.
     pub fn start_node(&mut self, node: NodeId) -> io::Result<()> {
         let arguments = self.arguments(node)?;
-        let (binary, directory) = (self.options.binary.clone(), self.options.directory.clone());
+        let binary = self.options.binary.clone();
+        let directory = self.options.directory.clone();
         self.node_mut(node)?.start(&binary, &arguments, &directory)
     }
 
-    /// Kills a node with SIGKILL, and waits for its end.
+    /// Kills a node with SIGKILL, and waits for it to exit.
     pub fn kill(&mut self, node: NodeId) -> io::Result<()> {
         self.node_mut(node)?.kill()
     }
@@ -132,7 +134,7 @@ impl LocalCluster {
         self.node_mut(node)?.terminate()
     }
 
-    /// Waits until a node's process has ended, and returns its exit status.
+    /// Waits until a node's process has exited, and returns its exit status.
     ///
     /// # Errors
     /// [`io::ErrorKind::TimedOut`] if it still runs at the deadline.
@@ -142,7 +144,7 @@ impl LocalCluster {
         within: Duration,
     ) -> io::Result<Option<ExitStatus>> {
         let deadline = Instant::now() + within;
-        let mut again = interval(Duration::from_millis(10));
+        let mut ticker = interval(Duration::from_millis(10));
         while self.state(node)? != NodeState::Down {
             if Instant::now() >= deadline {
                 return Err(io::Error::new(
@@ -150,30 +152,31 @@ impl LocalCluster {
                     format!("node {node} is still running {within:?} after it was asked to stop"),
                 ));
             }
-            again.tick().await;
+            ticker.tick().await;
         }
         self.last_exit(node)
     }
 
-    /// Asks all nodes to stop, and kills those that still run after `within`. Returns the killed ones.
+    /// Asks all nodes to stop, and kills those that are still running after `within`. Returns the killed nodes.
     pub async fn stop(&mut self, within: Duration) -> io::Result<Vec<NodeId>> {
         let deadline = Instant::now() + within;
-        let mut asked = Vec::new();
+        let mut stopping_nodes = Vec::new();
         for node in self.node_ids() {
             if self.state(node)? != NodeState::Down {
                 self.terminate(node)?;
-                asked.push(node);
+                stopping_nodes.push(node);
             }
         }
-        let mut killed = Vec::new();
-        for node in asked {
-            let left = deadline.saturating_duration_since(Instant::now());
-            if self.wait_down(node, left).await.is_err() {
+
+        let mut killed_nodes = Vec::new();
+        for node in stopping_nodes {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if self.wait_down(node, remaining).await.is_err() {
                 self.kill(node)?;
-                killed.push(node);
+                killed_nodes.push(node);
             }
         }
-        Ok(killed)
+        Ok(killed_nodes)
     }
 
     fn arguments(&self, node: NodeId) -> io::Result<Vec<String>> {
@@ -182,6 +185,7 @@ impl LocalCluster {
         let data = path
             .to_str()
             .ok_or_else(|| io::Error::other(format!("{} is not UTF-8", path.display())))?;
+
         let mut arguments: Vec<String> = [
             "server",
             "--exit-with-parent",
@@ -226,10 +230,10 @@ impl LocalCluster {
     }
 
     fn unknown(&self, node: NodeId) -> io::Error {
-        let known: Vec<String> = self.nodes.keys().map(ToString::to_string).collect();
+        let ids: Vec<String> = self.nodes.keys().map(ToString::to_string).collect();
         io::Error::other(format!(
             "there is no node {node}; the nodes are {}",
-            known.join(", ")
+            ids.join(", ")
         ))
     }
 }

@@ -1,7 +1,6 @@
 //! One node of a local cluster, as a child process.
 //!
-//! Invariant: signals go only to a child that has not been waited for, so that its process id cannot belong
-//! to another process.
+//! Invariant: signals are sent only to a child that has not been reaped, so its process ID cannot have been reused.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -43,9 +42,11 @@ impl LocalNode {
         }
     }
 
-    /// Starts the process. Its stdin is a pipe that closes when this process ends, in whatever way, and the
-    /// child then ends too. Its own process group keeps a Ctrl-C in the terminal from reaching it. Its log
-    /// goes to a file, so that the node never waits for a reader.
+    /// Starts the process.
+    ///
+    /// Its stdin is a pipe that closes when this process exits for any reason, which makes the child exit too. It gets
+    /// its own process group, so that a Ctrl-C in the terminal does not reach it. It logs to a file, so that it never
+    /// blocks on a reader.
     pub fn start(
         &mut self,
         binary: &Path,
@@ -53,20 +54,21 @@ impl LocalNode {
         directory: &Path,
     ) -> io::Result<()> {
         let node = self.plan.node;
-        let runs = match self.state() {
+        let conflict = match self.state() {
             NodeState::Down => None,
             NodeState::Running => Some(format!("node {node} is already running")),
             NodeState::Paused => Some(format!(
                 "node {node} is paused; resume it with `quorate dev resume {node}`"
             )),
         };
-        if let Some(why) = runs {
-            return Err(io::Error::other(why));
+        if let Some(reason) = conflict {
+            return Err(io::Error::other(reason));
         }
+
         let mut command = Command::new(binary);
         command
             .args(arguments)
-            // It names the folder of a client here.
+            // In this process, the variable names a client's credentials, which a node must not use.
             .env_remove("QUORATE_TLS_DIR")
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
@@ -78,7 +80,7 @@ impl LocalNode {
         Ok(())
     }
 
-    /// The current state. Records the exit status if the process has ended.
+    /// Returns the current state, and records the exit status if the process has exited.
     pub fn state(&mut self) -> NodeState {
         let Some(child) = &mut self.child else {
             return NodeState::Down;
@@ -97,7 +99,7 @@ impl LocalNode {
         }
     }
 
-    /// The exit status of the last process that ended.
+    /// The exit status of the last process, if it has exited.
     pub fn last_exit(&self) -> Option<ExitStatus> {
         self.last_exit
     }
@@ -106,7 +108,7 @@ impl LocalNode {
         self.child.as_ref().map(Child::id)
     }
 
-    /// Sends SIGKILL and waits for the end. Afterwards ports and files are free.
+    /// Sends SIGKILL and waits for the process to exit, which releases its ports and files.
     pub fn kill(&mut self) -> io::Result<()> {
         let Some(child) = &mut self.child else {
             return Err(self.not_running());
@@ -142,8 +144,8 @@ impl LocalNode {
         if self.state() == NodeState::Down {
             return Err(self.not_running());
         }
-        let number = self.pid().ok_or_else(|| self.not_running())?;
-        let pid = i32::try_from(number).map_err(io::Error::other)?;
+        let pid = self.pid().ok_or_else(|| self.not_running())?;
+        let pid = i32::try_from(pid).map_err(io::Error::other)?;
         kill(Pid::from_raw(pid), signal)?;
         Ok(())
     }
@@ -162,7 +164,7 @@ impl LocalNode {
 impl Drop for LocalNode {
     fn drop(&mut self) {
         if let Some(mut child) = self.child.take() {
-            // This fails if it has ended by itself.
+            // This fails if the process has already exited.
             let _ = child.kill();
             let _ = child.wait();
         }

@@ -1,5 +1,5 @@
-//! `quorate log dump`: prints the files of partitions. It has one batch in memory at a time, and prints
-//! damaged parts as such.
+//! `quorate log dump`: prints the files of partitions, including the location of any damage. Only one batch is held in
+//! memory at a time.
 
 use std::path::Path;
 
@@ -21,10 +21,11 @@ use crate::log_printer::Printer;
 use crate::parse::rfc3339;
 
 pub(crate) fn run(offline: &Offline, args: &DumpArgs, format: OutputFormat) -> Outcome {
-    let failed = |error: &dyn std::fmt::Display| {
+    let to_failure = |error: &dyn std::fmt::Display| {
         Failure::new(format!("cannot print {}", args.path.display()), error)
     };
-    let wanted = |partition: &OfflinePartition| {
+
+    let is_selected = |partition: &OfflinePartition| {
         args.partition.as_ref().is_none_or(|(topic, number)| {
             partition.id.as_ref().is_some_and(|(name, id)| {
                 *name == topic_in_path(topic) && id.partition.get() == *number
@@ -33,19 +34,23 @@ pub(crate) fn run(offline: &Offline, args: &DumpArgs, format: OutputFormat) -> O
     };
     let partitions: Vec<OfflinePartition> = offline
         .partitions()
-        .map_err(|error| failed(&error))?
+        .map_err(|error| to_failure(&error))?
         .into_iter()
-        .filter(wanted)
+        .filter(is_selected)
         .collect();
-    if let (true, Some((topic, number))) = (partitions.is_empty(), &args.partition) {
-        let why = format!("the node has no directory for partition {topic}-{number}");
-        return Err(failed(&why).hint("list the node's partitions with `ls DATA-DIR/logs`"));
+    if partitions.is_empty()
+        && let Some((topic, number)) = &args.partition
+    {
+        let reason = format!("the node has no directory for partition {topic}-{number}");
+        return Err(to_failure(&reason).hint("list the node's partitions with `ls DATA-DIR/logs`"));
     }
+
     let mut printer = Printer::new(format);
     if *offline.target() == OfflineTarget::DataDirectory && args.partition.is_none() {
         log_metadata::print(offline, args.metadata, &mut printer)?;
     }
-    let only = match offline.target() {
+
+    let only_segment = match offline.target() {
         OfflineTarget::Segment(_, base) => Some(*base),
         _ => None,
     };
@@ -55,19 +60,21 @@ pub(crate) fn run(offline: &Offline, args: &DumpArgs, format: OutputFormat) -> O
             offline,
             partition,
             printer: &mut printer,
-            left: args.max.unwrap_or(u64::MAX),
+            remaining: args.max.unwrap_or(u64::MAX),
         };
-        dump.run(only)?;
+        dump.run(only_segment)?;
     }
     printer.flush()
 }
 
+/// The state of printing one partition.
 struct PartitionDump<'a> {
     args: &'a DumpArgs,
     offline: &'a Offline,
     partition: &'a OfflinePartition,
     printer: &'a mut Printer,
-    left: u64,
+    /// The number of batches, or of records with --records, that may still be printed.
+    remaining: u64,
 }
 
 impl PartitionDump<'_> {
@@ -78,27 +85,29 @@ impl PartitionDump<'_> {
 
     /// The fields that name the partition.
     fn partition_fields(&self) -> Map<String, Value> {
-        let mut place = Map::new();
+        let mut fields = Map::new();
         if let Some((topic, id)) = &self.partition.id {
-            place.insert("topic".to_owned(), topic.as_str().into());
-            place.insert("partition".to_owned(), id.partition.get().into());
+            fields.insert("topic".to_owned(), topic.as_str().into());
+            fields.insert("partition".to_owned(), id.partition.get().into());
         }
-        place
+        fields
     }
 
     fn put(&mut self, kind: &str, fields: Value, text: impl FnOnce() -> String) -> Outcome {
         let mut object = self.partition_fields();
-        if let Value::Object(own) = fields {
-            object.extend(own);
+        if let Value::Object(fields) = fields {
+            object.extend(fields);
         }
         self.printer.put(kind, Value::Object(object), text)
     }
 
-    fn run(&mut self, only: Option<quorate_types::Offset>) -> Outcome {
-        let (dir, folder) = (self.offline.dir(), self.partition.path.as_str());
+    fn run(&mut self, only_segment: Option<quorate_types::Offset>) -> Outcome {
+        let dir = self.offline.dir();
+        let folder = self.partition.path.as_str();
         let bases = segments(dir, folder).map_err(|error| self.failed(error))?;
         let files = PartitionFiles::read(dir, folder).map_err(|error| self.failed(error))?;
-        let shown = self.offline.root().join(folder).display().to_string();
+
+        let path = self.offline.root().join(folder).display().to_string();
         let id = self.partition.id.as_ref().map(|(_, id)| id.topic_id);
         let name = self.partition.id.as_ref().map_or_else(
             || "partition".to_owned(),
@@ -109,15 +118,20 @@ impl PartitionDump<'_> {
                 )
             },
         );
-        let object = json!({"path": shown, "topic_id": id.map(|known| known.to_string())});
-        self.put("partition", object, || format!("{name}: {shown}"))?;
-        if only.is_none() {
+        let object = json!({"path": path, "topic_id": id.map(|id| id.to_string())});
+        self.put("partition", object, || format!("{name}: {path}"))?;
+
+        if only_segment.is_none() {
             self.files(&files)?;
         }
         for (index, base) in bases.iter().enumerate() {
             let next = bases.get(index + 1);
-            let below = next.is_some_and(|end| end.get() <= self.args.from_offset.unwrap_or(0));
-            if only.is_some_and(|wanted| wanted != *base) || below || self.left == 0 {
+            let is_before_start =
+                next.is_some_and(|end| end.get() <= self.args.from_offset.unwrap_or(0));
+            if only_segment.is_some_and(|only_base| only_base != *base)
+                || is_before_start
+                || self.remaining == 0
+            {
                 continue;
             }
             self.segment(folder, *base)?;
@@ -126,7 +140,7 @@ impl PartitionDump<'_> {
     }
 
     fn files(&mut self, files: &PartitionFiles) -> Outcome {
-        // Only the last checkpoint counts.
+        // Only the last checkpoint is in effect.
         if let Some(last) = files.positions.last() {
             let object = json!({
                 "position": last.position,
@@ -141,13 +155,15 @@ impl PartitionDump<'_> {
                 )
             })?;
         }
+
         for (epoch, first) in files.epochs.entries() {
             let object = json!({"leader_epoch": epoch.get(), "first_offset": first.get()});
             self.put("epoch", object, || {
                 format!("  epoch {epoch} from offset {first}")
             })?;
         }
-        for (at, states) in &files.snapshots {
+
+        for (snapshot_offset, states) in &files.snapshots {
             for producer in states.iter() {
                 let last: Vec<Value> = producer
                     .last
@@ -161,7 +177,7 @@ impl PartitionDump<'_> {
                     })
                     .collect();
                 let object = json!({
-                    "snapshot_offset": at.get(),
+                    "snapshot_offset": snapshot_offset.get(),
                     "producer_id": producer.id.get(),
                     "producer_epoch": producer.epoch.get(),
                     "last_batches": last,
@@ -174,9 +190,10 @@ impl PartitionDump<'_> {
                             format!("sequence {sequence} ({count} at offset {base})")
                         })
                         .collect();
-                    let (id, epoch) = (producer.id, producer.epoch);
+                    let id = producer.id;
+                    let epoch = producer.epoch;
                     let last = texts.join(", ");
-                    format!("  producer {id} as of offset {at}: epoch {epoch}, {last}")
+                    format!("  producer {id} as of offset {snapshot_offset}: epoch {epoch}, {last}")
                 })?;
             }
         }
@@ -184,8 +201,8 @@ impl PartitionDump<'_> {
     }
 
     fn segment(&mut self, folder: &str, base: quorate_types::Offset) -> Outcome {
-        let opened = SegmentWalk::open(self.offline.dir(), folder, base);
-        let mut walk = opened.map_err(|error| self.failed(error))?;
+        let walk = SegmentWalk::open(self.offline.dir(), folder, base);
+        let mut walk = walk.map_err(|error| self.failed(error))?;
         let file = Path::new(walk.path())
             .file_name()
             .map(|name| name.to_string_lossy().into_owned())
@@ -195,7 +212,8 @@ impl PartitionDump<'_> {
         self.put("segment", object, || {
             format!("  segment {file}: {length} bytes")
         })?;
-        while self.left > 0 {
+
+        while self.remaining > 0 {
             let part = walk.next_part().map_err(|error| self.failed(error))?;
             match part {
                 None => break,
@@ -210,8 +228,8 @@ impl PartitionDump<'_> {
                     error,
                     header,
                 }) => {
-                    if let Some(known) = &header {
-                        self.header(position, known, false)?;
+                    if let Some(header) = &header {
+                        self.header(position, header, false)?;
                     }
                     let object = json!({
                         "position": position,
@@ -230,9 +248,10 @@ impl PartitionDump<'_> {
     fn batch(&mut self, position: u64, batch: &Batch) -> Outcome {
         self.header(position, batch.header(), true)?;
         if !self.args.records {
-            self.left -= 1;
+            self.remaining -= 1;
             return Ok(());
         }
+
         let records = match batch.records() {
             Ok(records) => records,
             Err(error) => {
@@ -240,12 +259,13 @@ impl PartitionDump<'_> {
                 return self.put("damage", object, || format!("      records: {error}"));
             }
         };
+
         let from = self.args.from_offset.unwrap_or(0);
-        for record in records.iter().filter(|r| r.offset.get() >= from) {
-            if self.left == 0 {
+        for record in records.iter().filter(|record| record.offset.get() >= from) {
+            if self.remaining == 0 {
                 break;
             }
-            self.left -= 1;
+            self.remaining -= 1;
             let mut object = Map::new();
             put_record(&mut object, record);
             self.put("record", Value::Object(object), || record_text(record))?;
@@ -277,6 +297,7 @@ impl PartitionDump<'_> {
             "crc": format!("{:08x}", header.crc),
             "crc_ok": crc_ok,
         });
+
         self.put("batch", object, || {
             let sender = producer.map_or_else(
                 || "no producer".to_owned(),
@@ -310,10 +331,8 @@ impl PartitionDump<'_> {
 
 fn record_text(record: &Record) -> String {
     let time = rfc3339(record.timestamp);
-    let (key, value) = (
-        bytes_text(record.key.as_deref()),
-        bytes_text(record.value.as_deref()),
-    );
+    let key = bytes_text(record.key.as_deref());
+    let value = bytes_text(record.value.as_deref());
     let mut line = format!(
         "      record {} {time}: key {key}, value {value}",
         record.offset

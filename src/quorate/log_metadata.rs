@@ -1,4 +1,4 @@
-//! `quorate log dump` of a data directory: its identity and the metadata. `log_dump` prints the partitions.
+//! Prints the identity and the metadata of a data directory for `quorate log dump`. `log_dump` prints the partitions.
 
 use quorate_log::{Findings, Offline, verify_directory};
 use quorate_metadata::{BrokerState, LogId, MetadataImage};
@@ -9,26 +9,27 @@ use crate::failure::{Failure, Outcome};
 use crate::log_printer::Printer;
 use crate::output::or_dash;
 
-fn log_id_text(at: Option<LogId>) -> String {
-    at.map_or_else(
+fn log_id_text(log_id: Option<LogId>) -> String {
+    log_id.map_or_else(
         || "-".to_owned(),
         |id| format!("{} (term {})", id.index, id.term),
     )
 }
 
-fn log_id_json(at: Option<LogId>) -> Value {
-    at.map_or(
+fn log_id_json(log_id: Option<LogId>) -> Value {
+    log_id.map_or(
         Value::Null,
         |id| json!({"index": id.index.get(), "term": id.term.get()}),
     )
 }
 
-/// Prints identity and metadata; with `entries` each entry of the metadata log too.
+/// Prints the directory's identity and metadata. With `entries`, also prints each entry of the metadata log.
 pub(crate) fn print(offline: &Offline, entries: bool, printer: &mut Printer) -> Outcome {
     let root = offline.root().display().to_string();
     let mut findings = Findings::new(offline.root());
     let facts = verify_directory(offline.dir(), &mut findings)
         .map_err(|error| Failure::new(format!("cannot print {root}"), error))?;
+
     let object = json!({
         "path": root,
         "node_id": facts.node.map(|node| node.get()),
@@ -40,18 +41,19 @@ pub(crate) fn print(offline: &Offline, entries: bool, printer: &mut Printer) -> 
         "boot_id": facts.boot.map(|id| id.to_string()),
     });
     printer.put("directory", object, || {
-        let ended = facts.clean_epoch.map_or_else(
+        let last_stop = facts.clean_epoch.map_or_else(
             || "not stopped cleanly".to_owned(),
             |epoch| format!("stopped cleanly with broker epoch {epoch}"),
         );
         format!(
-            "data directory {root}: node {}, directory {}, cluster {}, started {} times, {ended}",
+            "data directory {root}: node {}, directory {}, cluster {}, started {} times, {last_stop}",
             or_dash(facts.node),
             or_dash(facts.directory),
             or_dash(facts.cluster),
             or_dash(facts.starts),
         )
     })?;
+
     if offline.root().join("metadata").is_dir() {
         let copy = MetadataCopy::open(offline.root(), &mut findings)
             .map_err(|error| Failure::new("cannot print the metadata", error))?;
@@ -78,6 +80,7 @@ pub(crate) fn print(offline: &Offline, entries: bool, printer: &mut Printer) -> 
             }
         }
     }
+
     if !findings.is_clean() {
         let what = format!("some files are damaged: `quorate log verify {root}` names them");
         printer.put("damage", json!({"what": what}), || what.clone())?;
@@ -87,7 +90,7 @@ pub(crate) fn print(offline: &Offline, entries: bool, printer: &mut Printer) -> 
 
 fn print_summary(summary: &MetadataSummary, printer: &mut Printer) -> Outcome {
     let snapshot = summary.snapshot.as_ref().map(
-        |(file, covers, bytes)| json!({"file": file, "last": log_id_json(*covers), "bytes": bytes}),
+        |(file, last_included, bytes)| json!({"file": file, "last": log_id_json(*last_included), "bytes": bytes}),
     );
     let object = json!({
         "vote": summary.vote,
@@ -102,7 +105,7 @@ fn print_summary(summary: &MetadataSummary, printer: &mut Printer) -> Outcome {
     printer.put("metadata", object, || {
         let snapshot = summary.snapshot.as_ref().map_or_else(
             || "no snapshot".to_owned(),
-            |(file, covers, bytes)| format!("{file} up to {}, {bytes} bytes", log_id_text(*covers)),
+            |(file, last_included, bytes)| format!("{file} up to {}, {bytes} bytes", log_id_text(*last_included)),
         );
         format!(
             "metadata: vote {}, entries {} to {} ({}, {} bytes), committed {}, purged {}, {snapshot}",
@@ -115,6 +118,7 @@ fn print_summary(summary: &MetadataSummary, printer: &mut Printer) -> Outcome {
             log_id_text(summary.purged),
         )
     })?;
+
     for member in &summary.members {
         let object = json!({
             "node_id": member.id.node.get(),
@@ -127,6 +131,7 @@ fn print_summary(summary: &MetadataSummary, printer: &mut Printer) -> Outcome {
             format!("  {role} {} at {}", member.id, member.address)
         })?;
     }
+
     print_image(&summary.image, printer)
 }
 
@@ -151,6 +156,7 @@ fn print_image(image: &MetadataImage, printer: &mut Printer) -> Outcome {
             )
         })?;
     }
+
     for topic in image.topics().values() {
         let object = json!({
             "name": topic.name.as_str(),

@@ -1,4 +1,4 @@
-//! Prints the objects that `quorate log dump` finds, each on a line.
+//! Prints the objects that `quorate log dump` finds, one per line.
 
 use std::io::{self, BufWriter, StdoutLock, Write};
 
@@ -26,20 +26,20 @@ impl Printer {
         object: Value,
         text: impl FnOnce() -> String,
     ) -> Outcome {
-        let written = match self.format {
+        let result = match self.format {
             OutputFormat::Json => {
-                let mut whole = Map::new();
-                whole.insert("kind".to_owned(), kind.into());
+                let mut tagged_object = Map::new();
+                tagged_object.insert("kind".to_owned(), kind.into());
                 if let Value::Object(fields) = object {
-                    whole.extend(fields);
+                    tagged_object.extend(fields);
                 }
-                serde_json::to_writer(&mut self.out, &whole)
+                serde_json::to_writer(&mut self.out, &tagged_object)
                     .map_err(io::Error::from)
                     .and_then(|()| self.out.write_all(b"\n"))
             }
             OutputFormat::Text => writeln!(self.out, "{}", text()),
         };
-        written.map_err(Failure::stdout)
+        result.map_err(Failure::stdout)
     }
 
     pub(crate) fn flush(&mut self) -> Outcome {

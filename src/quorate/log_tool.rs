@@ -1,4 +1,4 @@
-//! `quorate log`: reads the files of a stopped node, and changes none of them.
+//! `quorate log`: reads the files of a stopped node without modifying them.
 
 use std::path::Path;
 
@@ -27,16 +27,16 @@ fn open(path: &Path) -> Result<Offline, Failure> {
     })
 }
 
-/// Hides the messages of panics in sled. It panics on some damaged files; the panic is caught and reported
-/// as a finding, and its message would look like a bug of this program.
+/// Suppresses the messages of panics in sled, which panics on some damaged files. Such a panic is caught and reported
+/// as a finding, and its message would look like a bug in this program.
 fn silence_sled_panics() {
-    let usual = std::panic::take_hook();
+    let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        let of_sled = panic
+        let is_from_sled = panic
             .location()
-            .is_some_and(|place| place.file().contains("/sled-"));
-        if !of_sled {
-            usual(panic);
+            .is_some_and(|location| location.file().contains("/sled-"));
+        if !is_from_sled {
+            default_hook(panic);
         }
     }));
 }

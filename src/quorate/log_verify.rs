@@ -1,4 +1,4 @@
-//! `quorate log verify`: checks all files of a stopped node, and reports every damage that it finds.
+//! `quorate log verify`: checks all files of a stopped node, and reports all damage that it finds.
 
 use std::path::Path;
 use std::time::Instant;
@@ -15,42 +15,50 @@ use crate::global_args::OutputFormat;
 use crate::output::{self, counted};
 
 pub(crate) fn run(offline: &Offline, path: &Path, format: OutputFormat) -> Outcome {
-    let began = Instant::now();
-    let failed = |error: &dyn std::fmt::Display| {
+    let start = Instant::now();
+    let to_failure = |error: &dyn std::fmt::Display| {
         Failure::new(format!("cannot check {}", path.display()), error)
     };
-    let mut found = Findings::new(offline.root());
-    let mut checked = CheckTotals::default();
+
+    let mut findings = Findings::new(offline.root());
+    let mut totals = CheckTotals::default();
     let mut entries = 0;
-    let mut only = None;
+    let mut only_segment = None;
     match offline.target() {
         OfflineTarget::DataDirectory => {
-            let facts =
-                verify_directory(offline.dir(), &mut found).map_err(|error| failed(&error))?;
-            if let Some(metadata) = verify_metadata(offline, &facts, &mut found)? {
+            let facts = verify_directory(offline.dir(), &mut findings)
+                .map_err(|error| to_failure(&error))?;
+            if let Some(metadata) = verify_metadata(offline, &facts, &mut findings)? {
                 entries = metadata.entries;
             }
         }
-        OfflineTarget::Segment(_, base) => only = Some(*base),
+        OfflineTarget::Segment(_, base) => only_segment = Some(*base),
         OfflineTarget::Partition(_) => {}
     }
-    for partition in offline.partitions().map_err(|error| failed(&error))? {
+    for partition in offline.partitions().map_err(|error| to_failure(&error))? {
         let dir = offline.dir();
-        verify_partition(dir, &partition.path, only, &mut found, &mut checked)
-            .map_err(|error| failed(&error))?;
+        verify_partition(
+            dir,
+            &partition.path,
+            only_segment,
+            &mut findings,
+            &mut totals,
+        )
+        .map_err(|error| to_failure(&error))?;
     }
-    let clean = found.is_clean();
-    let findings = found.into_list();
-    let elapsed = began.elapsed();
+
+    let is_clean = findings.is_clean();
+    let findings = findings.into_list();
+    let elapsed = start.elapsed();
     match format {
         OutputFormat::Json => output::json(&json!({
             "path": path.display().to_string(),
-            "clean": clean,
-            "partitions": checked.partitions,
-            "segments": checked.segments,
-            "batches": checked.batches,
-            "records": checked.records,
-            "bytes": checked.bytes,
+            "clean": is_clean,
+            "partitions": totals.partitions,
+            "segments": totals.segments,
+            "batches": totals.batches,
+            "records": totals.records,
+            "bytes": totals.bytes,
             "metadata_entries": entries,
             "elapsed_ms": elapsed.as_millis() as u64,
             "findings": findings.iter().map(as_json).collect::<Vec<Value>>(),
@@ -61,25 +69,26 @@ pub(crate) fn run(offline: &Offline, path: &Path, format: OutputFormat) -> Outco
             }
             output::line(format!(
                 "{}, {}, {}, {}, {}, {} checked in {elapsed:.1?}: {}",
-                counted(checked.partitions, "partition", "partitions"),
-                counted(checked.segments, "segment", "segments"),
-                counted(checked.batches, "batch", "batches"),
-                counted(checked.records, "record", "records"),
+                counted(totals.partitions, "partition", "partitions"),
+                counted(totals.segments, "segment", "segments"),
+                counted(totals.batches, "batch", "batches"),
+                counted(totals.records, "record", "records"),
                 counted(entries, "metadata entry", "metadata entries"),
-                counted(checked.bytes, "byte", "bytes"),
+                counted(totals.bytes, "byte", "bytes"),
                 verdict(&findings),
             ))?;
         }
     }
-    if clean {
+
+    if is_clean {
         Ok(())
     } else {
         Err(Failure::Reported)
     }
 }
 
-/// Checks the metadata: the files themselves, that they belong to the same cluster as the directory, and
-/// that the log is as long as the directory says.
+/// Checks that the metadata files are intact, that they belong to the same cluster as the data directory, and that the
+/// metadata log reaches the entry that the directory has recorded.
 fn verify_metadata(
     offline: &Offline,
     facts: &DirectoryFacts,
@@ -99,36 +108,43 @@ fn verify_metadata(
         findings.add(severity, "metadata", None, None, what);
         return Ok(None);
     }
+
     let copy = MetadataCopy::open(offline.root(), findings)
         .map_err(|error| Failure::new("cannot check the metadata", error))?;
     let summary = copy.summary().clone();
-    if let (Some(ours), Some(theirs)) = (facts.cluster, summary.image.cluster_id())
-        && ours != theirs
+    if let (Some(directory_cluster), Some(metadata_cluster)) =
+        (facts.cluster, summary.image.cluster_id())
+        && directory_cluster != metadata_cluster
     {
         let what = format!(
-            "names cluster {ours}, but the metadata belongs to cluster {theirs}: the node will not start"
+            "names cluster {directory_cluster}, but the metadata belongs to cluster {metadata_cluster}: the node will not start"
         );
         findings.add(Severity::Corruption, "meta.properties", 0, None, what);
     }
-    let reached = summary.last.map_or(0, |last| last.index.get());
-    if let Some(clean) = facts.clean_epoch.filter(|clean| clean.get() > reached) {
+
+    let last_index = summary.last.map_or(0, |last| last.index.get());
+    if let Some(clean_epoch) = facts
+        .clean_epoch
+        .filter(|clean_epoch| clean_epoch.get() > last_index)
+    {
         let what = format!(
-            "the Raft log ends at entry {reached}, but entry {clean} registered the node's last start: \
+            "the Raft log ends at entry {last_index}, but entry {clean_epoch} registered the node's last start: \
              the end of the log is missing"
         );
         findings.add(Severity::Corruption, "metadata/log/db", None, None, what);
     }
+
     let partitions = offline
         .partitions()
         .map_err(|error| Failure::new("cannot list the partitions", error))?;
-    let each = partitions.iter().filter(|partition| {
+    let orphans = partitions.iter().filter(|partition| {
         let id = partition.id.as_ref().map(|(_, id)| id);
-        id.is_some_and(|known| summary.image.partition(known).is_none())
+        id.is_some_and(|id| summary.image.partition(id).is_none())
     });
-    // A deleted topic may leave many directories until they are removed: one note is enough.
-    let unknown: Vec<_> = each.collect();
-    if let Some(first) = unknown.first() {
-        let what = match unknown.len() - 1 {
+    // A deleted topic can leave many directories behind until they are cleaned up, so report them in one note.
+    let orphans: Vec<_> = orphans.collect();
+    if let Some(first) = orphans.first() {
+        let what = match orphans.len() - 1 {
             0 => "belongs to no partition in this node's metadata".to_owned(),
             more => {
                 format!(
@@ -138,12 +154,19 @@ fn verify_metadata(
         };
         findings.add(Severity::Note, &first.path, None, None, what);
     }
+
     Ok(Some(summary))
 }
 
 fn verdict(findings: &[Finding]) -> String {
-    let count = |severity| findings.iter().filter(|f| f.severity == severity).count();
-    let (corrupt, torn) = (count(Severity::Corruption), count(Severity::TornTail));
+    let count = |severity| {
+        findings
+            .iter()
+            .filter(|finding| finding.severity == severity)
+            .count()
+    };
+    let corrupt = count(Severity::Corruption);
+    let torn = count(Severity::TornTail);
     let notes = match count(Severity::Note) {
         0 => String::new(),
         1 => " (1 note)".to_owned(),
@@ -166,12 +189,12 @@ fn as_json(finding: &Finding) -> Value {
 }
 
 fn as_text(finding: &Finding) -> String {
-    let mut place = finding.file.display().to_string();
+    let mut location = finding.file.display().to_string();
     if let Some(position) = finding.position {
-        place.push_str(&format!(", position {position}"));
+        location.push_str(&format!(", position {position}"));
     }
     if let Some(offset) = finding.offset {
-        place.push_str(&format!(", offset {offset}"));
+        location.push_str(&format!(", offset {offset}"));
     }
-    format!("{}: {place}: {}", finding.severity.name(), finding.what)
+    format!("{}: {location}: {}", finding.severity.name(), finding.what)
 }

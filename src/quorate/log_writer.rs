@@ -1,8 +1,8 @@
 //! Writes log lines to stderr.
 //!
-//! Invariant: a thread that logs never waits for the reader of stderr. A container engine, a pager or a
-//! terminal may stop reading, and the threads that log also own the partitions. So a thread of its own
-//! writes the lines from a bounded buffer. Lines that do not fit are dropped and counted.
+//! Invariant: a thread that logs never waits for the reader of stderr. A container engine, a pager or a terminal can
+//! stop reading, and the threads that log also serve partitions. A dedicated thread therefore writes the lines from a
+//! bounded buffer. Lines that do not fit are dropped and counted.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use metrics::{counter, describe_counter};
 use parking_lot::{Condvar, Mutex};
 
-/// Size of the buffer: several thousand lines.
+/// The size of the buffer, which holds several thousand lines.
 const BUFFER_BYTES: usize = 1 << 20;
 
 const DROPPED: &str = "quorate_log_lines_dropped_total";
@@ -30,7 +30,7 @@ struct Buffer {
     lines: u64,
     /// Lines dropped since the last successful write.
     dropped: u64,
-    /// The thread is writing lines that it has taken out of the buffer.
+    /// Whether the writer thread is writing lines that it has taken out of the buffer.
     writing: bool,
 }
 
@@ -40,7 +40,7 @@ struct SharedBuffer {
     changed: Condvar,
 }
 
-/// Expects one line in each `write`. Cheap to clone.
+/// A non-blocking writer of log lines. Each call of `write` must pass exactly one line. Cheap to clone.
 #[derive(Clone, Default)]
 pub(crate) struct LogWriter(Arc<SharedBuffer>);
 
@@ -58,12 +58,12 @@ impl LogWriter {
         Ok(writer)
     }
 
-    /// Waits until every line is written, but at most for `limit`.
+    /// Waits until all buffered lines are written, or until `limit` has passed.
     pub(crate) fn flush_within(&self, limit: Duration) {
-        let until = Instant::now() + limit;
+        let deadline = Instant::now() + limit;
         let mut buffer = self.0.buffer.lock();
         while !buffer.text.is_empty() || buffer.writing {
-            if self.0.changed.wait_until(&mut buffer, until).timed_out() {
+            if self.0.changed.wait_until(&mut buffer, deadline).timed_out() {
                 return;
             }
         }
@@ -104,17 +104,20 @@ fn write_out(shared: &SharedBuffer, mut output: impl Write) {
         while buffer.text.is_empty() {
             shared.changed.wait(&mut buffer);
         }
+
         text.clear();
         std::mem::swap(&mut text, &mut buffer.text);
         let lines = std::mem::take(&mut buffer.lines);
         buffer.writing = true;
         drop(buffer);
-        let written = output.write_all(&text);
+
+        let result = output.write_all(&text);
         let mut buffer = shared.buffer.lock();
-        if written.is_err() {
+        if result.is_err() {
             buffer.drop_lines(lines);
             continue;
         }
+
         let dropped = std::mem::take(&mut buffer.dropped);
         drop(buffer);
         if dropped > 0 {

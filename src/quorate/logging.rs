@@ -14,127 +14,138 @@ use tracing_subscriber::{EnvFilter, Layer, Registry, fmt, reload};
 
 use crate::log_writer::LogWriter;
 
-/// The value of `quorate cluster log-level` that restores the levels of the node's start.
+/// The argument of `quorate cluster log-level` that restores the levels that the node started with.
 pub(crate) const DEFAULT_LEVELS: &str = "default";
 
-/// How long an ending process waits for its last log lines to be read.
-pub(crate) const LAST_LINES: Duration = Duration::from_secs(1);
+/// The maximum time that an exiting process waits for its last log lines to be written.
+pub(crate) const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Modules that log too much, with the level that they keep unless a change names them. openraft warns of
-/// each failed call, while `quorum` reports a silent member once.
-const QUIET: [(&str, &str); 2] = [("openraft", "error"), ("sled", "warn")];
+/// Verbose modules, with the level that each keeps unless a change names it explicitly. openraft warns about every
+/// failed call, whereas `quorum` reports an unresponsive member only once.
+const QUIET_MODULES: [(&str, &str); 2] = [("openraft", "error"), ("sled", "warn")];
 
-/// The log of this process.
+/// A handle to the logging of this process.
 pub(crate) struct Logging {
-    start: String,
+    initial_levels: String,
     filter: reload::Handle<EnvFilter, Registry>,
 }
 
 impl Logging {
-    /// Starts logging, also of panics.
+    /// Starts logging, and installs a hook that logs panics.
     ///
     /// # Errors
-    /// Says what is wrong with the levels.
+    /// Fails if `levels` is invalid.
     pub(crate) fn start(writer: &LogWriter, levels: &str, json: bool) -> Result<Self, String> {
         let (filter, handle) = reload::Layer::new(parse(levels)?);
-        let lines = writer.clone();
-        let plain = fmt::layer().with_writer(move || lines.clone());
+        let log_writer = writer.clone();
+        let layer = fmt::layer().with_writer(move || log_writer.clone());
         let format = if json {
-            plain
+            layer
                 .json()
                 .flatten_event(true)
                 .with_span_list(false)
                 .boxed()
         } else {
-            plain.with_ansi(stderr().is_terminal()).boxed()
+            layer.with_ansi(stderr().is_terminal()).boxed()
         };
+
         tracing_subscriber::registry()
             .with(filter)
             .with(format)
             .try_init()
             .map_err(|error| error.to_string())?;
         log_panics(writer.clone());
+
         Ok(Self {
-            start: levels.to_owned(),
+            initial_levels: levels.to_owned(),
             filter: handle,
         })
     }
 
-    /// Turns off openraft's log while the node stops: it would report every late call as an error.
+    /// Turns off openraft's logging while the node stops, because it would report every late call as an error.
     pub(crate) fn silence_openraft(&self) {
-        let quiet = |filter: &mut EnvFilter| {
+        let silence = |filter: &mut EnvFilter| {
             let off = "openraft=off"
                 .parse()
                 .expect("it names a module and a level");
             *filter = std::mem::take(filter).add_directive(off);
         };
-        // It fails only when the subscriber is gone, and nothing is logged any more.
-        let _gone = self.filter.modify(quiet);
+        // This fails only if the subscriber has been dropped, in which case nothing is logged anyway.
+        let _ = self.filter.modify(silence);
     }
 
     /// Returns the function behind `quorate cluster log-level`, which shows and changes the levels.
     pub(crate) fn control(&self) -> LogControl {
-        let (handle, start) = (self.filter.clone(), self.start.clone());
-        Arc::new(move |wanted: Option<&str>| {
-            if let Some(text) = wanted {
+        let handle = self.filter.clone();
+        let initial_levels = self.initial_levels.clone();
+        Arc::new(move |new_levels: Option<&str>| {
+            if let Some(text) = new_levels {
                 let key = Key::find("log-level").expect("it is a setting");
                 let levels = if text == DEFAULT_LEVELS {
-                    start.clone()
+                    initial_levels.clone()
                 } else {
-                    key.check(text).map_err(|why| format!("log-level: {why}"))?;
+                    key.check(text)
+                        .map_err(|reason| format!("log-level: {reason}"))?;
                     with_quiet_modules(text)
                 };
                 let filter = parse(&levels)?;
                 handle.reload(filter).map_err(|error| error.to_string())?;
                 tracing::warn!(levels, "log levels changed");
             }
-            let now = handle.with_current(ToString::to_string);
-            now.map_err(|error| error.to_string())
+            let current_levels = handle.with_current(ToString::to_string);
+            current_levels.map_err(|error| error.to_string())
         })
     }
 }
 
-/// Logs panics instead of printing them: a thread that prints to stderr may wait for its reader.
+/// Logs panics instead of printing them, because a thread that prints to stderr can block.
 fn log_panics(writer: LogWriter) {
     panic::set_hook(Box::new(move |panic| {
         let current = thread::current();
         let thread = current.name().unwrap_or("unnamed");
-        let captured = Backtrace::capture();
-        let taken = (captured.status() == BacktraceStatus::Captured).then_some(captured);
-        let backtrace = taken.as_ref().map(tracing::field::display);
+        let backtrace = Backtrace::capture();
+        let backtrace = (backtrace.status() == BacktraceStatus::Captured).then_some(backtrace);
+        let backtrace = backtrace.as_ref().map(tracing::field::display);
         let message = panic.to_string().replacen('\n', " ", 1);
         tracing::error!(thread, backtrace, "{message}");
-        // After a panic of the main thread the process ends.
-        writer.flush_within(LAST_LINES);
+        // Flush now, because the process exits after a panic of the main thread.
+        writer.flush_within(LOG_FLUSH_TIMEOUT);
     }));
 }
 
-/// Adds the levels of [`QUIET`] modules, if `levels` would raise those of all modules without naming them.
+/// Appends the levels of the [`QUIET_MODULES`] that `levels` does not name, if it sets a default of info or more
+/// verbose.
 fn with_quiet_modules(levels: &str) -> String {
-    let given: Vec<&str> = levels.split(',').map(str::trim).collect();
-    let lifts = |one: &&str| ["info", "debug", "trace"].contains(&one.to_lowercase().as_str());
-    if !given.iter().any(lifts) {
+    let directives: Vec<&str> = levels.split(',').map(str::trim).collect();
+    let is_verbose_default =
+        |directive: &&str| ["info", "debug", "trace"].contains(&directive.to_lowercase().as_str());
+    if !directives.iter().any(is_verbose_default) {
         return levels.to_owned();
     }
-    let names = |part: &str| {
-        given.iter().any(|one| {
-            let rest = one.strip_prefix(part);
+
+    let is_named = |module: &str| {
+        directives.iter().any(|directive| {
+            let rest = directive.strip_prefix(module);
             rest.is_some_and(|after| after.is_empty() || after.starts_with(['=', ':', '[']))
         })
     };
-    let mut all = levels.to_owned();
-    for (part, level) in QUIET.into_iter().filter(|(part, _)| !names(part)) {
-        all.push_str(&format!(",{part}={level}"));
+
+    let mut result = levels.to_owned();
+    for (module, level) in QUIET_MODULES
+        .into_iter()
+        .filter(|(module, _)| !is_named(module))
+    {
+        result.push_str(&format!(",{module}={level}"));
     }
-    all
+    result
 }
 
 fn parse(levels: &str) -> Result<EnvFilter, String> {
-    let refused = |why: &dyn std::fmt::Display| format!("log-level = {levels:?}: {why}");
-    // `EnvFilter` takes a misspelt level for the name of a module, and logs everything in it.
+    let invalid = |reason: &dyn std::fmt::Display| format!("log-level = {levels:?}: {reason}");
+    // Validate first, because `EnvFilter` would take a misspelled level for the name of a module.
     let key = Key::find("log-level").expect("it is a setting");
-    key.check(levels).map_err(|why| refused(&why))?;
-    EnvFilter::try_new(levels).map_err(|error| refused(&error))
+    key.check(levels).map_err(|reason| invalid(&reason))?;
+    EnvFilter::try_new(levels).map_err(|error| invalid(&error))
 }
 
 #[cfg(test)]

@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
-/// glibc's allocator returns the memory of each batch to the kernel, and takes page faults to get it back. This is not in
-/// the library, because fuzz targets need the system's allocator to watch their memory.
+/// glibc's allocator returns the memory of each batch to the kernel, and incurs page faults to get it back, so use
+/// mimalloc. It is not set in the library, because fuzz targets need the system allocator to track their memory.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

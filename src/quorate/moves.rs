@@ -14,109 +14,127 @@ use crate::global_args::{Global, OutputFormat};
 use crate::output::{self, Column, counted, grouped};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Time between two lines of progress.
+/// The minimum time between two progress lines.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
-/// How long `--wait` goes on without an answer.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The time after which `--wait` gives up if the cluster does not respond.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) async fn list(
     client: &Client,
     topics: Vec<String>,
 ) -> Result<v1::ListMovesResponse, Failure> {
-    let listed = client.list_moves(&v1::ListMovesRequest { topics }).await;
-    listed.map_err(|error| client_failure("cannot list the moves", &error))
+    let response = client.list_moves(&v1::ListMovesRequest { topics }).await;
+    response.map_err(|error| client_failure("cannot list the moves", &error))
 }
 
-pub(crate) fn as_json(moving: &v1::PartitionMove) -> Value {
+pub(crate) fn as_json(partition_move: &v1::PartitionMove) -> Value {
     json!({
-        "topic": moving.topic,
-        "partition": moving.partition,
-        "before": moving.before,
-        "target": moving.target,
-        "reason": moving.reason,
-        "since_ms": moving.since_ms,
-        "bytes": moving.bytes,
-        "copied_bytes": moving.copied_bytes,
-        "waits": moving.waits,
+        "topic": partition_move.topic,
+        "partition": partition_move.partition,
+        "before": partition_move.before,
+        "target": partition_move.target,
+        "reason": partition_move.reason,
+        "since_ms": partition_move.since_ms,
+        "bytes": partition_move.bytes,
+        "copied_bytes": partition_move.copied_bytes,
+        "waits": partition_move.waits,
     })
 }
 
 pub(crate) async fn run(global: &Global, client: &Client, topic: Option<String>) -> Outcome {
     if let Some(name) = &topic {
-        let described = client.describe_topic(name).await;
-        described.map_err(|error| client_failure("cannot list the moves", &error))?;
+        let response = client.describe_topic(name).await;
+        response.map_err(|error| client_failure("cannot list the moves", &error))?;
     }
-    let listed = list(client, topic.into_iter().collect()).await?;
+
+    let move_list = list(client, topic.into_iter().collect()).await?;
     match global.output {
-        OutputFormat::Json => output::json(&listed.moves.iter().map(as_json).collect::<Vec<_>>())?,
-        OutputFormat::Text => print(&listed)?,
+        OutputFormat::Json => {
+            output::json(&move_list.moves.iter().map(as_json).collect::<Vec<_>>())?
+        }
+        OutputFormat::Text => print(&move_list)?,
     }
-    if listed.count as usize > listed.moves.len() {
+    if move_list.count as usize > move_list.moves.len() {
         output::notice(format!(
             "only the first moves are shown; there are {} in total",
-            grouped(listed.count.into())
+            grouped(move_list.count.into())
         ));
     }
     Ok(())
 }
 
-pub(crate) fn print(listed: &v1::ListMovesResponse) -> Outcome {
-    if listed.moves.is_empty() {
+pub(crate) fn print(move_list: &v1::ListMovesResponse) -> Outcome {
+    if move_list.moves.is_empty() {
         return output::line("no replica moves are in progress");
     }
+
     let columns: [Column<v1::PartitionMove>; 6] = [
-        Column::name("PARTITION", |it| format!("{}-{}", it.topic, it.partition)),
-        Column::words("MOVE", |it| {
+        Column::name("PARTITION", |entry| {
+            format!("{}-{}", entry.topic, entry.partition)
+        }),
+        Column::words("MOVE", |entry| {
             format!(
                 "{} → {}",
-                output::list(&it.before),
-                output::list(&it.target)
+                output::list(&entry.before),
+                output::list(&entry.target)
             )
         }),
-        Column::number("COPIED", |it| {
-            format!("{} of {}", ByteSize(it.copied_bytes), ByteSize(it.bytes))
+        Column::number("COPIED", |entry| {
+            format!(
+                "{} of {}",
+                ByteSize(entry.copied_bytes),
+                ByteSize(entry.bytes)
+            )
         }),
-        Column::number("TIME", |it| {
-            let millis = Timestamp::now().millis().saturating_sub(it.since_ms);
+        Column::number("TIME", |entry| {
+            let millis = Timestamp::now().millis().saturating_sub(entry.since_ms);
             words::duration(Duration::from_millis(millis.try_into().unwrap_or(0)))
         }),
-        Column::words("REASON", |it| it.reason.clone()),
-        Column::words("BLOCKED BECAUSE", |it| output::or_dash(it.waits.as_ref())),
+        Column::words("REASON", |entry| entry.reason.clone()),
+        Column::words("BLOCKED BECAUSE", |entry| {
+            output::or_dash(entry.waits.as_ref())
+        }),
     ];
-    output::line(output::table(&columns, &listed.moves))
+    output::line(output::table(&columns, &move_list.moves))
 }
 
-/// The sum of the moves as one line.
-pub(crate) fn progress(listed: &v1::ListMovesResponse) -> String {
-    if listed.count == 0 {
+/// Summarizes the progress of all moves in one line.
+pub(crate) fn progress(move_list: &v1::ListMovesResponse) -> String {
+    if move_list.count == 0 {
         return "the next moves are being planned".to_owned();
     }
+
     let count = counted(
-        listed.count.into(),
+        move_list.count.into(),
         "partition is moving",
         "partitions are moving",
     );
-    let (copied, all) = (ByteSize(listed.copied_bytes), ByteSize(listed.bytes));
-    let first = listed.moves.first().and_then(|it| it.waits.as_ref());
-    let waits = first.map(|why| format!("; copying is paused because {why}"));
+    let copied = ByteSize(move_list.copied_bytes);
+    let total = ByteSize(move_list.bytes);
+    let blocker = move_list
+        .moves
+        .first()
+        .and_then(|entry| entry.waits.as_ref());
+    let pause_note = blocker.map(|reason| format!("; copying is paused because {reason}"));
     format!(
-        "{count}: {copied} of {all} copied{}",
-        waits.unwrap_or_default()
+        "{count}: {copied} of {total} copied{}",
+        pause_note.unwrap_or_default()
     )
 }
 
-/// Asks for the moves of these topics, and shows the line that `look` makes of them, until that is `None`.
+/// Polls the moves of these topics, and prints the line that `progress_line` returns for them, until it returns `None`.
 pub(crate) async fn wait(
     client: &Client,
     topics: Vec<String>,
-    mut look: impl FnMut(&v1::ListMovesResponse) -> Option<String>,
+    mut progress_line: impl FnMut(&v1::ListMovesResponse) -> Option<String>,
 ) -> Outcome {
-    let (mut answered_at, mut shown) = (Instant::now(), None::<(Instant, String)>);
+    let mut last_response_at = Instant::now();
+    let mut last_notice: Option<(Instant, String)> = None;
     loop {
         sleep(POLL_INTERVAL).await;
-        let listed = match list(client, topics.clone()).await {
-            Ok(listed) => listed,
-            Err(_) if answered_at.elapsed() < PATIENCE => continue,
+        let move_list = match list(client, topics.clone()).await {
+            Ok(move_list) => move_list,
+            Err(_) if last_response_at.elapsed() < UNREACHABLE_TIMEOUT => continue,
             Err(failure) => {
                 return Err(failure.hint(
                     "the moves continue in the background; follow them with `quorate partition \
@@ -124,16 +142,16 @@ pub(crate) async fn wait(
                 ));
             }
         };
-        answered_at = Instant::now();
-        let Some(line) = look(&listed) else {
+        last_response_at = Instant::now();
+
+        let Some(line) = progress_line(&move_list) else {
             return Ok(());
         };
-        if shown
-            .as_ref()
-            .is_none_or(|(at, last)| at.elapsed() >= PROGRESS_INTERVAL && *last != line)
-        {
+        if last_notice.as_ref().is_none_or(|(time, last_line)| {
+            time.elapsed() >= PROGRESS_INTERVAL && *last_line != line
+        }) {
             output::notice(&line);
-            shown = Some((answered_at, line));
+            last_notice = Some((last_response_at, line));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `--cluster NAME`: clusters that have a name in a file of the user.
+//! `--cluster NAME`: looks up a cluster by name in the user's configuration file.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -8,17 +8,18 @@ use quorate_types::Endpoint;
 use crate::failure::Failure;
 use crate::global_args::Global;
 
-/// The file in the user's folder for settings.
+/// The path of the file, relative to the user's configuration directory.
 const FILE: &str = "quorate/clusters.toml";
 
 fn path() -> Option<PathBuf> {
     let variable = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
-    let named = variable("XDG_CONFIG_HOME").map(PathBuf::from);
-    let settings = named.or_else(|| Some(PathBuf::from(variable("HOME")?).join(".config")));
-    Some(settings?.join(FILE))
+    let xdg_directory = variable("XDG_CONFIG_HOME").map(PathBuf::from);
+    let directory =
+        xdg_directory.or_else(|| Some(PathBuf::from(variable("HOME")?).join(".config")));
+    Some(directory?.join(FILE))
 }
 
-/// An entry of the file: the nodes alone, or a table with the client's folder.
+/// An entry of the file: either only the addresses, or a table that also has the client's credentials directory.
 #[derive(serde::Deserialize)]
 #[serde(untagged, deny_unknown_fields, rename_all_fields = "kebab-case")]
 enum NamedCluster {
@@ -26,46 +27,53 @@ enum NamedCluster {
     Secure { bootstrap: String, tls_dir: String },
 }
 
-/// The nodes of a cluster and the client's folder, from the text of the file.
+/// Parses the file's text, and returns the addresses and the credentials directory of the cluster `name`.
 fn find(text: &str, name: &str) -> Result<(Vec<Endpoint>, Option<String>), String> {
     let clusters: BTreeMap<String, NamedCluster> =
         toml::from_str(text).map_err(|error| error.to_string())?;
     let Some(entry) = clusters.get(name) else {
-        let known: Vec<&str> = clusters.keys().map(String::as_str).collect();
+        let names: Vec<&str> = clusters.keys().map(String::as_str).collect();
         return Err(format!(
             "there is no cluster named {name}; the file defines {}",
-            known.join(", ")
+            names.join(", ")
         ));
     };
+
     let (nodes, folder) = match entry {
         NamedCluster::Nodes(nodes) => (nodes, None),
         NamedCluster::Secure { bootstrap, tls_dir } => (bootstrap, Some(tls_dir.clone())),
     };
-    let parsed = nodes.split(',').map(|node| node.trim().parse::<Endpoint>());
-    let all = parsed.collect::<Result<_, _>>();
-    Ok((all.map_err(|error| format!("{name}: {error}"))?, folder))
+    let endpoints = nodes.split(',').map(|node| node.trim().parse::<Endpoint>());
+    let endpoints = endpoints.collect::<Result<_, _>>();
+    Ok((
+        endpoints.map_err(|error| format!("{name}: {error}"))?,
+        folder,
+    ))
 }
 
-/// Replaces the name of a cluster by its nodes.
+/// If --cluster is set, fills in the bootstrap addresses and the credentials directory from the file.
 ///
 /// # Errors
-/// If the file does not have it.
+/// Fails if the file cannot be read or does not define the cluster.
 pub(crate) fn resolve(global: &mut Global) -> Result<(), Failure> {
-    // `acl allow --cluster` without a name means the resource.
-    let Some(name) = global.cluster.as_ref().filter(|it| !it.is_empty()) else {
+    // In `acl allow --cluster`, the flag has no value and means the cluster resource.
+    let Some(name) = global.cluster.as_ref().filter(|name| !name.is_empty()) else {
         return Ok(());
     };
-    let failed = |why: String| Failure::usage(format!("cannot use --cluster {name}"), why);
-    let path = path().ok_or_else(|| failed("HOME is not set".to_owned()))?;
-    let read = std::fs::read_to_string(&path);
-    let text = read.map_err(|error| failed(format!("{}: {error}", path.display())))?;
+
+    let to_failure =
+        |reason: String| Failure::usage(format!("cannot use --cluster {name}"), reason);
+    let path = path().ok_or_else(|| to_failure("HOME is not set".to_owned()))?;
+    let text = std::fs::read_to_string(&path);
+    let text = text.map_err(|error| to_failure(format!("{}: {error}", path.display())))?;
     let (nodes, folder) =
-        find(&text, name).map_err(|why| failed(format!("{}: {why}", path.display())))?;
+        find(&text, name).map_err(|reason| to_failure(format!("{}: {reason}", path.display())))?;
+
     global.bootstrap = nodes;
-    let typed = global.tls_dir.take();
-    // The folder of the entry comes after the flag, and before the variable.
-    let is_flag = typed != std::env::var("QUORATE_TLS_DIR").ok();
-    global.tls_dir = if is_flag { typed } else { folder.or(typed) };
+    let tls_dir = global.tls_dir.take();
+    // The order of precedence is --tls-dir, then the file's entry, then the environment variable.
+    let is_flag = tls_dir != std::env::var("QUORATE_TLS_DIR").ok();
+    global.tls_dir = if is_flag { tls_dir } else { folder.or(tls_dir) };
     Ok(())
 }
 

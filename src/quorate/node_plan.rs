@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 
 use quorate_types::{Endpoint, NodeId};
 
-/// Number and addresses of one node.
+/// The ID and addresses of one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodePlan {
-    /// The node's number.
+    /// The node's ID.
     pub node: NodeId,
     /// The address on which it listens for clients.
     pub client: Endpoint,
@@ -22,14 +22,15 @@ pub struct NodePlan {
     pub kafka: Option<Endpoint>,
 }
 
-/// The ports of `quorate dev` for gRPC and for Kafka clients, unless --base-port is given.
+/// The first gRPC port of `quorate dev`, unless --base-port is set.
 pub(crate) const BASE_PORT: u16 = 7070;
+/// The first Kafka port of `quorate dev` with the default base port.
 const KAFKA_PORT: u32 = 9092;
 
 impl NodePlan {
-    /// Plans nodes 1 to `count` on 127.0.0.1. Node i listens for clients on port `base` + 10·(i−1), for nodes on
-    /// the next port, and for Kafka clients on the one after that. With the usual base, Kafka clients get their
-    /// usual port: 9092 + (i−1).
+    /// Plans nodes 1 to `count` on 127.0.0.1. Node i listens for clients on port `base` + 10·(i−1), for other nodes on
+    /// the next port, and for Kafka clients on the one after that. With the default base, the Kafka port is 9092 +
+    /// (i−1) instead.
     ///
     /// # Errors
     /// If a port would be above 65535.
@@ -37,14 +38,15 @@ impl NodePlan {
         (1..=count)
             .map(|number| {
                 let port = u32::from(base) + 10 * (number - 1);
-                let endpoint = |wanted: u32| {
-                    let port = u16::try_from(wanted)
-                        .map_err(|_| io::Error::other(format!("port {wanted} is above 65535")))?;
+                let endpoint = |number: u32| {
+                    let port = u16::try_from(number)
+                        .map_err(|_| io::Error::other(format!("port {number} is above 65535")))?;
                     Ok::<_, io::Error>(Endpoint {
                         host: "127.0.0.1".to_owned(),
                         port,
                     })
                 };
+
                 let client = endpoint(port)?;
                 let internal = endpoint(port + 1)?;
                 let kafka = match base {
@@ -72,12 +74,12 @@ impl NodePlan {
     pub(crate) fn address_in_use(&self) -> Option<&Endpoint> {
         [&self.client, &self.internal]
             .into_iter()
-            .find(|at| is_in_use(at))
+            .find(|address| is_in_use(address))
     }
 
     /// The address for Kafka clients, if another process listens there.
     pub(crate) fn kafka_address_in_use(&self) -> Option<&Endpoint> {
-        self.kafka.as_ref().filter(|at| is_in_use(at))
+        self.kafka.as_ref().filter(|address| is_in_use(address))
     }
 
     /// Plans nodes 1 to `count` on free ports, each on a loopback address of its own if the machine has one.
@@ -87,32 +89,33 @@ impl NodePlan {
     pub fn on_free_ports(count: u32) -> io::Result<Vec<Self>> {
         (1..=count)
             .map(|number| {
-                let own = format!("127.0.0.{}", number + 1);
-                let host = if quorate_net::probe_port(&own, 0).is_ok() {
-                    own
+                let own_host = format!("127.0.0.{}", number + 1);
+                let host = if quorate_net::probe_port(&own_host, 0).is_ok() {
+                    own_host
                 } else {
                     "127.0.0.1".to_owned()
                 };
-                let first = quorate_net::free_ports(&host, 3)?;
+
+                let first_port = quorate_net::free_ports(&host, 3)?;
                 let endpoint = |port| Endpoint {
                     host: host.clone(),
                     port,
                 };
                 Ok(Self {
-                    kafka: Some(endpoint(first + 2)),
+                    kafka: Some(endpoint(first_port + 2)),
                     node: NodeId::new(number),
-                    advertised: endpoint(first),
-                    client: endpoint(first),
-                    internal_advertised: endpoint(first + 1),
-                    internal: endpoint(first + 1),
+                    advertised: endpoint(first_port),
+                    client: endpoint(first_port),
+                    internal_advertised: endpoint(first_port + 1),
+                    internal: endpoint(first_port + 1),
                 })
             })
             .collect()
     }
 }
 
-fn is_in_use(at: &Endpoint) -> bool {
-    quorate_net::probe_port(&at.host, at.port)
+fn is_in_use(address: &Endpoint) -> bool {
+    quorate_net::probe_port(&address.host, address.port)
         .is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
 }
 

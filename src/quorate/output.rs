@@ -27,13 +27,13 @@ pub fn line(text: impl AsRef<str>) -> Result<(), Failure> {
 
 /// Waits until the reader of stdout is gone. Only pipes, sockets and terminals report that.
 pub async fn stdout_closed() {
-    let mut again = interval(Duration::from_millis(250));
+    let mut ticker = interval(Duration::from_millis(250));
     loop {
-        again.tick().await;
+        ticker.tick().await;
         let stdout = io::stdout();
-        let mut polled = [PollFd::new(stdout.as_fd(), PollFlags::empty())];
-        // `poll` reports errors and hang-ups without being asked for them.
-        if poll(&mut polled, PollTimeout::ZERO).is_ok_and(|closed| closed > 0) {
+        let mut poll_fds = [PollFd::new(stdout.as_fd(), PollFlags::empty())];
+        // `poll` always reports errors and hang-ups, even with an empty event mask.
+        if poll(&mut poll_fds, PollTimeout::ZERO).is_ok_and(|ready_count| ready_count > 0) {
             return;
         }
     }
@@ -60,20 +60,20 @@ pub fn json_line(value: &impl Serialize) -> Result<(), Failure> {
     line(text)
 }
 
-/// Blanks between two columns.
-const GAP: usize = 2;
-/// The fewest characters to which a long name is cut.
-const SHORTEST_NAME: usize = 16;
+/// The number of spaces between two columns.
+const COLUMN_GAP: usize = 2;
+/// The minimum number of characters to which a long name is shortened.
+const MIN_NAME_WIDTH: usize = 16;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ColumnKind {
     Words,
-    /// Names that people have chosen. They may have 249 characters, so a terminal shows only as much as fits.
+    /// User-chosen names. They can have 249 characters, so they are shortened to fit a terminal.
     Name,
     Number,
 }
 
-/// A column of a table: its heading, and what a row shows in it.
+/// A column of a table: its heading, and the function that formats its cells.
 pub struct Column<T> {
     heading: &'static str,
     kind: ColumnKind,
@@ -95,7 +95,7 @@ impl<T> Column<T> {
         Self::new(heading, ColumnKind::Words, text)
     }
 
-    /// A column of names. At a terminal, long ones are cut so that the table fits.
+    /// A column of names. In a terminal, long names are shortened so that the table fits.
     pub const fn name(heading: &'static str, text: fn(&T) -> String) -> Self {
         Self::new(heading, ColumnKind::Name, text)
     }
@@ -106,26 +106,28 @@ impl<T> Column<T> {
     }
 }
 
-/// Cuts a long name to `longest` characters. Its end stays, since names often differ only there.
+/// Shortens a name to `longest` characters by removing its middle, because names often differ only at the end.
 pub(crate) fn cut(name: &str, longest: usize) -> String {
     let length = name.chars().count();
     if length <= longest {
         return name.to_owned();
     }
+
     let last = longest.saturating_sub(1) / 2;
     let first = longest.saturating_sub(1) - last;
-    let (start, end) = (name.chars().take(first), name.chars().skip(length - last));
+    let start = name.chars().take(first);
+    let end = name.chars().skip(length - last);
     start.chain(['…']).chain(end).collect()
 }
 
-/// The longest names with which a table fits into `width`. `widths` has the widths of its columns with the gaps
-/// between them, and `names` that of the column of names.
-pub(crate) fn longest_name(names: usize, widths: usize, width: usize) -> usize {
-    let excess = widths.saturating_sub(width);
-    names.saturating_sub(excess).max(SHORTEST_NAME)
+/// Returns the maximum length of names with which a table fits in `available_width`. `table_width` is the width of all
+/// columns and the gaps between them, and `name_width` that of the name column.
+pub(crate) fn longest_name(name_width: usize, table_width: usize, available_width: usize) -> usize {
+    let excess = table_width.saturating_sub(available_width);
+    name_width.saturating_sub(excess).max(MIN_NAME_WIDTH)
 }
 
-/// Cuts the names in a table that is wider than the terminal.
+/// Shortens the names in a table that is wider than `width`.
 fn fit<T>(columns: &[Column<T>], rows: &mut [Vec<String>], width: usize) {
     let width_of = |rows: &[Vec<String>], column: usize| {
         let cells = rows.iter().map(|row| row[column].chars().count());
@@ -135,31 +137,33 @@ fn fit<T>(columns: &[Column<T>], rows: &mut [Vec<String>], width: usize) {
         if columns[column].kind != ColumnKind::Name {
             continue;
         }
-        let widths: usize = (0..columns.len()).map(|at| width_of(rows, at) + GAP).sum();
-        let longest = longest_name(width_of(rows, column), widths - GAP, width);
+        let widths: usize = (0..columns.len())
+            .map(|index| width_of(rows, index) + COLUMN_GAP)
+            .sum();
+        let longest = longest_name(width_of(rows, column), widths - COLUMN_GAP, width);
         for row in &mut *rows {
             row[column] = cut(&row[column], longest);
         }
     }
 }
 
-/// The columns of the terminal that shows stdout, if there is one.
+/// Returns the width of the terminal, if stdout is one.
 fn terminal_width() -> Option<usize> {
     let size = io::stdout().is_terminal().then(terminal::size)?.ok()?;
     // Some terminals do not know their size.
     (size.0 > 0).then_some(size.0.into())
 }
 
-/// A cell, with a colour if it is a state that somebody should look at. Only terminals show colours.
-fn coloured(text: String) -> Cell {
-    let colour = match text.as_str() {
+/// Creates a cell, colored if its text is a state that needs attention. Colors are shown only in a terminal.
+fn colored(text: String) -> Cell {
+    let color = match text.as_str() {
         "fenced" | "offline" => Some(Color::Red),
         "shutting-down" | "reconciling" => Some(Color::Yellow),
         _ => None,
     };
     let cell = Cell::new(text);
-    match colour {
-        Some(known) => cell.fg(known),
+    match color {
+        Some(color) => cell.fg(color),
         None => cell,
     }
 }
@@ -175,23 +179,26 @@ fn table_within<T>(columns: &[Column<T>], rows: &[T], width: Option<usize>) -> S
     if let Some(limit) = width {
         fit(columns, &mut lines, limit);
     }
+
     let mut table = Table::new();
     table
         .load_preset(NOTHING)
         .set_header(columns.iter().map(|column| column.heading));
     for row in lines {
-        table.add_row(row.into_iter().map(coloured));
+        table.add_row(row.into_iter().map(colored));
     }
+
     // https://no-color.org
     if std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty()) {
         table.force_no_tty();
     }
-    for (shown, column) in table.column_iter_mut().zip(columns) {
-        shown.set_padding((0, GAP as u16));
+    for (table_column, column) in table.column_iter_mut().zip(columns) {
+        table_column.set_padding((0, COLUMN_GAP as u16));
         if column.kind == ColumnKind::Number {
-            shown.set_cell_alignment(CellAlignment::Right);
+            table_column.set_cell_alignment(CellAlignment::Right);
         }
     }
+
     table
         .lines()
         .map(|line| line.trim_end().to_owned())
@@ -199,7 +206,7 @@ fn table_within<T>(columns: &[Column<T>], rows: &[T], width: Option<usize>) -> S
         .join("\n")
 }
 
-/// `1,2,3`, or `-` for none.
+/// Formats items as `1,2,3`, or as `-` if there are none.
 pub fn list<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
     let texts: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
     if texts.is_empty() {
@@ -209,21 +216,22 @@ pub fn list<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
     }
 }
 
-/// The value, or `-` for none.
+/// Formats a value, or `-` for `None`.
 pub fn or_dash<T: ToString>(value: Option<T>) -> String {
-    value.map_or_else(|| "-".to_owned(), |known| known.to_string())
+    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
-/// A progress line on the terminal with the number of records so far. Write other lines to stderr within
-/// its `suspend`. It is hidden if stderr is not a terminal, or if `shown` is false.
-pub fn records_so_far(shown: bool) -> ProgressBar {
-    if !shown || !io::stderr().is_terminal() {
+/// Creates a progress line with the number of records so far. Other lines must be written to stderr within its
+/// `suspend`. It is hidden if stderr is not a terminal, or if `is_visible` is false.
+pub fn records_so_far(is_visible: bool) -> ProgressBar {
+    if !is_visible || !io::stderr().is_terminal() {
         return ProgressBar::hidden();
     }
+
     let bar = ProgressBar::new_spinner();
     // A failed write only leaves the rate out.
-    let rate = |state: &ProgressState, to: &mut dyn fmt::Write| {
-        let _ = to.write_str(&grouped(state.per_sec() as u64));
+    let rate = |state: &ProgressState, out: &mut dyn fmt::Write| {
+        let _ = out.write_str(&grouped(state.per_sec() as u64));
     };
     let template = "{spinner} {human_pos} records, {rate} records/s{msg}";
     if let Ok(style) = ProgressStyle::with_template(template) {

@@ -24,14 +24,15 @@ pub enum Start {
 /// Parses `beginning`, `end` (or Kafka's `earliest`, `latest`), an offset, an RFC 3339 time, a date
 /// (00:00 UTC) or `@` with milliseconds since 1970.
 pub fn start(text: &str) -> Result<Start, String> {
-    let wrong = || format!("must be beginning, end, an offset or a time; {TIME_FORMATS}");
+    let invalid = || format!("must be beginning, end, an offset or a time; {TIME_FORMATS}");
     match text {
         "beginning" | "earliest" => return Ok(Start::Beginning),
         "end" | "latest" => return Ok(Start::End),
         _ => {}
     }
+
     if let Some(digits) = text.strip_prefix('@') {
-        let millis = digits.parse().map_err(|_| wrong())?;
+        let millis = digits.parse().map_err(|_| invalid())?;
         return Ok(Start::Time(Timestamp::from_millis(millis)));
     }
     if text.bytes().all(|byte| byte.is_ascii_digit())
@@ -39,22 +40,23 @@ pub fn start(text: &str) -> Result<Start, String> {
     {
         return Ok(Start::At(Offset::new(offset.unsigned_abs())));
     }
+
     let date = text.parse::<NaiveDate>().ok();
     let time = match date.and_then(|day| day.and_hms_opt(0, 0, 0)) {
         Some(midnight) => midnight.and_utc().timestamp_millis(),
         None => DateTime::parse_from_rfc3339(text)
-            .map_err(|_| wrong())?
+            .map_err(|_| invalid())?
             .timestamp_millis(),
     };
     Ok(Start::Time(Timestamp::from_millis(time)))
 }
 
-/// Refuses `--topic`, and says how to name the topic.
+/// Rejects `--topic`, with a message that says how to pass the topic.
 pub fn no_topic_flag(_: &str) -> Result<String, String> {
     Err("pass the topic name as an argument, without a flag".to_owned())
 }
 
-/// Refuses `--partitions` of `topic alter`, as Kafka's tool has it.
+/// Rejects `topic alter --partitions`, which Kafka's tool accepts.
 pub fn no_partitions_flag(_: &str) -> Result<u32, String> {
     Err("to add partitions, use `quorate topic add-partitions NAME N`".to_owned())
 }
@@ -79,7 +81,7 @@ pub fn time(text: &str) -> Result<Timestamp, String> {
     }
 }
 
-/// Refuses `--data-dir`, and says how to name the directory.
+/// Rejects `--data-dir`, with a message that says how to pass the directory.
 pub fn no_directory_flag(_: &str) -> Result<String, String> {
     Err("pass the directory as an argument, without a flag".to_owned())
 }

@@ -1,4 +1,4 @@
-//! `quorate partition describe`: the state of a topic's partitions, as tables or JSON.
+//! `quorate partition`: dispatches the subcommands, and prints the state of partitions for `describe`.
 
 use quorate_proto::v1;
 use quorate_types::PartitionId;
@@ -36,15 +36,17 @@ async fn describe(global: &Global, topic: String, partition: Option<u32>, why: b
             "the highest possible partition number is 2147483647",
         ));
     }
+
     let client = client(global)?;
-    let answer = client
+    let response = client
         .describe_partitions(&topic, partition.map(PartitionId::new), why)
         .await
         .map_err(|error| client_failure(what, &error))?;
-    if answer.controller.is_none() {
+    if response.controller.is_none() {
         notice_outage(&client).await;
     }
-    let states = answer.partitions;
+
+    let states = response.partitions;
     match global.output {
         OutputFormat::Json => {
             let rows: Vec<Value> = states
@@ -65,9 +67,9 @@ async fn describe(global: &Global, topic: String, partition: Option<u32>, why: b
         OutputFormat::Text => {
             output::line(partition_table(&states))?;
             match &states[..] {
-                [only] if partition.is_some() => {
+                [state] if partition.is_some() => {
                     output::line("")?;
-                    output::line(replica_table(only))
+                    output::line(replica_table(state))
                 }
                 _ => Ok(()),
             }
@@ -77,16 +79,18 @@ async fn describe(global: &Global, topic: String, partition: Option<u32>, why: b
 
 pub(crate) fn partition_table(states: &[v1::PartitionState]) -> String {
     let columns: [Column<v1::PartitionState>; 9] = [
-        Column::number("PARTITION", |s| common(s).partition.to_string()),
-        Column::number("LEADER", |s| output::or_dash(common(s).leader)),
-        Column::number("EPOCH", |s| common(s).leader_epoch.to_string()),
-        Column::words("REPLICAS", |s| output::list(common(s).replicas)),
-        Column::words("ISR", |s| output::list(common(s).isr)),
-        Column::number("MIN ISR", |s| s.effective_min_isr.to_string()),
-        Column::words("ELR", |s| output::list(common(s).elr)),
-        Column::number("LAST LEADER", |s| output::or_dash(s.last_known_leader)),
-        Column::number("HIGH WATERMARK", |s| {
-            output::or_dash(common(s).high_watermark)
+        Column::number("PARTITION", |state| common(state).partition.to_string()),
+        Column::number("LEADER", |state| output::or_dash(common(state).leader)),
+        Column::number("EPOCH", |state| common(state).leader_epoch.to_string()),
+        Column::words("REPLICAS", |state| output::list(common(state).replicas)),
+        Column::words("ISR", |state| output::list(common(state).isr)),
+        Column::number("MIN ISR", |state| state.effective_min_isr.to_string()),
+        Column::words("ELR", |state| output::list(common(state).elr)),
+        Column::number("LAST LEADER", |state| {
+            output::or_dash(state.last_known_leader)
+        }),
+        Column::number("HIGH WATERMARK", |state| {
+            output::or_dash(common(state).high_watermark)
         }),
     ];
     output::table(&columns, states)
@@ -94,18 +98,18 @@ pub(crate) fn partition_table(states: &[v1::PartitionState]) -> String {
 
 fn replica_table(state: &v1::PartitionState) -> String {
     let columns: [Column<v1::ReplicaState>; 4] = [
-        Column::number("NODE", |r| r.node_id.to_string()),
-        Column::words("STATE", |r| state_name(r.state()).to_owned()),
-        Column::words("IN SYNC", |r| {
-            if r.in_sync { "yes" } else { "no" }.to_owned()
+        Column::number("NODE", |replica| replica.node_id.to_string()),
+        Column::words("STATE", |replica| state_name(replica.state()).to_owned()),
+        Column::words("IN SYNC", |replica| {
+            if replica.in_sync { "yes" } else { "no" }.to_owned()
         }),
-        Column::words("DIRECTORY", |r| r.directory_id.clone()),
+        Column::words("DIRECTORY", |replica| replica.directory_id.clone()),
     ];
     output::table(&columns, &state.replicas)
 }
 
 fn as_json(topic: &str, state: &v1::PartitionState, why: bool) -> Value {
-    let shared = common(state);
+    let description = common(state);
     let replicas: Vec<Value> = state
         .replicas
         .iter()
@@ -124,15 +128,16 @@ fn as_json(topic: &str, state: &v1::PartitionState, why: bool) -> Value {
         .iter()
         .map(|loss| json!({"leader_epoch": loss.leader_epoch, "from": loss.from, "to": loss.to}))
         .collect();
-    let mut described = json!({
+
+    let mut object = json!({
         "topic": topic,
-        "partition": shared.partition,
-        "leader": shared.leader,
-        "leader_epoch": shared.leader_epoch,
-        "partition_epoch": shared.partition_epoch,
-        "isr": shared.isr,
-        "elr": shared.elr,
-        "high_watermark": shared.high_watermark,
+        "partition": description.partition,
+        "leader": description.leader,
+        "leader_epoch": description.leader_epoch,
+        "partition_epoch": description.partition_epoch,
+        "isr": description.isr,
+        "elr": description.elr,
+        "high_watermark": description.high_watermark,
         "effective_min_isr": state.effective_min_isr,
         "last_known_leader": state.last_known_leader,
         "unclean_epoch": state.unclean_epoch,
@@ -142,9 +147,10 @@ fn as_json(topic: &str, state: &v1::PartitionState, why: bool) -> Value {
         "removing": state.removing,
         "replicas": replicas,
     });
+
     if why {
         let events = state.history.iter().map(cluster_events::as_json);
-        described["history"] = events.collect();
+        object["history"] = events.collect();
     }
-    described
+    object
 }

@@ -7,24 +7,24 @@ use quorate_types::Timestamp;
 use crate::output::{self, Column};
 use crate::parse::rfc3339;
 
-/// The fields that `topic describe` shows too.
+/// Returns the part of the state that `topic describe` also shows.
 pub(crate) fn common(state: &v1::PartitionState) -> v1::PartitionDescription {
     state.partition.clone().unwrap_or_default()
 }
 
-/// Whether the broker is still starting: it becomes active by itself.
+/// Returns whether the broker is still starting, in which case it will become active by itself.
 fn is_starting(replica: &v1::ReplicaState) -> bool {
     let since = replica.since.as_ref();
     replica.state() == v1::BrokerState::Fenced
         && since.is_some_and(|event| event.kind == "broker-registered")
 }
 
-/// Whether the node is down although the quorum could not fence it.
-fn does_not_answer(replica: &v1::ReplicaState) -> bool {
+/// Returns whether the node is down although the quorum has not been able to fence it.
+fn is_unresponsive(replica: &v1::ReplicaState) -> bool {
     replica.state() == v1::BrokerState::Fenced && replica.since.is_none()
 }
 
-/// Why a replica is not in sync, or cannot lead.
+/// Explains why a replica is not in sync, or cannot lead.
 fn obstacle(replica: &v1::ReplicaState) -> String {
     let node = replica.node_id;
     let since = replica.since.as_ref();
@@ -35,8 +35,9 @@ fn obstacle(replica: &v1::ReplicaState) -> String {
             (format!(" (since {time})"), format!(": {}", event.cause))
         },
     );
+
     match replica.state() {
-        _ if does_not_answer(replica) => format!("node {node} is not responding"),
+        _ if is_unresponsive(replica) => format!("node {node} is not responding"),
         v1::BrokerState::Fenced if is_starting(replica) => {
             format!("node {node} is starting{time}{cause}")
         }
@@ -51,7 +52,7 @@ fn obstacle(replica: &v1::ReplicaState) -> String {
     }
 }
 
-/// What the unclean election at an epoch lost, as far as the leader has reported it.
+/// Describes the records lost in the unclean election at `epoch`, as far as the leader has reported them.
 fn loss(state: &v1::PartitionState, epoch: i32) -> String {
     let mut losses = state.losses.iter();
     let Some(loss) = losses.find(|loss| loss.leader_epoch == epoch) else {
@@ -65,36 +66,38 @@ fn loss(state: &v1::PartitionState, epoch: i32) -> String {
     }
 }
 
-/// The text of an event without the partition's name and the cause, which stand elsewhere.
+/// Returns the text of an event without the partition's name and the cause, which are shown elsewhere.
 fn event_text(event: &v1::ClusterEvent) -> String {
-    let whole = &event.text;
+    let full_text = &event.text;
     let cause = format!(" ({})", event.cause);
-    let text = whole.strip_suffix(&cause).unwrap_or(whole);
-    let place = match (&event.topic, event.partition) {
+    let text = full_text.strip_suffix(&cause).unwrap_or(full_text);
+    let prefix = match (&event.topic, event.partition) {
         (Some(topic), Some(partition)) => format!("{topic}-{partition}: "),
         _ => String::new(),
     };
-    text.strip_prefix(&place).unwrap_or(text).to_owned()
+    text.strip_prefix(&prefix).unwrap_or(text).to_owned()
 }
 
-/// Explains the state, over several lines.
+/// Explains a partition's state in several lines.
 pub(crate) fn explain(state: &v1::PartitionState) -> String {
     let mut lines = vec![state.summary.clone()];
     if let Some(epoch) = state.unclean_epoch {
-        let lost = loss(state, epoch);
+        let loss = loss(state, epoch);
         lines.push(format!(
-            "  the election at epoch {epoch} was unclean: {lost}"
+            "  the election at epoch {epoch} was unclean: {loss}"
         ));
     }
-    let offline = common(state).leader.is_none();
-    // During an outage of the quorum, nobody can elect the replicas that are in sync.
-    let is_outage = state.replicas.iter().any(does_not_answer);
-    let is_concerned = |r: &&v1::ReplicaState| {
-        offline && !is_outage || !r.in_sync && !state.adding.contains(&r.node_id)
+
+    let is_offline = common(state).leader.is_none();
+    // During a quorum outage, no in-sync replica can be elected, so those replicas are not the obstacle.
+    let is_outage = state.replicas.iter().any(is_unresponsive);
+    let needs_explanation = |replica: &&v1::ReplicaState| {
+        is_offline && !is_outage || !replica.in_sync && !state.adding.contains(&replica.node_id)
     };
-    let concerned = state.replicas.iter().filter(is_concerned);
-    lines.extend(concerned.map(|replica| format!("  {}", obstacle(replica))));
+    let replicas = state.replicas.iter().filter(needs_explanation);
+    lines.extend(replicas.map(|replica| format!("  {}", obstacle(replica))));
     lines.extend(state.advice.iter().map(|advice| format!("  {advice}")));
+
     let columns: [Column<v1::ClusterEvent>; 3] = [
         Column::words("TIME", |event| {
             rfc3339(Timestamp::from_millis(event.time_ms))

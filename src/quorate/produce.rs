@@ -1,5 +1,5 @@
-//! `quorate produce`: sends the records that it reads, and reports how many were acknowledged. After a
-//! signal it reads no more, and waits a few seconds for the acknowledgements of what it has sent.
+//! `quorate produce`: sends the records that it reads, and reports how many were acknowledged. After a signal, it stops
+//! reading and waits a few seconds for the outstanding acknowledgments.
 
 use std::time::{Duration, Instant};
 
@@ -23,23 +23,24 @@ use crate::stop::Stop;
 use crate::tally::Tally;
 use crate::transaction;
 
-/// How long to wait for acknowledgements after a signal, and after which part of that to say so.
-const FINISH: Duration = Duration::from_secs(5);
-const NOTICE: Duration = Duration::from_secs(1);
-/// Bytes that the producer may buffer: enough for the largest record that a topic can accept.
-const BUFFER: usize = 65 << 20;
-/// Blocks of records whose deliveries may wait to be counted.
-const UNCOUNTED: usize = 1_024;
+/// The maximum time to wait for acknowledgments after a signal.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time after a signal at which a notice says what the command is waiting for.
+const SHUTDOWN_NOTICE_DELAY: Duration = Duration::from_secs(1);
+/// The size of the producer's buffer, which fits the largest record that a topic can accept.
+const BUFFER_BYTES: usize = 65 << 20;
+/// The maximum number of blocks of records whose deliveries have not been counted yet.
+const MAX_PENDING_BLOCKS: usize = 1_024;
 
 /// A record that was sent, or why it could not be.
 type SendResult = Result<Delivery, ClientError>;
 
-/// The two stages of an early end.
+/// The two stages of a shutdown after a signal.
 #[derive(Clone, Default)]
 struct Shutdown {
-    /// Cancelled when no more input is read.
+    /// Canceled when the command stops reading input.
     reading: CancellationToken,
-    /// Cancelled when no more acknowledgements are waited for.
+    /// Canceled when the command stops waiting for acknowledgments.
     waiting: CancellationToken,
 }
 
@@ -47,54 +48,57 @@ impl Shutdown {
     async fn on_signals(self, mut stop: Stop, bar: ProgressBar) {
         stop.wait().await;
         self.reading.cancel();
-        let late = async {
-            sleep(NOTICE).await;
-            let rest = (FINISH - NOTICE).as_secs();
+
+        let grace_period = async {
+            sleep(SHUTDOWN_NOTICE_DELAY).await;
+            let remaining = (SHUTDOWN_TIMEOUT - SHUTDOWN_NOTICE_DELAY).as_secs();
             bar.suspend(|| {
                 output::notice(format!(
-                    "waiting up to {rest} s for acknowledgments; press Ctrl-C again to exit \
+                    "waiting up to {remaining} s for acknowledgments; press Ctrl-C again to exit \
                      immediately"
                 ));
             });
-            sleep(FINISH - NOTICE).await;
+            sleep(SHUTDOWN_TIMEOUT - SHUTDOWN_NOTICE_DELAY).await;
         };
         tokio::select! {
-            () = late => {}
+            () = grace_period => {}
             () = stop.wait_again() => {}
         }
+
         self.waiting.cancel();
     }
 }
 
-/// Counts deliveries, in the order in which the records were sent. The final report may be hours away, so
-/// it reports a failure at once with `on_failure`: the first one, and the first after each success.
+/// Counts deliveries in the order in which the records were sent. Because the final report may be hours away, it also
+/// reports failures immediately through `on_failure`: the first one, and the first after each success.
 async fn count_deliveries(
     mut deliveries: mpsc::Receiver<Vec<SendResult>>,
-    end: Shutdown,
+    shutdown: Shutdown,
     bar: ProgressBar,
     on_failure: impl Fn(u64, &ClientError),
 ) -> Tally {
     let mut tally = Tally::default();
-    let mut reported = false;
+    let mut has_reported = false;
     while let Some(block) = deliveries.recv().await {
         for delivery in block {
             let result = match delivery {
-                Ok(sent) => tokio::select! {
+                Ok(delivery) => tokio::select! {
                     biased;
-                    result = sent.wait() => Some(result),
-                    () = end.waiting.cancelled() => {
-                        tally.may_be_written |= sent.was_sent();
+                    result = delivery.wait() => Some(result),
+                    () = shutdown.waiting.cancelled() => {
+                        tally.may_be_written |= delivery.was_sent();
                         None
                     }
                 },
                 Err(error) => Some(Err(error)),
             };
+
             match &result {
-                Some(Err(error)) if !reported && !deliveries.is_closed() => {
-                    reported = true;
+                Some(Err(error)) if !has_reported && !deliveries.is_closed() => {
+                    has_reported = true;
                     on_failure(tally.sent() + 1, error);
                 }
-                Some(Ok(_)) => reported = false,
+                Some(Ok(_)) => has_reported = false,
                 _ => {}
             }
             tally.count(result);
@@ -110,22 +114,28 @@ struct RecordSender<'a> {
     producer: &'a Producer,
     /// Headers that every record gets.
     headers: Vec<RecordHeader>,
-    end: &'a Shutdown,
+    shutdown: &'a Shutdown,
 }
 
 impl RecordSender<'_> {
-    /// Sends records until the input ends, a signal comes or a record cannot be sent. Skips what is too large for
-    /// every topic. Returns whether the input has ended.
-    async fn run(&self, sent: mpsc::Sender<Vec<SendResult>>) -> Result<bool, Failure> {
+    /// Sends records until the input ends, a signal arrives or a record cannot be sent. Records that are too large for
+    /// any topic are counted as failed and skipped. Returns whether the end of the input was reached.
+    async fn run(&self, delivery_sender: mpsc::Sender<Vec<SendResult>>) -> Result<bool, Failure> {
         let what = format!("cannot produce to {}", self.args.topic);
         let mut blocks = record_input::read(self.args)?;
         let mut number = 0_u64;
         loop {
-            let block = match self.end.reading.run_until_cancelled(blocks.recv()).await {
+            let block = match self
+                .shutdown
+                .reading
+                .run_until_cancelled(blocks.recv())
+                .await
+            {
                 Some(Some(block)) => block.map_err(|error| Failure::new(&what, error))?,
                 Some(None) => return Ok(true),
                 None => return Ok(false),
             };
+
             let mut deliveries = Vec::with_capacity(block.len());
             let mut outcome = Ok(());
             for line in block {
@@ -138,29 +148,32 @@ impl RecordSender<'_> {
                     },
                     Err(InputError::TooLarge) => deliveries.push(Err(too_large())),
                     Err(InputError::Malformed(reason)) => {
-                        let why = format!("{}: {reason}", record_name(self.args, number));
-                        outcome = Err(Failure::new(&what, why));
+                        let reason = format!("{}: {reason}", record_name(self.args, number));
+                        outcome = Err(Failure::new(&what, reason));
                     }
                 }
                 if outcome.is_err() {
                     break;
                 }
             }
-            // The receiver lives until this sender is dropped.
-            let _counted = sent.send(deliveries).await;
+
+            // This cannot fail, because the receiver lives until this sender is dropped.
+            let _ = delivery_sender.send(deliveries).await;
             outcome?;
         }
     }
 
-    /// Sends one record. None if a signal came before the producer had room for it.
+    /// Sends one record. Returns `None` if a signal arrived while the producer's buffer was full.
     async fn send(&self, mut record: InputRecord) -> Option<Result<Delivery, ClientError>> {
         record.headers.extend_from_slice(&self.headers);
-        let own = self.args.partition.map(PartitionId::new);
-        let sending = self.producer.send(&self.args.topic, record.to_record(own));
+        let partition = self.args.partition.map(PartitionId::new);
+        let send = self
+            .producer
+            .send(&self.args.topic, record.to_record(partition));
         tokio::select! {
             biased;
-            sent = sending => Some(sent),
-            () = self.end.reading.cancelled() => None,
+            result = send => Some(result),
+            () = self.shutdown.reading.cancelled() => None,
         }
     }
 }
@@ -170,70 +183,77 @@ pub(crate) async fn run(global: &Global, args: ProduceArgs) -> Outcome {
     if args.input_format == InputFormat::Json
         && (args.key_separator.is_some() || args.null_marker.is_some())
     {
-        let why = "--key-separator and --null-marker apply only to text input, because a JSON record \
+        let reason = "--key-separator and --null-marker apply only to text input, because a JSON record \
              has separate key and value fields";
         return Err(
-            Failure::usage(what, why).hint("remove either these flags or --input-format json")
+            Failure::usage(what, reason).hint("remove either these flags or --input-format json")
         );
     }
-    // On a terminal where somebody types records, the progress line would erase them.
+
+    // Hide the progress line if the user types records in the terminal, because it would erase them.
     let bar = output::records_so_far(!record_input::is_typed(&args));
     bar.enable_steady_tick(Duration::from_millis(100));
-    let shown = bar.clone();
-    let say = move |line: &str| shown.suspend(|| output::notice(line));
-    let client = client_with_notices(global, say)?;
+    let notice_bar = bar.clone();
+    let print_notice = move |line: &str| notice_bar.suspend(|| output::notice(line));
+    let client = client_with_notices(global, print_notice)?;
+
     let mut stop = Stop::new()?;
-    let known = tokio::select! {
-        known = client.topic(&args.topic) => known,
+    let topic = tokio::select! {
+        topic = client.topic(&args.topic) => topic,
         () = stop.wait() => {
-            let why = "interrupted before the cluster responded; nothing was written";
-            return Err(Failure::new(what, why));
+            let reason = "interrupted before the cluster responded; nothing was written";
+            return Err(Failure::new(what, reason));
         }
     };
-    known.map_err(|error| write_failure(&args, &what, &error))?;
+    topic.map_err(|error| write_failure(&args, &what, &error))?;
+
     if record_input::is_typed(&args) {
         output::notice("type one record per line, and press Ctrl-D to finish");
     }
-    if let Some(named) = args.transaction.clone() {
+    if let Some(id) = args.transaction.clone() {
         bar.finish_and_clear();
-        let id = named.unwrap_or_else(|| format!("quorate-produce-{:016x}", rand::random::<u64>()));
+        let id = id.unwrap_or_else(|| format!("quorate-produce-{:016x}", rand::random::<u64>()));
         return transaction::produce(global, &client, &args, &id, stop).await;
     }
+
     let producer = client.producer(ProducerOptions {
         acks: args.acks.into(),
         compression: args.compression.into(),
         delivery_timeout: args.timeout,
-        buffer_bytes: BUFFER,
+        buffer_bytes: BUFFER_BYTES,
         ..ProducerOptions::default()
     });
-    let end = Shutdown::default();
-    tokio::spawn(end.clone().on_signals(stop, bar.clone()));
+    let shutdown = Shutdown::default();
+    tokio::spawn(shutdown.clone().on_signals(stop, bar.clone()));
     let sender = RecordSender {
         args: &args,
         producer: &producer,
         headers: common_headers(&args),
-        end: &end,
+        shutdown: &shutdown,
     };
-    let began = Instant::now();
-    let (sent, deliveries) = mpsc::channel(UNCOUNTED);
-    let (shown, from) = (bar.clone(), args.clone());
+
+    let start = Instant::now();
+    let (delivery_sender, deliveries) = mpsc::channel(MAX_PENDING_BLOCKS);
+    let notice_bar = bar.clone();
+    let notice_args = args.clone();
     let on_failure = move |number, error: &ClientError| {
-        let name = record_name(&from, number);
-        shown.suspend(|| output::notice(format!("{name} was not acknowledged: {error}")));
+        let name = record_name(&notice_args, number);
+        notice_bar.suspend(|| output::notice(format!("{name} was not acknowledged: {error}")));
     };
-    let counting = tokio::spawn(count_deliveries(
+    let counter = tokio::spawn(count_deliveries(
         deliveries,
-        end.clone(),
+        shutdown.clone(),
         bar.clone(),
         on_failure,
     ));
-    let read = sender.run(sent).await;
-    end.waiting.run_until_cancelled(producer.flush()).await;
-    let tally = counting.await.map_err(|error| Failure::new(&what, error))?;
+
+    let input_result = sender.run(delivery_sender).await;
+    shutdown.waiting.run_until_cancelled(producer.flush()).await;
+    let tally = counter.await.map_err(|error| Failure::new(&what, error))?;
     bar.finish_and_clear();
-    let reported = tally.report(global, &args, began.elapsed());
-    check_complete(&client, &args, &tally, read?)?;
-    reported
+    let report_result = tally.report(global, &args, start.elapsed());
+    check_complete(&client, &args, &tally, input_result?)?;
+    report_result
 }
 
 /// Fails unless the whole input was read and acknowledged.
@@ -248,29 +268,32 @@ fn check_complete(
         let what = match tally.failed {
             1 => format!("{name} was not acknowledged"),
             count => {
-                let failed = grouped(count);
-                format!("{failed} records were not acknowledged, starting with {name}")
+                let count = grouped(count);
+                format!("{count} records were not acknowledged, starting with {name}")
             }
         };
         return Err(write_failure(args, what, error));
     }
+
     if tally.undecided > 0 {
         let records = output::counted(tally.undecided, "record was", "records were");
         let reason = client.wait_reason();
-        let why = reason.unwrap_or_else(|| "interrupted before the cluster responded".to_owned());
+        let reason =
+            reason.unwrap_or_else(|| "interrupted before the cluster responded".to_owned());
         if !tally.may_be_written {
-            return Err(Failure::new(format!("{records} not written"), why));
+            return Err(Failure::new(format!("{records} not written"), reason));
         }
-        let failure = Failure::new(format!("{records} not acknowledged"), why);
+        let failure = Failure::new(format!("{records} not acknowledged"), reason);
         return Err(failure.hint(
             "check the topic before you retry, because these records may have been written",
         ));
     }
-    // Somebody who types sees which lines were read.
+
+    // A user who types the input can see which lines were read.
     if !input_ended && !record_input::is_typed(args) {
         let what = "only part of the input was written";
-        let why = format!("interrupted after line {}", tally.sent());
-        return Err(Failure::new(what, why));
+        let reason = format!("interrupted after line {}", tally.sent());
+        return Err(Failure::new(what, reason));
     }
     Ok(())
 }

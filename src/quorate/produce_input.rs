@@ -1,4 +1,4 @@
-//! What `quorate produce` needs with and without a transaction: common headers, and messages about records.
+//! Helpers for `quorate produce` with and without a transaction: common headers, and error messages about records.
 
 use quorate_client::ClientError;
 use quorate_record::RecordHeader;
@@ -19,14 +19,14 @@ pub(crate) fn common_headers(args: &ProduceArgs) -> Vec<RecordHeader> {
     headers.collect()
 }
 
-/// The error of a record that no topic accepts, as a leader would answer it.
+/// Returns the error for a record that is too large for any topic, in the form in which a leader would return it.
 pub(crate) fn too_large() -> ClientError {
-    let limit = ByteSize(record_input::LARGEST as u64);
-    let why = format!("the record is larger than {limit}, the maximum for any topic");
-    ClientError::Refused(ErrorInfo::new(ErrorCode::MessageTooLarge, why))
+    let limit = ByteSize(record_input::MAX_RECORD_BYTES as u64);
+    let reason = format!("the record is larger than {limit}, the maximum for any topic");
+    ClientError::Refused(ErrorInfo::new(ErrorCode::MessageTooLarge, reason))
 }
 
-/// The name of a record in messages: its line, or the file.
+/// Returns the name of a record in messages: its line number, or the file's path with --whole-file.
 pub(crate) fn record_name(args: &ProduceArgs, number: u64) -> String {
     match &args.whole_file {
         Some(path) => path.display().to_string(),
@@ -40,12 +40,13 @@ pub(crate) fn write_failure(
     what: impl Into<String>,
     error: &ClientError,
 ) -> Failure {
-    let (failure, topic) = (client_failure(what, error), &args.topic);
+    let failure = client_failure(what, error);
+    let topic = &args.topic;
     match error {
         ClientError::Refused(info) if info.code == ErrorCode::MessageTooLarge => {
-            let given = info.metadata.get("batch_bytes");
-            match given.and_then(|text| text.parse::<usize>().ok()) {
-                Some(bytes) if bytes <= record_input::LARGEST => failure.hint(format!(
+            let batch_bytes = info.metadata.get("batch_bytes");
+            match batch_bytes.and_then(|text| text.parse::<usize>().ok()) {
+                Some(bytes) if bytes <= record_input::MAX_RECORD_BYTES => failure.hint(format!(
                     "raise the topic's limit with `quorate topic alter {topic} --config \
                      max.message.bytes={bytes}`"
                 )),

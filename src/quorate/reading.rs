@@ -1,4 +1,4 @@
-//! Steps of all commands that read partitions: finding offsets, and going on or ending after an error.
+//! Helpers for the commands that read partitions: looking up offsets, and continuing or failing after an error.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -12,30 +12,32 @@ use crate::failure::{Failure, Outcome};
 use crate::output;
 use crate::parse::TIME_FORMATS;
 
-/// Refuses a topic or partition that is named twice: it would be read twice. `noun` says which it is.
-pub(crate) fn refuse_duplicates<T: Ord + Display>(what: &str, noun: &str, given: &[T]) -> Outcome {
-    let mut seen = BTreeSet::new();
-    match given.iter().find(|one| !seen.insert(*one)) {
-        Some(one) => Err(Failure::usage(
+/// Rejects a topic or partition that is specified twice, because it would be read twice. `noun` is "topic" or
+/// "partition".
+pub(crate) fn refuse_duplicates<T: Ord + Display>(what: &str, noun: &str, values: &[T]) -> Outcome {
+    let mut unique = BTreeSet::new();
+    match values.iter().find(|value| !unique.insert(*value)) {
+        Some(value) => Err(Failure::usage(
             what,
-            format!("{noun} {one} is specified twice"),
+            format!("{noun} {value} is specified twice"),
         )),
         None => Ok(()),
     }
 }
 
-/// Asks the partition's leader for the offset at `position`; none if no record is at or after its time.
+/// Asks the partition's leader for the offset at `position`. Returns `None` if `position` is a time and no record is
+/// that recent.
 pub(crate) async fn find_offset(
     client: &Client,
     topic: &str,
     partition: PartitionId,
     position: Position,
 ) -> Result<Option<Offset>, ClientError> {
-    let found = client.list_offset(topic, partition, position).await?;
-    Ok(found.and_then(|offset| Offset::from_signed(offset).ok()))
+    let offset = client.list_offset(topic, partition, position).await?;
+    Ok(offset.and_then(|offset| Offset::from_signed(offset).ok()))
 }
 
-/// The hint for an offset outside of the log. A year, typed for a time, is an offset too.
+/// Returns the hint for an offset outside the log. It also covers times, because a bare year is parsed as an offset.
 pub(crate) fn start_hint() -> String {
     format!(
         "choose an offset within the log, or use --from beginning; to start at a time instead, \
@@ -43,30 +45,32 @@ pub(crate) fn start_hint() -> String {
     )
 }
 
-/// Says that the log does not have an offset, and where reading continues.
+/// Prints a notice that the log does not contain the offset `from`, and that reading continues at `next`.
 pub(crate) fn report_move(partition: &TopicPartition, from: Offset, next: Offset) {
-    let why = match next.since(from) {
+    let reason = match next.since(from) {
         0 => format!("the log does not contain offset {from}"),
         count => {
-            let gone = output::counted(count, "record was", "records were");
-            format!("{gone} deleted before being read")
+            let records = output::counted(count, "record was", "records were");
+            format!("{records} deleted before being read")
         }
     };
     output::notice(format!(
-        "{partition}: {why}; reading continues at offset {next}"
+        "{partition}: {reason}; reading continues at offset {next}"
     ));
 }
 
-/// If the next records of a partition were deleted, reports it, and returns where to read on.
+/// If the error says that a partition's next records were deleted, prints a notice and returns where to continue.
 pub(crate) fn skip_deleted_records(error: &ClientError) -> Option<(TopicPartition, Offset)> {
     let ClientError::Refused(info) = error else {
         return None;
     };
+
     let field = |key: &str| info.metadata.get(key);
     let number = PartitionId::new(field("partition")?.parse().ok()?);
     let partition = TopicPartition::new(field("topic")?, number);
     let from = Offset::new(field("offset")?.parse().ok()?);
     let next = info.log()?.start;
+
     (next > from).then(|| {
         report_move(&partition, from, next);
         (partition, next)
@@ -95,12 +99,14 @@ pub(crate) fn skip_corrupt_records(
             _ => failure,
         });
     };
+
     if !skip {
         return Err(Failure::new("reading stopped", &error).hint(format!(
             "continue after these records with `quorate consume {topic} --partition {partition} \
              --from {next}`, or skip all undecodable records with --skip-corrupt"
         )));
     }
+
     output::notice(format!("skipped: {error}"));
     Ok((TopicPartition::new(topic.clone(), *partition), *next))
 }

@@ -18,11 +18,11 @@ use crate::output::{self, counted, grouped};
 use crate::partition_args::{MoveOptions, ReassignArgs};
 use crate::stop::Stop;
 
-/// Targets in one request.
-const PIECE: usize = 1_000;
+/// The maximum number of targets in one request.
+const TARGETS_PER_REQUEST: usize = 1_000;
 const UNCHANGED: &str = "no partition was moved";
 
-/// The file of `kafka-reassign-partitions`.
+/// A plan in the file format of `kafka-reassign-partitions`.
 #[derive(Deserialize)]
 struct PlanFile {
     partitions: Vec<PlannedTarget>,
@@ -42,23 +42,31 @@ fn read_plan(path: &Path, cancel: bool) -> Result<Vec<v1::PartitionTarget>, Fail
         Failure::usage(&what, error)
             .hint(r#"write {"partitions":[{"topic":"orders","partition":0,"replicas":[2,3,4]}]}"#)
     })?;
-    let mut named = BTreeSet::new();
-    if let Some(twice) = plan
+
+    let mut partitions = BTreeSet::new();
+    if let Some(duplicate) = plan
         .partitions
         .iter()
-        .find(|it| !named.insert((&it.topic, it.partition)))
+        .find(|target| !partitions.insert((&target.topic, target.partition)))
     {
         return Err(Failure::usage(
             what,
-            format!("the plan lists {}-{} twice", twice.topic, twice.partition),
+            format!(
+                "the plan lists {}-{} twice",
+                duplicate.topic, duplicate.partition
+            ),
         ));
     }
-    let targets = plan.partitions.into_iter().map(|it| v1::PartitionTarget {
-        topic: it.topic,
-        partition: it.partition,
-        replicas: it.replicas,
-        cancel,
-    });
+
+    let targets = plan
+        .partitions
+        .into_iter()
+        .map(|target| v1::PartitionTarget {
+            topic: target.topic,
+            partition: target.partition,
+            replicas: target.replicas,
+            cancel,
+        });
     Ok(targets.collect())
 }
 
@@ -69,18 +77,24 @@ async fn targets(
     if let Some(path) = &args.plan {
         return read_plan(path, args.cancel);
     }
+
     let topic = args.topic.clone().unwrap_or_default();
     let numbers = match args.partition {
         Some(number) => vec![number],
         None => {
-            let described = client.describe_topic(&topic).await;
-            let found = described.map_err(|error| client_failure(UNCHANGED, &error))?;
-            found.partitions.iter().map(|it| it.partition).collect()
+            let response = client.describe_topic(&topic).await;
+            let description = response.map_err(|error| client_failure(UNCHANGED, &error))?;
+            description
+                .partitions
+                .iter()
+                .map(|partition| partition.partition)
+                .collect()
         }
     };
-    let targets = numbers.into_iter().enumerate().map(|(turn, partition)| {
+
+    let targets = numbers.into_iter().enumerate().map(|(index, partition)| {
         let mut replicas = args.to.clone();
-        replicas.rotate_left(turn % args.to.len().max(1));
+        replicas.rotate_left(index % args.to.len().max(1));
         v1::PartitionTarget {
             topic: topic.clone(),
             partition,
@@ -93,62 +107,71 @@ async fn targets(
 
 pub(crate) async fn run(global: &Global, args: ReassignArgs) -> Outcome {
     let client = client(global)?;
-    let all = targets(&client, &args).await?;
+    let targets = targets(&client, &args).await?;
     let mut stop = Stop::new()?;
-    let (mut results, mut failure) = (Vec::new(), None);
-    for piece in all.chunks(PIECE) {
+
+    let mut results = Vec::new();
+    let mut failure = None;
+    for chunk in targets.chunks(TARGETS_PER_REQUEST) {
         let request = v1::ReassignRequest {
-            targets: piece.to_vec(),
+            targets: chunk.to_vec(),
             force: args.force,
             dry_run: args.options.dry_run,
         };
-        // A signal counts between two pieces, so that the outcome of each target is known.
+        // Check for a signal only between requests, so that the outcome of every submitted target is known.
         if stop.wait().now_or_never().is_some() {
             failure = Some(Failure::new(
-                not_set(&all, results.len(), "were not submitted"),
+                unsubmitted_message(&targets, results.len(), "were not submitted"),
                 "interrupted",
             ));
             break;
         }
         match client.reassign(&request).await {
-            Ok(answer) => results.extend(answer.results),
+            Ok(response) => results.extend(response.results),
             Err(error) => {
                 failure = Some(client_failure(
-                    not_set(&all, results.len(), "may not have been submitted"),
+                    unsubmitted_message(&targets, results.len(), "may not have been submitted"),
                     &error,
                 ));
                 break;
             }
         }
     }
-    let is_idle = |it: &v1::Reassignment| {
-        it.error.as_deref() == Some(ErrorCode::NoReassignmentInProgress.name())
+
+    let is_idle = |result: &v1::Reassignment| {
+        result.error.as_deref() == Some(ErrorCode::NoReassignmentInProgress.name())
     };
     if args.partition.is_none() && !results.iter().all(is_idle) {
-        results.retain(|it| !is_idle(it));
+        results.retain(|result| !is_idle(result));
     }
+
     let options = MoveOptions {
         wait: args.options.wait && failure.is_none(),
         ..args.options
     };
-    let reported = tokio::select! {
+    let outcome = tokio::select! {
         biased;
-        reported = report(global, &client, &results, options) => reported,
+        outcome = report(global, &client, &results, options) => outcome,
         () = stop.wait() => Err(Failure::new("stopped waiting", "interrupted").hint("the moves continue in the background")),
     };
-    failure.map_or(reported, |it| {
-        Err(it.hint(
+    failure.map_or(outcome, |failure| {
+        Err(failure.hint(
             "run the command again; reassignments that were already submitted are not affected",
         ))
     })
 }
 
-/// Says which targets are left if the first `done` were answered.
-fn not_set(all: &[v1::PartitionTarget], done: usize, verdict: &str) -> String {
-    let (next, left) = (&all[done], grouped((all.len() - done) as u64));
+/// Describes the targets that remain after the first `submitted_count` were submitted.
+fn unsubmitted_message(
+    targets: &[v1::PartitionTarget],
+    submitted_count: usize,
+    verdict: &str,
+) -> String {
+    let next = &targets[submitted_count];
+    let remaining = grouped((targets.len() - submitted_count) as u64);
     format!(
-        "{left} of {} reassignments {verdict}, starting with {}-{}",
-        grouped(all.len() as u64),
+        "{remaining} of {} reassignments {verdict}, starting with {}-{}",
+        grouped(targets.len() as u64),
         next.topic,
         next.partition
     )
@@ -160,14 +183,15 @@ pub(crate) async fn set_factor(
     replication_factor: u32,
     options: MoveOptions,
 ) -> Outcome {
-    let (client, what) = (client(global)?, format!("topic {topic} was not altered"));
+    let client = client(global)?;
+    let what = format!("topic {topic} was not altered");
     let request = v1::SetReplicationFactorRequest {
         topic,
         replication_factor,
         dry_run: options.dry_run,
     };
-    let answer = client.set_replication_factor(&request).await;
-    let results = answer
+    let response = client.set_replication_factor(&request).await;
+    let results = response
         .map_err(|error| client_failure(what, &error))?
         .results;
     report(global, &client, &results, options).await
@@ -176,12 +200,14 @@ pub(crate) async fn set_factor(
 fn print(results: &[v1::Reassignment], options: MoveOptions) -> Outcome {
     for result in results {
         let name = format!("{}-{}", result.topic, result.partition);
-        let (before, target) = (output::list(&result.before), output::list(&result.target));
+        let before = output::list(&result.before);
+        let target = output::list(&result.target);
         output::line(match &result.error {
             Some(code) => format!("{name}  refused: {} ({code})", result.message),
             None if before == target => format!("{name}  stays on {target}"),
             None if result.target.len() < result.before.len() => {
-                let (old, new) = (result.before.len(), result.target.len());
+                let old = result.before.len();
+                let new = result.target.len();
                 format!("{name}  {before} → {target}  (fewer replicas: {new} instead of {old})")
             }
             None => format!("{name}  {before} → {target}"),
@@ -200,43 +226,49 @@ async fn report(
     results: &[v1::Reassignment],
     options: MoveOptions,
 ) -> Outcome {
-    let as_json = |it: &v1::Reassignment| {
-        let message = it.error.as_ref().map(|_| &it.message);
-        json!({"topic": it.topic, "partition": it.partition, "before": it.before, "target": it.target, "error": it.error, "message": message})
+    let as_json = |result: &v1::Reassignment| {
+        let message = result.error.as_ref().map(|_| &result.message);
+        json!({"topic": result.topic, "partition": result.partition, "before": result.before, "target": result.target, "error": result.error, "message": message})
     };
     match global.output {
         OutputFormat::Json => output::json(&results.iter().map(as_json).collect::<Vec<_>>())?,
         OutputFormat::Text => print(results, options)?,
     }
-    let (set, refused): (Vec<_>, Vec<_>) = results.iter().partition(|it| it.error.is_none());
-    if options.wait && !set.is_empty() {
-        let own: BTreeSet<_> = set.iter().map(|it| (&it.topic, it.partition)).collect();
-        let topics: BTreeSet<String> = set.iter().map(|it| it.topic.clone()).collect();
-        moves::wait(client, topics.into_iter().collect(), |listed| {
-            let is_cut = listed.count as usize > listed.moves.len();
-            let goes_on = is_cut
-                || listed
+
+    let (accepted, refusals): (Vec<_>, Vec<_>) =
+        results.iter().partition(|result| result.error.is_none());
+    if options.wait && !accepted.is_empty() {
+        let partitions: BTreeSet<_> = accepted
+            .iter()
+            .map(|result| (&result.topic, result.partition))
+            .collect();
+        let topics: BTreeSet<String> = accepted.iter().map(|result| result.topic.clone()).collect();
+        moves::wait(client, topics.into_iter().collect(), |move_list| {
+            let is_truncated = move_list.count as usize > move_list.moves.len();
+            let is_in_progress = is_truncated
+                || move_list
                     .moves
                     .iter()
-                    .any(|it| own.contains(&(&it.topic, it.partition)));
-            goes_on.then(|| moves::progress(listed))
+                    .any(|entry| partitions.contains(&(&entry.topic, entry.partition)));
+            is_in_progress.then(|| moves::progress(move_list))
         })
         .await?;
         output::notice("the moves have finished");
     }
-    if refused.is_empty() {
+
+    if refusals.is_empty() {
         return Ok(());
     }
     let count = counted(
-        refused.len() as u64,
+        refusals.len() as u64,
         "reassignment was",
         "reassignments were",
     );
-    let failure = Failure::new(format!("{count} refused"), &refused[0].message);
-    let lacks_room = refused
+    let failure = Failure::new(format!("{count} refused"), &refusals[0].message);
+    let lacks_disk_space = refusals
         .iter()
-        .any(|it| it.message.contains("free for copies"));
-    Err(if lacks_room {
+        .any(|result| result.message.contains("free for copies"));
+    Err(if lacks_disk_space {
         failure.hint("use --force to start the move anyway")
     } else {
         failure

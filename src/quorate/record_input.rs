@@ -10,36 +10,37 @@ use crate::failure::Failure;
 use crate::json_record::{InputRecord, from_json};
 use crate::produce_args::{InputFormat, ProduceArgs};
 
-/// Lines in a block, and blocks that may wait to be sent.
-const BLOCK: usize = 1_024;
-const BLOCKS: usize = 16;
+/// The maximum number of lines in a block.
+const BLOCK_LINES: usize = 1_024;
+/// The maximum number of blocks that have been read but not sent.
+const MAX_QUEUED_BLOCKS: usize = 16;
 /// The largest batch that a topic can accept (`max.message.bytes`), in bytes.
-pub(crate) const LARGEST: usize = 64 << 20;
-/// The longest line and the largest whole file, in bytes. Above [`LARGEST`], since base64 needs a third
-/// more.
-const LONGEST: usize = 96 << 20;
+pub(crate) const MAX_RECORD_BYTES: usize = 64 << 20;
+/// The maximum size of a line or of a whole file. It exceeds [`MAX_RECORD_BYTES`] because base64 takes a third
+/// more space.
+const MAX_LINE_BYTES: usize = 96 << 20;
 /// A block ends once its lines have this many bytes.
 const BLOCK_BYTES: usize = 1 << 20;
 
-/// Why some input is not a record.
+/// The reason why a line is not a valid record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum InputError {
     /// No topic accepts a record of that size.
     TooLarge,
-    /// It does not have the form that the flags promise.
+    /// The line does not have the format that the flags specify.
     Malformed(String),
 }
 
 impl From<String> for InputError {
-    fn from(why: String) -> Self {
-        Self::Malformed(why)
+    fn from(reason: String) -> Self {
+        Self::Malformed(reason)
     }
 }
 
-/// A line without its end, or a whole file. An error if it is longer than [`LONGEST`].
+/// A line without its newline, or a whole file. It is an error if it is longer than [`MAX_LINE_BYTES`].
 pub(crate) type Line = Result<Vec<u8>, InputError>;
 
-/// Whether somebody types the records at a terminal.
+/// Returns whether the user is typing the records in a terminal.
 pub(crate) fn is_typed(args: &ProduceArgs) -> bool {
     args.file.is_none() && args.whole_file.is_none() && io::stdin().is_terminal()
 }
@@ -51,7 +52,7 @@ pub(crate) fn decode(args: &ProduceArgs, line: Line) -> Result<InputRecord, Inpu
     };
     let bytes = [&record.key, &record.value].map(|part| part.as_ref().map_or(0, Vec::len));
     match bytes.into_iter().sum::<usize>() {
-        0..=LARGEST => Ok(record),
+        0..=MAX_RECORD_BYTES => Ok(record),
         _ => Err(InputError::TooLarge),
     }
 }
@@ -59,12 +60,14 @@ pub(crate) fn decode(args: &ProduceArgs, line: Line) -> Result<InputRecord, Inpu
 fn from_text(args: &ProduceArgs, mut line: Vec<u8>) -> Result<InputRecord, String> {
     let mut key = None;
     if let Some(separator) = &args.key_separator {
-        let found = memchr::memmem::find(&line, separator.as_bytes());
-        let at = found.ok_or_else(|| format!("the key separator {separator:?} is missing"))?;
-        let value = line.split_off(at + separator.len());
-        line.truncate(at);
+        let position = memchr::memmem::find(&line, separator.as_bytes());
+        let position =
+            position.ok_or_else(|| format!("the key separator {separator:?} is missing"))?;
+        let value = line.split_off(position + separator.len());
+        line.truncate(position);
         key = Some(std::mem::replace(&mut line, value));
     }
+
     let marker = args.null_marker.as_ref().map(String::as_bytes);
     let not_null = |bytes: &Vec<u8>| marker != Some(bytes.as_slice());
     Ok(InputRecord {
@@ -74,35 +77,34 @@ fn from_text(args: &ProduceArgs, mut line: Vec<u8>) -> Result<InputRecord, Strin
     })
 }
 
-/// Returns blocks of lines, or the whole file. A thread of its own reads them, since a terminal or a pipe may
-/// block.
+/// Returns a channel with blocks of lines, or with the whole file. A separate thread reads them, because a terminal or
+/// a pipe can block.
 pub(crate) fn read(args: &ProduceArgs) -> Result<mpsc::Receiver<io::Result<Vec<Line>>>, Failure> {
-    let whole = args.whole_file.is_some();
+    let is_whole_file = args.whole_file.is_some();
     let source: Box<dyn Read + Send> = match args.whole_file.as_ref().or(args.file.as_ref()) {
         Some(path) => {
-            let failed = |error| Failure::new(format!("cannot read {}", path.display()), error);
-            let file = File::open(path).map_err(failed)?;
-            if file.metadata().map_err(failed)?.is_dir() {
-                return Err(failed(io::ErrorKind::IsADirectory.into()));
+            let to_failure = |error| Failure::new(format!("cannot read {}", path.display()), error);
+            let file = File::open(path).map_err(to_failure)?;
+            if file.metadata().map_err(to_failure)?.is_dir() {
+                return Err(to_failure(io::ErrorKind::IsADirectory.into()));
             }
             Box::new(file)
         }
         None => Box::new(io::stdin()),
     };
-    let (sender, receiver) = mpsc::channel(BLOCKS);
+
+    let (sender, receiver) = mpsc::channel(MAX_QUEUED_BLOCKS);
     std::thread::spawn(move || {
-        let mut buffered = BufReader::with_capacity(1 << 18, source);
-        let read = if whole {
-            read_whole(&mut buffered).map(|file| {
-                let _gone = sender.blocking_send(Ok(vec![file]));
+        let mut reader = BufReader::with_capacity(1 << 18, source);
+        let result = if is_whole_file {
+            read_whole(&mut reader).map(|file| {
+                let _ = sender.blocking_send(Ok(vec![file]));
             })
         } else {
-            read_lines(&mut buffered, |block| {
-                sender.blocking_send(Ok(block)).is_ok()
-            })
+            read_lines(&mut reader, |block| sender.blocking_send(Ok(block)).is_ok())
         };
-        if let Err(error) = read {
-            let _gone = sender.blocking_send(Err(error));
+        if let Err(error) = result {
+            let _ = sender.blocking_send(Err(error));
         }
     });
     Ok(receiver)
@@ -110,55 +112,61 @@ pub(crate) fn read(args: &ProduceArgs) -> Result<mpsc::Receiver<io::Result<Vec<L
 
 fn read_whole(source: &mut impl Read) -> io::Result<Line> {
     let mut file = Vec::new();
-    source.take(LONGEST as u64 + 1).read_to_end(&mut file)?;
-    Ok(if file.len() > LONGEST {
+    source
+        .take(MAX_LINE_BYTES as u64 + 1)
+        .read_to_end(&mut file)?;
+    Ok(if file.len() > MAX_LINE_BYTES {
         Err(InputError::TooLarge)
     } else {
         Ok(file)
     })
 }
 
-/// Hands over blocks of lines until the input ends or `hand_over` returns false.
+/// Passes blocks of lines to `on_block` until the input ends or it returns false.
 fn read_lines<S: Read>(
     source: &mut BufReader<S>,
-    mut hand_over: impl FnMut(Vec<Line>) -> bool,
+    mut on_block: impl FnMut(Vec<Line>) -> bool,
 ) -> io::Result<()> {
-    let mut block = Vec::with_capacity(BLOCK);
+    let mut block = Vec::with_capacity(BLOCK_LINES);
     let mut bytes = 0;
     loop {
         let mut line = Vec::new();
-        let read = source
+        let result = source
             .by_ref()
-            .take(LONGEST as u64 + 1)
+            .take(MAX_LINE_BYTES as u64 + 1)
             .read_until(b'\n', &mut line);
-        // Send the lines before an error.
-        if !matches!(read, Ok(1..)) {
+        // At the end of the input or after an error, first pass on the lines that have been read.
+        if !matches!(result, Ok(1..)) {
             if !block.is_empty() {
-                hand_over(block);
+                on_block(block);
             }
-            return read.map(|_| ());
+            return result.map(|_| ());
         }
+
         // A terminal reports the end of the input (Ctrl-D) only once; another read would wait for more.
         let is_last = !line.ends_with(b"\n");
         if !is_last {
             line.pop();
         }
-        let is_too_long = line.len() > LONGEST;
+        let is_too_long = line.len() > MAX_LINE_BYTES;
         bytes += line.len();
         block.push(if is_too_long {
             Err(InputError::TooLarge)
         } else {
             Ok(line)
         });
-        // The next line from a terminal or `tail -f` may take long: do not wait for a full block.
-        let starved = source.buffer().is_empty();
-        let full = block.len() == BLOCK || bytes >= BLOCK_BYTES || starved || is_last;
-        if full {
+
+        // The next line from a terminal or `tail -f` can take a long time, so do not wait for a full block.
+        let is_drained = source.buffer().is_empty();
+        let is_complete =
+            block.len() == BLOCK_LINES || bytes >= BLOCK_BYTES || is_drained || is_last;
+        if is_complete {
             bytes = 0;
-            if !hand_over(std::mem::take(&mut block)) {
+            if !on_block(std::mem::take(&mut block)) {
                 return Ok(());
             }
         }
+
         if is_too_long {
             source.skip_until(b'\n')?;
         } else if is_last {
@@ -241,7 +249,7 @@ mod tests {
 
     #[test]
     fn what_no_topic_accepts_is_skipped() {
-        let long = io::repeat(b'a').take(LONGEST as u64 + 5);
+        let long = io::repeat(b'a').take(MAX_LINE_BYTES as u64 + 5);
         let mut source = BufReader::new(b"a\n".chain(long).chain(&b"\nb"[..]));
         let mut lines = Vec::new();
         let read = read_lines(&mut source, |mut block| {
@@ -253,7 +261,7 @@ mod tests {
         let whole = read_whole(&mut io::repeat(b'a')).unwrap();
         assert_eq!(whole, too_large);
         assert_eq!(lines, [Ok(b"a".into()), too_large, Ok(b"b".into())]);
-        let large = decode(&args(&[]), Ok(vec![0; LARGEST + 1]));
+        let large = decode(&args(&[]), Ok(vec![0; MAX_RECORD_BYTES + 1]));
         assert_eq!(large, Err(InputError::TooLarge));
     }
 }

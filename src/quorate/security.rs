@@ -1,4 +1,5 @@
-//! `quorate security`: shows who calls how and what is refused, and sets the mode (SEC-3, SEC-4).
+//! `quorate security`: shows how clients authenticate and which requests are refused, and sets the security mode
+//! (SEC-3, SEC-4).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,14 +18,15 @@ use crate::output::{self, Column, counted};
 use crate::parse::rfc3339;
 use crate::security_args::{PolicyArgs, SecurityAction, TlsArg};
 
-type Described = v1::DescribeSecurityResponse;
+type SecurityDescription = v1::DescribeSecurityResponse;
 
-pub(crate) async fn describe(client: &Client, nodes: bool) -> Result<Described, Failure> {
-    let described = client.describe_security(nodes).await;
-    described
+pub(crate) async fn describe(client: &Client, nodes: bool) -> Result<SecurityDescription, Failure> {
+    let response = client.describe_security(nodes).await;
+    response
         .map_err(|error| client_failure("cannot describe the cluster's security settings", &error))
 }
 
+/// Submits security changes without printing a result.
 pub(crate) async fn propose(
     client: &Client,
     changes: impl IntoIterator<Item = Change>,
@@ -43,21 +45,21 @@ pub(crate) async fn propose(
         })
 }
 
-/// Makes changes, and says so with `done`.
+/// Submits security changes, and prints `message` if they succeed.
 pub(crate) async fn alter(
     global: &Global,
     changes: impl IntoIterator<Item = Change>,
     force: bool,
-    done: &str,
+    message: &str,
 ) -> Outcome {
     propose(&client(global)?, changes, force).await?;
     match global.output {
-        OutputFormat::Json => output::json(&json!({ "done": done.lines().collect::<Vec<_>>() })),
-        OutputFormat::Text => output::line(done),
+        OutputFormat::Json => output::json(&json!({ "done": message.lines().collect::<Vec<_>>() })),
+        OutputFormat::Text => output::line(message),
     }
 }
 
-/// The date of a time, in UTC.
+/// Formats the date of a timestamp, in UTC.
 pub(crate) fn day(millis: i64) -> String {
     rfc3339(Timestamp::from_millis(millis))
         .chars()
@@ -65,17 +67,17 @@ pub(crate) fn day(millis: i64) -> String {
         .collect()
 }
 
-fn policy_of(described: &Described) -> Policy {
-    let known = described
+fn policy_of(security: &SecurityDescription) -> Policy {
+    let policy = security
         .policy
         .as_ref()
-        .and_then(|it| quorate_wire::policy(it).ok());
-    known.unwrap_or_default()
+        .and_then(|policy| quorate_wire::policy(policy).ok());
+    policy.unwrap_or_default()
 }
 
-fn super_users(described: &Described) -> Vec<&str> {
-    let marked = described.users.iter().filter(|user| user.is_super);
-    marked.map(|user| user.name.as_str()).collect()
+fn super_users(security: &SecurityDescription) -> Vec<&str> {
+    let users = security.users.iter().filter(|user| user.is_super);
+    users.map(|user| user.name.as_str()).collect()
 }
 
 pub(crate) async fn run(global: &Global, action: Option<SecurityAction>) -> Outcome {
@@ -85,12 +87,12 @@ pub(crate) async fn run(global: &Global, action: Option<SecurityAction>) -> Outc
             options,
             force,
             yes,
-        }) => set_mode(global, Mode::On, &options, (force, yes)).await,
+        }) => set_mode(global, Mode::On, &options, force, yes).await,
         Some(SecurityAction::Trial(options)) => {
-            set_mode(global, Mode::Trial, &options, (false, true)).await
+            set_mode(global, Mode::Trial, &options, false, true).await
         }
         Some(SecurityAction::Off(options)) => {
-            set_mode(global, Mode::Off, &options, (false, true)).await
+            set_mode(global, Mode::Off, &options, false, true).await
         }
         Some(SecurityAction::Tokens {
             issuer,
@@ -100,20 +102,20 @@ pub(crate) async fn run(global: &Global, action: Option<SecurityAction>) -> Outc
             ..
         }) => {
             audience.retain(|name| !name.is_empty());
-            let done = match &issuer {
+            let message = match &issuer {
                 Some(url) if audience.is_empty() => {
                     format!("tokens of {url} are accepted if they have no audience")
                 }
                 Some(url) => format!("tokens of {url} are accepted"),
                 None => "no tokens are accepted".to_owned(),
             };
-            let named = v1::TokenIssuer {
+            let token_issuer = v1::TokenIssuer {
                 url: issuer.unwrap_or_default(),
                 audiences: audience,
                 claim,
                 keys_url,
             };
-            alter(global, [Change::SetIssuer(named)], false, &done).await
+            alter(global, [Change::SetIssuer(token_issuer)], false, &message).await
         }
     }
 }
@@ -122,60 +124,64 @@ async fn set_mode(
     global: &Global,
     mode: Mode,
     options: &PolicyArgs,
-    (force, yes): (bool, bool),
+    force: bool,
+    yes: bool,
 ) -> Outcome {
-    let described = describe(&client(global)?, false).await?;
-    let before = policy_of(&described);
+    let security = describe(&client(global)?, false).await?;
+    let old_policy = policy_of(&security);
     let policy = Policy {
         mode,
         is_tls_optional: options
             .tls
-            .map_or(before.is_tls_optional, |it| it == TlsArg::Optional),
-        // A trial refuses nobody who was served before.
-        is_public: options.public || mode == Mode::Trial && before.is_public,
+            .map_or(old_policy.is_tls_optional, |tls| tls == TlsArg::Optional),
+        // A trial must not refuse any client that was served before.
+        is_public: options.public || mode == Mode::Trial && old_policy.is_public,
     };
-    if mode == Mode::On && before.mode != Mode::On && described.caller_is_super {
-        // The port for nodes has been open, so somebody may have planted one.
-        let names = super_users(&described);
+
+    if mode == Mode::On && old_policy.mode != Mode::On && security.caller_is_super {
+        // Until now anyone could use the internal port, so an attacker may have created a super user. Show the list.
+        let names = super_users(&security);
         output::notice(match names[..] {
             [] => "there are no super users with a password".to_owned(),
             _ => format!("super users with a password: {}", names.join(", ")),
         });
         confirm_change("Turn security on?", yes)?;
     }
+
     let change = Change::SetPolicy(quorate_wire::policy_to_proto(policy));
     alter(global, [change], force, &format!("security is {policy}")).await
 }
 
-/// The callers of all nodes, each once.
-fn callers(described: &Described) -> Vec<[String; 4]> {
-    let all = described.nodes.iter().flat_map(|node| &node.clients);
-    let rows = all.map(|it| {
+/// Returns the distinct callers of all nodes.
+fn callers(security: &SecurityDescription) -> Vec<[String; 4]> {
+    let clients = security.nodes.iter().flat_map(|node| &node.clients);
+    let rows = clients.map(|client| {
         [
-            it.principal.as_str(),
-            &it.host,
-            &it.method,
-            if it.tls { "yes" } else { "no" },
+            client.principal.as_str(),
+            &client.host,
+            &client.method,
+            if client.tls { "yes" } else { "no" },
         ]
         .map(str::to_owned)
     });
     rows.collect::<BTreeSet<_>>().into_iter().collect()
 }
 
-/// The refusals of all nodes, each once with its latest time.
-fn refusals(described: &Described, trial: bool) -> Vec<[String; 4]> {
+/// Returns the distinct refusals of all nodes, each with the time of its last occurrence.
+fn refusals(security: &SecurityDescription, trial: bool) -> Vec<[String; 4]> {
     let mut merged = BTreeMap::new();
-    for it in described
+    for refusal in security
         .nodes
         .iter()
         .flat_map(|node| &node.refusals)
-        .filter(|it| it.trial == trial)
+        .filter(|refusal| refusal.trial == trial)
     {
         let last = merged
-            .entry((&it.principal, &it.host, &it.why))
+            .entry((&refusal.principal, &refusal.host, &refusal.why))
             .or_insert(0);
-        *last = it.last_ms.max(*last);
+        *last = refusal.last_ms.max(*last);
     }
+
     let rows = merged.into_iter();
     rows.map(|((principal, host, why), last)| {
         [
@@ -192,29 +198,30 @@ fn problems(node: &v1::NodeSecurity) -> Vec<String> {
     let unreached: BTreeMap<_, _> = node.unreached.iter().collect();
     let links = unreached
         .into_iter()
-        .map(|(other, why)| format!("it does not reach node {other} by TLS: {why}"));
+        .map(|(other, reason)| format!("it does not reach node {other} by TLS: {reason}"));
     node.problems.iter().cloned().chain(links).collect()
 }
 
-fn to_json(described: &Described) -> Value {
-    let node = |it: &v1::NodeSecurity| {
-        let certificate = it.certificate.as_ref();
-        let shown = certificate.map(|own| json!({ "name": own.name, "ends_ms": own.ends_ms, "fingerprint": own.fingerprint }));
-        json!({ "node_id": it.node_id, "certificate": shown, "problems": problems(it) })
+fn to_json(security: &SecurityDescription) -> Value {
+    let node = |node: &v1::NodeSecurity| {
+        let certificate = node.certificate.as_ref();
+        let certificate = certificate.map(|certificate| json!({ "name": certificate.name, "ends_ms": certificate.ends_ms, "fingerprint": certificate.fingerprint }));
+        json!({ "node_id": node.node_id, "certificate": certificate, "problems": problems(node) })
     };
     let caller = |[principal, host, method, tls]: [String; 4]| json!({ "principal": principal, "host": host, "method": method, "tls": tls == "yes" });
     let refusal = |[principal, host, last, why]: [String; 4]| json!({ "principal": principal, "host": host, "last": last, "why": why });
-    let policy = policy_of(described);
+
+    let policy = policy_of(security);
     json!({
         "mode": policy.mode, "tls_optional": policy.is_tls_optional, "public": policy.is_public,
-        "caller": described.caller, "caller_is_super": described.caller_is_super, "super_users": super_users(described),
-        "issuer": described.issuer.as_ref().map(|it| json!({ "url": it.url, "audiences": it.audiences, "claim": it.claim, "keys_url": it.keys_url })),
-        "revoked": described.revoked.iter().map(|it| json!({ "name": it.name, "fingerprint": it.fingerprint })).collect::<Vec<_>>(),
-        "nodes": described.nodes.iter().map(node).collect::<Vec<_>>(),
-        "silent_nodes": described.silent_nodes,
-        "clients": callers(described).into_iter().map(caller).collect::<Vec<_>>(),
-        "would_be_refused": refusals(described, true).into_iter().map(refusal).collect::<Vec<_>>(),
-        "refused": refusals(described, false).into_iter().map(refusal).collect::<Vec<_>>(),
+        "caller": security.caller, "caller_is_super": security.caller_is_super, "super_users": super_users(security),
+        "issuer": security.issuer.as_ref().map(|issuer| json!({ "url": issuer.url, "audiences": issuer.audiences, "claim": issuer.claim, "keys_url": issuer.keys_url })),
+        "revoked": security.revoked.iter().map(|certificate| json!({ "name": certificate.name, "fingerprint": certificate.fingerprint })).collect::<Vec<_>>(),
+        "nodes": security.nodes.iter().map(node).collect::<Vec<_>>(),
+        "silent_nodes": security.silent_nodes,
+        "clients": callers(security).into_iter().map(caller).collect::<Vec<_>>(),
+        "would_be_refused": refusals(security, true).into_iter().map(refusal).collect::<Vec<_>>(),
+        "refused": refusals(security, false).into_iter().map(refusal).collect::<Vec<_>>(),
     })
 }
 
@@ -231,22 +238,25 @@ fn section(title: &str, [a, b, c, d]: [&'static str; 4], rows: &[[String; 4]]) -
     format!("\n{title}:\n{}", output::table(&columns, rows))
 }
 
-fn node_lines(described: &Described) -> Vec<String> {
+fn node_lines(security: &SecurityDescription) -> Vec<String> {
     let mut lines = Vec::new();
-    for node in &described.nodes {
-        let own = node
-            .certificate
-            .as_ref()
-            .map(|it| format!("certificate {}, expires {}", it.name, day(it.ends_ms)));
+    for node in &security.nodes {
+        let certificate = node.certificate.as_ref().map(|certificate| {
+            format!(
+                "certificate {}, expires {}",
+                certificate.name,
+                day(certificate.ends_ms)
+            )
+        });
         lines.push(format!(
             "node {}: {}",
             node.node_id,
-            own.as_deref().unwrap_or("no certificate")
+            certificate.as_deref().unwrap_or("no certificate")
         ));
         lines.extend(problems(node).iter().map(|problem| format!("  {problem}")));
     }
     lines.extend(
-        described
+        security
             .silent_nodes
             .iter()
             .map(|node| format!("node {node}: no response")),
@@ -254,67 +264,72 @@ fn node_lines(described: &Described) -> Vec<String> {
     lines
 }
 
-fn show(global: &Global, described: &Described) -> Outcome {
+fn show(global: &Global, security: &SecurityDescription) -> Outcome {
     if global.output == OutputFormat::Json {
-        return output::json(&to_json(described));
+        return output::json(&to_json(security));
     }
-    let policy = policy_of(described);
-    let mark = if described.caller_is_super {
+
+    let policy = policy_of(security);
+    let mark = if security.caller_is_super {
         ", a super user"
     } else {
         ""
     };
-    let (users, acls) = (described.users.len() as u64, described.acls.len() as u64);
+    let users = security.users.len() as u64;
+    let acls = security.acls.len() as u64;
     let mut lines = vec![
         format!("security     {policy}"),
-        format!("principal    {}{mark}", described.caller),
+        format!("principal    {}{mark}", security.caller),
         format!(
             "permissions  {}, {}",
             counted(users, "user", "users"),
             counted(acls, "ACL", "ACLs")
         ),
-        format!("super users  {}", output::list(super_users(described))),
+        format!("super users  {}", output::list(super_users(security))),
     ];
-    lines.extend(described.issuer.iter().map(|it| {
-        let audiences = match &it.audiences[..] {
+
+    lines.extend(security.issuer.iter().map(|issuer| {
+        let audiences = match &issuer.audiences[..] {
             [] => "without an audience".to_owned(),
             names => format!("for {}", names.join(" or ")),
         };
-        let keys = it
+        let keys = issuer
             .keys_url
             .as_ref()
             .map(|url| format!(", with keys from {url}"));
         format!(
             "tokens       from {} {audiences}, with the principal in claim {}{}",
-            it.url,
-            it.claim,
+            issuer.url,
+            issuer.claim,
             keys.unwrap_or_default()
         )
     }));
-    if !described.revoked.is_empty() {
+    if !security.revoked.is_empty() {
         lines.push(format!(
             "revoked      {}",
-            output::list(described.revoked.iter().map(|it| &it.name))
+            output::list(security.revoked.iter().map(|certificate| &certificate.name))
         ));
     }
+
     lines.push(String::new());
-    lines.extend(node_lines(described));
+    lines.extend(node_lines(security));
     lines.push(section(
         "Clients in the last hour",
         ["PRINCIPAL", "ADDRESS", "AUTHENTICATION", "TLS"],
-        &callers(described),
+        &callers(security),
     ));
     let headings = ["PRINCIPAL", "ADDRESS", "LAST SEEN", "REASON"];
     lines.push(section(
         "Refused in the last hour",
         headings,
-        &refusals(described, false),
+        &refusals(security, false),
     ));
+
     if policy.mode != Mode::On {
         lines.push(section(
             "`quorate security on` would refuse",
             headings,
-            &refusals(described, true),
+            &refusals(security, true),
         ));
         lines.push(
             "\n\

@@ -13,15 +13,15 @@ use tracing::{info, warn};
 use crate::failure::{Failure, Outcome};
 use crate::global_args::{Global, OutputFormat};
 use crate::log_writer::LogWriter;
-use crate::logging::{LAST_LINES, Logging};
+use crate::logging::{LOG_FLUSH_TIMEOUT, Logging};
 use crate::server_args::ServerArgs;
 use crate::stop_signal::stop_signal;
 use crate::{log_writer, output};
 
-/// Open files that a node needs in addition to connections: logs, the metadata store, listeners.
-const FILES: u64 = 4_096;
+/// The open files that a node needs in addition to connections: logs, the metadata store and listeners.
+const BASE_OPEN_FILES: u64 = 4_096;
 
-/// Merges the settings of file, environment and flags.
+/// Merges the settings from the configuration file, the environment and the flags.
 pub(crate) fn resolve(args: &ServerArgs) -> Result<Resolved, ConfigError> {
     let mut layers = Layers::default();
     if let Some(path) = &args.config {
@@ -45,7 +45,7 @@ fn invalid_settings(error: &ConfigError) -> Failure {
     }
 }
 
-/// Reads the settings. With --print-config it prints them and returns none.
+/// Reads the settings. With --print-config, prints them and returns `None`.
 pub(crate) fn prepare(global: &Global, args: &ServerArgs) -> Result<Option<NodeSettings>, Failure> {
     let resolved = resolve(args).map_err(|error| invalid_settings(&error))?;
     let settings = NodeSettings::from_resolved(&resolved, &machine_name());
@@ -69,29 +69,31 @@ fn print_settings(
         ("internal-advertise", Some(node)) => Some(node.internal_advertise.to_string()),
         ("kafka-listen", Some(node)) => {
             let listeners = node.kafka_listeners.iter();
-            let shown = listeners.map(|listener| {
+            let texts = listeners.map(|listener| {
                 format!(
                     "{}={}@{}",
                     listener.name, listener.listen, listener.advertise
                 )
             });
-            Some(shown.collect::<Vec<_>>().join(","))
+            Some(texts.collect::<Vec<_>>().join(","))
         }
         _ => None,
     };
+
     let keys = KEYS.iter().filter(|key| {
-        let changed = |setting: &quorate_config::Setting| setting.source != "default";
-        !key.hidden || resolved.node.get(key.name).is_some_and(changed)
+        let is_changed = |setting: &quorate_config::Setting| setting.source != "default";
+        !key.hidden || resolved.node.get(key.name).is_some_and(is_changed)
     });
     let rows = keys.map(|key| {
-        let set = resolved.node.get(key.name);
-        let given = set.map(|setting| setting.value.clone());
-        let source = set.map_or("not set", |setting| setting.source.as_str());
-        match (given, derived(key.name)) {
+        let setting = resolved.node.get(key.name);
+        let value = setting.map(|setting| setting.value.clone());
+        let source = setting.map_or("not set", |setting| setting.source.as_str());
+        match (value, derived(key.name)) {
             (None, Some(value)) => (key, Some(value), "derived from the listener"),
             (value, _) => (key, value, source),
         }
     });
+
     if global.output == OutputFormat::Json {
         let topics = resolved.topic.iter().map(|(name, setting)| {
             let row = json!({"name": name, "value": setting.value, "source": setting.source});
@@ -109,9 +111,10 @@ fn print_settings(
             });
             row.as_object().cloned().unwrap_or_default()
         });
-        let all: Vec<Map<String, Value>> = objects.chain(topics).collect();
-        return output::json(&all);
+        let objects: Vec<Map<String, Value>> = objects.chain(topics).collect();
+        return output::json(&objects);
     }
+
     for (key, value, source) in rows {
         let (line, note) = match value {
             Some(text) => (format!("{} = {}", key.name, quoted(&text)), source),
@@ -134,31 +137,31 @@ fn quoted(value: &str) -> String {
     }
 }
 
-/// Raises the limit of open files as far as the system allows. Warns if that is too low for `connections`.
+/// Raises the limit on open files as far as the system allows. Warns if that is too low for `connections`.
 fn raise_file_limit(connections: usize) {
-    let wanted = FILES + 3 * connections as u64;
+    let required = BASE_OPEN_FILES + 3 * connections as u64;
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else {
         return;
     };
     if soft < hard && setrlimit(Resource::RLIMIT_NOFILE, hard, hard).is_err() {
         warn!(soft, hard, "cannot raise the open file limit");
     }
-    if hard < wanted {
+    if hard < required {
         warn!(
             hard,
-            wanted,
+            wanted = required,
             "the open file limit is too low for `max-connections`; raise the limit (LimitNOFILE \
              in systemd, ulimits in Docker, ulimit -n in a shell) or lower the setting"
         );
     }
 }
 
-/// Warns if an advertised name cannot be looked up. It is only a warning, since containers and pods may
-/// start before their own names are known.
+/// Warns if an advertised name cannot be resolved. This is not an error, because containers and pods can start before
+/// their own names are registered.
 async fn check_advertised(addresses: [(&'static str, Endpoint); 2]) {
     for (setting, endpoint) in addresses {
-        let looked_up = tokio::net::lookup_host((endpoint.host.as_str(), endpoint.port)).await;
-        if let Err(error) = looked_up {
+        let lookup = tokio::net::lookup_host((endpoint.host.as_str(), endpoint.port)).await;
+        if let Err(error) = lookup {
             warn!(
                 setting,
                 %endpoint,
@@ -180,16 +183,17 @@ pub(crate) async fn run(
     if exit_with_parent {
         let writer = log.clone();
         std::thread::spawn(move || {
-            // The pipe closes when the parent has ended, in whatever way.
-            let mut nothing = [0; 64];
+            // The pipe closes when the parent exits, for whatever reason.
+            let mut buffer = [0; 64];
             while std::io::stdin()
-                .read(&mut nothing)
-                .is_ok_and(|read| read > 0)
+                .read(&mut buffer)
+                .is_ok_and(|count| count > 0)
             {}
-            writer.flush_within(LAST_LINES);
+            writer.flush_within(LOG_FLUSH_TIMEOUT);
             std::process::exit(1);
         });
     }
+
     let id = settings.node_id;
     let what = format!("node {id} failed");
     let stop = stop_signal(log.clone())?;
@@ -198,8 +202,9 @@ pub(crate) async fn run(
         ("advertise", settings.advertise.clone()),
         ("internal-advertise", settings.internal_advertise.clone()),
     ];
-    // In the background, since a name server may be slow.
+    // Check in the background, because a name server can be slow.
     tokio::spawn(check_advertised(advertised));
+
     let version = env!("CARGO_PKG_VERSION");
     let buffer_limit = format_bytes(settings.buffer_bound() >> 20 << 20);
     let memory_limit = format_bytes(settings.memory_bound() >> 20 << 20);
@@ -212,23 +217,25 @@ pub(crate) async fn run(
         metrics: Some(metrics),
         confirm_interval: None,
     };
-    let started = tokio::select! {
-        started = Node::start(settings, tools) => started,
+
+    let result = tokio::select! {
+        result = Node::start(settings, tools) => result,
         () = stop.cancelled() => {
             info!("stopped by a signal during startup");
             return Ok(());
         }
     };
-    let node = started.map_err(|error| Failure::new(&what, error))?;
+    let node = result.map_err(|error| Failure::new(&what, error))?;
+
     let mut running = pin!(node.run(stop.clone()));
-    let ended = tokio::select! {
-        ended = &mut running => ended,
+    let result = tokio::select! {
+        result = &mut running => result,
         () = stop.cancelled() => {
             logging.silence_openraft();
             running.await
         }
     };
-    ended.map_err(|error| match error {
+    result.map_err(|error| match error {
         NodeError::NotClosed { .. } => {
             Failure::new(format!("node {id} did not stop cleanly"), error)
         }

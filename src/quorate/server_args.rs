@@ -1,5 +1,4 @@
-//! The flags of `quorate server`: one for every setting of a node, built from [`KEYS`], which has name, default
-//! and range.
+//! The flags of `quorate server`. There is one for each node setting, generated from [`KEYS`].
 
 use std::path::PathBuf;
 
@@ -10,7 +9,7 @@ const CONFIG: &str = "config";
 const PRINT: &str = "print-config";
 const WITH_PARENT: &str = "exit-with-parent";
 
-/// The headings of the help text, each with the setting in [`KEYS`] that it stands above.
+/// The headings of the help text, each with the name of the first setting in [`KEYS`] that it covers.
 const HEADINGS: [(&str, &str); 6] = [
     ("broker-session-timeout", "Failure detection"),
     ("disk-reserve", "Storage"),
@@ -44,6 +43,7 @@ fn setting(key: &'static Key) -> Arg {
     } else {
         format!(" [{}]", notes.join("; "))
     };
+
     Arg::new(key.name)
         .long(key.name)
         .value_name(key.kind.placeholder())
@@ -56,8 +56,8 @@ impl Args for ServerArgs {
         let mut command = command;
         let mut heading = None;
         for key in &KEYS {
-            let begins = HEADINGS.iter().find(|(first, _)| *first == key.name);
-            heading = begins.map(|(_, heading)| *heading).or(heading);
+            let new_heading = HEADINGS.iter().find(|(first, _)| *first == key.name);
+            heading = new_heading.map(|(_, heading)| *heading).or(heading);
             command = command.arg(setting(key).help_heading(heading));
         }
         command
@@ -95,13 +95,14 @@ impl Args for ServerArgs {
 
 impl FromArgMatches for ServerArgs {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let given = |name: &'static str| Some((name, matches.get_one::<String>(name)?.clone()));
+        let flag_value =
+            |name: &'static str| Some((name, matches.get_one::<String>(name)?.clone()));
         let names = KEYS.iter().map(|key| key.name);
         Ok(Self {
             config: matches.get_one::<PathBuf>(CONFIG).cloned(),
             print_config: matches.get_flag(PRINT),
             exit_with_parent: matches.get_flag(WITH_PARENT),
-            settings: names.filter_map(given).collect(),
+            settings: names.filter_map(flag_value).collect(),
         })
     }
 

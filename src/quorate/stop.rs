@@ -1,4 +1,4 @@
-//! Ctrl-C and SIGTERM. The first signal asks a command to end cleanly, the second ends it at once.
+//! Ctrl-C and SIGTERM for commands. The first signal asks a command to stop cleanly, and the second aborts it.
 
 use std::io;
 use std::time::Duration;
@@ -8,10 +8,10 @@ use tokio::time::sleep;
 
 use crate::failure::Failure;
 
-/// Signals this close together count as one: `timeout` signals its child and then the whole group.
-const ONE_REQUEST: Duration = Duration::from_millis(250);
+/// Signals within this time count as one, because `timeout(1)` signals its child and then the whole process group.
+const DEBOUNCE: Duration = Duration::from_millis(250);
 
-/// Catches the signals that arrive while it lives.
+/// Receives the signals that arrive during its lifetime.
 pub(crate) struct Stop {
     terminated: Signal,
     interrupted: Signal,
@@ -19,10 +19,11 @@ pub(crate) struct Stop {
 
 impl Stop {
     pub(crate) fn new() -> Result<Self, Failure> {
-        let failed = |error: io::Error| Failure::new("cannot install the Ctrl-C handler", error);
+        let to_failure =
+            |error: io::Error| Failure::new("cannot install the Ctrl-C handler", error);
         Ok(Self {
-            terminated: signal(SignalKind::terminate()).map_err(failed)?,
-            interrupted: signal(SignalKind::interrupt()).map_err(failed)?,
+            terminated: signal(SignalKind::terminate()).map_err(to_failure)?,
+            interrupted: signal(SignalKind::interrupt()).map_err(to_failure)?,
         })
     }
 
@@ -35,11 +36,11 @@ impl Stop {
 
     /// Waits for another signal after [`Self::wait`] has returned.
     pub(crate) async fn wait_again(&mut self) {
-        let over = sleep(ONE_REQUEST);
-        tokio::pin!(over);
+        let debounce = sleep(DEBOUNCE);
+        tokio::pin!(debounce);
         loop {
             tokio::select! {
-                () = &mut over => break,
+                () = &mut debounce => break,
                 () = self.wait() => {}
             }
         }

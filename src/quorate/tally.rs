@@ -10,17 +10,17 @@ use crate::global_args::{Global, OutputFormat};
 use crate::output::{self, counted, grouped};
 use crate::produce_args::{AcksArg, ProduceArgs};
 
-/// Records by their outcome.
+/// The number of records with each outcome.
 #[derive(Default)]
 pub(crate) struct Tally {
-    /// Acknowledged; with `acks=0` only sent.
+    /// Records that were acknowledged, or with `acks=0`, sent.
     pub(crate) acknowledged: u64,
     pub(crate) failed: u64,
-    /// The command ended before their outcome was known.
+    /// Records whose outcome was unknown when the command ended.
     pub(crate) undecided: u64,
-    /// Some of these were sent, so they may have been written.
+    /// Whether any undecided record was sent, and so may have been written.
     pub(crate) may_be_written: bool,
-    /// The fewest replicas that had a record, and the fewest that had it on disk, of all acknowledgements.
+    /// The minimum, over all acknowledgments, of the replicas that had the record and of those that had it on disk.
     weakest: Option<(u32, u32)>,
     /// The first failed record, counted from 1, and its error.
     pub(crate) first_error: Option<(u64, ClientError)>,
@@ -31,7 +31,7 @@ impl Tally {
         self.acknowledged + self.failed + self.undecided
     }
 
-    /// Counts the next record; none if the command ended before its outcome was known.
+    /// Counts the next record. `result` is `None` if the command ended before the outcome was known.
     pub(crate) fn count(&mut self, result: Option<Result<Acked, ClientError>>) {
         match result {
             Some(Ok(acked)) => {
@@ -48,39 +48,42 @@ impl Tally {
         }
     }
 
-    /// `10 records acknowledged in 0.10 s (100 records/s), each on 3 replicas, 3 of them synced to disk`.
-    fn in_words(&self, acks: AcksArg, took: Duration) -> String {
-        let seconds = took.as_secs_f64();
+    /// Formats the tally, such as `10 records acknowledged in 0.10 s (100 records/s), each on 3 replicas, …`.
+    fn in_words(&self, acks: AcksArg, elapsed: Duration) -> String {
+        let seconds = elapsed.as_secs_f64();
         let rate = grouped((self.acknowledged as f64 / seconds.max(1e-9)) as u64);
         let mut records = counted(self.sent(), "record", "records");
         if self.acknowledged < self.sent() {
             records = format!("{} of {records}", grouped(self.acknowledged));
         }
+
         if acks == AcksArg::Zero {
             return format!(
                 "{records} sent in {seconds:.2} s ({rate} records/s), none acknowledged, because \
                  --acks 0 does not wait for a response"
             );
         }
-        let promised = match self.weakest {
+
+        let durability = match self.weakest {
             Some((count, fsynced)) if count > 0 => {
                 let replicas = counted(count.into(), "replica", "replicas");
                 format!(", each on {replicas}, {fsynced} of them synced to disk")
             }
             _ => String::new(),
         };
-        format!("{records} acknowledged in {seconds:.2} s ({rate} records/s){promised}")
+        format!("{records} acknowledged in {seconds:.2} s ({rate} records/s){durability}")
     }
 
-    pub(crate) fn report(&self, global: &Global, args: &ProduceArgs, took: Duration) -> Outcome {
+    pub(crate) fn report(&self, global: &Global, args: &ProduceArgs, elapsed: Duration) -> Outcome {
         if global.output == OutputFormat::Text {
-            return output::line(self.in_words(args.acks, took));
+            return output::line(self.in_words(args.acks, elapsed));
         }
+
         let acknowledged = match args.acks {
             AcksArg::Zero => 0,
             _ => self.acknowledged,
         };
-        let seconds = took.as_secs_f64();
+        let seconds = elapsed.as_secs_f64();
         output::json(&json!({
             "topic": args.topic,
             "sent": self.sent(),

@@ -1,4 +1,4 @@
-//! `quorate top`: the cluster on one screen, always up to date. It only reads.
+//! `quorate top`: a live, read-only view of the cluster on one screen.
 
 mod draw;
 mod snapshot;
@@ -21,10 +21,10 @@ use crate::latest::Latest;
 use snapshot::{Snapshot, VIEWS, View};
 use tables::{Table, details, table};
 
-/// Time between two looks at the cluster.
-const AGAIN: Duration = Duration::from_secs(1);
+/// The interval at which a new snapshot of the cluster is fetched.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What the screen shows.
+/// The state of the screen.
 struct Screen {
     view: View,
     /// The column by which the rows are sorted.
@@ -32,10 +32,10 @@ struct Screen {
     selected: usize,
     filter: String,
     is_typing: bool,
-    /// The row that is open, as text.
+    /// The details of the opened row.
     open: Option<String>,
     snapshot: Snapshot,
-    /// Why the figures are old.
+    /// The error of the last refresh, if it failed and the snapshot is stale.
     error: Option<String>,
 }
 
@@ -57,7 +57,7 @@ impl Screen {
         table(&self.snapshot, self.view, self.sorted_by, &self.filter)
     }
 
-    /// Handles a key. Returns the name of a row to open.
+    /// Handles a key press. Returns the name of the row to open, if any.
     fn press(&mut self, key: KeyCode) -> Option<String> {
         if self.is_typing {
             match key {
@@ -74,12 +74,15 @@ impl Screen {
             self.selected = 0;
             return None;
         }
+
         let table = self.table();
         match key {
             KeyCode::Char(digit @ '1'..='4') => {
                 let index = digit as usize - '1' as usize;
                 self.view = VIEWS[index].0;
-                (self.selected, self.sorted_by, self.open) = (0, 0, None);
+                self.selected = 0;
+                self.sorted_by = 0;
+                self.open = None;
             }
             KeyCode::Char('/') => self.is_typing = true,
             KeyCode::Char('s') => {
@@ -97,11 +100,14 @@ impl Screen {
     }
 }
 
-async fn look(client: &Client) -> Result<Snapshot, ClientError> {
-    let nodes = client.describe_state(false);
-    let (topic_call, group_call) = (client.list_topics(), client.list_groups());
-    let (cluster, topics, groups, incidents) =
-        join4(nodes, topic_call, group_call, client.list_incidents()).await;
+async fn fetch_snapshot(client: &Client) -> Result<Snapshot, ClientError> {
+    let (cluster, topics, groups, incidents) = join4(
+        client.describe_state(false),
+        client.list_topics(),
+        client.list_groups(),
+        client.list_incidents(),
+    )
+    .await;
     Ok(Snapshot {
         cluster: cluster?,
         topics: topics?,
@@ -111,12 +117,12 @@ async fn look(client: &Client) -> Result<Snapshot, ClientError> {
     })
 }
 
-/// Reads the keys in a thread of its own, because that blocks. It ends with the process.
+/// Reads key presses on a separate thread, because reading blocks. The thread ends with the process.
 fn keys() -> mpsc::Receiver<KeyCode> {
     let (sender, keys) = mpsc::channel(16);
     std::thread::spawn(move || {
         while let Ok(event) = event::read() {
-            let pressed = match event {
+            let key_code = match event {
                 Event::Key(key) if key.kind != KeyEventKind::Release => {
                     let is_control = key.modifiers.contains(event::KeyModifiers::CONTROL);
                     if is_control && key.code == KeyCode::Char('c') {
@@ -125,11 +131,11 @@ fn keys() -> mpsc::Receiver<KeyCode> {
                         key.code
                     }
                 }
-                // The size has changed.
+                // Send a key without effect, so that the screen is redrawn.
                 Event::Resize(..) => KeyCode::Null,
                 _ => continue,
             };
-            if sender.blocking_send(pressed).is_err() {
+            if sender.blocking_send(key_code).is_err() {
                 return;
             }
         }
@@ -143,34 +149,43 @@ pub(crate) async fn run(global: &Global) -> Outcome {
         return Err(Failure::usage(what, "standard output is not a terminal")
             .hint("use `quorate cluster status` in scripts and pipelines"));
     }
+
     let client = client(global)?;
-    let (looks, mut looked) = mpsc::channel(1);
-    let watching = client.clone();
+    let (snapshot_sender, mut snapshots) = mpsc::channel(1);
+    let poll_client = client.clone();
     tokio::spawn(async move {
-        let mut again = interval(AGAIN);
+        let mut ticker = interval(REFRESH_INTERVAL);
         loop {
-            again.tick().await;
-            if looks.send(look(&watching).await).await.is_err() {
+            ticker.tick().await;
+            if snapshot_sender
+                .send(fetch_snapshot(&poll_client).await)
+                .await
+                .is_err()
+            {
                 return;
             }
         }
     });
+
     let mut terminal = ratatui::try_init().map_err(|error| Failure::new(what, error))?;
     let mut keys = keys();
     let mut screen = Screen::new();
-    let ended = loop {
+    let outcome = loop {
         if let Err(error) = terminal.draw(|frame| draw::draw(frame, &screen)) {
             break Err(Failure::new(what, error));
         }
         tokio::select! {
-            Some(found) = looked.recv() => match found {
-                Ok(snapshot) => (screen.snapshot, screen.error) = (snapshot, None),
+            Some(result) = snapshots.recv() => match result {
+                Ok(snapshot) => {
+                    screen.snapshot = snapshot;
+                    screen.error = None;
+                }
                 Err(error) if error.code().is_some_and(|code| code.is_access_refused()) => {
                     break Err(client_failure(what, &error));
                 }
                 Err(error) => screen.error = Some(error.to_string()),
             },
-            pressed = keys.recv() => match pressed {
+            key = keys.recv() => match key {
                 None | Some(KeyCode::Char('q')) if !screen.is_typing => break Ok(()),
                 None => break Ok(()),
                 Some(key) => {
@@ -181,8 +196,9 @@ pub(crate) async fn run(global: &Global) -> Outcome {
             },
         }
     };
+
     ratatui::restore();
-    ended
+    outcome
 }
 
 #[cfg(test)]

@@ -26,10 +26,14 @@ pub(crate) async fn run(global: &Global, command: TopicCommand) -> Outcome {
         TopicCommand::List => list(global).await,
         TopicCommand::Describe { name, all, .. } => {
             let client = client(global)?;
-            let answer = client.describe_topic(&name).await;
+            let response = client.describe_topic(&name).await;
             let what = format!("cannot describe topic {name}");
-            let topic = answer.map_err(|error| client_failure(what, &error))?;
-            if topic.partitions.iter().any(|part| part.leader.is_none()) {
+            let topic = response.map_err(|error| client_failure(what, &error))?;
+            if topic
+                .partitions
+                .iter()
+                .any(|partition| partition.leader.is_none())
+            {
                 notice_outage(&client).await;
             }
             match global.output {
@@ -41,9 +45,9 @@ pub(crate) async fn run(global: &Global, command: TopicCommand) -> Outcome {
         TopicCommand::AddPartitions {
             name, partitions, ..
         } => {
-            let added = client(global)?.add_partitions(&name, partitions).await;
+            let response = client(global)?.add_partitions(&name, partitions).await;
             let what = format!("no partitions were added to topic {name}");
-            let topic = added.map_err(|error| client_failure(what, &error))?;
+            let topic = response.map_err(|error| client_failure(what, &error))?;
             match global.output {
                 OutputFormat::Json => output::json(&as_json(&topic)),
                 OutputFormat::Text => {
@@ -57,9 +61,9 @@ pub(crate) async fn run(global: &Global, command: TopicCommand) -> Outcome {
             let client = client(global)?;
             let records = records_of(&client, &name).await;
             confirm(&format!("Delete topic {name} with {records}?"), yes)?;
-            let deleted = client.delete_topic(&name).await;
+            let response = client.delete_topic(&name).await;
             let what = format!("topic {name} was not deleted");
-            deleted.map_err(|error| client_failure(what, &error))?;
+            response.map_err(|error| client_failure(what, &error))?;
             match global.output {
                 OutputFormat::Json => output::json(&json!({ "name": name, "deleted": true })),
                 OutputFormat::Text => output::line(format!("deleted topic {name}")),
@@ -72,15 +76,19 @@ async fn create(global: &Global, args: CreateArgs) -> Outcome {
     let name = args.name;
     let replicas = args.replication_factor.unwrap_or(0);
     let config = args.config.into_iter().collect();
-    let created = client(global)?
+    let topic = client(global)?
         .create_topic(&name, args.partitions, replicas, config)
         .await
         .map_err(|error| client_failure(format!("topic {name} was not created"), &error))?;
+
     if global.output == OutputFormat::Json {
-        return output::json(&as_json(&created));
+        return output::json(&as_json(&topic));
     }
-    let count = created.partitions.len() as u64;
-    let replicas = created.partitions.first().map_or(0, |p| p.replicas.len());
+    let count = topic.partitions.len() as u64;
+    let replicas = topic
+        .partitions
+        .first()
+        .map_or(0, |partition| partition.replicas.len());
     output::line(format!(
         "created topic {name}: {}, {}{}",
         output::counted(count, "partition", "partitions"),
@@ -92,29 +100,32 @@ async fn create(global: &Global, args: CreateArgs) -> Outcome {
 async fn delete_records(global: &Global, args: DeleteRecordsArgs) -> Outcome {
     let client = client(global)?;
     let name = &args.name;
-    let which = match args.before {
+    let records = match args.before {
         Some(before) => format!("the records before offset {before}"),
         None if args.partition.is_empty() => records_of(&client, name).await,
         None => "all records in the selected partitions".to_owned(),
     };
-    confirm(&format!("Delete {which} from topic {name}?"), args.yes)?;
+    confirm(&format!("Delete {records} from topic {name}?"), args.yes)?;
+
     let mut numbers = args.partition;
     if numbers.is_empty() {
         let what = format!("cannot describe topic {name}");
-        let answer = client.describe_topic(name).await;
-        let topic = answer.map_err(|error| client_failure(what, &error))?;
+        let response = client.describe_topic(name).await;
+        let topic = response.map_err(|error| client_failure(what, &error))?;
         numbers = (0..).take(topic.partitions.len()).collect();
     }
+
     let mut starts = Vec::with_capacity(numbers.len());
     for number in numbers {
         let before = args.before.map(Offset::new);
-        let deleted = client.delete_records(name, PartitionId::new(number), before);
+        let response = client.delete_records(name, PartitionId::new(number), before);
         let what = format!("no records of {name}-{number} were deleted");
-        let start = deleted
+        let start = response
             .await
             .map_err(|error| client_failure(what, &error))?;
         starts.push((number, start));
     }
+
     if global.output == OutputFormat::Json {
         let row = |(number, start): &(u32, i64)| json!({ "partition": number, "log_start": start });
         return output::json(&starts.iter().map(row).collect::<Vec<Value>>());
@@ -126,10 +137,19 @@ async fn delete_records(global: &Global, args: DeleteRecordsArgs) -> Outcome {
     output::line(output::table(&columns, &starts))
 }
 
+/// A row of `quorate topic list`.
+struct TopicRow {
+    topic: v1::TopicSummary,
+    size: String,
+    records_per_second: String,
+    lag: String,
+}
+
 async fn list(global: &Global) -> Outcome {
     let client = client(global)?;
-    let (answer, latest) = join(client.list_topics(), Latest::read(&client)).await;
-    let topics = answer.map_err(|error| client_failure("cannot list topics", &error))?;
+    let (response, latest) = join(client.list_topics(), Latest::read(&client)).await;
+    let topics = response.map_err(|error| client_failure("cannot list topics", &error))?;
+
     if global.output == OutputFormat::Json {
         let row = |topic: &v1::TopicSummary| {
             json!({
@@ -144,23 +164,21 @@ async fn list(global: &Global) -> Outcome {
         };
         return output::json(&topics.iter().map(row).collect::<Vec<Value>>());
     }
+
     notice_outage(&client).await;
-    let rows = topics.into_iter().map(|topic| {
-        let name = &topic.name;
-        let figures = [
-            output::or_dash(latest.size(name).map(ByteSize)),
-            output::or_dash(latest.writes(name)),
-            output::or_dash(latest.topic_lag(name)),
-        ];
-        (topic, figures)
+    let rows = topics.into_iter().map(|topic| TopicRow {
+        size: output::or_dash(latest.size(&topic.name).map(ByteSize)),
+        records_per_second: output::or_dash(latest.writes(&topic.name)),
+        lag: output::or_dash(latest.topic_lag(&topic.name)),
+        topic,
     });
-    let columns: [Column<(v1::TopicSummary, [String; 3])>; 6] = [
-        Column::name("TOPIC", |row| row.0.name.clone()),
-        Column::number("PARTITIONS", |row| row.0.partitions.to_string()),
-        Column::number("REPLICAS", |row| row.0.replication_factor.to_string()),
-        Column::number("SIZE", |row| row.1[0].clone()),
-        Column::number("RECORDS/S", |row| row.1[1].clone()),
-        Column::number("LAG", |row| row.1[2].clone()),
+    let columns: [Column<TopicRow>; 6] = [
+        Column::name("TOPIC", |row| row.topic.name.clone()),
+        Column::number("PARTITIONS", |row| row.topic.partitions.to_string()),
+        Column::number("REPLICAS", |row| row.topic.replication_factor.to_string()),
+        Column::number("SIZE", |row| row.size.clone()),
+        Column::number("RECORDS/S", |row| row.records_per_second.clone()),
+        Column::number("LAG", |row| row.lag.clone()),
     ];
     output::line(output::table(&columns, &rows.collect::<Vec<_>>()))
 }
@@ -171,6 +189,7 @@ async fn alter(global: &Global, args: AlterArgs) -> Outcome {
     if let Some(factor) = args.replication_factor {
         return crate::reassign::set_factor(global, name, factor, args.options).await;
     }
+
     if args.options.wait || args.options.dry_run {
         return Err(Failure::usage(
             what,
@@ -181,39 +200,42 @@ async fn alter(global: &Global, args: AlterArgs) -> Outcome {
         let failure = Failure::usage(what, "no change was specified");
         return Err(failure.hint("add --config KEY=VALUE, --unset KEY or --replication-factor N"));
     }
-    let altered = client(global)?
+
+    let topic = client(global)?
         .alter_topic(&name, args.config.into_iter().collect(), args.unset)
         .await
         .map_err(|error| client_failure(what, &error))?;
     match global.output {
-        OutputFormat::Json => output::json(&as_json(&altered)),
+        OutputFormat::Json => output::json(&as_json(&topic)),
         OutputFormat::Text => {
             output::line(format!("altered topic {name}"))?;
-            print_settings(&altered, false)
+            print_settings(&topic, false)
         }
     }
 }
 
-/// Prints the settings that were changed, or all in force.
+/// Prints the settings that are set on the topic, or with `all`, every effective setting.
 fn print_settings(topic: &v1::TopicDescription, all: bool) -> Outcome {
-    // A caller without the right gets one setting at most.
+    // A caller without the DescribeConfigs permission receives at most one setting.
     if topic.settings.len() <= 1 {
         return output::line(
             "the settings are hidden, because viewing them requires the --describe-configs \
              permission on the topic",
         );
     }
-    let chosen = topic
+
+    let settings = topic
         .settings
         .iter()
         .filter(|setting| all || setting.is_set);
-    let shown: Vec<v1::TopicSetting> = chosen.cloned().collect();
-    if shown.is_empty() {
+    let settings: Vec<v1::TopicSetting> = settings.cloned().collect();
+    if settings.is_empty() {
         return output::line(
             "all settings have their default values; use `quorate topic describe --all` to show \
              them",
         );
     }
+
     let source = |setting: &v1::TopicSetting| {
         if setting.has_no_effect {
             "topic (has no effect)".to_owned()
@@ -228,34 +250,36 @@ fn print_settings(topic: &v1::TopicDescription, all: bool) -> Outcome {
         Column::words("VALUE", |setting| setting.value.clone()),
         Column::words("SOURCE", source),
     ];
-    output::line(output::table(&columns, &shown))
+    output::line(output::table(&columns, &settings))
 }
 
-/// The time between two times in milliseconds, in two units: `2 h 5 min`.
+/// Formats the time between two timestamps in milliseconds, such as `2 h 5 min`.
 fn between(from: i64, to: i64) -> String {
     let millis = u64::try_from(to.saturating_sub(from)).unwrap_or_default();
     duration(Duration::from_millis(millis))
 }
 
-/// The partitions of a topic, in at most 100 columns.
+/// Formats the partitions of a topic as a table that is at most 100 characters wide.
 fn partition_table(partitions: &[v1::PartitionDescription]) -> String {
     let columns: [Column<v1::PartitionDescription>; 9] = [
-        Column::number("PARTITION", |p| p.partition.to_string()),
-        Column::number("LEADER", |p| output::or_dash(p.leader)),
-        Column::number("EPOCH", |p| p.leader_epoch.to_string()),
-        Column::words("REPLICAS", |p| output::list(&p.replicas)),
-        Column::words("ISR", |p| output::list(&p.isr)),
-        Column::number("HIGH WATERMARK", |p| output::or_dash(p.high_watermark)),
-        Column::number("SIZE", |p| {
-            output::or_dash(p.log.map(|log| ByteSize(log.size)))
+        Column::number("PARTITION", |partition| partition.partition.to_string()),
+        Column::number("LEADER", |partition| output::or_dash(partition.leader)),
+        Column::number("EPOCH", |partition| partition.leader_epoch.to_string()),
+        Column::words("REPLICAS", |partition| output::list(&partition.replicas)),
+        Column::words("ISR", |partition| output::list(&partition.isr)),
+        Column::number("HIGH WATERMARK", |partition| {
+            output::or_dash(partition.high_watermark)
         }),
-        Column::words("OLDEST", |p| {
-            let oldest = p.log.and_then(|log| log.oldest_ms);
-            output::or_dash(oldest.map(|at| between(at, Timestamp::now().millis())))
+        Column::number("SIZE", |partition| {
+            output::or_dash(partition.log.map(|log| ByteSize(log.size)))
         }),
-        Column::words("EXPIRES IN", |p| {
-            let next = p.log.and_then(|log| log.next_expiry_ms);
-            output::or_dash(next.map(|at| between(Timestamp::now().millis(), at)))
+        Column::words("OLDEST", |partition| {
+            let oldest = partition.log.and_then(|log| log.oldest_ms);
+            output::or_dash(oldest.map(|time| between(time, Timestamp::now().millis())))
+        }),
+        Column::words("EXPIRES IN", |partition| {
+            let next = partition.log.and_then(|log| log.next_expiry_ms);
+            output::or_dash(next.map(|time| between(Timestamp::now().millis(), time)))
         }),
     ];
     output::table(&columns, partitions)
@@ -272,17 +296,17 @@ fn as_json(topic: &v1::TopicDescription) -> Value {
     let partitions: Vec<Value> = topic
         .partitions
         .iter()
-        .map(|p| {
+        .map(|partition| {
             json!({
-                "partition": p.partition,
-                "leader": p.leader,
-                "leader_epoch": p.leader_epoch,
-                "partition_epoch": p.partition_epoch,
-                "replicas": p.replicas,
-                "isr": p.isr,
-                "elr": p.elr,
-                "high_watermark": p.high_watermark,
-                "log": p.log.map(|log| json!({
+                "partition": partition.partition,
+                "leader": partition.leader,
+                "leader_epoch": partition.leader_epoch,
+                "partition_epoch": partition.partition_epoch,
+                "replicas": partition.replicas,
+                "isr": partition.isr,
+                "elr": partition.elr,
+                "high_watermark": partition.high_watermark,
+                "log": partition.log.map(|log| json!({
                     "log_start": log.log_start_offset,
                     "size": log.size,
                     "oldest_ms": log.oldest_ms,

@@ -7,7 +7,7 @@ use crate::completion::topics;
 use crate::parse::{config_pair, no_partitions_flag, no_topic_flag};
 use crate::partition_args::MoveOptions;
 
-/// What `--config` of a topic takes, for the help.
+/// Returns the names of the settings that `--config` accepts, for the help text.
 pub(crate) fn topic_settings() -> String {
     let names = TopicSettings::names();
     names.collect::<Vec<_>>().join(", ")

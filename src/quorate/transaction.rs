@@ -17,8 +17,8 @@ use crate::produce_input::{common_headers, record_name, too_large, write_failure
 use crate::record_input::{self, InputError};
 use crate::stop::Stop;
 
-/// The most partitions that a row of the table names.
-const NAMED_PARTITIONS: usize = 3;
+/// The maximum number of partitions that a table row lists by name.
+const MAX_LISTED_PARTITIONS: usize = 3;
 
 /// `quorate transaction`.
 #[derive(Debug, Subcommand)]
@@ -33,91 +33,104 @@ pub enum TransactionCommand {
     },
 }
 
-/// The transactional id, or the producer id if that has expired.
-fn name(open: &OpenTransaction) -> String {
-    match open.transactional_id.as_str() {
-        "" => open.producer_id.to_string(),
+/// Returns the transactional ID, or the producer ID if the transactional ID has expired.
+fn name(transaction: &OpenTransaction) -> String {
+    match transaction.transactional_id.as_str() {
+        "" => transaction.producer_id.to_string(),
         id => id.to_owned(),
     }
 }
 
-fn partitions(open: &OpenTransaction) -> String {
-    let first = open.partitions.iter().take(NAMED_PARTITIONS);
-    let named = output::list(first.map(|part| format!("{}-{}", part.topic, part.partition)));
-    match open.partitions.len().saturating_sub(NAMED_PARTITIONS) {
-        0 => named,
-        more => format!("{named} and {more} more"),
+fn partitions(transaction: &OpenTransaction) -> String {
+    let first = transaction.partitions.iter().take(MAX_LISTED_PARTITIONS);
+    let names =
+        output::list(first.map(|partition| format!("{}-{}", partition.topic, partition.partition)));
+    match transaction
+        .partitions
+        .len()
+        .saturating_sub(MAX_LISTED_PARTITIONS)
+    {
+        0 => names,
+        more => format!("{names} and {more} more"),
     }
 }
 
-fn as_json(open: &OpenTransaction) -> Value {
-    let parts = open.partitions.iter().map(|part| {
-        json!({"topic": part.topic, "partition": part.partition, "first_offset": part.first_offset, "held_back": part.held_back})
+fn as_json(transaction: &OpenTransaction) -> Value {
+    let partitions = transaction.partitions.iter().map(|partition| {
+        json!({"topic": partition.topic, "partition": partition.partition, "first_offset": partition.first_offset, "held_back": partition.held_back})
     });
     json!({
-        "transactional_id": open.transactional_id,
-        "producer_id": open.producer_id,
-        "producer_epoch": open.producer_epoch,
-        "client": open.client,
-        "age_ms": open.age_ms,
-        "timeout_ms": open.timeout_ms,
-        "partitions": parts.collect::<Vec<_>>(),
+        "transactional_id": transaction.transactional_id,
+        "producer_id": transaction.producer_id,
+        "producer_epoch": transaction.producer_epoch,
+        "client": transaction.client,
+        "age_ms": transaction.age_ms,
+        "timeout_ms": transaction.timeout_ms,
+        "partitions": partitions.collect::<Vec<_>>(),
     })
 }
 
 pub(crate) async fn run(global: &Global, command: TransactionCommand) -> Outcome {
     let client = client(global)?;
-    let listed = client.list_transactions().await;
-    let list = listed.map_err(|error| client_failure("cannot list transactions", &error))?;
+    let response = client.list_transactions().await;
+    let list = response.map_err(|error| client_failure("cannot list transactions", &error))?;
     for node in &list.silent_nodes {
         output::notice(format!(
             "node {node} did not respond, so its partitions may have open transactions that are \
              not listed"
         ));
     }
-    let mut all = list.transactions;
+
+    let mut transactions = list.transactions;
     if let TransactionCommand::Abort { id } = &command {
         let what = format!("transaction {id} was not aborted");
-        all.retain(|open| name(open) == *id);
-        let Some(open) = all.last() else {
+        transactions.retain(|transaction| name(transaction) == *id);
+        let Some(transaction) = transactions.last() else {
             return Err(
                 Failure::new(what, "there is no open transaction with this ID")
                     .hint("list the open transactions with `quorate transaction list`"),
             );
         };
         client
-            .abort_transaction(open)
+            .abort_transaction(transaction)
             .await
             .map_err(|error| client_failure(what, &error))?;
         return match global.output {
-            OutputFormat::Json => output::json(&as_json(open)),
+            OutputFormat::Json => output::json(&as_json(transaction)),
             OutputFormat::Text => output::line(format!(
                 "transaction {id} was aborted; it was open in {}",
-                partitions(open)
+                partitions(transaction)
             )),
         };
     }
+
     if global.output == OutputFormat::Json {
-        return output::json(&all.iter().map(as_json).collect::<Vec<_>>());
+        return output::json(&transactions.iter().map(as_json).collect::<Vec<_>>());
     }
-    if all.is_empty() {
+    if transactions.is_empty() {
         return output::line("there are no open transactions");
     }
     let columns: [Column<OpenTransaction>; 6] = [
         Column::name("TRANSACTIONAL ID", name),
-        Column::name("CLIENT", |open| open.client.clone()),
-        Column::number("AGE", |open| {
-            words::duration(Duration::from_millis(open.age_ms))
+        Column::name("CLIENT", |transaction| transaction.client.clone()),
+        Column::number("AGE", |transaction| {
+            words::duration(Duration::from_millis(transaction.age_ms))
         }),
-        Column::number("TIMEOUT", |open| {
-            words::duration(Duration::from_millis(open.timeout_ms.into()))
+        Column::number("TIMEOUT", |transaction| {
+            words::duration(Duration::from_millis(transaction.timeout_ms.into()))
         }),
-        Column::number("HELD BACK", |open| {
-            grouped(open.partitions.iter().map(|part| part.held_back).sum())
+        Column::number("HELD BACK", |transaction| {
+            grouped(
+                transaction
+                    .partitions
+                    .iter()
+                    .map(|partition| partition.held_back)
+                    .sum(),
+            )
         }),
         Column::name("PARTITIONS", partitions),
     ];
-    output::line(output::table(&columns, &all))
+    output::line(output::table(&columns, &transactions))
 }
 
 /// Writes the whole input in one transaction.
@@ -138,14 +151,15 @@ pub(crate) async fn produce(
         .begin()
         .await
         .map_err(|error| client_failure(&what, &error))?;
-    let sent = tokio::select! {
-        sent = send_input(&mut transaction, args, &what) => sent,
+
+    let result = tokio::select! {
+        result = send_input(&mut transaction, args, &what) => result,
         () = stop.wait() => Err(Failure::new(&what, "interrupted")),
     };
-    let count = match sent {
+    let count = match result {
         Ok(count) => count,
         Err(failure) => {
-            // Without an answer, the cluster aborts it at its timeout.
+            // If the abort gets no response, the cluster aborts the transaction when it times out.
             tokio::select! {
                 _ = transaction.abort() => {}
                 () = stop.wait_again() => {}
@@ -153,6 +167,7 @@ pub(crate) async fn produce(
             return Err(failure);
         }
     };
+
     transaction.commit().await.map_err(|error| {
         if !error.is_retriable() {
             return client_failure(&what, &error);
@@ -162,6 +177,7 @@ pub(crate) async fn produce(
              of them",
         )
     })?;
+
     match global.output {
         OutputFormat::Json => {
             output::json(&json!({"topic": args.topic, "transactional_id": id, "committed": count}))
@@ -174,33 +190,37 @@ pub(crate) async fn produce(
     }
 }
 
-/// Returns the number of records.
+/// Sends the whole input within the transaction, and returns the number of records.
 async fn send_input(
     transaction: &mut Transaction<'_>,
     args: &ProduceArgs,
     what: &str,
 ) -> Result<u64, Failure> {
-    let (mut blocks, mut count, headers) = (record_input::read(args)?, 0, common_headers(args));
+    let mut blocks = record_input::read(args)?;
+    let headers = common_headers(args);
+
+    let mut count = 0;
     while let Some(block) = blocks.recv().await {
         for line in block.map_err(|error| Failure::new(what, error))? {
             count += 1;
             let mut input = record_input::decode(args, line).map_err(|error| {
-                let why = match error {
+                let reason = match error {
                     InputError::TooLarge => too_large().to_string(),
                     InputError::Malformed(reason) => reason,
                 };
-                Failure::new(what, format!("{}: {why}", record_name(args, count)))
+                Failure::new(what, format!("{}: {reason}", record_name(args, count)))
             })?;
             input.headers.extend_from_slice(&headers);
-            let sent = transaction
+            let result = transaction
                 .send(
                     &args.topic,
                     input.to_record(args.partition.map(PartitionId::new)),
                 )
                 .await;
-            sent.map_err(|error| write_failure(args, what, &error))?;
+            result.map_err(|error| write_failure(args, what, &error))?;
         }
     }
+
     transaction
         .flush()
         .await

@@ -1,4 +1,4 @@
-//! `quorate user`. The command derives the keys, so no node sees a password (SEC-14).
+//! `quorate user`: manages SCRAM users. The keys are derived in this process, so no node ever sees a password (SEC-14).
 
 use std::fs;
 use std::io::{self, BufRead, IsTerminal};
@@ -22,7 +22,7 @@ use crate::security_args::{PasswordArgs, UserCommand};
 pub(crate) async fn run(global: &Global, command: UserCommand) -> Outcome {
     match command {
         UserCommand::Create { user, is_super } => {
-            let change = |new| Change::CreateUser(v1::UserPassword { is_super, ..new });
+            let change = |user| Change::CreateUser(v1::UserPassword { is_super, ..user });
             set_password(
                 global,
                 &user,
@@ -39,14 +39,14 @@ pub(crate) async fn run(global: &Global, command: UserCommand) -> Outcome {
             set_password(global, &user, Change::SetPassword, "has a new password").await
         }
         UserCommand::Delete { name } => {
-            let done = format!("user {name} was deleted");
-            alter(global, [Change::DeleteUser(name)], false, &done).await
+            let message = format!("user {name} was deleted");
+            alter(global, [Change::DeleteUser(name)], false, &message).await
         }
         UserCommand::List => list(global).await,
     }
 }
 
-/// A user with the keys of both mechanisms.
+/// Derives a user's keys for both SCRAM mechanisms.
 pub(crate) fn with_password(name: &str, password: &str) -> v1::UserPassword {
     let secret = Secret::new(password);
     let keys =
@@ -58,18 +58,19 @@ pub(crate) fn with_password(name: &str, password: &str) -> v1::UserPassword {
     }
 }
 
-/// Reads a line of standard input. A terminal does not show it.
+/// Reads a line from standard input, with echo turned off if it is a terminal.
 fn ask_for_password() -> io::Result<String> {
     let stdin = io::stdin();
-    let before = stdin.is_terminal().then(|| tcgetattr(&stdin)).transpose()?;
-    if let Some(mut hidden) = before.clone() {
+    let original_mode = stdin.is_terminal().then(|| tcgetattr(&stdin)).transpose()?;
+    if let Some(mut silent_mode) = original_mode.clone() {
         output::notice("password:");
-        hidden.local_flags.remove(LocalFlags::ECHO);
-        tcsetattr(&stdin, SetArg::TCSANOW, &hidden)?;
+        silent_mode.local_flags.remove(LocalFlags::ECHO);
+        tcsetattr(&stdin, SetArg::TCSANOW, &silent_mode)?;
     }
+
     let line = stdin.lock().lines().next().transpose();
-    before
-        .map(|shown| tcsetattr(&stdin, SetArg::TCSANOW, &shown))
+    original_mode
+        .map(|mode| tcsetattr(&stdin, SetArg::TCSANOW, &mode))
         .transpose()?;
     Ok(line?.unwrap_or_default())
 }
@@ -88,14 +89,16 @@ fn read_password(file: &Path) -> io::Result<String> {
     }
 }
 
-/// Writes a user's folder. It trusts the CAs that `trusted` has, which is the folder of the command itself.
+/// Writes a user's credentials directory. The trusted CAs are copied from `trusted`, the credentials directory of the
+/// command itself.
 pub(crate) fn write_login(
     folder: &Path,
     trusted: Option<&Path>,
     name: &str,
     password: &str,
 ) -> io::Result<()> {
-    if let Some(authorities) = trusted.and_then(|own| fs::read(own.join(CA_FILE)).ok()) {
+    if let Some(authorities) = trusted.and_then(|directory| fs::read(directory.join(CA_FILE)).ok())
+    {
         write_file(folder, CA_FILE, &authorities)?;
     }
     write_file(
@@ -110,7 +113,7 @@ async fn set_password(
     global: &Global,
     args: &PasswordArgs,
     change: impl FnOnce(v1::UserPassword) -> Change,
-    done: &str,
+    result_text: &str,
 ) -> Outcome {
     let name = &args.name;
     if name.contains(':') {
@@ -119,11 +122,14 @@ async fn set_password(
                 .hint("omit the User: prefix if you included it"),
         );
     }
-    let given = args.password_file.as_deref().map(read_password).transpose();
-    let chosen = given.map_err(|error| Failure::usage("cannot read the password", error))?;
-    let password = chosen
+
+    let supplied_password = args.password_file.as_deref().map(read_password).transpose();
+    let supplied_password =
+        supplied_password.map_err(|error| Failure::usage("cannot read the password", error))?;
+    let password = supplied_password
         .clone()
         .unwrap_or_else(|| draw_password(rand::random()));
+
     let unwritable =
         |folder: &Path, error| Failure::new(format!("cannot write to {}", folder.display()), error);
     if let Some(folder) = &args.folder {
@@ -135,36 +141,41 @@ async fn set_password(
         false,
     )
     .await?;
+
     if let Some(folder) = &args.folder {
-        let written = write_login(folder, global.tls_dir(), name, &password);
-        written.map_err(|error| {
+        let result = write_login(folder, global.tls_dir(), name, &password);
+        result.map_err(|error| {
             unwritable(folder, error).hint(format!(
                 "the password was set but not saved; set a new one with `quorate user password \
                  {name}`"
             ))
         })?;
     }
-    let shown = (args.folder.is_none() && chosen.is_none()).then_some(password);
+
+    let printed_password =
+        (args.folder.is_none() && supplied_password.is_none()).then_some(password);
     if global.output == OutputFormat::Json {
-        return output::json(&json!({ "name": name, "password": shown, "folder": args.folder }));
+        return output::json(
+            &json!({ "name": name, "password": printed_password, "folder": args.folder }),
+        );
     }
-    output::line(match (shown, &args.folder) {
-        (Some(drawn), _) => format!("user {name} {done}\npassword: {drawn}"),
+    output::line(match (printed_password, &args.folder) {
+        (Some(password), _) => format!("user {name} {result_text}\npassword: {password}"),
         (None, Some(folder)) => format!(
-            "user {name} {done}; authenticate with --tls-dir {0}, {0}/client.properties or \
+            "user {name} {result_text}; authenticate with --tls-dir {0}, {0}/client.properties or \
              {0}/librdkafka.conf",
             folder.display()
         ),
-        (None, None) => format!("user {name} {done}"),
+        (None, None) => format!("user {name} {result_text}"),
     })
 }
 
 fn mechanisms(user: &v1::User) -> Vec<&'static str> {
-    let known = user
+    let mechanisms = user
         .mechanisms
         .iter()
         .filter_map(|code| ScramMechanism::from_code(*code).ok());
-    known.map(ScramMechanism::name).collect()
+    mechanisms.map(ScramMechanism::name).collect()
 }
 
 async fn list(global: &Global) -> Outcome {
@@ -173,6 +184,7 @@ async fn list(global: &Global) -> Outcome {
         let row = |user: &v1::User| json!({ "name": user.name, "is_super": user.is_super, "mechanisms": mechanisms(user) });
         return output::json(&users.iter().map(row).collect::<Vec<_>>());
     }
+
     let columns: [Column<v1::User>; 3] = [
         Column::name("USER", |user| user.name.clone()),
         Column::words("PERMISSIONS", |user| {

@@ -5,13 +5,13 @@ use std::time::Duration;
 use quorate_client::Client;
 use tokio::time::interval;
 
-/// Time between two checks.
-const CHECK: Duration = Duration::from_millis(500);
-/// Checks in a row that must find a reason before the first is reported, and the same reason before another
-/// is.
-const CHECKS: u32 = 6;
+/// The time between two checks.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The number of consecutive checks that must find the client waiting before the first notice. A later notice needs
+/// this many checks with the same new reason.
+const CHECKS_BEFORE_NOTICE: u32 = 6;
 
-/// What was seen and reported since the command last made progress.
+/// The checks and notices since the command last made progress.
 #[derive(Default)]
 struct WaitNotices {
     checks: u32,
@@ -22,34 +22,36 @@ struct WaitNotices {
 
 impl WaitNotices {
     /// Takes the client's reason at this check, if any, and returns the line to print, if any.
-    fn next_notice(&mut self, now: Option<String>) -> Option<String> {
-        let Some(why) = now else {
+    fn next_notice(&mut self, reason: Option<String>) -> Option<String> {
+        let Some(reason) = reason else {
             let was_reported = self.reported.is_some();
             *self = Self::default();
             return was_reported.then(|| "continuing".to_owned());
         };
-        // After the first report, another reason starts the count again. Before it does not: the reason may
-        // name a different unreachable node each time.
-        if self.reported.is_some() && self.last.as_ref() != Some(&why) {
+
+        // After the first notice, a different reason restarts the count. Before it, the count continues, because the
+        // reason may name a different unreachable node each time.
+        if self.reported.is_some() && self.last.as_ref() != Some(&reason) {
             self.checks = 0;
         }
         self.checks += 1;
-        self.last = Some(why.clone());
-        if self.checks < CHECKS || self.reported.as_ref() == Some(&why) {
+        self.last = Some(reason.clone());
+        if self.checks < CHECKS_BEFORE_NOTICE || self.reported.as_ref() == Some(&reason) {
             return None;
         }
-        self.reported = Some(why.clone());
-        Some(format!("waiting: {why}"))
+
+        self.reported = Some(reason.clone());
+        Some(format!("waiting: {reason}"))
     }
 }
 
-/// Runs until it is dropped.
+/// Prints the client's reasons for waiting, until the future is dropped.
 pub(crate) async fn report(client: Client, print_notice: impl Fn(&str)) {
-    let mut waiting = WaitNotices::default();
-    let mut again = interval(CHECK);
+    let mut notices = WaitNotices::default();
+    let mut ticker = interval(CHECK_INTERVAL);
     loop {
-        again.tick().await;
-        if let Some(line) = waiting.next_notice(client.wait_reason()) {
+        ticker.tick().await;
+        if let Some(line) = notices.next_notice(client.wait_reason()) {
             print_notice(&line);
         }
     }

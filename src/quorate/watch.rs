@@ -1,4 +1,4 @@
-//! `--watch`: prints the result of a command again and again.
+//! `--watch`: runs a command repeatedly, and redraws its output.
 
 use std::io::{self, Write};
 use std::process::Stdio;
@@ -16,13 +16,13 @@ use crate::partition_args::PartitionCommand;
 use crate::topic_args::TopicCommand;
 use crate::transaction::TransactionCommand;
 
-/// The shortest pause.
-const SHORTEST: Duration = Duration::from_millis(100);
+/// The minimum time between two runs.
+const MIN_INTERVAL: Duration = Duration::from_millis(100);
 /// Moves the cursor to the upper left corner, and clears what is below it.
 const CLEAR: &str = "\x1b[H\x1b[J";
 
-/// Whether the command only looks.
-fn is_reading(command: &Command) -> bool {
+/// Returns whether the command changes nothing and ends by itself.
+fn is_read_only(command: &Command) -> bool {
     match command {
         Command::Topic(action) => {
             matches!(action, TopicCommand::List | TopicCommand::Describe { .. })
@@ -46,37 +46,41 @@ fn is_reading(command: &Command) -> bool {
     }
 }
 
-/// Runs this command line without `--watch` until the user ends it.
+/// Repeatedly runs this command line without `--watch`, until the user interrupts it.
 ///
 /// # Errors
 /// If the command changes something or does not end.
-pub(crate) async fn run(command: &Command, pause: Duration) -> Outcome {
+pub(crate) async fn run(command: &Command, interval: Duration) -> Outcome {
     let what = "cannot watch this command";
-    if !is_reading(command) {
-        let why = "--watch works only with read-only commands, such as list, describe and status";
-        return Err(Failure::usage(what, why));
+    if !is_read_only(command) {
+        let reason =
+            "--watch works only with read-only commands, such as list, describe and status";
+        return Err(Failure::usage(what, reason));
     }
-    let failed = |error: io::Error| Failure::new(what, error);
-    let binary = std::env::current_exe().map_err(failed)?;
+
+    let to_failure = |error: io::Error| Failure::new(what, error);
+    let binary = std::env::current_exe().map_err(to_failure)?;
     let arguments: Vec<_> = std::env::args_os()
         .skip(1)
         .filter(|argument| !argument.to_string_lossy().starts_with("--watch"))
         .collect();
+
     loop {
         let mut process = Process::new(&binary);
         process
             .args(&arguments)
             .stdin(Stdio::null())
             .kill_on_drop(true);
-        let output = process.output().await.map_err(failed)?;
+        let output = process.output().await.map_err(to_failure)?;
+
         let mut stdout = io::stdout().lock();
-        // At once, so that the screen does not flicker.
+        // Write everything at once, so that the screen does not flicker.
         let text = [CLEAR.as_bytes(), &output.stdout, &output.stderr].concat();
         stdout
             .write_all(&text)
             .and_then(|()| stdout.flush())
             .map_err(Failure::stdout)?;
         drop(stdout);
-        sleep(pause.max(SHORTEST)).await;
+        sleep(interval.max(MIN_INTERVAL)).await;
     }
 }

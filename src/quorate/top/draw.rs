@@ -1,4 +1,4 @@
-//! Draws the screen of `quorate top`. Colours show states and the selected row, nothing else.
+//! Draws the screen of `quorate top`. Colors are used only for states and for the selected row.
 
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
@@ -10,10 +10,10 @@ use super::Screen;
 use super::snapshot::{VIEWS, View};
 use crate::output::{cut, longest_name};
 
-/// Findings that are shown; the others are counted.
+/// The maximum number of findings that are shown. The rest are only counted.
 const MAX_FINDINGS: usize = 4;
-/// Blanks between two columns.
-const GAP: u16 = 2;
+/// The number of spaces between two columns.
+const COLUMN_GAP: u16 = 2;
 
 fn state_style(cell: &str) -> Style {
     match cell {
@@ -23,7 +23,7 @@ fn state_style(cell: &str) -> Style {
     }
 }
 
-/// The cluster's problems, or a line that there are none.
+/// Returns the lines at the top: the cluster's problems, or that there are none, and the replica moves.
 fn findings(screen: &Screen) -> Vec<Line<'_>> {
     let findings = &screen.snapshot.cluster.findings;
     let mut lines = Vec::new();
@@ -35,14 +35,15 @@ fn findings(screen: &Screen) -> Vec<Line<'_>> {
             .fg(Color::Red),
         );
     }
+
     for finding in findings.iter().take(MAX_FINDINGS) {
-        let colour = if finding.critical {
+        let color = if finding.critical {
             Color::Red
         } else {
             Color::Yellow
         };
         lines.push(Line::from(vec![
-            Span::from(finding.what.as_str()).fg(colour).bold(),
+            Span::from(finding.what.as_str()).fg(color).bold(),
             Span::from(format!("  {} {}", finding.why, finding.advice)),
         ]));
     }
@@ -52,11 +53,13 @@ fn findings(screen: &Screen) -> Vec<Line<'_>> {
             findings.len() - MAX_FINDINGS
         )));
     }
+
     if screen.snapshot.cluster.brokers.is_empty() && lines.is_empty() {
         lines.push(Line::from("Waiting for a response …"));
     } else if lines.is_empty() {
         lines.push(Line::from("All partitions are available."));
     }
+
     let moves = screen.snapshot.cluster.moves.iter().take(MAX_FINDINGS);
     lines
         .extend(moves.map(|line| Line::from(quorate_types::words::sentence(line)).fg(Color::Cyan)));
@@ -84,20 +87,21 @@ fn list(frame: &mut Frame<'_>, screen: &Screen, area: Rect) {
     let mut table = screen.table();
     let last = table.headings.len() - 1;
     let longest = (0..=last).map(|column| {
-        let each = table.rows.iter();
-        let cells = each.map(|row| row.cells[column].chars().count());
+        let rows = table.rows.iter();
+        let cells = rows.map(|row| row.cells[column].chars().count());
         cells.fold(table.headings[column].len(), usize::max)
     });
     let mut widths: Vec<usize> = longest.collect();
     if matches!(screen.view, View::Topics | View::Groups) {
-        let all = widths.iter().sum::<usize>() + usize::from(GAP) * last;
-        widths[0] = longest_name(widths[0], all, area.width.into());
+        let table_width = widths.iter().sum::<usize>() + usize::from(COLUMN_GAP) * last;
+        widths[0] = longest_name(widths[0], table_width, area.width.into());
         for row in &mut table.rows {
             row.cells[0] = cut(&row.cells[0], widths[0]);
         }
     }
-    let numbered = widths.iter().enumerate();
-    let constraints = numbered.map(|(column, width)| {
+
+    let columns = widths.iter().enumerate();
+    let constraints = columns.map(|(column, width)| {
         if column == last {
             Constraint::Fill(1)
         } else {
@@ -105,6 +109,7 @@ fn list(frame: &mut Frame<'_>, screen: &Screen, area: Rect) {
         }
     });
     let widths: Vec<Constraint> = constraints.collect();
+
     let rows = table.rows.iter().map(|row| {
         let cells = row.cells.iter();
         Row::new(cells.map(|cell| Cell::from(cell.as_str()).style(state_style(cell))))
@@ -117,13 +122,14 @@ fn list(frame: &mut Frame<'_>, screen: &Screen, area: Rect) {
             cell
         }
     });
-    let shown = Table::new(rows, widths)
+
+    let widget = Table::new(rows, widths)
         .header(Row::new(headings).dim())
-        .column_spacing(GAP)
+        .column_spacing(COLUMN_GAP)
         .row_highlight_style(Modifier::REVERSED);
     let selected = screen.selected.min(table.rows.len().saturating_sub(1));
     let mut state = TableState::new().with_selected(Some(selected));
-    frame.render_stateful_widget(shown, area, &mut state);
+    frame.render_stateful_widget(widget, area, &mut state);
 }
 
 pub(super) fn draw(frame: &mut Frame<'_>, screen: &Screen) {
@@ -137,6 +143,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, screen: &Screen) {
         Constraint::Length(1),
     ];
     let [top, _, middle, content, bottom] = Layout::vertical(parts).areas(frame.area());
+
     frame.render_widget(Paragraph::new(findings), top);
     frame.render_widget(tabs(screen), middle);
     match &screen.open {

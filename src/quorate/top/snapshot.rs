@@ -20,7 +20,7 @@ pub(super) const VIEWS: [(View, &str); 4] = [
     (View::Events, "Events"),
 ];
 
-/// The cluster as it was a moment ago.
+/// The state of the cluster at the last refresh.
 #[derive(Debug, Default)]
 pub(super) struct Snapshot {
     pub(super) cluster: v1::DescribeClusterResponse,

@@ -1,4 +1,4 @@
-//! The lists of `quorate top`, and one of their rows in full.
+//! Builds the tables of `quorate top`, and the details of a row.
 
 use std::cmp::Ordering;
 use std::time::Duration;
@@ -104,7 +104,7 @@ fn rows(snapshot: &Snapshot, view: View) -> Vec<Row> {
     }
 }
 
-/// Numbers from the highest, names from the first.
+/// Orders numbers in descending order, and other text alphabetically.
 fn compare(a: &str, b: &str) -> Ordering {
     match (a.parse::<u64>(), b.parse::<u64>()) {
         (Ok(first), Ok(second)) => second.cmp(&first),
@@ -112,7 +112,7 @@ fn compare(a: &str, b: &str) -> Ordering {
     }
 }
 
-/// The rows of a view that contain a text, sorted by a column. Events stay in their order.
+/// Returns the rows of a view that contain `filter`, sorted by a column. Events are never sorted.
 pub(super) fn table(snapshot: &Snapshot, view: View, sorted_by: usize, filter: &str) -> Table {
     let headings: &[&str] = match view {
         View::Nodes => &["NODE", "STATE", "LEADERS", "IN SYNC", "REPLICAS", "DISK"],
@@ -120,13 +120,15 @@ pub(super) fn table(snapshot: &Snapshot, view: View, sorted_by: usize, filter: &
         View::Groups => &["GROUP", "STATE", "MEMBERS", "LAG", "BEHIND"],
         View::Events => &["TIME", "EVENT", "DETAILS"],
     };
-    let wanted = filter.to_lowercase();
+
+    let filter = filter.to_lowercase();
     let mut rows = rows(snapshot, view);
     rows.retain(|row| {
         row.cells
             .iter()
-            .any(|cell| cell.to_lowercase().contains(&wanted))
+            .any(|cell| cell.to_lowercase().contains(&filter))
     });
+
     match (view, sorted_by) {
         (View::Events, _) | (View::Nodes, 0) => {}
         _ => rows.sort_by(|a, b| compare(&a.cells[sorted_by], &b.cells[sorted_by])),
@@ -134,22 +136,21 @@ pub(super) fn table(snapshot: &Snapshot, view: View, sorted_by: usize, filter: &
     Table { headings, rows }
 }
 
-/// Everything about a row, as text.
+/// Returns the details of a row as text.
 pub(super) async fn details(
     client: &Client,
     snapshot: &Snapshot,
     view: View,
     name: &str,
 ) -> String {
-    let failed = |error: quorate_client::ClientError| error.to_string();
     match view {
         View::Nodes => {
             let mut brokers = snapshot.cluster.brokers.iter();
             let broker = brokers.find(|broker| broker.node_id.to_string() == name);
-            broker.map_or_else(String::new, |found| {
-                let [clients, nodes] =
-                    [&found.endpoint, &found.internal_endpoint].map(|at| address(at.as_ref()));
-                let rack = found.rack.as_deref().unwrap_or("none");
+            broker.map_or_else(String::new, |broker| {
+                let [clients, nodes] = [&broker.endpoint, &broker.internal_endpoint]
+                    .map(|endpoint| address(endpoint.as_ref()));
+                let rack = broker.rack.as_deref().unwrap_or("none");
                 format!(
                     "node {name}\n\n\
                      client address    {clients}\n\
@@ -159,24 +160,27 @@ pub(super) async fn details(
             })
         }
         View::Topics => match client.describe_partitions(name, None, false).await {
-            Ok(described) => format!("topic {name}\n\n{}", partition_table(&described.partitions)),
-            Err(error) => failed(error),
+            Ok(description) => format!(
+                "topic {name}\n\n{}",
+                partition_table(&description.partitions)
+            ),
+            Err(error) => error.to_string(),
         },
         View::Groups => match client.describe_group(name).await {
-            Ok(described) => format!(
+            Ok(description) => format!(
                 "group {name}\n\n{}\n\n{}",
-                member_table(&described.members),
-                offset_table(&described.offsets)
+                member_table(&description.members),
+                offset_table(&description.offsets)
             ),
-            Err(error) => failed(error),
+            Err(error) => error.to_string(),
         },
         View::Events => {
             let mut incidents = snapshot.incidents.iter();
             let incident = incidents.find(|incident| incident.first_index.to_string() == name);
-            incident.map_or_else(String::new, |found| {
+            incident.map_or_else(String::new, |incident| {
                 format!(
                     "{}\n\n{}\n\n{} events",
-                    found.what, found.details, found.events
+                    incident.what, incident.details, incident.events
                 )
             })
         }
