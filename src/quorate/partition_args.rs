@@ -70,7 +70,7 @@ pub struct ReassignArgs {
     pub options: MoveOptions,
 }
 
-/// The flags of every command that begins moves.
+/// The flags of every command that starts replica moves.
 #[derive(Debug, Clone, Copy, Args)]
 pub struct MoveOptions {
     /// Wait until the data has moved, and show the progress

@@ -93,7 +93,7 @@ pub enum UserCommand {
     },
 }
 
-/// A user, and where its password comes from and goes to.
+/// A user name, with the options for reading its password and saving its credentials.
 #[derive(Debug, Args)]
 pub struct PasswordArgs {
     /// Name of the user
@@ -131,7 +131,7 @@ pub enum AclCommand {
     },
 }
 
-/// Some ACLs: each operation on each resource that has it.
+/// A set of ACLs: one for each chosen operation on each chosen resource that supports it.
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("operations").required(true).multiple(true)))]
 #[command(group(ArgGroup::new("resources").required(true).multiple(true)))]
@@ -219,7 +219,7 @@ pub enum QuotaCommand {
     List,
 }
 
-/// Those whom a quota limits.
+/// The user or client ID to which a quota applies.
 #[derive(Debug, Args)]
 #[group(required = true)]
 pub struct QuotaEntityArgs {
@@ -296,7 +296,7 @@ pub enum SecurityAction {
     },
 }
 
-/// The options of a mode.
+/// The options that `security on`, `trial` and `off` share.
 #[derive(Debug, Args)]
 pub struct PolicyArgs {
     /// Whether clients must use TLS; choose `optional` if a proxy terminates TLS in front of the
