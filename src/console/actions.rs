@@ -1,4 +1,6 @@
-//! What the forms do. A form carries what its page showed, and is refused if that has changed meanwhile (console U5).
+//! Handles submitted forms.
+//!
+//! A form includes the state that its page displayed, and is refused if that state has changed since (console U5).
 
 mod offsets;
 
@@ -18,27 +20,25 @@ use quorate_types::{ErrorCode, GroupId, PartitionId, ProducerEpoch, ProducerId, 
 
 use crate::address::{PageAddress, segment};
 use crate::console::Console;
-use crate::form::{Form, Refused};
+use crate::form::{Form, FormError};
 use crate::format::{error_sentence, with_code};
 use crate::layout::{Page, Regions, Tab, document, heading};
-use crate::pages::{forms, is_unclean};
-
-pub(crate) use self::offsets::committed;
+use crate::pages::{enables_unclean_election, forms};
 
 const CHANGED: &str =
     "the state has changed since the page was loaded. Review the current values and try again";
 
-/// A number that may be missing.
-fn number(form: &PageAddress, name: &'static str) -> Result<Option<u32>, Refused> {
+/// Parses an optional numeric field.
+fn number(form: &PageAddress, name: &'static str) -> Result<Option<u32>, FormError> {
     let parse = |text: &str| {
         let number = text.trim().parse();
-        number.map_err(|_| Refused::at(name, "enter a whole number"))
+        number.map_err(|_| FormError::at(name, "enter a whole number"))
     };
     form.get(name).map(parse).transpose()
 }
 
-/// The topic of a form, if it is still the same one.
-async fn topic(console: &Console, form: &PageAddress) -> Result<Topic, Refused> {
+/// Looks up the topic that a form names. Fails if the topic was deleted and created again after the page was loaded.
+async fn topic(console: &Console, form: &PageAddress) -> Result<Topic, FormError> {
     let name = form.get("topic").unwrap_or_default();
     let topic = console.caller().topics().find(TopicKey::Name(name)).await?;
     if form.get("id") == Some(&topic.id.to_string()) {
@@ -52,139 +52,147 @@ fn topic_path(name: &str) -> String {
     format!("/topics/{}", segment(name))
 }
 
-async fn create_topic(console: &Console, form: &PageAddress) -> Result<String, Refused> {
-    let new = NewTopic {
+async fn create_topic(console: &Console, form: &PageAddress) -> Result<String, FormError> {
+    let new_topic = NewTopic {
         name: form.get("name").unwrap_or_default().to_owned(),
         partitions: number(form, "partitions")?,
         replication_factor: number(form, "replicas")?,
         ..NewTopic::default()
     };
-    let path = topic_path(&new.name);
-    let created = console.caller().topics().create(new, false).await;
-    created.map_err(|error| Refused {
+    let path = topic_path(&new_topic.name);
+
+    let result = console.caller().topics().create(new_topic, false).await;
+    result.map_err(|error| FormError {
         field: match error.code {
             ErrorCode::InvalidTopic | ErrorCode::TopicAlreadyExists => Some("name"),
             ErrorCode::InvalidPartitions => Some("partitions"),
             ErrorCode::InvalidReplicationFactor => Some("replicas"),
             _ => None,
         },
-        why: error_sentence(error.code, &error.message),
+        reason: error_sentence(error.code, &error.message),
     })?;
     Ok(path)
 }
 
-async fn produce(console: &Console, form: &PageAddress) -> Result<String, Refused> {
+async fn produce(console: &Console, form: &PageAddress) -> Result<String, FormError> {
     let topic = topic(console, form).await?;
+
     let lines = form
         .get("headers")
         .unwrap_or_default()
         .lines()
         .filter(|line| !line.trim().is_empty());
-    let parsed = lines.map(|line| {
+    let headers = lines.map(|line| {
         let (name, value) = line
             .split_once(':')
-            .ok_or(Refused::at("headers", "enter each header as name: value"))?;
+            .ok_or(FormError::at("headers", "enter each header as name: value"))?;
         Ok(RecordHeader {
             key: name.trim().to_owned(),
             value: Some(value.trim().to_owned().into()),
         })
     });
-    let headers = parsed.collect::<Result<Vec<_>, Refused>>()?;
+    let headers = headers.collect::<Result<Vec<_>, FormError>>()?;
+
     let key = form.get("key").map(str::as_bytes);
-    // Browsers end the lines of a form in their own way.
+    // Browsers submit line breaks as CRLF.
     let text = form.get("value").unwrap_or_default().replace("\r\n", "\n");
     let value = form.get("deletes").is_none().then_some(text.as_bytes());
-    let named = number(form, "partition")?.map(PartitionId::new);
-    if let Some(partition) = named {
-        let found = console
-            .caller()
-            .topics()
-            .known_partition(topic.clone(), partition);
-        found.map_err(|error| Refused::from(error).at_field("partition"))?;
+
+    let partition = number(form, "partition")?.map(PartitionId::new);
+    if let Some(partition) = partition {
+        let topics = console.caller().topics();
+        topics
+            .known_partition(topic.clone(), partition)
+            .map_err(|error| FormError::from(error).at_field("partition"))?;
     }
+
     let record = ProducerRecord {
         key,
         value,
         headers: &headers,
-        partition: named,
+        partition,
         timestamp: None,
     };
-    let (client, name) = (console.client()?, topic.name.as_str());
-    let producing = client.produce_record(name, Some(topic.id), &record);
-    let acked = producing.await?;
-    let (path, partition) = (topic_path(name), acked.partition);
-    let offset = acked.base_offset.unwrap_or_default();
+    let client = console.client()?;
+    let name = topic.name.as_str();
+    let ack = client.produce_record(name, Some(topic.id), &record).await?;
+
+    let path = topic_path(name);
+    let partition = ack.partition;
+    let offset = ack.base_offset.unwrap_or_default();
     Ok(format!("{path}/messages?record={partition}-{offset}"))
 }
 
-async fn alter_topic(console: &Console, form: &PageAddress) -> Result<String, Refused> {
+async fn alter_topic(console: &Console, form: &PageAddress) -> Result<String, FormError> {
     let topic = topic(console, form).await?;
     let name = form.get("setting").unwrap_or_default();
     let mut settings = TopicSettings::effective(&topic.config);
-    let now = settings
+    let current_value = settings
         .find(|(setting, ..)| setting.name == name)
         .map(|(_, value, _)| value);
-    if now.unwrap_or_default() != form.get("from").unwrap_or_default() {
+    if current_value.unwrap_or_default() != form.get("from").unwrap_or_default() {
         return Err(CHANGED.into());
     }
+
     let value = form.get("to").unwrap_or_default().to_owned();
-    if is_unclean(name, &value) {
-        check_typed(form, topic.name.as_str())?;
+    if enables_unclean_election(name, &value) {
+        check_confirmation(form, topic.name.as_str())?;
     }
-    let set = BTreeMap::from([(name.to_owned(), value)]);
+
+    let changes = BTreeMap::from([(name.to_owned(), value)]);
     let topics = console.caller().topics();
-    let altered = topics.alter(topic.name.as_str(), set, Vec::new(), false);
-    altered
+    topics
+        .alter(topic.name.as_str(), changes, Vec::new(), false)
         .await
-        .map_err(|error| Refused::from(error).at_field("to"))?;
+        .map_err(|error| FormError::from(error).at_field("to"))?;
     Ok(topic_path(topic.name.as_str()) + "/settings")
 }
 
-async fn add_partitions(console: &Console, form: &PageAddress) -> Result<String, Refused> {
+async fn add_partitions(console: &Console, form: &PageAddress) -> Result<String, FormError> {
     let topic = topic(console, form).await?;
     if number(form, "from")? != Some(topic.partitions) {
         return Err(CHANGED.into());
     }
+
     let count = number(form, "to")?.unwrap_or_default();
     let topics = console.caller().topics();
-    let added = topics.add_partitions(topic.name.as_str(), count, Vec::new(), false);
-    added
+    topics
+        .add_partitions(topic.name.as_str(), count, Vec::new(), false)
         .await
-        .map_err(|error| Refused::from(error).at_field("to"))?;
+        .map_err(|error| FormError::from(error).at_field("to"))?;
     Ok(topic_path(topic.name.as_str()))
 }
 
-/// # Errors
-/// Unless the name was typed.
-fn check_typed(form: &PageAddress, name: &str) -> Result<(), Refused> {
+/// Checks that the user has confirmed a destructive change by typing `name`.
+fn check_confirmation(form: &PageAddress, name: &str) -> Result<(), FormError> {
     if form.get("confirm") == Some(name) {
         Ok(())
     } else {
-        Err(Refused::at("confirm", format!("type {name} to confirm")))
+        Err(FormError::at("confirm", format!("type {name} to confirm")))
     }
 }
 
-async fn delete_topic(console: &Console, form: &PageAddress) -> Result<String, Refused> {
+async fn delete_topic(console: &Console, form: &PageAddress) -> Result<String, FormError> {
     let topic = topic(console, form).await?;
-    check_typed(form, topic.name.as_str())?;
+    check_confirmation(form, topic.name.as_str())?;
     let key = TopicKey::Both(topic.name.as_str(), topic.id);
     console.caller().topics().delete(key).await?;
     Ok("/topics".to_owned())
 }
 
-fn group(form: &PageAddress) -> Result<GroupId, Refused> {
+fn group(form: &PageAddress) -> Result<GroupId, FormError> {
     let id = GroupId::new(form.get("group").unwrap_or_default());
     id.map_err(|error| (&*error.to_string()).into())
 }
 
-async fn delete_group(console: &Console, form: &PageAddress) -> Result<String, Refused> {
+async fn delete_group(console: &Console, form: &PageAddress) -> Result<String, FormError> {
     let id = group(form)?;
-    check_typed(form, id.as_str())?;
+    check_confirmation(form, id.as_str())?;
     console.client()?.delete_group(id.as_str()).await?;
     Ok("/groups".to_owned())
 }
 
-async fn abort_transaction(console: &Console, form: &PageAddress) -> Result<(), Refused> {
+async fn abort_transaction(console: &Console, form: &PageAddress) -> Result<(), FormError> {
     let id = form
         .get("producer")
         .and_then(|text| text.parse().ok())
@@ -193,32 +201,35 @@ async fn abort_transaction(console: &Console, form: &PageAddress) -> Result<(), 
         .get("epoch")
         .and_then(|text| text.parse().ok())
         .map(ProducerEpoch::new);
-    let (producer, at) = id
+    let (producer, epoch) = id
         .zip(epoch)
         .ok_or("the form does not specify a transaction")?;
+
     Ok(console
         .caller()
         .transactions()
-        .abort(TransactionKey::new(producer, at))
+        .abort(TransactionKey::new(producer, epoch))
         .await?)
 }
 
-/// A page that says why something was not done. `why` is a complete sentence.
-pub(crate) fn refusal(console: &Console, why: &str, back: &str) -> Response {
-    let below = html! { (with_code(why)) " " a href=(back) { "Back" } };
+/// Renders a page that explains why a request failed. `reason` must be a complete sentence.
+pub(crate) fn refusal(console: &Console, reason: &str, back: &str) -> Response {
+    let below = html! { (with_code(reason)) " " a href=(back) { "Back" } };
     let body = heading(&html! { "The request failed" }, &below, None);
     let page = Page {
         tab: None,
         ..Page::new("Request failed", Tab::Overview, Regions::default(), body)
     };
+
     let html = document(console, &PageAddress::parse(back), &page);
     (StatusCode::CONFLICT, Html(html.0)).into_response()
 }
 
-/// The address of the page with an action's form.
-fn page_of(action: &str, form: &PageAddress, refused: &Refused) -> String {
+/// Returns the address of the page that contains an action's form.
+fn page_of(action: &str, form: &PageAddress, error: &FormError) -> String {
     let topic = topic_path(form.get("topic").unwrap_or_default());
     let group = format!("/groups/{}", segment(form.get("group").unwrap_or_default()));
+
     match action {
         "create-topic" => "/create-topic".to_owned(),
         "produce" => topic + "/produce",
@@ -232,23 +243,27 @@ fn page_of(action: &str, form: &PageAddress, refused: &Refused) -> String {
         }
         "alter-topic" => {
             let page = PageAddress::parse(&(topic + "/settings"));
-            let changed = page.with("change", form.get("setting"));
-            // Only the preview asks for the topic's name.
-            let to = form.get("to").filter(|_| refused.field == Some("confirm"));
-            PageAddress::parse(&changed).with("to", to)
+            let page = page.with("change", form.get("setting"));
+            // The confirmation field appears only in the preview, which the `to` parameter selects.
+            let to = if error.field == Some("confirm") {
+                form.get("to")
+            } else {
+                None
+            };
+            PageAddress::parse(&page).with("to", to)
         }
         _ => "/topics".to_owned(),
     }
 }
 
-/// `POST /do/ACTION`. A form that is refused comes back as it was sent.
+/// Handles `POST /do/ACTION`. A refused form is shown again with the submitted values.
 pub(crate) async fn act(
     Extension(console): Extension<Console>,
     Path(action): Path<String>,
     body: Bytes,
 ) -> Response {
     let form = PageAddress::parse(&format!("?{}", String::from_utf8_lossy(&body)));
-    let done = match action.as_str() {
+    let result = match action.as_str() {
         "create-topic" => create_topic(&console, &form).await,
         "produce" => produce(&console, &form).await,
         "alter-topic" => alter_topic(&console, &form).await,
@@ -259,22 +274,24 @@ pub(crate) async fn act(
         "delete-group" => delete_group(&console, &form).await,
         "abort-transaction" => match abort_transaction(&console, &form).await {
             Ok(()) => Ok("/".to_owned()),
-            Err(refused) => return refusal(&console, &refused.why, "/"),
+            Err(error) => return refusal(&console, &error.reason, "/"),
         },
         _ => Err("there is no such action".into()),
     };
-    let refused = match done {
+
+    let error = match result {
         Ok(next) => return Redirect::to(&next).into_response(),
-        Err(refused) => refused,
+        Err(error) => error,
     };
-    let address = PageAddress::parse(&page_of(&action, &form, &refused));
-    let why = refused.why.clone();
-    match forms::page(&console, &address, &Form::refused(form, refused)).await {
+
+    let address = PageAddress::parse(&page_of(&action, &form, &error));
+    let reason = error.reason.clone();
+    match forms::page(&console, &address, &Form::refused(form, error)).await {
         Ok(page) => {
             let html = document(&console, &address, &page);
             (StatusCode::CONFLICT, Html(html.0)).into_response()
         }
-        // For instance, the topic is gone.
-        Err(_missing) => refusal(&console, &why, "/topics"),
+        // The form's page no longer exists, for example because the topic was deleted.
+        Err(_not_found) => refusal(&console, &reason, "/topics"),
     }
 }

@@ -1,11 +1,11 @@
-//! The address of a page: all of its state, so that any view can be shared.
+//! Page addresses. The path and query hold all of a page's state, so any view can be shared as a link.
 
 use std::collections::BTreeMap;
 
 use axum::http::Uri;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
-/// What a path segment may contain as it is.
+/// The characters that must be percent-encoded in a path segment.
 const SEGMENT: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'.')
@@ -25,7 +25,7 @@ impl PageAddress {
         Self::parse(uri.path_and_query().map_or("/", |text| text.as_str()))
     }
 
-    /// Parses `/topics?q=a`. Of a repeated parameter, the last one counts.
+    /// Parses an address such as `/topics?q=a`. If a parameter is repeated, its last value is used.
     pub(crate) fn parse(text: &str) -> Self {
         let (path, query) = text.split_once('?').unwrap_or((text, ""));
         Self {
@@ -40,41 +40,42 @@ impl PageAddress {
         &self.path
     }
 
-    /// The decoded parts of the path.
+    /// The percent-decoded segments of the path.
     pub(crate) fn segments(&self) -> Vec<String> {
         let parts = self.path.split('/').filter(|part| !part.is_empty());
         let decode = |part: &str| percent_decode_str(part).decode_utf8_lossy().into_owned();
         parts.map(decode).collect()
     }
 
-    /// A parameter that is not empty.
+    /// The value of a parameter, or `None` if it is missing or empty.
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
         let value = self.query.get(name).map(String::as_str);
         value.filter(|text| !text.is_empty())
     }
 
-    /// The whole address as the value of a parameter.
+    /// The whole address, encoded for use as a parameter value.
     pub(crate) fn encoded(&self) -> String {
         segment(&self.with("", None))
     }
 
-    /// The same address with another parameter; without it, if the value is `None`.
+    /// Returns this address with the parameter `name` set to `value`, or removed if `value` is `None`.
     pub(crate) fn with(&self, name: &str, value: Option<&str>) -> String {
         let mut query = self.query.clone();
         match value {
             Some(text) => query.insert(name.to_owned(), text.to_owned()),
             None => query.remove(name),
         };
-        let mut encoded = form_urlencoded::Serializer::new(String::new());
-        encoded.extend_pairs(query);
-        match encoded.finish() {
+
+        let mut serializer = form_urlencoded::Serializer::new(String::new());
+        serializer.extend_pairs(query);
+        match serializer.finish() {
             query if query.is_empty() => self.path.clone(),
             query => format!("{}?{query}", self.path),
         }
     }
 }
 
-/// A name as a part of a path.
+/// Percent-encodes a name for use as a path segment.
 pub(crate) fn segment(name: &str) -> String {
     utf8_percent_encode(name, SEGMENT).to_string()
 }

@@ -1,5 +1,5 @@
-//! The stylesheet, the script and the icon. Their names contain a hash of their content, so that browsers may keep them
-//! for ever.
+//! The stylesheet, the script and the icon. Their file names contain a hash of their content, so browsers may cache
+//! them indefinitely.
 
 use std::sync::LazyLock;
 
@@ -33,20 +33,20 @@ pub(crate) static ICON: Asset = Asset {
     content: include_str!("assets/icon.svg"),
 };
 
-/// A hash of all assets. A page with another one has to be loaded again.
+/// A hash of all assets. An open page reloads itself when the server reports a different version.
 pub(crate) static VERSION: LazyLock<String> = LazyLock::new(|| {
     let all = [&STYLE, &SCRIPT, &ICON].map(|asset| asset.content).concat();
     format!("{:016x}", xxh3_64(all.as_bytes()))
 });
 
 impl Asset {
-    /// The path at which it is served.
+    /// The path at which the asset is served.
     pub(crate) fn path(&self) -> String {
         format!("/assets/{}.{}", *VERSION, self.extension)
     }
 }
 
-/// Serves the asset with this file name. One of another version is not found, rather than wrong.
+/// Serves an asset by its file name. A request for another version gets a 404 instead of the wrong content.
 pub(crate) fn serve(name: &str) -> Response {
     let mut assets = [&STYLE, &SCRIPT, &ICON].into_iter();
     match assets.find(|asset| asset.path().ends_with(&format!("/{name}"))) {

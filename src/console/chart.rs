@@ -1,111 +1,121 @@
-//! Charts as SVG: a line over time, with the area below it.
+//! Renders time series as SVG line charts.
 
 use std::fmt::Write;
 
 use maud::{Markup, PreEscaped, html};
 
-/// Width of a chart's picture. It is stretched to the space that there is.
+/// The width of a chart in SVG units. The browser stretches it to the available space.
 const WIDTH: f32 = 600.0;
 const HEIGHT: f32 = 100.0;
-/// Points of a line. More samples are summed up.
+/// The maximum number of points in a line. Longer series are downsampled.
 const MAX_POINTS: usize = 120;
 
-/// How to sum samples up.
+/// How adjacent samples are combined into one point.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reduce {
-    /// Their mean.
+    /// The mean of the samples.
     Mean,
-    /// The highest, because single ones matter.
+    /// The maximum of the samples, for series in which single spikes matter.
     Highest,
 }
 
-fn reduce(samples: &[f32], points: usize, how: Reduce) -> Vec<f32> {
+fn reduce(samples: &[f32], points: usize, method: Reduce) -> Vec<f32> {
     let size = samples.len().div_ceil(points).max(1);
     let chunks = samples.chunks(size).map(|chunk| {
-        let known = || chunk.iter().copied().filter(|value| !value.is_nan());
-        match (known().count(), how) {
+        let values = || chunk.iter().copied().filter(|value| !value.is_nan());
+        match (values().count(), method) {
             (0, _) => f32::NAN,
-            (count, Reduce::Mean) => known().sum::<f32>() / count as f32,
-            (_, Reduce::Highest) => known().fold(0.0, f32::max),
+            (count, Reduce::Mean) => values().sum::<f32>() / count as f32,
+            (_, Reduce::Highest) => values().fold(0.0, f32::max),
         }
     });
     chunks.collect()
 }
 
-/// The end of the scale: the next round number above all points, so that people can read it.
+/// Returns the top of the scale: the smallest round number that no point exceeds.
 fn scale(points: &[f32]) -> f32 {
-    let known = points.iter().copied().filter(|value| !value.is_nan());
-    let highest = known.fold(0.0, f32::max);
+    let values = points.iter().copied().filter(|value| !value.is_nan());
+    let highest = values.fold(0.0, f32::max);
     if highest <= 0.0 {
         return 0.0;
     }
+
     let unit = 10_f32.powf(highest.log10().floor());
     let factors = [1.0, 1.5, 2.0, 3.0, 4.0, 5.0, 6.0, 8.0];
-    let steps = factors.into_iter().map(|step| step * unit);
-    let mut above = steps.filter(|step| *step >= highest);
-    above.next().unwrap_or(10.0 * unit)
+    let mut steps = factors.into_iter().map(|factor| factor * unit);
+    steps.find(|step| *step >= highest).unwrap_or(10.0 * unit)
 }
 
-/// The paths of the line and of the area below it. Where samples are missing, there is neither.
+/// Returns the SVG paths of the line and of the area below it. Both have a gap where samples are missing (NaN).
 fn paths(points: &[f32], top: f32, width: f32, height: f32) -> (String, String) {
     let step = width / (points.len().saturating_sub(1)).max(1) as f32;
-    let (mut line, mut area) = (String::new(), String::new());
-    let mut begun = None;
-    for (at, value) in points.iter().enumerate() {
-        let x = (at as f32 * step * 10.0).round() / 10.0;
+    let mut line = String::new();
+    let mut area = String::new();
+    let mut is_drawing = false;
+
+    for (index, value) in points.iter().enumerate() {
         if value.is_nan() {
-            if begun.take().is_some() {
+            if is_drawing {
                 let _ = write!(area, "V{height}Z");
             }
+            is_drawing = false;
             continue;
         }
+
+        let x = (index as f32 * step * 10.0).round() / 10.0;
         let y = if top > 0.0 {
             ((1.0 - value / top) * height * 10.0).round() / 10.0
         } else {
             height
         };
-        // Writing to memory does not fail.
-        let _ = match begun {
-            Some(()) => write!(line, "L{x} {y}").and_then(|()| write!(area, "L{x} {y}")),
-            None => write!(line, "M{x} {y}").and_then(|()| write!(area, "M{x} {height}V{y}")),
-        };
-        begun = Some(());
+        // Writing to a string cannot fail.
+        if is_drawing {
+            let _ = write!(line, "L{x} {y}");
+            let _ = write!(area, "L{x} {y}");
+        } else {
+            let _ = write!(line, "M{x} {y}");
+            let _ = write!(area, "M{x} {height}V{y}");
+        }
+        is_drawing = true;
     }
-    if begun.is_some() {
+
+    if is_drawing {
         let _ = write!(area, "V{height}Z");
     }
     (line, area)
 }
 
-/// What a chart shows, and how.
+/// The axes, labels and markers of a chart.
 pub(crate) struct Axes<'a> {
     pub(crate) reduce: Reduce,
-    /// What the picture shows, for those who cannot see it.
+    /// A description of the chart for screen readers.
     pub(crate) label: &'a str,
-    /// Writes a value with its unit.
+    /// Formats a value with its unit.
     pub(crate) unit: fn(f32) -> String,
-    /// The times of the left and the right end, in ms since 1970.
+    /// The times at the left and right edges, in milliseconds since the Unix epoch.
     pub(crate) from: i64,
     pub(crate) to: i64,
-    /// Times to mark, from 0 at the left to 1 at the right.
+    /// The positions of vertical markers, from 0 at the left edge to 1 at the right.
     pub(crate) marks: &'a [f32],
 }
 
-/// A chart that fills its column, with its scale. The page's script shows the value under the pointer.
+/// Renders a chart that fills its column. The page's script shows the value under the pointer.
 pub(crate) fn chart(samples: &[f32], axes: &Axes<'_>) -> Markup {
     let points = reduce(samples, MAX_POINTS, axes.reduce);
     let top = scale(&points);
     let (line, area) = paths(&points, top, WIDTH, HEIGHT);
-    let value = |point: &f32| {
+
+    let format_point = |point: &f32| {
         if point.is_nan() {
             String::new()
         } else {
             (axes.unit)(*point)
         }
     };
-    let values: Vec<String> = points.iter().map(value).collect();
-    // `20.0 MB` is as exact as a value, but a scale reads better as `20 MB`.
-    let end = (axes.unit)(top).replace(".00 ", " ").replace(".0 ", " ");
+    let values: Vec<String> = points.iter().map(format_point).collect();
+    // The top of the scale is a round number, so show `20 MB` instead of `20.0 MB`.
+    let top_label = (axes.unit)(top).replace(".00 ", " ").replace(".0 ", " ");
+
     html! {
         div.chart {
             svg.ch viewBox="0 -1 600 102" preserveAspectRatio="none" role="img" aria-label=(axes.label)
@@ -115,12 +125,12 @@ pub(crate) fn chart(samples: &[f32], axes: &Axes<'_>) -> Markup {
                 path.ln d=(PreEscaped(line)) {}
                 @for mark in axes.marks { path.mk d={ "M" ((mark * WIDTH).round()) " 0V100" } {} }
             }
-            @if top > 0.0 { span.q { (end) } }
+            @if top > 0.0 { span.q { (top_label) } }
         }
     }
 }
 
-/// A small line for a table.
+/// Renders a sparkline for a table cell.
 pub(crate) fn spark(samples: &[f32], label: &str) -> Markup {
     let points = reduce(samples, 40, Reduce::Mean);
     let (line, _) = paths(&points, scale(&points), 96.0, 18.0);

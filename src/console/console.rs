@@ -13,19 +13,19 @@ use quorate_net::{SharedLimit, SharedPermit, web_address};
 use crate::failover::FailoverWatch;
 use crate::search::Searches;
 
-/// Live streams that a node serves at a time. Other pages load again from time to time.
+/// The maximum number of live streams per node. Pages that get no stream reload periodically instead.
 const MAX_STREAMS: usize = 64;
-/// Requests for pages and actions that are handled at a time.
+/// The maximum number of concurrent requests for pages and actions.
 const MAX_REQUESTS: usize = 64;
-/// Other nodes that a page knows, for the case that its own node dies.
+/// The maximum number of other nodes that a page lists as failover targets.
 const MAX_OTHER_NODES: usize = 16;
 
 /// The settings of the console.
 #[derive(Debug, Clone)]
 pub struct ConsoleConfig {
-    /// What people may do.
+    /// Whether the console allows changes.
     pub mode: ConsoleMode,
-    /// Names of this node, besides the advertised ones, that a browser may use (console U8).
+    /// Host names by which a browser may address this node, in addition to the advertised ones (console U8).
     pub hosts: Vec<String>,
     /// The control socket of the `quorate dev` that runs this node.
     pub dev_socket: Option<PathBuf>,
@@ -40,7 +40,7 @@ struct ConsoleState {
     searches: Searches,
 }
 
-/// What the pages of one caller are made from. Cheap to clone.
+/// The console's shared state, together with the caller on whose behalf it is used. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Console {
     state: Arc<ConsoleState>,
@@ -50,7 +50,7 @@ pub(crate) struct Console {
 impl Console {
     pub(crate) fn new(gateway: Gateway, insight: Insight, config: ConsoleConfig) -> Self {
         Self {
-            // Nothing is served under this name: `for_caller` replaces it.
+            // A placeholder: `for_caller` replaces it before any request is served.
             caller: gateway.caller(Login::anonymous([0; 4].into(), false, false), true),
             state: Arc::new(ConsoleState {
                 failover: FailoverWatch::new(config.dev_socket.clone()),
@@ -80,16 +80,16 @@ impl Console {
         &self.state.config
     }
 
-    /// The sender of the console's requests.
+    /// The sender of the current request.
     pub(crate) fn caller(&self) -> &Caller {
         &self.caller
     }
 
-    /// A client of the cluster, with the caller's rights, for changes that belong to another node. It uses the addresses for nodes: in a container,
-    /// those for clients may not lead to the other nodes.
+    /// Creates a client with the caller's permissions, for changes that another node must handle. It connects to the
+    /// nodes' internal addresses, because their client addresses may be unreachable from inside a container.
     ///
     /// # Errors
-    /// If this node knows no node yet.
+    /// Fails if this node's image does not list any node yet.
     pub(crate) fn client(&self) -> Result<Client, ClientError> {
         let image = self.caller().metadata();
         let nodes = || image.brokers().values();
@@ -99,6 +99,7 @@ impl Console {
             self.caller.login(),
             internal.collect(),
         );
+
         let addresses = nodes().map(|broker| broker.internal.clone()).collect();
         Client::with_credentials(addresses, ClientOptions::default(), credentials)
     }
@@ -121,13 +122,14 @@ impl Console {
         &self.state.failover
     }
 
-    /// The consoles of some other nodes, with TLS if the caller uses it. Those that are up come first.
+    /// The console URLs of other nodes, starting with those that are up. They use TLS if the caller does.
     pub(crate) fn other_nodes(&self) -> Vec<String> {
         let image = self.caller().metadata();
         let me = self.gateway().me();
-        let each = image.brokers().values().filter(|broker| broker.node != me);
-        let mut others: Vec<_> = each.collect();
+        let brokers = image.brokers().values().filter(|broker| broker.node != me);
+        let mut others: Vec<_> = brokers.collect();
         others.sort_by_key(|broker| !self.insight().is_up(&image, broker.node));
+
         let urls = others
             .iter()
             .map(|broker| web_address(&broker.client, self.caller.login().is_encrypted));

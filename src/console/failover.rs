@@ -1,5 +1,7 @@
-//! Where the failover page gets its data from: in `quorate dev`, from the process that runs the nodes, so that any node can
-//! be killed while it is watched; elsewhere, from this node.
+//! The data source of the failover page.
+//!
+//! Under `quorate dev`, the test writes run in the supervisor process, so any node can be killed without interrupting
+//! them. In other clusters, they run on this node.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,156 +21,165 @@ use tokio::net::UnixStream;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-/// The longest time for an action and its answer.
-const ANSWER: Duration = Duration::from_secs(60);
+/// How long to wait for `quorate dev` to perform an action and respond.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The state of a node's process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ProcessState {
-    /// It runs.
+    /// The process is running.
     Running,
-    /// It is frozen by SIGSTOP.
+    /// The process was stopped with SIGSTOP.
     Paused,
     /// There is no process.
     Down,
 }
 
-/// What the failover page shows.
+/// The data that the failover page displays.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct FailoverReport {
-    /// The processes of `quorate dev`. Empty elsewhere, where the console cannot stop nodes.
+    /// The node processes of `quorate dev`. Empty in other clusters, where the console cannot stop nodes.
     pub processes: BTreeMap<NodeId, ProcessState>,
-    /// The last writes that somebody has started, also after their end.
+    /// The results of the most recent test writes, which remain available after the writes have stopped.
     pub writes: Option<ProbeReport>,
 }
 
-/// Sends an action to the `quorate dev` with this control socket. Returns its answer: for most actions an empty text for
-/// success, or the reason why it failed.
+/// Sends an action to the control socket of `quorate dev`, and returns the response. For most actions, the response is
+/// empty on success and contains the reason on failure.
 ///
 /// # Errors
-/// If nothing listens on the socket, or does not answer within a minute.
+/// Fails if nothing listens on the socket, or if there is no response within a minute.
 #[boxed]
 pub async fn send_to_dev(socket: &Path, action: &str) -> io::Result<String> {
     let mut stream = UnixStream::connect(socket).await?;
     stream.write_all(format!("{action}\n").as_bytes()).await?;
-    let mut text = String::new();
-    timeout(ANSWER, stream.read_to_string(&mut text))
+
+    let mut response = String::new();
+    timeout(RESPONSE_TIMEOUT, stream.read_to_string(&mut response))
         .await
         .map_err(io::Error::other)??;
-    Ok(text)
+    Ok(response)
 }
 
-/// The writes of this node, and the last incident that they know.
+/// The test writes that run on this node, outside `quorate dev`.
 #[derive(Default)]
-struct OwnWrites {
+struct LocalWrites {
     probe: Option<WriteProbe>,
-    noted: RaftIndex,
+    /// The newest incident that has been reported to the probe.
+    last_incident: RaftIndex,
+    /// The principal that started the writes.
     writer: Option<Principal>,
 }
 
-/// Starts and stops the writes, and tells what they show.
+/// Starts and stops the test writes, and reports their results.
 pub(crate) struct FailoverWatch {
-    dev: Option<PathBuf>,
-    own: Mutex<OwnWrites>,
+    dev_socket: Option<PathBuf>,
+    local: Mutex<LocalWrites>,
 }
 
 impl FailoverWatch {
-    pub(crate) fn new(dev: Option<PathBuf>) -> Self {
+    pub(crate) fn new(dev_socket: Option<PathBuf>) -> Self {
         Self {
-            dev,
-            own: Mutex::default(),
+            dev_socket,
+            local: Mutex::default(),
         }
     }
 
     /// Whether the console can stop and start nodes.
     pub(crate) fn controls_nodes(&self) -> bool {
-        self.dev.is_some()
+        self.dev_socket.is_some()
     }
 
     /// Sends an action to `quorate dev`.
     ///
     /// # Errors
-    /// Why it was not carried out.
+    /// Returns the reason why the action was not performed.
     pub(crate) async fn control(&self, action: &str) -> Result<(), String> {
-        let Some(socket) = &self.dev else {
+        let Some(socket) = &self.dev_socket else {
             return Err("this action is available only in the console of `quorate dev`".to_owned());
         };
         match send_to_dev(socket, action).await {
-            Ok(answer) if answer.is_empty() => Ok(()),
-            Ok(why) => Err(why),
+            Ok(response) if response.is_empty() => Ok(()),
+            Ok(reason) => Err(reason),
             Err(error) => Err(format!("`quorate dev` is not responding: {error}")),
         }
     }
 
-    /// Starts to write to a topic.
+    /// Starts the test writes to `topic`. `client` is used only outside `quorate dev`.
     ///
     /// # Errors
-    /// Why that is not possible.
+    /// Returns the reason why the writes could not be started.
     pub(crate) async fn start_writing(
         &self,
-        (caller, client): (&Caller, Result<Client, ClientError>),
+        caller: &Caller,
+        client: Result<Client, ClientError>,
         insight: &Insight,
         topic: &str,
     ) -> Result<(), String> {
-        if self.dev.is_some() {
+        if self.dev_socket.is_some() {
             return self.control(&format!("write {topic}")).await;
         }
-        let writer = client.map_err(|error| error.to_string())?;
-        let probe = WriteProbe::start(&writer, topic).await;
-        let mut own = self.own.lock().await;
-        own.probe = Some(probe.map_err(|error| error.to_string())?);
-        own.writer = Some(caller.login().principal.clone());
-        own.noted = insight.incidents().lock().newest();
+
+        let client = client.map_err(|error| error.to_string())?;
+        let probe = WriteProbe::start(&client, topic).await;
+
+        let mut local = self.local.lock().await;
+        local.probe = Some(probe.map_err(|error| error.to_string())?);
+        local.writer = Some(caller.login().principal.clone());
+        local.last_incident = insight.incidents().lock().newest();
         Ok(())
     }
 
-    /// Whether a caller has started this node's writes.
+    /// Whether `caller` started the test writes on this node.
     pub(crate) async fn is_written_by(&self, caller: &Caller) -> bool {
-        self.own.lock().await.writer.as_ref() == Some(&caller.login().principal)
+        self.local.lock().await.writer.as_ref() == Some(&caller.login().principal)
     }
 
-    /// Ends the writes. Their result stays until the next start.
+    /// Stops the test writes. Their results remain available until the next start.
     ///
     /// # Errors
-    /// Why `quorate dev` did not end them.
+    /// Returns the reason why `quorate dev` did not stop them.
     pub(crate) async fn stop_writing(&self) -> Result<(), String> {
-        if self.dev.is_some() {
+        if self.dev_socket.is_some() {
             return self.control("stop-writing").await;
         }
-        if let Some(probe) = &self.own.lock().await.probe {
+        if let Some(probe) = &self.local.lock().await.probe {
             probe.stop();
         }
         Ok(())
     }
 
-    /// What the page shows. Empty if `quorate dev` does not answer.
+    /// Returns the data for the page, which is empty if `quorate dev` does not respond.
     pub(crate) async fn report(&self, insight: &Insight) -> FailoverReport {
-        if let Some(socket) = &self.dev {
-            let told = send_to_dev(socket, "watch").await.unwrap_or_default();
-            return serde_json::from_str(&told).unwrap_or_default();
+        if let Some(socket) = &self.dev_socket {
+            let response = send_to_dev(socket, "watch").await.unwrap_or_default();
+            return serde_json::from_str(&response).unwrap_or_default();
         }
-        let mut own = self.own.lock().await;
-        let noted = own.noted;
-        let Some(probe) = &own.probe else {
+
+        let mut local = self.local.lock().await;
+        let last_incident = local.last_incident;
+        let Some(probe) = &local.probe else {
             return FailoverReport::default();
         };
+
+        // Tell the probe about the nodes that have left the cluster since the previous report.
         let newest = {
             let incidents = insight.incidents().lock();
             let oldest_first = incidents.newest_first().rev();
-            for incident in oldest_first.filter(|incident| incident.first > noted) {
+            for incident in oldest_first.filter(|incident| incident.first > last_incident) {
                 if let (IncidentKind::Left, Subject::Node(node)) =
                     (incident.kind, &incident.subject)
                 {
-                    let noticed =
-                        u64::try_from(incident.began.millis()).unwrap_or_default() * 1_000;
-                    probe.add_noticed_fault(noticed, *node, Fault::Down);
+                    let micros = u64::try_from(incident.began.millis()).unwrap_or_default() * 1_000;
+                    probe.add_noticed_fault(micros, *node, Fault::Down);
                 }
             }
             incidents.newest()
         };
+
         let writes = Some(probe.report());
-        own.noted = newest;
+        local.last_incident = newest;
         FailoverReport {
             writes,
             ..FailoverReport::default()

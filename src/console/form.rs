@@ -1,4 +1,4 @@
-//! What was typed into a form, and why it was refused. The form then comes back with both.
+//! The values of a form and its validation error, with which a refused form is displayed again.
 
 use maud::{Markup, html};
 use quorate_client::ClientError;
@@ -8,24 +8,24 @@ use quorate_types::words::sentence;
 use crate::address::PageAddress;
 use crate::format::{error_sentence, with_code};
 
-/// Why a change was not carried out.
+/// The reason why a form was refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Refused {
-    /// The field that is wrong; `None` if the reason lies elsewhere.
+pub(crate) struct FormError {
+    /// The invalid field, or `None` if the error concerns the form as a whole.
     pub(crate) field: Option<&'static str>,
     /// A complete sentence.
-    pub(crate) why: String,
+    pub(crate) reason: String,
 }
 
-impl Refused {
-    pub(crate) fn at(field: &'static str, why: impl Into<String>) -> Self {
+impl FormError {
+    pub(crate) fn at(field: &'static str, reason: impl Into<String>) -> Self {
         Self {
             field: Some(field),
-            why: sentence(&why.into()),
+            reason: sentence(&reason.into()),
         }
     }
 
-    /// The same refusal, shown at a field.
+    /// Attaches the error to a field.
     pub(crate) fn at_field(self, field: &'static str) -> Self {
         Self {
             field: Some(field),
@@ -34,89 +34,93 @@ impl Refused {
     }
 }
 
-impl From<RequestError> for Refused {
+impl From<RequestError> for FormError {
     fn from(error: RequestError) -> Self {
         Self {
             field: None,
-            why: error_sentence(error.code, &error.message),
+            reason: error_sentence(error.code, &error.message),
         }
     }
 }
 
-impl From<ClientError> for Refused {
+impl From<ClientError> for FormError {
     fn from(error: ClientError) -> Self {
-        let why = match error {
+        let reason = match error {
             ClientError::Refused(refusal) => error_sentence(refusal.code, &refusal.message),
             other => sentence(&other.to_string()),
         };
-        Self { field: None, why }
-    }
-}
-
-impl From<&str> for Refused {
-    fn from(why: &str) -> Self {
         Self {
             field: None,
-            why: sentence(why),
+            reason,
         }
     }
 }
 
-/// A form on a page, new or refused.
+impl From<&str> for FormError {
+    fn from(reason: &str) -> Self {
+        Self {
+            field: None,
+            reason: sentence(reason),
+        }
+    }
+}
+
+/// The state of a form on a page: either new, or submitted and refused.
 pub(crate) struct Form {
-    typed: PageAddress,
-    pub(crate) refused: Option<Refused>,
+    values: PageAddress,
+    error: Option<FormError>,
 }
 
 impl Form {
-    /// A form whose fields may have values in the page's address.
+    /// Creates a new form, whose initial values come from the query of the page's address.
     pub(crate) fn new(address: &PageAddress) -> Self {
         Self {
-            typed: address.clone(),
-            refused: None,
+            values: address.clone(),
+            error: None,
         }
     }
 
-    /// A form that was sent with these values, and refused.
-    pub(crate) fn refused(typed: PageAddress, refused: Refused) -> Self {
+    /// Creates a form that was submitted with `values` and refused.
+    pub(crate) fn refused(values: PageAddress, error: FormError) -> Self {
         Self {
-            typed,
-            refused: Some(refused),
+            values,
+            error: Some(error),
         }
     }
 
-    /// What a field holds.
+    /// The value of a field, or `None` if it is empty.
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
-        self.typed.get(name)
+        self.values.get(name)
     }
 
-    /// What to show in a field. A refused form keeps its empty fields, too.
+    /// The value to display in a field. A field that was submitted empty stays empty instead of showing `default`.
     pub(crate) fn value<'a>(&'a self, name: &str, default: &'a str) -> &'a str {
-        let initial = if self.refused.is_some() { "" } else { default };
+        let initial = if self.error.is_some() { "" } else { default };
         self.get(name).unwrap_or(initial)
     }
 
-    pub(crate) fn typed(&self) -> &PageAddress {
-        &self.typed
+    pub(crate) fn values(&self) -> &PageAddress {
+        &self.values
     }
 
-    /// A field with its label, and with what is wrong with it.
+    /// Renders a field with its label and its error, if any.
     pub(crate) fn field(&self, name: &str, label: &str, input: &Markup) -> Markup {
-        let problem = self.refused.as_ref();
-        let here = problem.filter(|refused| refused.field == Some(name));
+        let error = self
+            .error
+            .as_ref()
+            .filter(|error| error.field == Some(name));
         html! {
             label {
                 (label) (input)
-                @if let Some(refused) = here { span.bad role="alert" { (with_code(&refused.why)) } }
+                @if let Some(error) = error { span.bad role="alert" { (with_code(&error.reason)) } }
             }
         }
     }
 
-    /// The message about the form as a whole, if there is one.
+    /// Renders the error that concerns the form as a whole, if any.
     pub(crate) fn problem(&self) -> Markup {
-        let problem = self.refused.as_ref();
-        let whole = problem.filter(|refused| refused.field.is_none());
-        html! { @if let Some(refused) = whole { p.bad role="alert" { (with_code(&refused.why)) } } }
+        let error = self.error.as_ref().filter(|error| error.field.is_none());
+        html! { @if let Some(error) = error { p.bad role="alert" { (with_code(&error.reason)) } } }
     }
 }
 
@@ -129,24 +133,24 @@ mod tests {
         let code = quorate_types::ErrorCode::TopicAuthorizationFailed;
         let denial = RequestError::new(code, "alice may not write to topic orders");
         let form = Form::refused(PageAddress::default(), denial.into());
-        let shown = form.problem().into_string();
+        let html = form.problem().into_string();
         assert!(
-            shown.contains("alice may not write to topic orders."),
-            "{shown}"
+            html.contains("alice may not write to topic orders."),
+            "{html}"
         );
     }
 
     #[test]
     fn a_refused_form_keeps_what_was_typed() {
-        let typed = PageAddress::parse("?name=a+b&partitions=");
-        let refused = Refused::at("name", "no spaces");
-        let form = Form::refused(typed, refused);
+        let values = PageAddress::parse("?name=a+b&partitions=");
+        let error = FormError::at("name", "no spaces");
+        let form = Form::refused(values, error);
         assert_eq!(
             (form.value("name", ""), form.value("partitions", "6")),
             ("a b", "")
         );
-        let shown = form.field("name", "Name", &html! {}).into_string();
-        assert!(shown.contains("No spaces."), "{shown}");
+        let html = form.field("name", "Name", &html! {}).into_string();
+        assert!(html.contains("No spaces."), "{html}");
         let other = form.field("partitions", "Partitions", &html! {});
         assert!(!other.into_string().contains("No spaces"));
         assert!(form.problem().into_string().is_empty());

@@ -1,4 +1,4 @@
-//! Numbers, sizes and times for people.
+//! Formats messages, numbers, sizes and times for display.
 
 use std::time::Duration;
 
@@ -7,12 +7,13 @@ use maud::{Markup, html};
 use quorate_types::words::{duration, grouped, sentence};
 use quorate_types::{ByteSize, ErrorCode, Timestamp};
 
-/// The message of an error as a sentence. A denial begins with the user's name, which must not be capitalized.
+/// Formats an error message as a sentence. An authorization error starts with a user name, so it is not capitalized.
 pub(crate) fn error_sentence(code: ErrorCode, message: &str) -> String {
     use ErrorCode::{
         ClusterAuthorizationFailed, GroupAuthorizationFailed, TopicAuthorizationFailed,
         TransactionalIdAuthorizationFailed,
     };
+
     match code {
         ClusterAuthorizationFailed
         | GroupAuthorizationFailed
@@ -35,12 +36,12 @@ pub(crate) fn with_code(text: &str) -> Markup {
     }
 }
 
-/// Bytes with three digits: `248 GB`, `5.91 TB`.
+/// Formats a byte count with three significant digits, such as `248 GB` or `5.91 TB`.
 pub(crate) fn size(bytes: u64) -> String {
     ByteSize(bytes).to_string()
 }
 
-/// A number with three digits: `2.88 M`.
+/// Formats a number, abbreviating it to three significant digits from 10,000 on, such as `2.88 M`.
 pub(crate) fn short_number(number: u64) -> String {
     match number {
         0..10_000 => grouped(number),
@@ -48,16 +49,16 @@ pub(crate) fn short_number(number: u64) -> String {
     }
 }
 
-/// The last sample of a history, rounded up; NaN is unknown.
-pub(crate) fn known(sample: f32, shown: impl Fn(u64) -> String) -> String {
+/// Rounds a sample up and formats it with `format`. A missing sample (NaN) is shown as a dash.
+pub(crate) fn format_sample(sample: f32, format: impl Fn(u64) -> String) -> String {
     if sample.is_nan() {
         "–".to_owned()
     } else {
-        shown(sample.ceil() as u64)
+        format(sample.ceil() as u64)
     }
 }
 
-/// How long ago something was.
+/// Formats the time that has passed since `time`.
 pub(crate) fn since(time: Timestamp) -> String {
     let millis = Timestamp::now().millis().saturating_sub(time.millis());
     duration(Duration::from_millis(
@@ -65,15 +66,16 @@ pub(crate) fn since(time: Timestamp) -> String {
     ))
 }
 
-/// A time. The page's script shows it in the time zone of the browser; without it, it is in UTC.
-pub(crate) fn time(at: Timestamp) -> Markup {
-    let Some(time) = DateTime::<Utc>::from_timestamp_millis(at.millis()) else {
-        return html! { (at.millis()) " ms" };
+/// Renders a timestamp in UTC. The page's script converts it to the browser's time zone.
+pub(crate) fn time(timestamp: Timestamp) -> Markup {
+    let Some(time) = DateTime::<Utc>::from_timestamp_millis(timestamp.millis()) else {
+        return html! { (timestamp.millis()) " ms" };
     };
+
     let exact = time.to_rfc3339_opts(SecondsFormat::Millis, true);
     let is_today = time.date_naive() == Utc::now().date_naive();
-    let shown = time.format(if is_today { "%H:%M:%S" } else { "%-d %b %H:%M" });
-    html! { time datetime=(exact) title=(exact) { (shown) } }
+    let text = time.format(if is_today { "%H:%M:%S" } else { "%-d %b %H:%M" });
+    html! { time datetime=(exact) title=(exact) { (text) } }
 }
 
 #[cfg(test)]
@@ -90,18 +92,18 @@ mod tests {
 
     #[test]
     fn text_between_backticks_is_code() {
-        let shown = with_code("Run `quorate <b>` now.").into_string();
-        assert_eq!(shown, "Run <code>quorate &lt;b&gt;</code> now.");
+        let html = with_code("Run `quorate <b>` now.").into_string();
+        assert_eq!(html, "Run <code>quorate &lt;b&gt;</code> now.");
         assert_eq!(with_code("group a`b").into_string(), "group a`b");
     }
 
     #[test]
     fn an_old_time_shows_its_day() {
-        let shown = time(Timestamp::from_millis(1_769_860_800_123)).into_string();
+        let html = time(Timestamp::from_millis(1_769_860_800_123)).into_string();
         assert!(
-            shown.contains("datetime=\"2026-01-31T12:00:00.123Z\""),
-            "{shown}"
+            html.contains("datetime=\"2026-01-31T12:00:00.123Z\""),
+            "{html}"
         );
-        assert!(shown.contains(">31 Jan 12:00<"), "{shown}");
+        assert!(html.contains(">31 Jan 12:00<"), "{html}");
     }
 }

@@ -1,4 +1,7 @@
-//! Keeps other web sites out (console U8), lets only callers in that may describe the cluster (SEC-16), and tells browsers what pages may do.
+//! The middleware in front of every console route.
+//!
+//! It rejects requests that originate from other websites (console U8), admits only callers with Describe permission
+//! on the cluster (SEC-16), and adds the security headers to every response.
 
 use std::net::IpAddr;
 
@@ -8,7 +11,7 @@ use axum::http::header::{
     CACHE_CONTROL, CONTENT_SECURITY_POLICY, HOST, ORIGIN, REFERRER_POLICY,
     STRICT_TRANSPORT_SECURITY, X_CONTENT_TYPE_OPTIONS,
 };
-use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
+use axum::http::{HeaderValue, Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Redirect, Response};
 
@@ -19,13 +22,13 @@ use quorate_net::Peer;
 
 use crate::console::Console;
 use crate::format::error_sentence;
-use crate::login::{LOGIN_PAGE, identify, login_page, refuse_program};
+use crate::login::{LOGIN_PAGE, error_response, identify, login_page};
 use crate::quotas::within_quota;
 
-/// One week. Browsers apply it to every port of the host, so a mistake should not last long.
+/// The HSTS lifetime of one week. Browsers apply HSTS to every port of the host, so a mistake should expire soon.
 const HSTS: &str = "max-age=604800";
 
-/// The host without its port, in lower case: `[::1]:7070` is `::1`.
+/// Returns the host in lowercase and without its port. For example, `[::1]:7070` becomes `::1`.
 fn host_name(host: &str) -> String {
     let name = match host.strip_prefix('[') {
         Some(rest) => rest.split(']').next().unwrap_or_default(),
@@ -34,7 +37,7 @@ fn host_name(host: &str) -> String {
     name.trim_end_matches('.').to_ascii_lowercase()
 }
 
-/// The host that a request names, with its port.
+/// The host and port to which a request is addressed.
 fn requested_host(request: &Request) -> String {
     let header = || Some(request.headers().get(HOST)?.to_str().ok()?.to_owned());
     let authority = request.uri().authority().map(ToString::to_string);
@@ -51,33 +54,33 @@ fn requires_tls(console: &Console) -> bool {
     mode == Mode::On && !security.policy.is_tls_optional
 }
 
-/// Whether a browser may use this name. Any name could point here for a while (DNS rebinding), and the pages of its
-/// owner could then read and change everything.
-fn allows(console: &Console, host: &str) -> bool {
+/// Whether a browser may address the console as `host`. An attacker can point their own domain at this node (DNS
+/// rebinding), and their pages could then read and change everything.
+fn is_allowed_host(console: &Console, host: &str) -> bool {
     let name = host_name(host);
-    let is = |known: &str| host_name(known) == name;
+    let matches_name = |other: &str| host_name(other) == name;
     let image = console.caller().metadata();
     is_localhost(&name)
         || name.parse::<IpAddr>().is_ok()
-        || console.config().hosts.iter().any(|known| is(known))
+        || console
+            .config()
+            .hosts
+            .iter()
+            .any(|other| matches_name(other))
         || image
             .brokers()
             .values()
-            .any(|broker| is(&broker.client.host))
+            .any(|broker| matches_name(&broker.client.host))
 }
 
-/// Checks where a request comes from. Returns the host that it names.
+/// Checks a request's host and origin, and that it changes nothing in a read-only console. Returns the host.
 fn check(
     console: &Console,
     peer: &Peer,
     request: &Request,
 ) -> Result<String, (StatusCode, String)> {
-    let text = |headers: &HeaderMap, name| {
-        let value = headers.get(name)?.to_str().ok()?;
-        Some(value.to_owned())
-    };
     let host = requested_host(request);
-    if !allows(console, &host) {
+    if !is_allowed_host(console, &host) {
         let name = host_name(&host);
         return Err((
             StatusCode::MISDIRECTED_REQUEST,
@@ -87,32 +90,39 @@ fn check(
             ),
         ));
     }
+
     if matches!(*request.method(), Method::GET | Method::HEAD) {
         return Ok(host);
     }
-    let origin = text(request.headers(), ORIGIN).unwrap_or_default();
+
+    let origin = request.headers().get(ORIGIN);
+    let origin = origin
+        .and_then(|value| value.to_str().ok())
+        .unwrap_or_default();
     if origin.split_once("://").map(|(_, from)| from) != Some(host.as_str()) {
         Logins::new(console.gateway(), peer)
             .refuse(None, "a console form was submitted from another site");
-        let why = "The console accepts changes only from its own pages. Programs must use the gRPC or Kafka API.\n";
-        return Err((StatusCode::FORBIDDEN, why.to_owned()));
+        let message = "The console accepts changes only from its own pages. Programs must use the gRPC or Kafka API.\n";
+        return Err((StatusCode::FORBIDDEN, message.to_owned()));
     }
-    // A login and the end of a search change nothing.
-    let changes = !request.uri().path().starts_with("/search/") && !is_for_everybody(request);
-    if console.config().mode == ConsoleMode::ReadOnly && changes {
-        let why = "The console is read-only. To allow changes, start the node with --console on.\n";
-        return Err((StatusCode::FORBIDDEN, why.to_owned()));
+
+    // Logging in or out and stopping a search are allowed even in a read-only console.
+    let is_change = !request.uri().path().starts_with("/search/") && !is_public_route(request);
+    if console.config().mode == ConsoleMode::ReadOnly && is_change {
+        let message =
+            "The console is read-only. To allow changes, start the node with --console on.\n";
+        return Err((StatusCode::FORBIDDEN, message.to_owned()));
     }
     Ok(host)
 }
 
-/// Whether a request needs no right.
-fn is_for_everybody(request: &Request) -> bool {
+/// Whether a request needs no permission.
+fn is_public_route(request: &Request) -> bool {
     let path = request.uri().path();
     [LOGIN_PAGE, "/logout"].contains(&path) || path.starts_with("/assets/")
 }
 
-/// The console of the request's sender, or the answer if that may not have what it asks for.
+/// Authenticates and authorizes a request. Returns the console for its sender, or the response that rejects it.
 async fn admit(
     console: &Console,
     peer: &Peer,
@@ -122,60 +132,67 @@ async fn admit(
     let target = request
         .uri()
         .path_and_query()
-        .map_or("/", |it| it.as_str())
+        .map_or("/", |target| target.as_str())
         .to_owned();
-    let is_open = is_for_everybody(&request);
+    let is_public = is_public_route(&request);
     let (head, body) = request.into_parts();
     let is_reading = matches!(head.method, Method::GET | Method::HEAD);
+
     if requires_tls(console) && !peer.is_encrypted && is_reading {
         return Err(Redirect::temporary(&format!("https://{host}{target}")).into_response());
     }
-    let identified = identify(console.gateway(), peer, &head.headers).await;
-    let caller = identified.map_err(|error| refuse_program(None, &error))?;
+
+    let caller = identify(console.gateway(), peer, &head.headers).await;
+    let caller = caller.map_err(|error| error_response(None, &error))?;
     if let Err(error) = caller.check_login().await {
         return Err((StatusCode::FORBIDDEN, format!("{}\n", error.message)).into_response());
     }
-    if !is_open {
+
+    if !is_public {
         let next = if is_reading { &target } else { "/" };
-        // Everybody comes without a login at first. That is no refusal to note.
+        // Every visitor starts without a login, so this is not recorded as a denied request.
         if caller.login().method == LoginMethod::None
             && !caller.may(Operation::Describe, Resource::CLUSTER)
         {
             return Err(login_page(StatusCode::UNAUTHORIZED, next, "", None));
         }
-        let arrived = caller.on(peer).arrive();
-        arrived.map_err(|error| refuse_program(None, &error))?;
-        let allowed = caller
+
+        caller
+            .on(peer)
+            .arrive()
+            .map_err(|error| error_response(None, &error))?;
+        let authorization = caller
             .authorize(Operation::Describe, Resource::CLUSTER)
             .await;
-        allowed.map_err(|error| {
+        authorization.map_err(|error| {
             let reason = error_sentence(error.code, &error.message);
             let problem =
                 format!("The console requires Describe permission on the cluster: {reason}");
             login_page(StatusCode::FORBIDDEN, next, "", Some(&problem))
         })?;
     }
+
     Ok((console.for_caller(caller), Request::from_parts(head, body)))
 }
 
 /// Handles an admitted request within its sender's share of the requests (SEC-31) and its quota (SEC-30).
 async fn handle(console: &Console, mut request: Request, next: Next) -> Response {
     request.extensions_mut().insert(console.clone());
-    // The login page may wait for its turn, and must not keep others out meanwhile.
-    if is_for_everybody(&request) {
+    // A login may have to wait in a queue, and must not hold a request permit meanwhile.
+    if is_public_route(&request) {
         return next.run(request).await;
     }
 
     let Some(_permit) = console.admit_request() else {
-        let why = "too many concurrent requests; try again later\n";
-        return (StatusCode::SERVICE_UNAVAILABLE, why).into_response();
+        let message = "too many concurrent requests; try again later\n";
+        return (StatusCode::SERVICE_UNAVAILABLE, message).into_response();
     };
     let response = within_quota(console.caller(), next.run(request)).await;
-    response.unwrap_or_else(|error| refuse_program(None, &error))
+    response.unwrap_or_else(|error| error_response(None, &error))
 }
 
-/// Handles a request only if it comes from the console's own pages and its sender may see them, and adds the headers of
-/// every response.
+/// Handles a request if it comes from the console's own pages and its sender is authorized, and adds the security
+/// headers to the response.
 pub(crate) async fn guard(
     State(console): State<Console>,
     Extension(peer): Extension<Peer>,
@@ -188,12 +205,13 @@ pub(crate) async fn guard(
         && !is_localhost(&host_name(&requested_host(&request)));
 
     let (mut response, nodes) = match admit(&console, &peer, request).await {
-        Ok((own, admitted)) => {
-            let response = handle(&own, admitted, next).await;
-            (response, own.other_nodes().join(" "))
+        Ok((console, request)) => {
+            let response = handle(&console, request, next).await;
+            (response, console.other_nodes().join(" "))
         }
         Err(refusal) => (refusal, String::new()),
     };
+
     let policy = format!(
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; base-uri 'none'; \
          frame-ancestors 'none'; form-action 'self' {nodes}; connect-src 'self' {nodes}"
@@ -207,8 +225,10 @@ pub(crate) async fn guard(
     if pins_https {
         headers.insert(STRICT_TRANSPORT_SECURITY, HeaderValue::from_static(HSTS));
     }
-    let cached = headers.entry(CACHE_CONTROL);
-    cached.or_insert(HeaderValue::from_static("no-store"));
+    headers
+        .entry(CACHE_CONTROL)
+        .or_insert(HeaderValue::from_static("no-store"));
+
     response
 }
 

@@ -1,4 +1,4 @@
-//! The frame of every page, and the parts that pages have in common.
+//! The layout that surrounds every page, and the components that pages share.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::address::PageAddress;
 use crate::assets::{ICON, SCRIPT, STYLE, VERSION};
 use crate::console::Console;
 
-/// The pages of the navigation.
+/// The tabs of the navigation bar.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Tab {
     Overview,
@@ -33,12 +33,12 @@ const TABS: [(Tab, &str, &str); 7] = [
     (Tab::Security, "/security", "Security"),
 ];
 
-/// The parts of a page that change while it is open, by their ids (console T4).
+/// The regions of a page, which are updated while it is open (console T4). Each has an element ID and its HTML.
 #[derive(Debug, Default)]
 pub(crate) struct Regions(pub(crate) Vec<(&'static str, String)>);
 
 impl Regions {
-    /// A part of the page. It is sent again whenever its content differs.
+    /// Registers a region and returns its markup. The live stream sends it again whenever its content changes.
     pub(crate) fn add(&mut self, id: &'static str, class: &str, content: &Markup) -> Markup {
         let region = html! { section id=(id) class=(class) { (content) } };
         self.0.push((id, region.0.clone()));
@@ -46,14 +46,14 @@ impl Regions {
     }
 }
 
-/// A page before it gets its frame.
+/// The content of a page, without the surrounding layout.
 pub(crate) struct Page {
     pub(crate) title: String,
     pub(crate) tab: Option<Tab>,
     pub(crate) regions: Regions,
     pub(crate) body: Markup,
-    /// How often its regions are compared with what the browser shows.
-    pub(crate) pace: Duration,
+    /// How often the live stream renders the page again to look for changed regions.
+    pub(crate) refresh_interval: Duration,
 }
 
 impl Page {
@@ -63,15 +63,21 @@ impl Page {
             tab: Some(tab),
             regions,
             body,
-            pace: Duration::from_secs(1),
+            refresh_interval: Duration::from_secs(1),
         }
     }
 }
 
-/// The whole document. `data-nodes` lists the other nodes, for the script to go to when this one dies (console T7).
+/// Renders a complete HTML document. `data-nodes` lists the other nodes, to which the script fails over when this one
+/// dies (console T7).
 pub(crate) fn document(console: &Console, address: &PageAddress, page: &Page) -> Markup {
     let nodes = console.other_nodes().join(" ");
-    let search = address.get("q").filter(|_| address.path() == "/find");
+    let search = if address.path() == "/find" {
+        address.get("q")
+    } else {
+        None
+    };
+
     html! {
         (DOCTYPE)
         html lang="en" {
@@ -82,7 +88,7 @@ pub(crate) fn document(console: &Console, address: &PageAddress, page: &Page) ->
             body data-address=(address.with("", None)) data-node=(console.gateway().me()) data-nodes=(nodes) data-version=(*VERSION) {
                 a.skip href="#main" { "Skip to content" }
                 header.bar {
-                    a.mark href="/" { (mark()) "quorate" }
+                    a.mark href="/" { (logo()) "quorate" }
                     nav aria-label="Pages" {
                         @for (tab, path, name) in TABS {
                             a href=(path) aria-current=[(page.tab == Some(tab)).then_some("page")] { (name) }
@@ -115,21 +121,21 @@ fn head(title: &str) -> Markup {
     }
 }
 
-/// A document without navigation and script, for a caller that may see nothing else.
+/// Renders a document without navigation or script, for a caller who has not been admitted.
 pub(crate) fn bare_document(title: &str, body: &Markup) -> Markup {
     html! {
         (DOCTYPE)
         html lang="en" {
             head { (head(title)) }
             body {
-                header.bar { a.mark href="/" { (mark()) "quorate" } }
+                header.bar { a.mark href="/" { (logo()) "quorate" } }
                 main.narrow id="main" { (body) }
             }
         }
     }
 }
 
-fn mark() -> Markup {
+fn logo() -> Markup {
     html! {
         svg width="20" height="20" viewBox="0 0 20 20" aria-hidden="true" {
             circle cx="10" cy="4.5" r="3.5" fill="var(--accent)" {}
@@ -149,7 +155,7 @@ pub(crate) enum Severity {
     Bad,
 }
 
-/// The sign of a state. The text beside it says the same.
+/// Renders the icon for a severity. It is hidden from screen readers, because the adjacent text conveys the same.
 pub(crate) fn icon(severity: Severity) -> Markup {
     let shapes = match severity {
         Severity::Good => {
@@ -162,10 +168,11 @@ pub(crate) fn icon(severity: Severity) -> Markup {
             r#"<path d="M5 1.5h6L14.5 5v6L11 14.5H5L1.5 11V5Z" fill="var(--bad)"/><path d="m5.6 5.6 4.8 4.8m0-4.8-4.8 4.8" stroke="var(--surface)" stroke-width="1.5"/>"#
         }
     };
+
     html! { svg width="16" height="16" viewBox="0 0 16 16" aria-hidden="true" { (PreEscaped(shapes)) } }
 }
 
-/// A state in a table.
+/// Renders a state as an icon followed by text.
 pub(crate) fn state(severity: Severity, text: &str) -> Markup {
     let class = match severity {
         Severity::Good => "st",
@@ -175,7 +182,8 @@ pub(crate) fn state(severity: Severity, text: &str) -> Markup {
     html! { span class=(class) { (icon(severity)) (text) } }
 }
 
-/// The sign of a partition's replica on a node. The metadata may still have nodes that are `down` as leading or in sync.
+/// Renders the icon of a partition's replica on `node`. A node in `down` is shown as out of sync, even if the metadata
+/// still lists it as the leader or in the ISR.
 pub(crate) fn replica_on(registration: &Registration, node: NodeId, down: &[NodeId]) -> Markup {
     let is_up = !down.contains(&node);
     replica(
@@ -184,9 +192,9 @@ pub(crate) fn replica_on(registration: &Registration, node: NodeId, down: &[Node
     )
 }
 
-/// The sign of a replica: it leads, is in sync, or is not.
-fn replica(leads: bool, in_sync: bool) -> Markup {
-    let (label, shape) = match (leads, in_sync) {
+/// Renders the icon of a replica: leader, in sync or out of sync.
+fn replica(is_leader: bool, in_sync: bool) -> Markup {
+    let (label, shape) = match (is_leader, in_sync) {
         (true, _) => (
             "leader",
             r#"<rect x="4" y="4" width="14" height="14" rx="3" class="f"/>"#,
@@ -200,12 +208,13 @@ fn replica(leads: bool, in_sync: bool) -> Markup {
             r#"<rect x="4.75" y="4.75" width="12.5" height="12.5" rx="2.5" class="w"/>"#,
         ),
     };
+
     html! {
         svg width="22" height="22" viewBox="0 0 22 22" role="img" aria-label=(label) { (PreEscaped(shape)) }
     }
 }
 
-/// What the signs of replicas mean.
+/// Renders the legend for the replica icons.
 pub(crate) fn replica_legend() -> Markup {
     html! {
         span.r.legend {
@@ -216,21 +225,21 @@ pub(crate) fn replica_legend() -> Markup {
     }
 }
 
-/// The heading of a page, with a line below it and actions beside it.
-pub(crate) fn heading(title: &Markup, below: &Markup, actions: Option<&Markup>) -> Markup {
+/// Renders a page's heading, with a subtitle below it and optional actions beside it.
+pub(crate) fn heading(title: &Markup, subtitle: &Markup, actions: Option<&Markup>) -> Markup {
     html! {
         div.head {
             div {
                 h1 { (title) }
-                p.q { (below) }
+                p.q { (subtitle) }
             }
-            @if let Some(links) = actions { div.acts { (links) } }
+            @if let Some(actions) = actions { div.acts { (actions) } }
         }
     }
 }
 
-/// A name that is cut with "…" if it is long.
-pub(crate) fn cut(name: &str) -> Markup {
+/// Renders a name that the browser truncates with an ellipsis if it is too long.
+pub(crate) fn truncated(name: &str) -> Markup {
     html! { span.cut title=(name) { (name) } }
 }
 

@@ -1,5 +1,5 @@
-//! HTTP on the clients' port: the web console for people, and health, readiness and metrics for load balancers and
-//! orchestrators. README.md beside this file has its pages and rules.
+//! The HTTP endpoints on the client port: the web console, and the health, readiness and metrics endpoints for load
+//! balancers and orchestrators. The crate's README lists the pages and the numbered rules.
 
 mod actions;
 mod address;
@@ -14,8 +14,8 @@ mod layout;
 mod live;
 mod login;
 mod metrics;
+mod offset_target;
 mod pages;
-mod places;
 mod quotas;
 mod records;
 mod search;
@@ -46,34 +46,33 @@ pub use crate::console::ConsoleConfig;
 pub use crate::failover::{FailoverReport, ProcessState, send_to_dev};
 pub use crate::metrics::{Metrics, install as install_metrics};
 
-/// Says whether the node takes part in the cluster, and if not, why.
+/// A readiness check. It succeeds if the node participates in the cluster, and otherwise returns the reason.
 pub type Readiness = Arc<dyn Fn() -> Result<(), String> + Send + Sync>;
 
-/// Renders the metrics that are looked up on request rather than counted, in the text format of
-/// Prometheus.
+/// Renders the metrics that are computed for each scrape instead of being recorded, in the Prometheus text format.
 pub type ComputedMetrics = Arc<dyn Fn() -> String + Send + Sync>;
 
-/// The content type of the text format of Prometheus.
+/// The content type of the Prometheus text format.
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Requests for `/metrics` that may be in progress at a time, because the responses are large.
-/// Those beyond a principal's share (SEC-31) are refused. The health endpoints always answer.
+/// The maximum number of concurrent requests for `/metrics`, whose responses are large. A request that exceeds its
+/// principal's share is refused (SEC-31). The health endpoints have no such limit.
 const MAX_SCRAPES: usize = 4;
 /// A response to `/metrics` is handed to the connection in chunks of this many bytes.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// `POST /search/stop?page=URL`.
+/// Handles `POST /search/stop?page=URL`.
 async fn stop_search(
     Extension(console): Extension<Console>,
     RawQuery(query): RawQuery,
 ) -> StatusCode {
-    let own = PageAddress::parse(&format!("?{}", query.unwrap_or_default()));
-    let page = PageAddress::parse(own.get("page").unwrap_or_default());
-    pages::stop(&console, &page);
+    let parameters = PageAddress::parse(&format!("?{}", query.unwrap_or_default()));
+    let page = PageAddress::parse(parameters.get("page").unwrap_or_default());
+    pages::stop_search(&console, &page);
     StatusCode::NO_CONTENT
 }
 
-/// The web console of a node.
+/// Returns the routes of the web console.
 pub fn console(gateway: Gateway, insight: Insight, config: ConsoleConfig) -> Router {
     let console = Console::new(gateway, insight, config);
     let pages = [
@@ -95,6 +94,7 @@ pub fn console(gateway: Gateway, insight: Insight, config: ConsoleConfig) -> Rou
     let router = pages.into_iter().fold(Router::new(), |router, path| {
         router.route(path, get(pages::serve))
     });
+
     router
         .route("/topics/{topic}/download", get(pages::download))
         .route(login::LOGIN_PAGE, get(login::show).post(login::log_in))
@@ -110,9 +110,9 @@ pub fn console(gateway: Gateway, insight: Insight, config: ConsoleConfig) -> Rou
         .layer(from_fn_with_state(console, guard::guard))
 }
 
-/// The endpoints of a node. `/healthz` succeeds if the process serves requests, `/readyz` if the
-/// node takes part in the cluster. There is `/metrics` only if `metrics` is given. It needs the right to describe the
-/// cluster; the other two need neither TLS nor a login (SEC-12).
+/// Returns the routes for monitoring. `/healthz` succeeds if the process serves requests, and `/readyz` if the node
+/// participates in the cluster; neither requires TLS or a login (SEC-12). `/metrics` exists only if `metrics` is set,
+/// and requires Describe permission on the cluster.
 pub fn router(
     gateway: Gateway,
     readiness: Readiness,
@@ -128,24 +128,25 @@ pub fn router(
     let Some((recorded, computed)) = metrics else {
         return router;
     };
+
     let permits = SharedLimit::new(MAX_SCRAPES);
     let render = move |Extension(peer): Extension<Peer>, headers: HeaderMap| async move {
         let caller = match login::identify(&gateway, &peer, &headers).await {
             Ok(caller) => caller,
-            Err(error) => return login::refuse_program(None, &error),
+            Err(error) => return login::error_response(None, &error),
         };
         if let Err(error) = caller
             .authorize(Operation::Describe, Resource::CLUSTER)
             .await
         {
-            return login::refuse_program(Some(&caller), &error);
+            return login::error_response(Some(&caller), &error);
         }
         if let Err(error) = caller.on(&peer).arrive() {
-            return login::refuse_program(Some(&caller), &error);
+            return login::error_response(Some(&caller), &error);
         }
         // A delayed scrape would time out, and look like a node that is down.
         if let Err(error) = caller.quotas().throttle_urgent().await {
-            return login::refuse_program(Some(&caller), &error);
+            return login::error_response(Some(&caller), &error);
         }
 
         let tenant = caller.tenant();
@@ -157,9 +158,10 @@ pub fn router(
 
 fn scrape(permits: &SharedLimit, tenant: &Tenant, text: impl FnOnce() -> String) -> Response {
     let Some(permit) = permits.try_acquire(tenant, 1) else {
-        let why = "too many concurrent requests for /metrics; try again later\n";
-        return (StatusCode::SERVICE_UNAVAILABLE, why).into_response();
+        let message = "too many concurrent requests for /metrics; try again later\n";
+        return (StatusCode::SERVICE_UNAVAILABLE, message).into_response();
     };
+
     (
         [(CONTENT_TYPE, PROMETHEUS_TEXT)],
         body_with_permit(text().into(), permit),
@@ -167,11 +169,11 @@ fn scrape(permits: &SharedLimit, tenant: &Tenant, text: impl FnOnce() -> String)
         .into_response()
 }
 
-/// A body that holds its permit until the connection has taken its last chunk.
+/// Returns a body that holds `permit` until the connection has taken the last chunk.
 fn body_with_permit(text: Bytes, permit: SharedPermit) -> Body {
-    let chunks = stream::unfold((text, permit), |(mut rest, held)| async move {
+    let chunks = stream::unfold((text, permit), |(mut rest, permit)| async move {
         let chunk = rest.split_to(rest.len().min(CHUNK_BYTES));
-        (!chunk.is_empty()).then_some((Ok::<_, Infallible>(chunk), (rest, held)))
+        (!chunk.is_empty()).then_some((Ok::<_, Infallible>(chunk), (rest, permit)))
     });
     Body::from_stream(chunks)
 }

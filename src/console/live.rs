@@ -23,18 +23,18 @@ use crate::console::Console;
 use crate::pages::{self, Visit};
 use crate::quotas::within_quota;
 
-/// Time between two signs of life. The browser looks for another node after 3 s without one (console T7).
-const BEAT: Duration = Duration::from_secs(1);
-/// Events that wait for a slow browser.
-const WAITING: usize = 4;
+/// The heartbeat interval. The browser looks for another node after 3 s without a heartbeat (console T7).
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// The maximum number of events that are queued for a slow browser.
+const MAX_QUEUED_EVENTS: usize = 4;
 
-/// Sends a sign of life every second, however long a page takes.
-async fn send_beats(events: &Sender<Bytes>) {
-    let mut beats = interval(BEAT);
+/// Sends a heartbeat every second, regardless of how long the page takes to render.
+async fn send_heartbeats(events: &Sender<Bytes>) {
+    let mut ticker = interval(HEARTBEAT_INTERVAL);
     loop {
-        beats.tick().await;
-        let beat = format!("event: beat\ndata: {}\n\n", *VERSION);
-        if events.send(beat.into()).await.is_err() {
+        ticker.tick().await;
+        let heartbeat = format!("event: beat\ndata: {}\n\n", *VERSION);
+        if events.send(heartbeat.into()).await.is_err() {
             return;
         }
     }
@@ -42,45 +42,49 @@ async fn send_beats(events: &Sender<Bytes>) {
 
 async fn keep_searches_alive(console: &Console) -> Infallible {
     loop {
-        sleep(BEAT).await;
+        sleep(HEARTBEAT_INTERVAL).await;
         console.searches().keep_alive(console.caller());
     }
 }
 
-/// Sends the regions of a page that have changed, until the page is gone. A page without regions never changes.
+/// Renders a page repeatedly and sends the regions that have changed. Returns when the page can no longer be rendered
+/// or the browser has disconnected.
 async fn send_regions(console: &Console, address: &PageAddress, events: &Sender<Bytes>) {
-    let mut sent: BTreeMap<&'static str, String> = BTreeMap::new();
+    let mut sent_regions: BTreeMap<&'static str, String> = BTreeMap::new();
     loop {
         let rendering = pages::render(console, address, Visit::Live);
-        let rendered = tokio::select! {
-            rendered = within_quota(console.caller(), rendering) => rendered,
+        let result = tokio::select! {
+            result = within_quota(console.caller(), rendering) => result,
             never = keep_searches_alive(console) => match never {},
         };
-        let Ok(Ok(page)) = rendered else {
+        let Ok(Ok(page)) = result else {
             return;
         };
 
         if page.regions.0.is_empty() {
+            // A page without regions never changes, but its heartbeats must continue.
             std::future::pending().await
         }
-        let mut changed = String::new();
+
+        let mut updates = String::new();
         for (id, html) in page.regions.0 {
-            if sent.get(id) != Some(&html) {
-                // In JSON, because the lines of an event must not break.
+            if sent_regions.get(id) != Some(&html) {
+                // JSON escapes line breaks, which would end the event's data field.
                 let data = json!({ "id": id, "html": html });
-                // Writing to memory does not fail.
-                let _ = write!(changed, "event: region\ndata: {data}\n\n");
-                sent.insert(id, html);
+                // Writing to a string cannot fail.
+                let _ = write!(updates, "event: region\ndata: {data}\n\n");
+                sent_regions.insert(id, html);
             }
         }
-        if !changed.is_empty() && events.send(changed.into()).await.is_err() {
+
+        if !updates.is_empty() && events.send(updates.into()).await.is_err() {
             return;
         }
-        sleep(page.pace).await;
+        sleep(page.refresh_interval).await;
     }
 }
 
-/// `GET /live?page=URL`.
+/// Handles `GET /live?page=URL`.
 pub(crate) async fn live(
     Extension(console): Extension<Console>,
     Extension(peer): Extension<Peer>,
@@ -89,22 +93,25 @@ pub(crate) async fn live(
     let Some(permit) = console.admit_stream() else {
         return StatusCode::SERVICE_UNAVAILABLE.into_response();
     };
-    let own = PageAddress::parse(&format!("?{}", query.unwrap_or_default()));
-    let address = PageAddress::parse(own.get("page").unwrap_or("/"));
-    let (sender, events) = mpsc::channel(WAITING);
+
+    let parameters = PageAddress::parse(&format!("?{}", query.unwrap_or_default()));
+    let address = PageAddress::parse(parameters.get("page").unwrap_or("/"));
+
+    let (sender, events) = mpsc::channel(MAX_QUEUED_EVENTS);
     let mut login = console.caller().on(&peer).watch_login();
     tokio::spawn(async move {
         let _permit = permit;
         tokio::select! {
-            () = send_beats(&sender) => {}
+            () = send_heartbeats(&sender) => {}
             () = send_regions(&console, &address, &sender) => {}
             () = sender.closed() => {}
             _ = poll_fn(|cx| login.poll_ended(cx)) => {}
         }
     });
+
     let chunks = stream::unfold(events, |mut receiver| async move {
-        let next = receiver.recv().await?;
-        Some((Ok::<_, Infallible>(next), receiver))
+        let event = receiver.recv().await?;
+        Some((Ok::<_, Infallible>(event), receiver))
     });
     let stream = Body::from_stream(chunks);
     ([(CONTENT_TYPE, "text/event-stream")], stream).into_response()

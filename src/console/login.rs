@@ -1,4 +1,4 @@
-//! Logins to the console: the login page, its cookie, and the header `authorization` (SEC-16).
+//! Authentication for the console: the login page, the session cookie and the `Authorization` header (SEC-16).
 
 use axum::Extension;
 use axum::body::Bytes;
@@ -19,7 +19,7 @@ use crate::layout::{bare_document, heading};
 
 pub(crate) const LOGIN_PAGE: &str = "/login";
 
-/// Browsers send a cookie to every port of a host, so each cluster has its own name.
+/// The name of the session cookie. It includes the cluster ID, because browsers send a cookie to every port of a host.
 fn cookie_name(gateway: &Gateway) -> String {
     let cluster = gateway.caller(Login::node(), false).metadata().cluster_id();
     format!(
@@ -28,17 +28,18 @@ fn cookie_name(gateway: &Gateway) -> String {
     )
 }
 
-/// The sender of a request. A session that has ended counts as none.
+/// Identifies the sender of a request. The cookie of a session that has ended is ignored.
 ///
 /// # Errors
-/// The header `authorization` is wrong.
+/// Fails if the `Authorization` header is invalid.
 pub(crate) async fn identify(
     gateway: &Gateway,
     peer: &Peer,
     headers: &HeaderMap,
 ) -> Result<Caller, RequestError> {
     let header = headers.get(AUTHORIZATION).map(|value| value.as_bytes());
-    let shown = Logins::new(gateway, peer).by_header(peer, header).await?;
+    let login = Logins::new(gateway, peer).by_header(peer, header).await?;
+
     let name = cookie_name(gateway);
     let lines = headers
         .get_all(COOKIE)
@@ -47,23 +48,25 @@ pub(crate) async fn identify(
     let cookie = lines
         .flat_map(|line| line.split(';'))
         .find_map(|pair| pair.trim().strip_prefix(&name)?.strip_prefix('='));
-    let session = cookie
-        .filter(|_| header.is_none())
-        .and_then(|text| gateway.security().0.read_cookie(&shown, text));
-    if let Some(caller) = session.map(|login| gateway.caller(login, true))
+    // The `Authorization` header takes precedence over the cookie.
+    let session = match cookie {
+        Some(cookie) if header.is_none() => gateway.security().0.read_cookie(&login, cookie),
+        _ => None,
+    };
+    if let Some(caller) = session.map(|session| gateway.caller(session, true))
         && caller.check_login().await.is_ok()
     {
         return Ok(caller);
     }
-    Ok(gateway.caller(shown, true))
+
+    Ok(gateway.caller(login, true))
 }
 
-/// The answer to a program that is refused.
-pub(crate) fn refuse_program(caller: Option<&Caller>, error: &RequestError) -> Response {
-    let (text, has_login) = (
-        format!("{}\n", error.message),
-        caller.is_some_and(|it| it.login().method != LoginMethod::None),
-    );
+/// Converts an authentication, authorization or quota error to a plain-text response.
+pub(crate) fn error_response(caller: Option<&Caller>, error: &RequestError) -> Response {
+    let text = format!("{}\n", error.message);
+    let has_login = caller.is_some_and(|caller| caller.login().method != LoginMethod::None);
+
     match error.code {
         code if code.is_retriable() => (StatusCode::SERVICE_UNAVAILABLE, text).into_response(),
         ErrorCode::ClusterAuthorizationFailed if has_login => {
@@ -78,46 +81,48 @@ pub(crate) fn refuse_program(caller: Option<&Caller>, error: &RequestError) -> R
     }
 }
 
-/// The page to go to after the login. It is never on another site.
+/// The page to redirect to after a login. It is always a local path, which prevents open redirects.
 fn next_page(address: &PageAddress) -> &str {
-    let is_own = |path: &&str| {
+    let is_local = |path: &&str| {
         path.starts_with('/')
             && !path.starts_with("//")
             && path
                 .bytes()
                 .all(|byte| byte.is_ascii_graphic() && byte != b'\\')
     };
-    address.get("next").filter(is_own).unwrap_or("/")
+    address.get("next").filter(is_local).unwrap_or("/")
 }
 
-/// The login page, which reveals nothing about the cluster. `problem` is a complete sentence.
+/// Renders the login page, which reveals nothing about the cluster. `problem` must be a complete sentence.
 pub(crate) fn login_page(
     status: StatusCode,
     next: &str,
     user: &str,
     problem: Option<&str>,
 ) -> Response {
-    let below = html! {
+    let subtitle = html! {
         "Log in as a user created with " code { "quorate user create" } ". "
         "Sessions are kept per host name, so you need to log in again when the console fails over to a node on \
          another host."
     };
+
     let body = html! {
-        (heading(&html! { "Log in" }, &below, None))
+        (heading(&html! { "Log in" }, &subtitle, None))
         section.panel {
             form.change method="post" action=(LOGIN_PAGE) {
                 input type="hidden" name="next" value=(next);
                 label { "User" input name="user" value=(user) autocomplete="username" autocapitalize="none" required autofocus; }
                 label { "Password" input type="password" name="password" autocomplete="current-password" required; }
-                @if let Some(why) = problem { p.bad role="alert" { (with_code(why)) } }
+                @if let Some(problem) = problem { p.bad role="alert" { (with_code(problem)) } }
                 button.go { "Log in" }
             }
         }
     };
+
     (status, Html(bare_document("Log in", &body).0)).into_response()
 }
 
-/// `GET /login?next=PATH`.
+/// Handles `GET /login?next=PATH`.
 pub(crate) async fn show(RawQuery(query): RawQuery) -> Response {
     let address = PageAddress::parse(&format!("?{}", query.unwrap_or_default()));
     login_page(StatusCode::OK, next_page(&address), "", None)
@@ -126,7 +131,7 @@ pub(crate) async fn show(RawQuery(query): RawQuery) -> Response {
 fn with_cookie(
     console: &Console,
     value: &str,
-    seconds: u64,
+    max_age_seconds: u64,
     response: impl IntoResponse,
 ) -> Response {
     let secure = if console.caller().login().is_encrypted {
@@ -135,12 +140,14 @@ fn with_cookie(
         ""
     };
     let name = cookie_name(console.gateway());
-    let cookie =
-        format!("{name}={value}; Max-Age={seconds}; Path=/; HttpOnly; SameSite=Lax{secure}");
+    let cookie = format!(
+        "{name}={value}; Max-Age={max_age_seconds}; Path=/; HttpOnly; SameSite=Lax{secure}"
+    );
+
     ([(SET_COOKIE, cookie)], response).into_response()
 }
 
-/// `POST /login`.
+/// Handles `POST /login`.
 pub(crate) async fn log_in(
     Extension(console): Extension<Console>,
     Extension(peer): Extension<Peer>,
@@ -148,6 +155,7 @@ pub(crate) async fn log_in(
 ) -> Response {
     let form = PageAddress::parse(&format!("?{}", String::from_utf8_lossy(&body)));
     let [user, password] = ["user", "password"].map(|name| form.get(name).unwrap_or_default());
+
     let gateway = console.gateway();
     match Logins::new(gateway, &peer)
         .by_password(user, Secret::new(password))
@@ -171,7 +179,7 @@ pub(crate) async fn log_in(
     }
 }
 
-/// `POST /logout`. The browser forgets its cookie even if copies of it cannot be invalidated.
+/// Handles `POST /logout`. The browser's cookie is cleared even if the session cannot be invalidated.
 pub(crate) async fn log_out(Extension(console): Extension<Console>) -> Response {
     let response = match console.caller().log_out().await {
         Ok(()) => Redirect::to(LOGIN_PAGE).into_response(),

@@ -1,4 +1,4 @@
-//! `/metrics`: the metrics of all crates in the text format of Prometheus.
+//! Collects the metrics of all crates, and renders them for `/metrics` in the Prometheus text format.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -6,12 +6,12 @@ use std::time::Duration;
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use quorate_macros::boxed;
 
-/// The histograms' buckets in seconds, from an append in memory to a timeout.
+/// The histogram buckets in seconds. They range from the duration of an in-memory append to that of a timeout.
 const BUCKETS: [f64; 18] = [
     0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5,
     1.0, 2.5, 5.0, 10.0, 30.0,
 ];
-/// How often recorded values, which pile up in memory, are added to the histograms.
+/// How often recorded values, which accumulate in memory, are drained into the histograms.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The process's metrics. Cheap to clone.
@@ -20,10 +20,10 @@ pub struct Metrics {
     handle: PrometheusHandle,
 }
 
-/// Installs the metrics recorder of the process. A second call returns the same one.
+/// Installs the process's metrics recorder. Later calls return a handle to the same recorder.
 ///
 /// # Panics
-/// If the process has another recorder already.
+/// Panics if a different recorder is already installed.
 pub fn install() -> Metrics {
     static INSTALLED: OnceLock<PrometheusHandle> = OnceLock::new();
     let handle = INSTALLED.get_or_init(|| {
@@ -40,12 +40,12 @@ pub fn install() -> Metrics {
 }
 
 impl Metrics {
-    /// All metrics as of now, in the text format of Prometheus.
+    /// Renders the current values of all metrics in the Prometheus text format.
     pub fn render(&self) -> String {
         self.handle.render()
     }
 
-    /// Adds recorded values to the histograms from time to time. Never returns.
+    /// Periodically drains recorded values into the histograms. Never returns.
     #[boxed]
     pub async fn upkeep(self) {
         let mut tick = quorate_net::aligned_interval(UPKEEP_INTERVAL);

@@ -1,4 +1,4 @@
-//! The pages, by their addresses.
+//! The console's pages. [`render`] maps an address to the module that renders it.
 
 mod events;
 mod failover;
@@ -29,55 +29,62 @@ use crate::format::with_code;
 use crate::layout::{Page, Regions, Tab, document, heading};
 
 pub(crate) use crate::pages::failover::act;
-pub(crate) use crate::pages::forms::is_unclean;
-pub(crate) use crate::pages::messages::{download, stop};
+pub(crate) use crate::pages::forms::enables_unclean_election;
+pub(crate) use crate::pages::messages::{download, stop_search};
 
-/// Whether a page is new, or open and looked at again.
+/// Whether a page is rendered for its initial load or for a live update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Visit {
     Load,
     Live,
 }
 
-/// Why there is no such page.
-pub(crate) struct Missing(pub(crate) String);
+/// The page does not exist, or the caller may not see it. Contains the message to display.
+pub(crate) struct NotFound(pub(crate) String);
 
-/// Makes the page at an address.
+/// Renders the page at an address.
 pub(crate) async fn render(
     console: &Console,
     address: &PageAddress,
     visit: Visit,
-) -> Result<Page, Missing> {
-    // An open page ends with its right (SEC-24).
-    let allowed = console
+) -> Result<Page, NotFound> {
+    // Check on every render, so that an open page stops updating when the permission is revoked (SEC-24).
+    console
         .caller()
-        .check(Operation::Describe, Resource::CLUSTER);
-    allowed.map_err(|error| Missing(error.message))?;
+        .check(Operation::Describe, Resource::CLUSTER)
+        .map_err(|error| NotFound(error.message))?;
+
     let mut page = content(console, address, visit).await?;
-    // The titles of these two say it themselves. A page without regions never changes.
-    let is_told = matches!(page.tab, Some(Tab::Overview | Tab::Failover));
-    if !is_told && !page.regions.0.is_empty() {
+
+    // The overview and the failover page report an outage in their headings. A page without regions is never updated,
+    // so its banner would become stale.
+    let reports_outage = matches!(page.tab, Some(Tab::Overview | Tab::Failover));
+    if !reports_outage && !page.regions.0.is_empty() {
         let outage = parts::outage(console).await;
         page.body = html! { (page.regions.add("outage", "", &outage)) (page.body) };
     }
     Ok(page)
 }
 
-/// Checks the right that a page needs besides Describe on the cluster and on its topic.
-fn check_right(console: &Console, segments: &[&str]) -> Result<(), Missing> {
+/// Checks the permission that a page needs in addition to Describe on the cluster and on its topic.
+fn check_permission(console: &Console, segments: &[&str]) -> Result<(), NotFound> {
     let (operation, resource) = match segments {
         ["groups", group, ..] => (Operation::Describe, Resource::group(group)),
         ["topics", topic, "settings"] => (Operation::DescribeConfigs, Resource::topic(topic)),
         _ => return Ok(()),
     };
-    let allowed = console.caller().check(operation, resource);
-    allowed.map_err(|error| Missing(error.message))
+
+    console
+        .caller()
+        .check(operation, resource)
+        .map_err(|error| NotFound(error.message))
 }
 
-async fn content(console: &Console, address: &PageAddress, visit: Visit) -> Result<Page, Missing> {
-    let decoded = address.segments();
-    let segments: Vec<&str> = decoded.iter().map(String::as_str).collect();
-    check_right(console, &segments)?;
+async fn content(console: &Console, address: &PageAddress, visit: Visit) -> Result<Page, NotFound> {
+    let segments = address.segments();
+    let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
+    check_permission(console, &segments)?;
+
     match segments[..] {
         [] => Ok(overview::page(console, address).await),
         ["topics"] => Ok(topics::page(console, address).await),
@@ -95,13 +102,13 @@ async fn content(console: &Console, address: &PageAddress, visit: Visit) -> Resu
     }
 }
 
-/// Serves a page.
+/// Handles a GET request for a page.
 pub(crate) async fn serve(Extension(console): Extension<Console>, uri: Uri) -> Response {
     let address = PageAddress::of(&uri);
     let (status, page) = match render(&console, &address, Visit::Load).await {
         Ok(page) => (StatusCode::OK, page),
-        Err(Missing(why)) => {
-            let body = heading(&html! { "Not found" }, &with_code(&why), None);
+        Err(NotFound(message)) => {
+            let body = heading(&html! { "Not found" }, &with_code(&message), None);
             let page = Page {
                 tab: None,
                 ..Page::new("Not found", Tab::Overview, Regions::default(), body)
@@ -109,5 +116,6 @@ pub(crate) async fn serve(Extension(console): Extension<Console>, uri: Uri) -> R
             (StatusCode::NOT_FOUND, page)
         }
     };
+
     (status, Html(document(&console, &address, &page).0)).into_response()
 }

@@ -1,4 +1,4 @@
-//! Reads records from the leaders of partitions, for pages.
+//! Reads records from partition leaders on behalf of pages, searches and downloads.
 
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
@@ -12,21 +12,22 @@ use quorate_types::{Isolation, Offset};
 
 use crate::quotas::within_quota;
 
-/// Bytes of one fetch.
+/// The maximum size of one fetch.
 const FETCH_BYTES: usize = 1 << 20;
-/// Bytes of a decompressed batch.
+/// The maximum size of a decompressed batch, in bytes.
 pub(crate) const MAX_DECOMPRESSED: usize = 64 << 20;
 
-/// The turns of searches, pages and downloads to decompress. With fewer than four, one principal's share would be all of them.
+/// The queue in which searches, pages and downloads wait to decompress a batch. With fewer than four slots, one
+/// principal's share would be all of them.
 static DECOMPRESSIONS: LazyLock<WorkQueue> = LazyLock::new(|| WorkQueue::new(4));
 
-/// Batches, each with whether its transaction was aborted.
+/// Batches, each with a flag that is set if its transaction was aborted.
 pub(crate) type Batches = Vec<(Batch, bool)>;
 
-/// Reads the batches at an offset, up to the last stable offset. Also returns the offset to read next.
+/// Fetches batches from `offset`, up to the last stable offset. Also returns the offset at which to continue.
 ///
 /// # Errors
-/// Why that is not possible.
+/// Returns the reason why the fetch failed.
 pub(crate) async fn fetch(
     caller: &Caller,
     partition: &PartitionMetadata,
@@ -40,8 +41,10 @@ pub(crate) async fn fetch(
             end,
         ));
     }
+
+    // A batch below the last stable offset was aborted if only the uncommitted fetch returns it.
     let (all, next) = fetch_as(caller, partition, offset, Isolation::Uncommitted).await?;
-    let decided = all
+    let batches = all
         .into_iter()
         .filter(|batch| batch.base_offset() < end)
         .map(|batch| {
@@ -50,7 +53,7 @@ pub(crate) async fn fetch(
                 .is_err();
             (batch, is_aborted)
         });
-    Ok((decided.collect(), next.min(end)))
+    Ok((batches.collect(), next.min(end)))
 }
 
 async fn fetch_as(
@@ -70,15 +73,17 @@ async fn fetch_as(
         max_bytes: FETCH_BYTES,
         max_wait: Duration::ZERO,
     };
+
     let logs = caller.logs();
     let call = logs.fetch(partition, position, limits, Holder::Response);
     let outcome = within_quota(caller, call).await.and_then(|result| result);
-    let (fetched, _memory) = outcome.map_err(|error| error.message)?;
-    let batches = Batch::split(fetched.bytes).map_err(|error| error.to_string())?;
-    Ok((batches, fetched.next))
+    let (response, _memory) = outcome.map_err(|error| error.message)?;
+
+    let batches = Batch::split(response.bytes).map_err(|error| error.to_string())?;
+    Ok((batches, response.next))
 }
 
-/// Reads the batch with an offset, if it is still there.
+/// Reads the batch that contains `offset`, if it still exists.
 pub(crate) async fn read_batch(
     caller: &Caller,
     partition: &PartitionMetadata,
@@ -88,34 +93,34 @@ pub(crate) async fn read_batch(
     (batch.base_offset() <= offset).then_some(batch)
 }
 
-/// Runs `work`, which may decompress one batch at a time, on a thread for blocking work. It waits for the caller's turn
-/// (SEC-31) and is charged to the caller's quota (SEC-30).
+/// Runs `work` on a blocking thread. It may hold only one decompressed batch at a time. The work waits for the caller's
+/// turn (SEC-31) and is charged to the caller's quota (SEC-30).
 ///
 /// # Errors
-/// The caller is more than a minute over its quota, or `work` has panicked.
+/// Fails if the caller would be throttled for more than a minute, or if `work` panics.
 pub(crate) async fn decompress<T: Send + 'static>(
     caller: &Caller,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, String> {
     let outcome = within_quota(caller, DECOMPRESSIONS.run(work)).await;
-    let joined = outcome.map_err(|error| error.message)?;
-    joined.map_err(|panicked| panicked.to_string())
+    let result = outcome.map_err(|error| error.message)?;
+    result.map_err(|error| error.to_string())
 }
 
-/// The records of a batch at some offsets.
+/// Decompresses a batch and returns the records at the given offsets.
 pub(crate) async fn pick(
     caller: &Caller,
     batch: Batch,
     offsets: BTreeSet<Offset>,
 ) -> Option<Vec<Record>> {
-    let picking = decompress(caller, move || {
-        let all = batch.iter(MAX_DECOMPRESSED).ok()?;
-        let records = all.filter_map(Result::ok);
+    let task = decompress(caller, move || {
+        let records = batch.iter(MAX_DECOMPRESSED).ok()?;
+        let records = records.filter_map(Result::ok);
         Some(
             records
                 .filter(|record| offsets.contains(&record.offset))
                 .collect(),
         )
     });
-    picking.await.ok()?
+    task.await.ok()?
 }

@@ -1,8 +1,8 @@
-//! Searches through the records of a topic (console M2). They run beside the page: each look at the page shows how far
-//! its search has come.
+//! Searches the records of a topic (console M2).
 //!
-//! Bounds: [`MAX_RUNNING`] searches at a time, [`MAX_FOUND`] results each, short texts of every result. A search ends when
-//! nobody has looked at it for some seconds.
+//! A search runs as a background task, and its page polls it for progress each time the page is rendered. At most
+//! [`MAX_RUNNING`] searches run at a time. Each keeps at most [`MAX_HITS`] results, with truncated keys and values, and
+//! ends when it has not been polled for [`IDLE_TIMEOUT`].
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -23,154 +23,155 @@ use tokio::time::{Instant, sleep};
 
 use crate::records::{Batches, MAX_DECOMPRESSED, decompress, fetch};
 
-/// Searches that run at a time, and pages that follow a topic. Each principal gets a share of them (SEC-31).
+/// The maximum numbers of concurrent searches, and of pages that follow a topic. Each principal gets a share (SEC-31).
 const MAX_RUNNING: usize = 4;
 const MAX_FOLLOWING: usize = 16;
-/// Results after which a search ends, with a filter and without one.
-const MAX_FOUND: usize = 500;
+/// The number of results after which a search ends, with and without a filter.
+const MAX_HITS: usize = 500;
 const MAX_UNFILTERED: usize = 100;
-/// Records that are shown when following.
+/// The number of records that are kept while following a topic.
 const MAX_FOLLOWED: usize = 200;
-/// Records of a partition that are read before another one gets its turn: at first, and after some turns. Each batch at
-/// an end of such a window is decompressed twice.
+/// The number of offsets that are read from one partition before the next one is chosen. The window doubles after each
+/// read, up to the maximum. A batch that spans the boundary of two windows is decompressed twice.
 const FIRST_WINDOW: u64 = 5_000;
-const WINDOW: u64 = 40_000;
-/// Partitions whose offsets are looked up by a time at once.
+const MAX_WINDOW: u64 = 40_000;
+/// The maximum number of concurrent offset lookups by timestamp.
 const MAX_LOOKUPS: usize = 16;
-/// Files that are downloaded at a time.
+/// The maximum number of concurrent downloads.
 const MAX_DOWNLOADS: usize = 4;
-/// A search ends when nobody has looked at it for this long.
-const FORGOTTEN: Duration = Duration::from_secs(3);
-/// A scan gives up its thread after the batch that exceeds this time. One fetch can have thousands of batches that each
-/// decompress to the limit.
-const TURN: Duration = Duration::from_millis(100);
-/// Characters of a key and of a value in the list.
-const MAX_KEY: usize = 80;
-const MAX_VALUE: usize = 240;
+/// A search ends when its page has not polled it for this long.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
+/// A scan yields its thread after the batch that exceeds this time. One fetch can return thousands of batches, each of
+/// which may decompress to the maximum size.
+const TIME_SLICE: Duration = Duration::from_millis(100);
+/// The number of characters of a key and of a value that the result list shows.
+const MAX_KEY_CHARS: usize = 80;
+const MAX_VALUE_CHARS: usize = 240;
 
 /// Where a search begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum From {
-    /// With the newest records, backwards.
+pub(crate) enum SearchStart {
+    /// Reads backward from the newest record.
     Newest,
-    /// With the oldest records, forwards.
+    /// Reads forward from the oldest record.
     Oldest,
-    /// With those that come from now on.
+    /// Follows the records that are written from now on.
     Now,
 }
 
-/// What to search for. A search is named by it.
+/// The parameters of a search. Together with the tenant, they identify it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Wanted {
+pub(crate) struct SearchQuery {
     pub(crate) topic: String,
     pub(crate) filter: String,
-    pub(crate) from: From,
+    pub(crate) from: SearchStart,
     pub(crate) partition: Option<PartitionId>,
-    /// Only records before this time, if it reads backwards.
+    /// Limits a backward search to the records before this time.
     pub(crate) before: Option<Timestamp>,
-    /// Paths in the JSON value that are shown as columns, besides those of the filter.
+    /// JSON paths to show as columns, in addition to those that the filter uses.
     pub(crate) columns: Vec<String>,
-    /// Also the records of aborted transactions.
+    /// Whether to include the records of aborted transactions.
     pub(crate) with_aborted: bool,
 }
 
-impl Wanted {
-    /// All paths in the JSON value that are shown as columns.
+impl SearchQuery {
+    /// Returns all JSON paths to show as columns, starting with those of the filter.
     pub(crate) fn columns_with(&self, filter: &Filter) -> Vec<String> {
         let mut columns = filter.paths().to_vec();
-        let more = self
+        let extra_columns = self
             .columns
             .iter()
             .filter(|name| !filter.paths().contains(name));
-        columns.extend(more.cloned());
+        columns.extend(extra_columns.cloned());
         columns
     }
 
     /// The number of records after which the search ends.
     pub(crate) fn limit(&self) -> usize {
         match self.from {
-            From::Now => MAX_FOLLOWED,
+            SearchStart::Now => MAX_FOLLOWED,
             _ if self.filter.is_empty() => MAX_UNFILTERED,
-            _ => MAX_FOUND,
+            _ => MAX_HITS,
         }
     }
 
-    /// Sorts results as the page lists them, and drops those beyond the limit. Returns how many were dropped.
-    fn keep_first(&self, found: &mut Vec<Found>) -> u64 {
-        found.sort_by_key(|record| {
+    /// Sorts results in display order, and drops those beyond the limit. Returns the number of dropped results.
+    fn sort_and_truncate(&self, hits: &mut Vec<SearchHit>) -> u64 {
+        hits.sort_by_key(|hit| {
             let time = match self.from {
-                From::Oldest => record.time.millis(),
-                _ => record.time.millis().saturating_neg(),
+                SearchStart::Oldest => hit.time.millis(),
+                _ => hit.time.millis().saturating_neg(),
             };
-            (time, record.partition, std::cmp::Reverse(record.offset))
+            (time, hit.partition, std::cmp::Reverse(hit.offset))
         });
 
-        let dropped = found.len().saturating_sub(self.limit());
-        found.truncate(self.limit());
+        let dropped = hits.len().saturating_sub(self.limit());
+        hits.truncate(self.limit());
         dropped as u64
     }
 }
 
-/// A record in the list.
+/// A record that matched, truncated for the result list.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Found {
+pub(crate) struct SearchHit {
     pub(crate) partition: PartitionId,
     pub(crate) offset: Offset,
     pub(crate) time: Timestamp,
     pub(crate) key: String,
     /// `None` for a tombstone.
     pub(crate) value: Option<String>,
-    /// What the record has at the paths that are shown as columns.
+    /// The record's values at the JSON paths that are shown as columns.
     pub(crate) columns: Vec<String>,
     pub(crate) is_aborted: bool,
 }
 
-/// How far a search has come.
+/// The progress and the results of a search.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Progress {
-    pub(crate) found: Vec<Found>,
-    /// Records that were read.
+    pub(crate) hits: Vec<SearchHit>,
+    /// The number of records read so far.
     pub(crate) read: u64,
-    /// All records that are to be read, as far as that is known.
+    /// The estimated total number of records to read.
     pub(crate) total: u64,
-    /// The search has read everything up to or back to this time.
+    /// The timestamp that the search has reached, in its direction.
     pub(crate) reached: Option<Timestamp>,
-    pub(crate) took: Duration,
+    pub(crate) elapsed: Duration,
     pub(crate) is_done: bool,
-    /// Other searches run first.
+    /// Whether the search is queued behind other searches.
     pub(crate) is_waiting: bool,
-    /// Why partitions could not be read to the end.
+    /// The reason why a partition could not be read completely.
     pub(crate) error: Option<String>,
-    /// Followed records that were not shown, because too many came at once.
-    pub(crate) left_out: u64,
+    /// The number of results that were dropped because they exceeded the limit.
+    pub(crate) dropped: u64,
 }
 
-struct Running {
+/// The state that a search's task shares with its page.
+struct SearchState {
     progress: Mutex<Progress>,
-    looked: Mutex<Instant>,
+    last_poll: Mutex<Instant>,
     stopped: AtomicBool,
 }
 
-impl Running {
-    fn is_forgotten(&self) -> bool {
-        self.looked.lock().elapsed() > FORGOTTEN
+impl SearchState {
+    fn is_expired(&self) -> bool {
+        self.last_poll.lock().elapsed() > IDLE_TIMEOUT
     }
 
     fn must_end(&self) -> bool {
-        self.stopped.load(Ordering::Relaxed) || self.is_forgotten()
+        self.stopped.load(Ordering::Relaxed) || self.is_expired()
     }
 
-    /// Returns within [`FORGOTTEN`] once the search must end.
+    /// Waits until the search must end. It may notice this up to [`IDLE_TIMEOUT`] late.
     async fn wait_for_end(&self) {
         while !self.must_end() {
-            sleep(FORGOTTEN).await;
+            sleep(IDLE_TIMEOUT).await;
         }
     }
 }
 
 /// All searches of this node. A tenant sees and stops only its own.
 pub(crate) struct Searches {
-    running: Mutex<BTreeMap<(Tenant, Wanted), Arc<Running>>>,
+    states: Mutex<BTreeMap<(Tenant, SearchQuery), Arc<SearchState>>>,
     permits: SharedLimit,
     following: SharedLimit,
     downloads: SharedLimit,
@@ -179,7 +180,7 @@ pub(crate) struct Searches {
 impl Default for Searches {
     fn default() -> Self {
         Self {
-            running: Mutex::default(),
+            states: Mutex::default(),
             permits: SharedLimit::new(MAX_RUNNING),
             following: SharedLimit::new(MAX_FOLLOWING),
             downloads: SharedLimit::new(MAX_DOWNLOADS),
@@ -188,75 +189,84 @@ impl Default for Searches {
 }
 
 impl Searches {
-    /// Starts a search anew.
-    pub(crate) fn start(&self, caller: &Caller, topic: &Topic, filter: Filter, wanted: &Wanted) {
-        let running = Arc::new(Running {
+    /// Starts a search, replacing the caller's previous search with the same query.
+    pub(crate) fn start(
+        &self,
+        caller: &Caller,
+        topic: &Topic,
+        filter: Filter,
+        query: &SearchQuery,
+    ) {
+        let state = Arc::new(SearchState {
             progress: Mutex::new(Progress {
                 is_waiting: true,
                 ..Progress::default()
             }),
-            looked: Mutex::new(Instant::now()),
+            last_poll: Mutex::new(Instant::now()),
             stopped: AtomicBool::new(false),
         });
+
         let tenant = caller.tenant();
-        let mut all = self.running.lock();
-        // Old results are for nobody.
-        all.retain(|_, known| !known.is_forgotten());
-        if let Some(before) = all.insert((tenant.clone(), wanted.clone()), Arc::clone(&running)) {
-            before.stopped.store(true, Ordering::Relaxed);
+        let mut states = self.states.lock();
+        // Discard the results that no page polls anymore.
+        states.retain(|_, other| !other.is_expired());
+        if let Some(previous) = states.insert((tenant.clone(), query.clone()), Arc::clone(&state)) {
+            previous.stopped.store(true, Ordering::Relaxed);
         }
-        drop(all);
+        drop(states);
+
         let search = Search {
             caller: caller.clone(),
             topic: topic.clone(),
-            columns: wanted.columns_with(&filter).into(),
+            columns: query.columns_with(&filter).into(),
             filter: Arc::new(filter),
-            wanted: wanted.clone(),
-            begun: Instant::now(),
-            running,
+            query: query.clone(),
+            started_at: Instant::now(),
+            state,
         };
-        let permits = match wanted.from {
-            From::Now => self.following.clone(),
+        let permits = match query.from {
+            SearchStart::Now => self.following.clone(),
             _ => self.permits.clone(),
         };
         tokio::spawn(async move {
             // A search that ends while it waits must leave the queue, which has no other bound.
             let permit = tokio::select! {
                 permit = permits.acquire(&tenant, 1) => Some(permit),
-                () = search.running.wait_for_end() => None,
+                () = search.state.wait_for_end() => None,
             };
-            search.running.progress.lock().is_waiting = false;
+            search.state.progress.lock().is_waiting = false;
 
             match permit {
                 Some(_permit) => search.run().await,
-                None => search.running.progress.lock().is_done = true,
+                None => search.state.progress.lock().is_done = true,
             }
         });
     }
 
-    /// Keeps the caller's searches from ending while its pages wait for its quota and cannot look at them.
+    /// Keeps the caller's searches alive while its pages are throttled by its quota and cannot poll them.
     pub(crate) fn keep_alive(&self, caller: &Caller) {
         let tenant = caller.tenant();
-        for ((owner, _), running) in self.running.lock().iter() {
-            if *owner == tenant && !running.is_forgotten() {
-                *running.looked.lock() = Instant::now();
+        for ((owner, _), state) in self.states.lock().iter() {
+            if *owner == tenant && !state.is_expired() {
+                *state.last_poll.lock() = Instant::now();
             }
         }
     }
 
-    fn find(&self, caller: &Caller, wanted: &Wanted) -> Option<Arc<Running>> {
-        let key = (caller.tenant(), wanted.clone());
-        self.running.lock().get(&key).cloned()
+    fn find(&self, caller: &Caller, query: &SearchQuery) -> Option<Arc<SearchState>> {
+        let key = (caller.tenant(), query.clone());
+        self.states.lock().get(&key).cloned()
     }
 
-    /// How far a search has come; `None` if there is no such search, or if it has ended because nobody looked.
-    pub(crate) fn look(&self, caller: &Caller, wanted: &Wanted) -> Option<Progress> {
-        let running = self.find(caller, wanted)?;
-        if running.is_forgotten() {
+    /// Returns the progress of a search and resets its idle timer. Returns `None` if it does not exist or has expired.
+    pub(crate) fn poll(&self, caller: &Caller, query: &SearchQuery) -> Option<Progress> {
+        let state = self.find(caller, query)?;
+        if state.is_expired() {
             return None;
         }
-        *running.looked.lock() = Instant::now();
-        let progress = running.progress.lock().clone();
+
+        *state.last_poll.lock() = Instant::now();
+        let progress = state.progress.lock().clone();
         Some(progress)
     }
 
@@ -265,50 +275,51 @@ impl Searches {
         self.downloads.try_acquire(&caller.tenant(), 1)
     }
 
-    /// Where the records are that a search has found, even if nobody has looked at it for a while.
-    pub(crate) fn places(
+    /// Returns the partition and offset of each result of a search, even if the search has expired.
+    pub(crate) fn positions(
         &self,
         caller: &Caller,
-        wanted: &Wanted,
+        query: &SearchQuery,
     ) -> Option<Vec<(PartitionId, Offset)>> {
-        let running = self.find(caller, wanted)?;
-        let progress = running.progress.lock();
-        let places = progress.found.iter().map(|at| (at.partition, at.offset));
-        Some(places.collect())
+        let state = self.find(caller, query)?;
+        let progress = state.progress.lock();
+        let positions = progress.hits.iter().map(|hit| (hit.partition, hit.offset));
+        Some(positions.collect())
     }
 
-    /// Ends a search. Its results stay.
-    pub(crate) fn stop(&self, caller: &Caller, wanted: &Wanted) {
-        if let Some(running) = self.find(caller, wanted) {
-            running.stopped.store(true, Ordering::Relaxed);
+    /// Stops a search, and keeps its results.
+    pub(crate) fn stop(&self, caller: &Caller, query: &SearchQuery) {
+        if let Some(state) = self.find(caller, query) {
+            state.stopped.store(true, Ordering::Relaxed);
         }
     }
 }
 
-/// The first characters of a text. Bytes that are no text are shown as such.
+/// Returns the first `characters` characters of `bytes`. Invalid UTF-8 is shown as replacement characters.
 pub(crate) fn preview(bytes: &[u8], characters: usize) -> String {
     let text = String::from_utf8_lossy(&bytes[..bytes.len().min(characters * 4)]);
-    let mut short: String = text.chars().take(characters).collect();
-    if short.len() < bytes.len() {
-        short.push('…');
+    let mut prefix: String = text.chars().take(characters).collect();
+    if prefix.len() < bytes.len() {
+        prefix.push('…');
     }
-    short
+    prefix
 }
 
-/// What a few batches contain.
+/// The result of scanning the batches of one fetch.
 #[derive(Default)]
-struct Scanned {
-    found: Vec<Found>,
-    /// Results that were dropped because the page has no room for them.
-    left_out: u64,
+struct ScanResult {
+    hits: Vec<SearchHit>,
+    /// The number of results that were dropped because they exceeded the limit.
+    dropped: u64,
     read: u64,
+    /// The timestamps of the first and the last record that were read.
     first: Option<Timestamp>,
     last: Option<Timestamp>,
 }
 
-impl Found {
+impl SearchHit {
     fn new(partition: PartitionId, record: &Record, columns: &[String], is_aborted: bool) -> Self {
-        let key = record.key.as_deref().map(|key| preview(key, MAX_KEY));
+        let key = record.key.as_deref().map(|key| preview(key, MAX_KEY_CHARS));
         Self {
             partition,
             offset: record.offset,
@@ -317,34 +328,34 @@ impl Found {
             value: record
                 .value
                 .as_deref()
-                .map(|value| preview(value, MAX_VALUE)),
+                .map(|value| preview(value, MAX_VALUE_CHARS)),
             columns: Filter::values_at(columns, record)
                 .iter()
-                .map(|value| preview(value.as_bytes(), MAX_VALUE))
+                .map(|value| preview(value.as_bytes(), MAX_VALUE_CHARS))
                 .collect(),
             is_aborted,
         }
     }
 }
 
-/// Filters the batches of one fetch. Decompression and regular expressions take long, so it runs on threads for blocking work.
+/// Filters the batches of one fetch. It runs on a blocking thread, because decompression and regexes can be slow.
 struct Scanner {
     batches: IntoIter<(Batch, bool)>,
     partition: PartitionId,
     offsets: Range<Offset>,
     filter: Arc<Filter>,
     columns: Arc<[String]>,
-    wanted: Wanted,
-    scanned: Scanned,
+    query: SearchQuery,
+    scan: ScanResult,
 }
 
 impl Scanner {
-    /// Scans at least one of the remaining batches, and further ones for up to [`TURN`].
-    fn take_turn(mut self) -> Result<Self, String> {
+    /// Scans at least one of the remaining batches, and continues for up to [`TIME_SLICE`].
+    fn scan_time_slice(mut self) -> Result<Self, String> {
         let start = Instant::now();
         while let Some((batch, is_aborted)) = self.batches.next() {
             self.scan_batch(&batch, is_aborted)?;
-            if start.elapsed() >= TURN {
+            if start.elapsed() >= TIME_SLICE {
                 break;
             }
         }
@@ -352,7 +363,7 @@ impl Scanner {
     }
 
     fn scan_batch(&mut self, batch: &Batch, is_aborted: bool) -> Result<(), String> {
-        let scanned = &mut self.scanned;
+        let scan = &mut self.scan;
         let records = batch
             .iter(MAX_DECOMPRESSED)
             .map_err(|error| error.to_string())?;
@@ -363,59 +374,61 @@ impl Scanner {
                 continue;
             }
 
-            scanned.read += 1;
-            scanned.first.get_or_insert(record.timestamp);
-            scanned.last = Some(record.timestamp);
+            scan.read += 1;
+            scan.first.get_or_insert(record.timestamp);
+            scan.last = Some(record.timestamp);
             if self.filter.matches(self.partition, &record) {
-                let found = Found::new(self.partition, &record, &self.columns, is_aborted);
-                scanned.found.push(found);
+                let hit = SearchHit::new(self.partition, &record, &self.columns, is_aborted);
+                scan.hits.push(hit);
             }
 
-            // A batch can have millions of records (SEC-35).
-            if scanned.found.len() >= 2 * MAX_FOUND {
-                scanned.left_out += self.wanted.keep_first(&mut scanned.found);
+            // A batch can have millions of records, so the results are bounded during the scan (SEC-35).
+            if scan.hits.len() >= 2 * MAX_HITS {
+                scan.dropped += self.query.sort_and_truncate(&mut scan.hits);
             }
         }
         Ok(())
     }
 }
 
-/// The offsets of one partition that are not read yet.
-struct Remaining {
+/// The range of offsets that remain to be read in one partition.
+struct UnreadRange {
     partition: PartitionMetadata,
     from: Offset,
     until: Offset,
-    /// The time that was reached here.
+    /// The timestamp that the search has reached in this partition.
     reached: Option<Timestamp>,
 }
 
+/// The background task of a search.
 struct Search {
     caller: Caller,
     topic: Topic,
     filter: Arc<Filter>,
     columns: Arc<[String]>,
-    wanted: Wanted,
-    begun: Instant,
-    running: Arc<Running>,
+    query: SearchQuery,
+    started_at: Instant,
+    state: Arc<SearchState>,
 }
 
 impl Search {
     async fn run(self) {
         let lookup = Box::pin(self.partitions());
         let remaining = self.caller.quotas().metered(lookup).await;
-        match self.wanted.from {
-            From::Now => self.follow(remaining).await,
+        match self.query.from {
+            SearchStart::Now => self.follow(remaining).await,
             _ => self.search(remaining).await,
         }
-        let mut progress = self.running.progress.lock();
+
+        let mut progress = self.state.progress.lock();
         progress.is_done = true;
-        progress.took = self.begun.elapsed();
+        progress.elapsed = self.started_at.elapsed();
     }
 
-    /// The ranges of offsets to read.
-    async fn partitions(&self) -> Vec<Remaining> {
-        let numbers = match self.wanted.partition {
-            Some(only) => vec![only],
+    /// Determines the range of offsets to read in each partition.
+    async fn partitions(&self) -> Vec<UnreadRange> {
+        let numbers = match self.query.partition {
+            Some(partition) => vec![partition],
             None => (0..self.topic.partitions).map(PartitionId::new).collect(),
         };
         let logs = self
@@ -423,11 +436,12 @@ impl Search {
             .logs()
             .describe_logs(&self.topic, &numbers)
             .await;
+
         let lookups = numbers
             .into_iter()
             .zip(logs)
-            .map(|(number, answer)| async move {
-                let Some(log) = answer else {
+            .map(|(number, log)| async move {
+                let Some(log) = log else {
                     self.fail(format!(
                         "the leader of partition {number} is not responding"
                     ));
@@ -438,7 +452,8 @@ impl Search {
                     .topics()
                     .known_partition(self.topic.clone(), number)
                     .ok()?;
-                let until = match self.wanted.before {
+
+                let until = match self.query.before {
                     Some(before) => match self.caller.logs().offset_at(&partition, before).await {
                         Ok(until) => until,
                         Err(error) => {
@@ -448,69 +463,77 @@ impl Search {
                     },
                     None => None,
                 };
-                Some(Remaining {
+
+                Some(UnreadRange {
                     partition,
                     from: log.log_start,
                     until: until.map_or(log.high_watermark, |end| end.min(log.high_watermark)),
                     reached: None,
                 })
             });
-        let answers: Vec<_> = stream::iter(lookups).buffered(MAX_LOOKUPS).collect().await;
-        let ranges: Vec<Remaining> = answers.into_iter().flatten().collect();
+        let ranges: Vec<_> = stream::iter(lookups).buffered(MAX_LOOKUPS).collect().await;
+        let ranges: Vec<UnreadRange> = ranges.into_iter().flatten().collect();
+
         let total = ranges
             .iter()
             .map(|range| range.until.get() - range.from.get().min(range.until.get()));
-        self.running.progress.lock().total = total.sum();
+        self.state.progress.lock().total = total.sum();
         ranges
     }
 
-    /// Whether no record that is left to read belongs among those that were found.
-    fn is_complete(&self, remaining: &[Remaining]) -> bool {
-        let progress = self.running.progress.lock();
-        let found = progress
-            .found
-            .last()
-            .filter(|_| progress.found.len() >= self.wanted.limit());
-        let Some(last) = found.map(|record| record.time) else {
+    /// Whether the result list is full, and no unread record could displace one of its entries.
+    fn is_complete(&self, remaining: &[UnreadRange]) -> bool {
+        let progress = self.state.progress.lock();
+        if progress.hits.len() < self.query.limit() {
+            return false;
+        }
+        let Some(last) = progress.hits.last().map(|hit| hit.time) else {
             return false;
         };
+
         remaining
             .iter()
-            .all(|range| match (range.reached, self.wanted.from) {
+            .all(|range| match (range.reached, self.query.from) {
                 (None, _) => false,
-                (Some(reached), From::Newest) => reached <= last,
+                (Some(reached), SearchStart::Newest) => reached <= last,
                 (Some(reached), _) => reached >= last,
             })
     }
 
-    fn fail(&self, why: String) {
-        self.running.progress.lock().error = Some(why);
+    fn fail(&self, reason: String) {
+        self.state.progress.lock().error = Some(reason);
     }
 
-    async fn search(&self, mut remaining: Vec<Remaining>) {
-        let is_backwards = self.wanted.from == From::Newest;
-        // A filter that few records pass needs larger steps.
-        let mut window = if self.wanted.filter.is_empty() {
+    async fn search(&self, mut remaining: Vec<UnreadRange>) {
+        let is_backward = self.query.from == SearchStart::Newest;
+        // A filter may match few records, so it starts with a larger window.
+        let mut window = if self.query.filter.is_empty() {
             100
         } else {
             FIRST_WINDOW
         };
+
         loop {
             remaining.retain(|range| range.from < range.until);
-            if remaining.is_empty() || self.is_complete(&remaining) || self.running.must_end() {
+            if remaining.is_empty() || self.is_complete(&remaining) || self.state.must_end() {
                 return;
             }
-            // The partition that is furthest behind in time comes next, so that the results are complete up to there.
-            let each = remaining.iter_mut();
-            let furthest = each.max_by_key(|range| match (range.reached, is_backwards) {
-                (None, _) => i64::MAX,
-                (Some(reached), true) => reached.millis(),
-                (Some(reached), false) => reached.millis().saturating_neg(),
-            });
+
+            // Continue with the partition that has made the least progress in time, so that the results are complete
+            // up to the timestamp that it has reached.
+            let furthest =
+                remaining
+                    .iter_mut()
+                    .max_by_key(|range| match (range.reached, is_backward) {
+                        (None, _) => i64::MAX,
+                        (Some(reached), true) => reached.millis(),
+                        (Some(reached), false) => reached.millis().saturating_neg(),
+                    });
             let Some(next) = furthest else {
                 return;
             };
-            let (from, until) = if is_backwards {
+
+            let (from, until) = if is_backward {
                 let first = next.until.get().saturating_sub(window);
                 (next.from.max(Offset::new(first)), next.until)
             } else {
@@ -519,122 +542,132 @@ impl Search {
             match self.read(&next.partition, from, until).await {
                 Ok(reached) => {
                     next.reached = reached.or(next.reached);
-                    if is_backwards {
+                    if is_backward {
                         next.until = from;
                     } else {
                         next.from = until;
                     }
                 }
-                Err(why) => {
-                    self.fail(format!("partition {}: {why}", next.partition.id.partition));
+                Err(reason) => {
+                    self.fail(format!(
+                        "partition {}: {reason}",
+                        next.partition.id.partition
+                    ));
                     next.from = next.until;
                 }
             }
+
             let times = remaining.iter().filter_map(|range| range.reached);
-            let reached = if is_backwards {
+            let reached = if is_backward {
                 times.max()
             } else {
                 times.min()
             };
-            let mut progress = self.running.progress.lock();
+            let mut progress = self.state.progress.lock();
             progress.reached = reached.or(progress.reached);
-            progress.took = self.begun.elapsed();
-            window = (window * 2).min(WINDOW);
+            progress.elapsed = self.started_at.elapsed();
+            window = (window * 2).min(MAX_WINDOW);
         }
     }
 
-    /// Reads a range of offsets, and returns the time that was reached: of the first record when reading backwards, else
-    /// of the last one.
+    /// Scans a range of offsets. Returns the timestamp that was reached: that of the first record in a backward search,
+    /// and that of the last record otherwise.
     async fn read(
         &self,
         partition: &PartitionMetadata,
         from: Offset,
         until: Offset,
     ) -> Result<Option<Timestamp>, String> {
-        let (mut at, mut first, mut last) = (from, None, None);
-        while at < until && !self.running.must_end() {
+        let mut offset = from;
+        let mut first = None;
+        let mut last = None;
+        while offset < until && !self.state.must_end() {
             let (batches, next) =
-                fetch(&self.caller, partition, at, self.wanted.with_aborted).await?;
-            let scanned = self
-                .scan(batches, partition.id.partition, at..until)
+                fetch(&self.caller, partition, offset, self.query.with_aborted).await?;
+            let scan = self
+                .scan(batches, partition.id.partition, offset..until)
                 .await?;
-            first = first.or(scanned.first);
-            last = scanned.last.or(last);
-            self.add(scanned);
-            if next <= at {
+            first = first.or(scan.first);
+            last = scan.last.or(last);
+            self.add(scan);
+
+            if next <= offset {
                 break;
             }
-            at = next;
+            offset = next;
         }
-        Ok(if self.wanted.from == From::Newest {
+
+        Ok(if self.query.from == SearchStart::Newest {
             first
         } else {
             last
         })
     }
 
-    /// Filters the records of batches, one batch after the other.
+    /// Filters the records of `batches`, one batch at a time.
     async fn scan(
         &self,
         batches: Batches,
         partition: PartitionId,
         offsets: Range<Offset>,
-    ) -> Result<Scanned, String> {
+    ) -> Result<ScanResult, String> {
         let mut scanner = Scanner {
             batches: batches.into_iter(),
             partition,
             offsets,
             filter: Arc::clone(&self.filter),
             columns: Arc::clone(&self.columns),
-            wanted: self.wanted.clone(),
-            scanned: Scanned::default(),
+            query: self.query.clone(),
+            scan: ScanResult::default(),
         };
 
-        while !scanner.batches.as_slice().is_empty() && !self.running.must_end() {
-            scanner = decompress(&self.caller, move || scanner.take_turn()).await??;
+        while !scanner.batches.as_slice().is_empty() && !self.state.must_end() {
+            scanner = decompress(&self.caller, move || scanner.scan_time_slice()).await??;
         }
-        Ok(scanner.scanned)
+        Ok(scanner.scan)
     }
 
-    fn add(&self, scanned: Scanned) {
-        let mut progress = self.running.progress.lock();
-        progress.read += scanned.read;
-        if scanned.found.is_empty() {
+    fn add(&self, scan: ScanResult) {
+        let mut progress = self.state.progress.lock();
+        progress.read += scan.read;
+        if scan.hits.is_empty() {
             return;
         }
 
-        progress.found.extend(scanned.found);
-        let dropped = self.wanted.keep_first(&mut progress.found);
-        progress.left_out += scanned.left_out + dropped;
+        progress.hits.extend(scan.hits);
+        let dropped = self.query.sort_and_truncate(&mut progress.hits);
+        progress.dropped += scan.dropped + dropped;
     }
 
-    /// Shows what comes from now on.
-    async fn follow(&self, mut remaining: Vec<Remaining>) {
-        while !self.running.must_end() {
+    /// Polls the partitions for new records until the search ends.
+    async fn follow(&self, mut remaining: Vec<UnreadRange>) {
+        while !self.state.must_end() {
             for range in &mut remaining {
                 let number = range.partition.id.partition;
-                let fetched = fetch(
+                let result = fetch(
                     &self.caller,
                     &range.partition,
                     range.until,
-                    self.wanted.with_aborted,
+                    self.query.with_aborted,
                 )
                 .await;
-                let Ok((batches, next)) = fetched else {
-                    // Another node may lead in a moment.
-                    let again = self
+                let Ok((batches, next)) = result else {
+                    // The leader may have changed, so look it up again for the next attempt.
+                    let partition = self
                         .caller
                         .topics()
                         .known_partition(self.topic.clone(), number);
-                    range.partition = again.unwrap_or_else(|_| range.partition.clone());
+                    range.partition = partition.unwrap_or_else(|_| range.partition.clone());
                     continue;
                 };
+
                 let end = next.max(range.until);
-                if let Ok(scanned) = self.scan(batches, number, range.until..end).await {
-                    self.add(scanned);
+                if let Ok(scan) = self.scan(batches, number, range.until..end).await {
+                    self.add(scan);
                 }
                 range.until = end;
             }
+
             sleep(Duration::from_millis(200)).await;
         }
     }

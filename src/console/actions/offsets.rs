@@ -1,51 +1,40 @@
-//! Resets the offsets of a group, and deletes records.
+//! Handles the forms that reset a group's offsets and delete records.
 
 use std::collections::BTreeMap;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use quorate_client::OffsetToCommit;
-use quorate_metadata::{CommittedPosition, MetadataImage, Topic};
-use quorate_types::{GroupId, PartitionId};
 
-use super::{CHANGED, check_typed, group, topic, topic_path};
+use super::{CHANGED, check_confirmation, group, topic, topic_path};
 use crate::address::{PageAddress, segment};
 use crate::console::Console;
-use crate::form::Refused;
-use crate::places::{Place, moves, partitions};
+use crate::form::FormError;
+use crate::offset_target::{OffsetTarget, committed_offsets, offset_changes, selected_partitions};
 
-/// Partitions whose records are deleted at a time.
-const DELETIONS: usize = 32;
-
-/// What a group has committed in a topic.
-pub(crate) fn committed(
-    image: &MetadataImage,
-    group: &GroupId,
-    topic: &Topic,
-) -> BTreeMap<PartitionId, CommittedPosition> {
-    let each = image.offsets(group).into_iter();
-    let offsets = each.filter(|(partition, _)| partition.topic_id == topic.id);
-    offsets
-        .map(|(partition, committed)| (partition.partition, committed.offset))
-        .collect()
-}
+/// The maximum number of partitions whose records are deleted concurrently.
+const MAX_CONCURRENT_DELETIONS: usize = 32;
 
 pub(super) async fn reset_offsets(
     console: &Console,
     form: &PageAddress,
-) -> Result<String, Refused> {
+) -> Result<String, FormError> {
     let caller = console.caller();
-    let (topic, id) = (topic(console, form).await?, group(form)?);
+    let topic = topic(console, form).await?;
+    let id = group(form)?;
     let image = caller.newest_metadata().await;
     let epoch = image.group(&id).map(|group| group.epoch.get().to_string());
     if epoch.as_deref() != form.get("epoch") {
         return Err(CHANGED.into());
     }
-    let committed = committed(&image, &id, &topic);
-    let (place, partitions) = (Place::of(form)?, partitions(form, &topic)?);
-    let moves = moves(caller, &topic, place, partitions, &committed).await?;
-    let each = moves.into_iter();
-    let offsets: Vec<_> = each
-        .map(|moved| OffsetToCommit::new(topic.name.as_str(), moved.partition, moved.to))
+
+    let committed = committed_offsets(&image, &id, &topic);
+    let target = OffsetTarget::from_form(form)?;
+    let partitions = selected_partitions(form, &topic)?;
+    let changes = offset_changes(caller, &topic, target, partitions, &committed).await?;
+
+    let offsets: Vec<_> = changes
+        .into_iter()
+        .map(|change| OffsetToCommit::new(topic.name.as_str(), change.partition, change.to))
         .collect();
     console
         .client()?
@@ -57,25 +46,34 @@ pub(super) async fn reset_offsets(
 pub(super) async fn delete_records(
     console: &Console,
     form: &PageAddress,
-) -> Result<String, Refused> {
+) -> Result<String, FormError> {
     let topic = topic(console, form).await?;
-    check_typed(form, topic.name.as_str())?;
-    let (place, partitions) = (Place::of(form)?, partitions(form, &topic)?);
-    let moves = moves(
+    check_confirmation(form, topic.name.as_str())?;
+
+    let target = OffsetTarget::from_form(form)?;
+    let partitions = selected_partitions(form, &topic)?;
+    let changes = offset_changes(
         console.caller(),
         &topic,
-        place,
+        target,
         partitions,
         &BTreeMap::new(),
     )
     .await?;
-    let (client, name, id) = (&console.client()?, topic.name.as_str(), Some(topic.id));
-    let deletions = moves.into_iter().filter(|moved| moved.to > moved.from);
-    let deleting = deletions.map(|moved| async move {
-        let deleted = client.delete_records_of(name, id, moved.partition, Some(moved.to));
-        deleted.await.map(|_start| ())
-    });
-    let running = stream::iter(deleting).buffer_unordered(DELETIONS);
-    running.try_collect::<()>().await?;
+
+    let client = &console.client()?;
+    let name = topic.name.as_str();
+    let id = Some(topic.id);
+    let deletions = changes
+        .into_iter()
+        .filter(|change| change.to > change.from)
+        .map(|change| async move {
+            let deletion = client.delete_records_of(name, id, change.partition, Some(change.to));
+            deletion.await.map(|_start| ())
+        });
+    stream::iter(deletions)
+        .buffer_unordered(MAX_CONCURRENT_DELETIONS)
+        .try_collect::<()>()
+        .await?;
     Ok(topic_path(topic.name.as_str()))
 }

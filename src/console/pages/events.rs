@@ -1,24 +1,24 @@
-//! What happened in the cluster: one line for each cause, which unfolds to the single events.
+//! The events page. It shows one line per incident, which expands to the incident's individual events.
 
 use maud::{Markup, html};
 use quorate_insight::Incident;
 use quorate_types::RaftIndex;
 use quorate_types::words::{counted, sentence};
 
-use super::parts::{short, subject_link};
+use super::parts::{subject_link, truncate_name};
 use crate::address::PageAddress;
 use crate::console::Console;
 use crate::format::time;
 use crate::layout::{Page, Regions, Severity, Tab, heading, icon};
 
-/// Rows of the list (console U4).
+/// The maximum number of incidents in the list (console U4).
 const MAX_ROWS: usize = 100;
-/// Events of one incident that are shown.
+/// The maximum number of events shown for one incident.
 const MAX_EVENTS: usize = 100;
 
 pub(crate) fn page(console: &Console, address: &PageAddress) -> Page {
     let search = address.get("q").unwrap_or_default();
-    let wanted = search.to_lowercase();
+    let needle = search.to_lowercase();
     let open = address
         .get("open")
         .and_then(|open| open.parse().ok())
@@ -27,10 +27,11 @@ pub(crate) fn page(console: &Console, address: &PageAddress) -> Page {
         let incidents = console.insight().incidents().lock();
         let matching = incidents.newest_first().filter(|incident| {
             let text = format!("{} {}", incident.what, incident.why);
-            text.to_lowercase().contains(&wanted)
+            text.to_lowercase().contains(&needle)
         });
         matching.take(MAX_ROWS).cloned().collect()
     };
+
     let list = html! {
         @if incidents.is_empty() { p.more.q { "No events." } }
         ol.log.wide { @for incident in &incidents {
@@ -43,11 +44,12 @@ pub(crate) fn page(console: &Console, address: &PageAddress) -> Page {
             input type="search" name="q" value=(search) aria-label="Filter events" placeholder="Filter events";
         }
     };
-    let below =
+    let subtitle =
         html! { "Events are grouped by cause, as recorded by node " (console.gateway().me()) "." };
+
     let mut regions = Regions::default();
     let body = html! {
-        (heading(&html! { "Events" }, &below, Some(&filter)))
+        (heading(&html! { "Events" }, &subtitle, Some(&filter)))
         (regions.add("events", "panel", &list))
     };
     Page::new("Events", Tab::Events, regions, body)
@@ -62,7 +64,7 @@ fn entry(console: &Console, address: &PageAddress, incident: &Incident, is_open:
             p {
                 @if incident.is_bad() { (icon(Severity::Bad)) }
                 @match subject_link(&incident.subject) {
-                    Some(subject) => a href=(subject) { (short(&incident.what, &incident.subject)) },
+                    Some(subject) => a href=(subject) { (truncate_name(&incident.what, &incident.subject)) },
                     None => (incident.what),
                 }
             }
@@ -77,13 +79,14 @@ fn entry(console: &Console, address: &PageAddress, incident: &Incident, is_open:
     }
 }
 
-/// The single events, as far as the node still has them.
+/// Lists those events of an incident that this node still retains.
 fn events(console: &Console, incident: &Incident) -> Markup {
-    let kept = console.insight().events();
-    let events: Vec<_> = kept
+    let all_events = console.insight().events();
+    let events: Vec<_> = all_events
         .iter()
         .filter(|event| incident.contains(event))
         .collect();
+
     html! {
         ul {
             @for event in events.iter().take(MAX_EVENTS) {

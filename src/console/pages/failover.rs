@@ -1,4 +1,4 @@
-//! The failover page: one row for each partition, with its leader and a line for each acknowledged write.
+//! The failover page. It shows one row per partition, with its leader and a line for each acknowledged write.
 
 mod actions;
 mod timeline;
@@ -19,47 +19,46 @@ use crate::address::PageAddress;
 use crate::console::Console;
 use crate::failover::{FailoverReport, ProcessState};
 use crate::format::{time, with_code};
-use crate::layout::{Page, Regions, Severity, Tab, cut, heading, state};
+use crate::layout::{Page, Regions, Severity, Tab, heading, state, truncated};
 
 pub(crate) use actions::act;
 
-/// The topic that is written to, unless another one is named. Nobody else uses it.
-const TOPIC: &str = "failover-test";
-/// Rows, as many as partitions are written to.
+/// The default topic for the test writes.
+const DEFAULT_TOPIC: &str = "failover-test";
+/// The maximum number of partitions shown, which equals the number that the test writes to.
 const MAX_ROWS: u32 = 12;
-/// Columns of nodes.
+/// The maximum number of nodes shown.
 const MAX_COLUMNS: usize = 9;
-/// Time between two pictures.
-const PACE: Duration = Duration::from_millis(250);
+const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A partition that another node leads since a fault.
+/// A leader election that a fault caused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Move {
+struct LeaderChange {
     to: NodeId,
     at: Timestamp,
 }
 
-/// All that the page shows.
+/// The data that the page displays.
 struct View<'a> {
     console: &'a Console,
     image: &'a MetadataImage,
     report: &'a FailoverReport,
-    /// The fault in the picture; `None` for the last ten seconds.
+    /// The fault that the diagram shows, or `None` for the live view of the last ten seconds.
     fault: Option<&'a ProbedFault>,
     topic: String,
     nodes: Vec<NodeId>,
     partitions: Vec<(TopicPartition, &'a Registration)>,
-    moves: BTreeMap<PartitionId, Move>,
-    /// The nodes without which nothing can be written.
+    leader_changes: BTreeMap<PartitionId, LeaderChange>,
+    /// The nodes whose absence prevents all writes, if any.
     missing: Option<MissingNodes>,
 }
 
-/// A duration in µs, in whole milliseconds.
+/// Formats a duration in microseconds as whole milliseconds.
 fn ms(micros: u64) -> String {
     format!("{} ms", grouped((micros + 500) / 1_000))
 }
 
-/// `partition 1`, `partitions 1 and 4`.
+/// Formats a list of partitions, such as `partition 1` or `partitions 1 and 4`.
 fn partitions(numbers: &[PartitionId]) -> String {
     let names: Vec<String> = numbers.iter().map(ToString::to_string).collect();
     match names.split_last() {
@@ -79,7 +78,7 @@ fn fault_in_words(fault: &ProbedFault) -> String {
     format!("Node {} {verb}", fault.node)
 }
 
-/// What brings a node back after a fault, as the button on this page says it.
+/// The label of the button that brings a node back after a fault.
 fn remedy(fault: Fault) -> &'static str {
     match fault {
         Fault::Paused => "Resume",
@@ -91,14 +90,14 @@ fn longest(fault: &ProbedFault) -> u64 {
     fault.gaps.iter().copied().max().unwrap_or_default()
 }
 
-/// The partitions that left a node because of a fault, with their new leaders.
-fn moves(
+/// Returns the partitions whose leadership left a node because of a fault, with their new leaders.
+fn leader_changes(
     image: &MetadataImage,
     partitions: &[(TopicPartition, &Registration)],
     fault: &ProbedFault,
-) -> BTreeMap<PartitionId, Move> {
+) -> BTreeMap<PartitionId, LeaderChange> {
     let since = i64::try_from(fault.at / 1_000).unwrap_or(i64::MAX) - 100;
-    let moved = partitions.iter().filter_map(|(id, _)| {
+    let changes = partitions.iter().filter_map(|(id, _)| {
         let history = image.partition_history(id);
         history.into_iter().find_map(|event| match event.kind {
             EventKind::LeaderElected(leader, ..)
@@ -107,7 +106,7 @@ fn moves(
             {
                 Some((
                     id.partition,
-                    Move {
+                    LeaderChange {
                         to: leader,
                         at: event.time,
                     },
@@ -116,43 +115,49 @@ fn moves(
             _ => None,
         })
     });
-    moved.collect()
+    changes.collect()
 }
 
-/// The missing nodes: `quorate dev` knows them at once, the metadata quorum after some seconds.
+/// Returns the nodes whose absence prevents all writes. `quorate dev` knows this immediately, whereas the metadata
+/// quorum takes a few seconds to notice.
 fn missing_nodes(console: &Console, report: &FailoverReport) -> Option<MissingNodes> {
     let processes = &report.processes;
     if processes.is_empty() {
         return console.insight().missing_nodes();
     }
+
     let voters = console.insight().quorum().voters;
     let controllers = voters.iter().map(|voter| voter.id.node);
     let is_stopped = |node: &NodeId| processes.get(node) != Some(&ProcessState::Running);
-    let stopped = controllers.filter(is_stopped).collect();
+    let stopped_nodes = controllers.filter(is_stopped).collect();
     let is_paused = |node: &NodeId| processes.get(node) == Some(&ProcessState::Paused);
-    let paused = voters.iter().any(|voter| is_paused(&voter.id.node));
-    let missing = MissingNodes::new(stopped, voters.len(), processes.len());
-    missing.map(|nodes| nodes.hanging(paused))
+    let is_any_paused = voters.iter().any(|voter| is_paused(&voter.id.node));
+
+    let missing = MissingNodes::new(stopped_nodes, voters.len(), processes.len());
+    missing.map(|nodes| nodes.hanging(is_any_paused))
 }
 
 pub(crate) async fn page(console: &Console, address: &PageAddress) -> Page {
     let image = console.caller().metadata();
     let report = console.failover().report(console.insight()).await;
     let writes = report.writes.as_ref();
-    let text = writes.map_or(TOPIC, |probe| probe.topic.as_str());
-    let name = TopicName::new(text).ok();
-    let topic = name.as_ref().and_then(|known| image.topic_by_name(known));
-    let rows = topic.into_iter().flat_map(|found| {
-        let numbers = (0..found.partitions.min(MAX_ROWS)).map(PartitionId::new);
+
+    let name = writes.map_or(DEFAULT_TOPIC, |probe| probe.topic.as_str());
+    let name = TopicName::new(name).ok();
+    let topic = name.as_ref().and_then(|name| image.topic_by_name(name));
+    let rows = topic.into_iter().flat_map(|topic| {
+        let numbers = (0..topic.partitions.min(MAX_ROWS)).map(PartitionId::new);
         numbers.filter_map(|number| {
-            let id = TopicPartition::new(found.id, number);
+            let id = TopicPartition::new(topic.id, number);
             Some((id, &**image.partition(&id)?))
         })
     });
     let partitions: Vec<_> = rows.collect();
+
     let wants_live = address.get("view") == Some("live");
-    let last = writes.and_then(|probe| probe.faults.last());
-    let fault = last.filter(|_| !wants_live);
+    let last_fault = writes.and_then(|probe| probe.faults.last());
+    let fault = if wants_live { None } else { last_fault };
+
     let view = View {
         console,
         image: &image,
@@ -160,23 +165,27 @@ pub(crate) async fn page(console: &Console, address: &PageAddress) -> Page {
         fault,
         topic: name.as_ref().map(ToString::to_string).unwrap_or_default(),
         nodes: image.brokers().keys().copied().take(MAX_COLUMNS).collect(),
-        moves: fault
-            .map(|shown| moves(&image, &partitions, shown))
+        leader_changes: fault
+            .map(|fault| leader_changes(&image, &partitions, fault))
             .unwrap_or_default(),
         partitions,
         missing: missing_nodes(console, &report),
     };
+
     let mut regions = Regions::default();
     let body = html! {
         (regions.add("head", "", &view.head()))
-        (regions.add("show", "panel", &view.stage(address, last.is_some())))
+        (regions.add("show", "panel", &view.diagram(address, last_fault.is_some())))
         div.three {
             (regions.add("steps", "panel", &view.steps()))
-            (regions.add("noticed", "panel", &view.noticed()))
+            (regions.add("noticed", "panel", &view.client_impact()))
         }
     };
     let page = Page::new("Failover", Tab::Failover, regions, body);
-    Page { pace: PACE, ..page }
+    Page {
+        refresh_interval: REFRESH_INTERVAL,
+        ..page
+    }
 }
 
 impl View<'_> {
@@ -186,8 +195,8 @@ impl View<'_> {
 
     fn head(&self) -> Markup {
         let writes = self.report.writes.as_ref();
-        let last = writes.and_then(|probe| probe.faults.last());
-        let kept = |writes: &ProbeReport| match writes.lost {
+        let last_fault = writes.and_then(|probe| probe.faults.last());
+        let loss_summary = |writes: &ProbeReport| match writes.lost {
             0 => format!(
                 "All {} acknowledged records are intact.",
                 grouped(writes.checked)
@@ -197,21 +206,23 @@ impl View<'_> {
                 counted(lost, "acknowledged record was", "acknowledged records were")
             ),
         };
+
         if let Some(missing) = &self.missing {
-            let below = "Partitions whose leader is up can still be read. Writes resume automatically once \
+            let subtitle = "Partitions whose leader is up can still be read. Writes resume automatically once \
                  enough nodes are up.";
             let actions =
                 html! { (start_button(self.console, self.report, missing)) (self.writing()) };
             let title = html! { span role="status" { (missing.headline()) } };
-            return heading(&title, &html! { (below) }, Some(&actions));
+            return heading(&title, &html! { (subtitle) }, Some(&actions));
         }
-        let (title, below) = match (writes, last) {
+
+        let (title, subtitle) = match (writes, last_fault) {
             (None, _) => (
                 "Watch a failover".to_owned(),
                 "Start writing, then stop a node to see which nodes take over and how long writes pause.".to_owned(),
             ),
             (Some(probe), None) if probe.has_ended => {
-                ("Writing has stopped".to_owned(), kept(probe))
+                ("Writing has stopped".to_owned(), loss_summary(probe))
             }
             (Some(_), None) => (
                 format!("Writing to {}", self.topic),
@@ -222,39 +233,40 @@ impl View<'_> {
                 },
             ),
             (Some(probe), Some(fault)) if !fault.is_over => {
-                let below = if probe.has_ended {
+                let subtitle = if probe.has_ended {
                     "Writing was stopped before all partitions had recovered."
                 } else {
                     "Waiting for all partitions to accept writes again."
                 };
-                (fault_in_words(fault), below.to_owned())
+                (fault_in_words(fault), subtitle.to_owned())
             }
             (Some(probe), Some(fault)) => {
                 let pause = ms(longest(fault));
-                (format!("{}, and writes resumed after {pause}", fault_in_words(fault)), kept(probe))
+                (format!("{}, and writes resumed after {pause}", fault_in_words(fault)), loss_summary(probe))
             }
         };
+
         heading(
             &html! { span role="status" { (title) } },
-            &with_code(&below),
+            &with_code(&subtitle),
             Some(&self.writing()),
         )
     }
 
-    /// The buttons that start and stop the writes.
+    /// Renders the buttons that start and stop the test writes.
     fn writing(&self) -> Markup {
         let is_dev = self.console.failover().controls_nodes();
         html! {
             @match &self.report.writes {
                 Some(writes) if !writes.has_ended => {
-                    span.q { "Writing to " b { (cut(&writes.topic)) } ", 125 records per second per partition" }
+                    span.q { "Writing to " b { (truncated(&writes.topic)) } ", 125 records per second per partition" }
                     @if self.may_act() {
                         form method="post" action="/failover/stop-writing" { button { "Stop writing" } }
                     }
                 }
                 _ if self.may_act() => {
                     form.row method="post" action="/failover/write" {
-                        @if is_dev { input type="hidden" name="topic" value=(TOPIC); }
+                        @if is_dev { input type="hidden" name="topic" value=(DEFAULT_TOPIC); }
                         @else {
                             label { "Topic " input name="topic" value=(self.topic) required; }
                         }
@@ -266,7 +278,7 @@ impl View<'_> {
         }
     }
 
-    /// A node's state, and what can be done to it.
+    /// Renders a node's state, with the buttons that apply to it.
     fn node(&self, node: NodeId) -> Markup {
         let process = self.report.processes.get(&node).copied();
         let is_up = self.console.insight().is_up(self.image, node);
@@ -277,6 +289,7 @@ impl View<'_> {
             (Some(ProcessState::Running), false) => (Severity::Warning, "starting"),
             (None, false) => (Severity::Bad, "down"),
         };
+
         let actions: &[(&str, &str)] = match process {
             _ if !self.may_act() => &[],
             Some(ProcessState::Running) => &[("kill", "Kill"), ("pause", "Pause")],
@@ -284,6 +297,7 @@ impl View<'_> {
             Some(ProcessState::Down) => &[("start", "Start")],
             None => &[],
         };
+
         html! {
             th.node {
                 b { "Node " (node) }
@@ -298,7 +312,7 @@ impl View<'_> {
         }
     }
 
-    /// What happened after the fault, step by step.
+    /// Lists the steps of the failover that followed the fault.
     fn steps(&self) -> Markup {
         let Some(fault) = self.fault else {
             return html! {
@@ -311,57 +325,65 @@ impl View<'_> {
                 }
             };
         };
+
         let node = fault.node;
-        let moved: Vec<PartitionId> = self.moves.keys().copied().collect();
-        let all = self.partitions.iter().map(|(id, _)| id.partition);
-        let stayed: Vec<PartitionId> = all.filter(|number| !moved.contains(number)).collect();
+        let moved_partitions: Vec<PartitionId> = self.leader_changes.keys().copied().collect();
+        let all_partitions = self.partitions.iter().map(|(id, _)| id.partition);
+        let other_partitions: Vec<PartitionId> = all_partitions
+            .filter(|number| !moved_partitions.contains(number))
+            .collect();
         let gap = |numbers: &[PartitionId]| {
             let gaps = numbers
                 .iter()
                 .filter_map(|number| fault.gaps.get(number.get() as usize));
             gaps.copied().max().unwrap_or_default()
         };
+
         let after = |time: Timestamp| {
-            let at = u64::try_from(time.millis()).unwrap_or_default() * 1_000;
-            at.saturating_sub(fault.at)
+            let micros = u64::try_from(time.millis()).unwrap_or_default() * 1_000;
+            micros.saturating_sub(fault.at)
         };
         let history = self.image.broker_history(node);
-        let later = |is: fn(&EventKind) -> bool| {
+        let first_event = |predicate: fn(&EventKind) -> bool| {
             let mut events = history.iter();
-            events.find(|event| is(&event.kind) && event.time.millis() >= (fault.at / 1_000) as i64)
+            events.find(|event| {
+                predicate(&event.kind) && event.time.millis() >= (fault.at / 1_000) as i64
+            })
         };
-        let fenced = later(|kind| matches!(kind, EventKind::BrokerFenced));
-        let back = later(|kind| matches!(kind, EventKind::BrokerUnfenced));
+        let fence_event = first_event(|kind| matches!(kind, EventKind::BrokerFenced));
+        let unfence_event = first_event(|kind| matches!(kind, EventKind::BrokerUnfenced));
+
         let process = self.report.processes.get(&node);
-        let runs = process.is_none_or(|state| *state == ProcessState::Running)
+        let is_running = process.is_none_or(|state| *state == ProcessState::Running)
             && self.console.insight().is_up(self.image, node);
-        let led = match &moved[..] {
+        let leadership = match &moved_partitions[..] {
             [] => String::new(),
             numbers => format!(" It led {}.", partitions(numbers)),
         };
+
         html! {
             header { h2 { "What happened" } (time(Timestamp::from_millis((fault.at / 1_000) as i64))) }
             ol.steps {
-                li { span.m { "0 ms" } span { (fault_in_words(fault)) "." (led) } }
-                @if let Some(event) = fenced {
+                li { span.m { "0 ms" } span { (fault_in_words(fault)) "." (leadership) } }
+                @if let Some(event) = fence_event {
                     li { span.m { "+" (ms(after(event.time))) } span {
                         "The controller fences the node, which excludes it from leadership. " (sentence(&event.cause))
                     } }
                 }
-                @if fault.is_over && !stayed.is_empty() {
-                    li { span.m { "+" (ms(gap(&stayed))) } span {
-                        "Writes to " (partitions(&stayed)) " resume. They were waiting for the replica on node " (node) "."
+                @if fault.is_over && !other_partitions.is_empty() {
+                    li { span.m { "+" (ms(gap(&other_partitions))) } span {
+                        "Writes to " (partitions(&other_partitions)) " resume. They were waiting for the replica on node " (node) "."
                     } }
                 }
-                @if fault.is_over && !moved.is_empty() {
-                    li { span.m { "+" (ms(gap(&moved))) } span {
-                        "Writes to " (partitions(&moved)) " resume on the new leaders."
+                @if fault.is_over && !moved_partitions.is_empty() {
+                    li { span.m { "+" (ms(gap(&moved_partitions))) } span {
+                        "Writes to " (partitions(&moved_partitions)) " resume on the new leaders."
                     } }
                 }
-                @match back {
+                @match unfence_event {
                     Some(event) => li { span.m { "+" (ms(after(event.time))) } span { "Node " (node) " is back." } },
-                    // It was resumed before the controller noticed anything.
-                    None if runs => li { span.m {} span { "Node " (node) " is back." } },
+                    // The node was resumed before the controller noticed the fault.
+                    None if is_running => li { span.m {} span { "Node " (node) " is back." } },
                     None => li.q { span.m { "next" } span {
                         (remedy(fault.fault)) " node " (node) ". It catches up and leads its partitions again."
                     } },
@@ -370,8 +392,8 @@ impl View<'_> {
         }
     }
 
-    /// The figures that matter to clients, and earlier faults.
-    fn noticed(&self) -> Markup {
+    /// Summarizes the impact on clients, and lists earlier faults.
+    fn client_impact(&self) -> Markup {
         let writes = self.report.writes.as_ref();
         let faults = writes.map(|probe| &probe.faults[..]).unwrap_or_default();
         let figure = |value: String, text: &str| html! { div { b { (value) } span.q { (text) } } };
@@ -381,15 +403,19 @@ impl View<'_> {
         let pause = faults
             .last()
             .map_or_else(|| "–".to_owned(), |fault| ms(longest(fault)));
+
         let new_leaders = |fault: &ProbedFault| {
-            let mut later = faults.iter().filter(|other| other.at > fault.at);
-            let again = later.find(|other| other.node == fault.node);
-            let is_own = |moved: &&Move| {
-                again.is_none_or(|next| moved.at.millis() < (next.at / 1_000) as i64)
+            // Elections after the same node's next fault belong to that fault.
+            let next_fault = faults
+                .iter()
+                .find(|other| other.at > fault.at && other.node == fault.node);
+            let is_own = |change: &&LeaderChange| {
+                next_fault.is_none_or(|next| change.at.millis() < (next.at / 1_000) as i64)
             };
-            let moved = moves(self.image, &self.partitions, fault);
-            moved.values().filter(is_own).count()
+            let changes = leader_changes(self.image, &self.partitions, fault);
+            changes.values().filter(is_own).count()
         };
+
         html! {
             header { h2 { "Impact on clients" } }
             div.sum {

@@ -1,4 +1,4 @@
-//! The four charts of the overview.
+//! The four charts on the overview page: writes, write latency, reads and consumer lag.
 
 use maud::{Markup, html};
 use quorate_insight::{ClusterHistory, HistorySpan, IncidentKind, Quantity, current};
@@ -11,35 +11,35 @@ use crate::chart::{Axes, Reduce, chart};
 use crate::console::Console;
 use crate::format::{short_number, size, time};
 
-/// The time ranges, as they stand in the address.
+/// The selectable time ranges, each with its value in the address and its label.
 const RANGES: [(HistorySpan, &str, &str); 3] = [
     (HistorySpan::Minutes, "5min", "5 min"),
     (HistorySpan::Hour, "1h", "1 h"),
     (HistorySpan::Day, "24h", "24 h"),
 ];
-/// Marks in the charts.
+/// The maximum number of node failures that are marked in the charts.
 const MAX_MARKS: usize = 12;
-/// A node that is younger has little to show of an hour, in ms.
-const YOUNG: i64 = 600_000;
+/// Until a node has run this long, the charts default to five minutes, because an hour would be mostly empty.
+const MIN_UPTIME_MILLIS: i64 = 600_000;
 
-/// The range of an address.
+/// Returns the time range that the address selects, or the default range.
 pub(crate) fn span(console: &Console, address: &PageAddress) -> HistorySpan {
-    let named = RANGES
+    let range = RANGES
         .iter()
         .find(|(_, name, _)| address.get("range") == Some(name));
-    named.map_or_else(
-        || {
-            if Timestamp::now().millis() - console.insight().started().millis() < YOUNG {
-                HistorySpan::Minutes
-            } else {
-                HistorySpan::Hour
-            }
-        },
-        |(span, _, _)| *span,
-    )
+    if let Some((span, _, _)) = range {
+        return *span;
+    }
+
+    let uptime = Timestamp::now().millis() - console.insight().started().millis();
+    if uptime < MIN_UPTIME_MILLIS {
+        HistorySpan::Minutes
+    } else {
+        HistorySpan::Hour
+    }
 }
 
-/// The links that choose a range.
+/// Renders the links that select a time range.
 pub(crate) fn ranges(address: &PageAddress, span: HistorySpan) -> Markup {
     html! {
         span.seg role="group" aria-label="Time range" {
@@ -50,7 +50,7 @@ pub(crate) fn ranges(address: &PageAddress, span: HistorySpan) -> Markup {
     }
 }
 
-/// A node that went down while the charts were recorded.
+/// A marker in the charts for a node that went down.
 struct Mark {
     at: Timestamp,
     what: String,
@@ -59,44 +59,45 @@ struct Mark {
 
 fn marks(console: &Console, from: i64, to: i64) -> Vec<Mark> {
     let incidents = console.insight().incidents().lock();
-    let left = incidents
+    let marks = incidents
         .newest_first()
-        .filter(|incident| incident.kind == IncidentKind::Left);
-    let recent = left.take_while(|incident| incident.began.millis() >= from);
-    let within = recent.filter(|incident| incident.began.millis() <= to);
-    let marks = within.take(MAX_MARKS).map(|incident| Mark {
-        at: incident.began,
-        what: incident.what.clone(),
-        position: (incident.began.millis() - from) as f32 / (to - from).max(1) as f32,
-    });
+        .filter(|incident| incident.kind == IncidentKind::Left)
+        .take_while(|incident| incident.began.millis() >= from)
+        .filter(|incident| incident.began.millis() <= to)
+        .take(MAX_MARKS)
+        .map(|incident| Mark {
+            at: incident.began,
+            what: incident.what.clone(),
+            position: (incident.began.millis() - from) as f32 / (to - from).max(1) as f32,
+        });
     marks.collect()
 }
 
-/// One chart with its present value.
-fn figure(title: &str, value: &str, unit: &str, below: &str, picture: &Markup) -> Markup {
+/// Renders one chart with its current value.
+fn figure(title: &str, value: &str, unit: &str, subtitle: &str, chart: &Markup) -> Markup {
     html! {
         section.fig {
             h2.q { (title) }
             p.v { b { (value) } " " (unit) }
-            p.q.s { (below) }
-            (picture)
+            p.q.s { (subtitle) }
+            (chart)
         }
     }
 }
 
-/// A size with its unit apart: `24.6` and `MB`.
+/// Splits a formatted size into its number and its unit, such as `24.6` and `MB`.
 fn split(text: &str) -> (&str, &str) {
     text.split_once(' ').unwrap_or((text, ""))
 }
 
-/// A latency in ms.
+/// Formats a latency in milliseconds.
 fn millis(value: f32) -> String {
     let digits = if value >= 9.95 { 0 } else { 1 };
     format!("{value:.digits$}")
 }
 
-/// How many groups and members there are.
-fn readers(image: &MetadataImage) -> String {
+/// Formats the numbers of groups and members.
+fn group_summary(image: &MetadataImage) -> String {
     let groups = image.groups();
     let members: usize = groups.values().map(|group| group.members.len()).sum();
     let count = counted(groups.len() as u64, "group", "groups");
@@ -114,10 +115,11 @@ pub(crate) fn figures(
     let from = to - span.samples() as i64 * span.step() * 1_000;
     let marks = marks(console, from, to);
     let positions: Vec<f32> = marks.iter().map(|mark| mark.position).collect();
-    // The mean of some seconds: a single one says little.
-    let last = if span == HistorySpan::Minutes { 5 } else { 1 };
-    let now = |quantity| current(part.samples(&quantity), last).unwrap_or_default();
-    let picture = |samples: &[f32], reduce, unit, label: &str| {
+
+    // Average over several seconds, because a one-second sample is too noisy.
+    let sample_count = if span == HistorySpan::Minutes { 5 } else { 1 };
+    let now = |quantity| current(part.samples(&quantity), sample_count).unwrap_or_default();
+    let plot = |samples: &[f32], reduce, unit, label: &str| {
         let marks = &positions;
         let axes = Axes {
             reduce,
@@ -129,35 +131,38 @@ pub(crate) fn figures(
         };
         chart(samples, &axes)
     };
+
     let bytes = |value: f32| format!("{}/s", size(value as u64));
     let records_unread = |value: f32| format!("{} records", short_number(value as u64));
     let latency_ms = |value: f32| format!("{} ms", millis(value));
-    let written = size(now(Quantity::WrittenBytes) as u64);
-    let read = size(now(Quantity::ReadBytes) as u64);
+
+    let write_rate = size(now(Quantity::WrittenBytes) as u64);
+    let read_rate = size(now(Quantity::ReadBytes) as u64);
     let written_records = grouped(now(Quantity::WrittenRecords) as u64);
     let records = format!("{written_records} records/s");
-    let slowest = part.latency(0.99);
-    let latency = current(&slowest, last);
-    let median = match current(&part.latency(0.5), last) {
+    let p99_samples = part.latency(0.99);
+    let latency = current(&p99_samples, sample_count);
+    let median = match current(&part.latency(0.5), sample_count) {
         Some(median) => format!("p50 {} ms", millis(median)),
         None => "no recent writes".to_owned(),
     };
-    // Only the leaders know the ends of their partitions.
+    // The lag is unknown while a partition is offline, because only its leader knows its end offset.
     let lag = match console.insight().counts(image).all.offline {
         0 => short_number(now(Quantity::Lag) as u64),
         _ => "–".to_owned(),
     };
+
     let samples = |quantity| part.samples(&quantity);
     html! {
         div.figs {
-            (figure("Writes", split(&written).0, &format!("{}/s", split(&written).1), &records,
-                &picture(samples(Quantity::WrittenBytes), Reduce::Mean, bytes, "Bytes written per second")))
+            (figure("Writes", split(&write_rate).0, &format!("{}/s", split(&write_rate).1), &records,
+                &plot(samples(Quantity::WrittenBytes), Reduce::Mean, bytes, "Bytes written per second")))
             (figure("Write latency, p99", &latency.map_or_else(|| "–".to_owned(), millis), latency.map_or("", |_| "ms"), &median,
-                &picture(&slowest, Reduce::Highest, latency_ms, "99th percentile of write latency")))
-            (figure("Reads", split(&read).0, &format!("{}/s", split(&read).1), &readers(image),
-                &picture(samples(Quantity::ReadBytes), Reduce::Mean, bytes, "Bytes read per second")))
+                &plot(&p99_samples, Reduce::Highest, latency_ms, "99th percentile of write latency")))
+            (figure("Reads", split(&read_rate).0, &format!("{}/s", split(&read_rate).1), &group_summary(image),
+                &plot(samples(Quantity::ReadBytes), Reduce::Mean, bytes, "Bytes read per second")))
             (figure("Consumer lag", &lag, "records", "total across all groups",
-                &picture(samples(Quantity::Lag), Reduce::Mean, records_unread, "Consumer lag of all groups")))
+                &plot(samples(Quantity::Lag), Reduce::Mean, records_unread, "Consumer lag of all groups")))
         }
         div.axis.q {
             span { (time(Timestamp::from_millis(from))) }

@@ -1,4 +1,4 @@
-//! The forms that change something, each with a preview of what it does (console U5).
+//! The pages with forms that change something, and the previews of those changes (console U5).
 
 mod offsets;
 mod settings;
@@ -12,25 +12,26 @@ use quorate_types::{GroupId, PartitionId};
 
 use super::messages::record;
 use super::topic_frame::{TopicTab, frame};
-use super::{Missing, check_right};
+use super::{NotFound, check_permission};
 use crate::address::{PageAddress, segment};
 use crate::console::Console;
 use crate::form::Form;
 use crate::format::error_sentence;
-use crate::layout::{Page, Regions, Tab, cut, heading};
+use crate::layout::{Page, Regions, Tab, heading, truncated};
 
-pub(crate) use self::settings::is_unclean;
+pub(crate) use self::settings::enables_unclean_election;
 
-/// The page of a form.
+/// Renders the form page at an address.
 pub(crate) async fn page(
     console: &Console,
     address: &PageAddress,
     form: &Form,
-) -> Result<Page, Missing> {
-    let decoded = address.segments();
-    let segments: Vec<&str> = decoded.iter().map(String::as_str).collect();
-    // A form that was refused comes here directly.
-    check_right(console, &segments)?;
+) -> Result<Page, NotFound> {
+    let segments = address.segments();
+    let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
+    // A refused form is rendered without `pages::render`, so the permission must be checked here too.
+    check_permission(console, &segments)?;
+
     match segments[..] {
         ["create-topic"] => Ok(create_topic(form)),
         ["topics", topic, "produce"] => produce(console, topic, form).await,
@@ -40,21 +41,21 @@ pub(crate) async fn page(
         ["topics", topic, "settings"] => settings::page(console, topic, address, form),
         ["groups", group, "reset"] => offsets::reset(console, group, form).await,
         ["groups", group, "delete"] => delete_group(console, group, form),
-        _ => Err(Missing("There is no such page.".to_owned())),
+        _ => Err(NotFound("There is no such page.".to_owned())),
     }
 }
 
-/// What a form does.
+/// The change that a form submits.
 struct Change<'a> {
-    /// The last part of the address that it is sent to.
+    /// The last segment of the URL to which the form is posted.
     action: &'a str,
     button: &'a str,
     is_dangerous: bool,
-    /// The same on the command line.
+    /// The equivalent command on the command line.
     command: &'a str,
 }
 
-/// A form with its fields and its button.
+/// Renders a form with its fields and its submit button.
 fn post(form: &Form, change: &Change<'_>, content: &Markup) -> Markup {
     let Change {
         action,
@@ -63,6 +64,7 @@ fn post(form: &Form, change: &Change<'_>, content: &Markup) -> Markup {
         command,
     } = change;
     let class = if *is_dangerous { "danger" } else { "go" };
+
     html! {
         section.panel {
             form.change method="post" action={ "/do/" (action) } {
@@ -79,26 +81,26 @@ fn hidden(name: &str, value: &str) -> Markup {
     html! { input type="hidden" name=(name) value=(value); }
 }
 
-/// The topic, and the id that it has now. Another topic of the same name is not changed.
-fn of_topic(topic: &Topic) -> Markup {
+/// Renders the topic's name and ID as hidden fields. The ID prevents changes to a later topic with the same name.
+fn topic_fields(topic: &Topic) -> Markup {
     html! {
         (hidden("topic", topic.name.as_str()))
         (hidden("id", &topic.id.to_string()))
     }
 }
 
-fn find(console: &Console, name: &str) -> Result<Topic, Missing> {
+fn find(console: &Console, name: &str) -> Result<Topic, NotFound> {
     let topic = console.caller().topics().known(TopicKey::Name(name));
-    topic.map_err(|error| Missing(error_sentence(error.code, &error.message)))
+    topic.map_err(|error| NotFound(error_sentence(error.code, &error.message)))
 }
 
-/// The field in which people type a name before they delete something.
+/// Renders the field in which the user confirms a destructive change by typing a name.
 fn confirm(form: &Form, name: &str) -> Markup {
     let input = html! { input name="confirm" value=(form.value("confirm", "")) required autocomplete="off"; };
     form.field("confirm", &format!("Type {name} to confirm"), &input)
 }
 
-fn titled(title: String, tab: Tab, body: Markup) -> Page {
+fn static_page(title: String, tab: Tab, body: Markup) -> Page {
     Page::new(title, tab, Regions::default(), body)
 }
 
@@ -108,101 +110,116 @@ fn create_topic(form: &Form) -> Page {
         (form.field("partitions", "Partitions", &html! { input name="partitions" type="number" min="1" max="10000" value=(form.value("partitions", "6")) required; }))
         (form.field("replicas", "Replicas per partition", &html! { input name="replicas" type="number" min="1" max="32" value=(form.value("replicas", "")) placeholder="Default: 3, or fewer if there are fewer nodes"; }))
     };
+
     let change = Change {
         action: "create-topic",
         button: "Create",
         is_dangerous: false,
         command: "quorate topic create NAME --partitions 6",
     };
+
     let body = html! {
         (heading(&html! { "Create a topic" }, &html! { "You can change the topic's settings later." }, None))
         (post(form, &change, &fields))
     };
-    titled("Create a topic".to_owned(), Tab::Topics, body)
+    static_page("Create a topic".to_owned(), Tab::Topics, body)
 }
 
-/// Produces a record: a new one, or a changed copy.
-async fn produce(console: &Console, name: &str, form: &Form) -> Result<Page, Missing> {
+/// Renders the form that produces a record, which may be prefilled from an existing record.
+async fn produce(console: &Console, name: &str, form: &Form) -> Result<Page, NotFound> {
     let topic = find(console, name)?;
-    let copied = match form.get("copy").and_then(record::place) {
-        Some(place) => record::read(console, &topic, place).await,
+    let original = match form.get("copy").and_then(record::parse_position) {
+        Some((partition, offset)) => record::read(console, &topic, partition, offset).await,
         None => None,
     };
-    let is_too_large = copied.as_ref().is_some_and(|record| !fits_form(record));
-    let copied = copied.filter(fits_form);
-    let both = copied
+
+    let is_too_large = original.as_ref().is_some_and(|record| !fits_form(record));
+    let original = original.filter(fits_form);
+    let is_binary = original
         .iter()
-        .flat_map(|record| [&record.key, &record.value]);
-    let mut parts = both.flatten();
-    let is_binary = parts.any(|part| std::str::from_utf8(part).is_err());
-    let has_no_value = copied.as_ref().is_some_and(|record| record.value.is_none());
-    let deletes = has_no_value || form.get("deletes").is_some();
+        .flat_map(|record| [&record.key, &record.value])
+        .flatten()
+        .any(|bytes| std::str::from_utf8(bytes).is_err());
+    let has_no_value = original
+        .as_ref()
+        .is_some_and(|record| record.value.is_none());
+    let is_tombstone = has_no_value || form.get("deletes").is_some();
+
     let text =
         |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned();
-    let key = text(copied.as_ref().and_then(|record| record.key.as_deref()));
-    let value = text(copied.as_ref().and_then(|record| record.value.as_deref()));
-    let originals = copied.iter().flat_map(|record| record.headers.iter());
+    let key = text(original.as_ref().and_then(|record| record.key.as_deref()));
+    let value = text(original.as_ref().and_then(|record| record.value.as_deref()));
+    let original_headers = original.iter().flat_map(|record| record.headers.iter());
     let lines =
-        originals.map(|header| format!("{}: {}", header.key, text(header.value.as_deref())));
+        original_headers.map(|header| format!("{}: {}", header.key, text(header.value.as_deref())));
     let headers = lines.collect::<Vec<_>>().join("\n");
+
     let fields = html! {
-        (of_topic(&topic))
+        (topic_fields(&topic))
         @if is_too_large { p.q { "The record is too large to copy into this form." } }
         (form.field("key", "Key", &html! { input name="key" value=(form.value("key", &key)) placeholder="optional"; }))
         (form.field("value", "Value", &html! { textarea name="value" rows="8" { (form.value("value", &value)) } }))
-        label.check { input type="checkbox" name="deletes" checked[deletes]; " Tombstone (a null value, which deletes the key from a compacted topic)" }
+        label.check { input type="checkbox" name="deletes" checked[is_tombstone]; " Tombstone (a null value, which deletes the key from a compacted topic)" }
         (form.field("headers", "Headers, one per line", &html! { textarea name="headers" rows="2" placeholder="source: checkout" { (form.value("headers", &headers)) } }))
         (form.field("partition", "Partition", &html! { input name="partition" type="number" min="0" max=(topic.partitions - 1) value=(form.value("partition", "")) placeholder="chosen automatically"; }))
     };
+
     let change = Change {
         action: "produce",
         button: "Produce",
         is_dangerous: false,
         command: &format!("echo VALUE | quorate produce {name}"),
     };
+
     let body = html! {
         (frame(console, &topic, TopicTab::None))
         @if is_binary { p.bad { "The original record contains binary data, which this form cannot reproduce exactly." } }
         (post(form, &change, &fields))
     };
-    Ok(titled(format!("{name}: produce"), Tab::Topics, body))
+    Ok(static_page(format!("{name}: produce"), Tab::Topics, body))
 }
 
-fn add_partitions(console: &Console, name: &str, form: &Form) -> Result<Page, Missing> {
+fn add_partitions(console: &Console, name: &str, form: &Form) -> Result<Page, NotFound> {
     let topic = find(console, name)?;
-    let now = topic.partitions;
+    let count = topic.partitions;
     let fields = html! {
-        (of_topic(&topic))
-        (hidden("from", &now.to_string()))
-        (form.field("to", &format!("New number of partitions (now {now})"), &html! { input name="to" type="number" min=(now + 1) max="10000" value=(form.value("to", &(now * 2).to_string())) required; }))
+        (topic_fields(&topic))
+        (hidden("from", &count.to_string()))
+        (form.field("to", &format!("New number of partitions (now {count})"), &html! { input name="to" type="number" min=(count + 1) max="10000" value=(form.value("to", &(count * 2).to_string())) required; }))
         p { "Partitions cannot be removed later. New records may go to a different partition than earlier \
              records with the same key, so consumers may read them out of order." }
     };
+
     let change = Change {
         action: "add-partitions",
         button: "Add partitions",
         is_dangerous: true,
         command: &format!("quorate topic add-partitions {name} N"),
     };
+
     let body = html! {
         (frame(console, &topic, TopicTab::None))
         (post(form, &change, &fields))
     };
-    Ok(titled(format!("{name}: add partitions"), Tab::Topics, body))
+    Ok(static_page(
+        format!("{name}: add partitions"),
+        Tab::Topics,
+        body,
+    ))
 }
 
-/// Groups that have committed offsets in a topic.
-fn readers(image: &MetadataImage, topic: &Topic) -> usize {
-    let reads = |id: &GroupId| {
+/// Counts the groups that have committed offsets in a topic.
+fn count_groups(image: &MetadataImage, topic: &Topic) -> usize {
+    let has_offsets = |id: &GroupId| {
         image
             .offsets(id)
             .keys()
             .any(|partition| partition.topic_id == topic.id)
     };
-    image.groups().keys().filter(|id| reads(id)).count()
+    image.groups().keys().filter(|id| has_offsets(id)).count()
 }
 
-async fn delete_topic(console: &Console, name: &str, form: &Form) -> Result<Page, Missing> {
+async fn delete_topic(console: &Console, name: &str, form: &Form) -> Result<Page, NotFound> {
     let topic = find(console, name)?;
     let numbers: Vec<PartitionId> = (0..topic.partitions.min(100))
         .map(PartitionId::new)
@@ -216,42 +233,46 @@ async fn delete_topic(console: &Console, name: &str, form: &Form) -> Result<Page
         .iter()
         .flatten()
         .map(|log| log.high_watermark.get() - log.log_start.get().min(log.high_watermark.get()));
-    let about = if topic.partitions > 100 {
+    let qualifier = if topic.partitions > 100 {
         "more than "
     } else {
         ""
     };
+
     let image = console.caller().metadata();
     let fields = html! {
-        (of_topic(&topic))
+        (topic_fields(&topic))
         p {
-            "This deletes " b { (about) (counted(records.sum(), "record", "records")) } " permanently. "
-            @match readers(&image, &topic) {
+            "This deletes " b { (qualifier) (counted(records.sum(), "record", "records")) } " permanently. "
+            @match count_groups(&image, &topic) {
                 0 => "No group has committed offsets for this topic.",
                 groups => { (counted(groups as u64, "group has", "groups have")) " committed offsets for this topic, which are also deleted." },
             }
         }
         (confirm(form, name))
     };
+
     let change = Change {
         action: "delete-topic",
         button: "Delete the topic",
         is_dangerous: true,
         command: &format!("quorate topic delete {name}"),
     };
+
     let body = html! {
         (frame(console, &topic, TopicTab::None))
         (post(form, &change, &fields))
     };
-    Ok(titled(format!("{name}: delete"), Tab::Topics, body))
+    Ok(static_page(format!("{name}: delete"), Tab::Topics, body))
 }
 
-fn delete_group(console: &Console, name: &str, form: &Form) -> Result<Page, Missing> {
+fn delete_group(console: &Console, name: &str, form: &Form) -> Result<Page, NotFound> {
     let image = console.caller().metadata();
-    let found = GroupId::new(name)
+    let id = GroupId::new(name)
         .ok()
         .filter(|id| image.group(id).is_some());
-    let id = found.ok_or_else(|| Missing(format!("There is no group {name}.")))?;
+    let id = id.ok_or_else(|| NotFound(format!("There is no group {name}.")))?;
+
     let offsets = image.offsets(&id).len();
     let fields = html! {
         (hidden("group", name))
@@ -259,18 +280,20 @@ fn delete_group(console: &Console, name: &str, form: &Form) -> Result<Page, Miss
              starts at the position that its consumers configure, for example with auto.offset.reset." }
         (confirm(form, name))
     };
+
     let change = Change {
         action: "delete-group",
         button: "Delete the group",
         is_dangerous: true,
         command: &format!("quorate group delete {name}"),
     };
+
     let body = html! {
-        p.crumb { a href={ "/groups/" (segment(name)) } { (cut(name)) } " /" }
+        p.crumb { a href={ "/groups/" (segment(name)) } { (truncated(name)) } " /" }
         (heading(&html! { "Delete the group" }, &html! {}, None))
         (post(form, &change, &fields))
     };
-    Ok(titled(format!("{name}: delete"), Tab::Groups, body))
+    Ok(static_page(format!("{name}: delete"), Tab::Groups, body))
 }
 
 /// Whether a record is small enough to be edited. Escaping makes its text up to six times as large (SEC-35).

@@ -1,4 +1,4 @@
-//! Consumer groups: their members, and how far they have read.
+//! The list of consumer groups, and the page of one group with its members and lag.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -15,18 +15,18 @@ use quorate_types::{
     GroupId, MemberId, Offset, PartitionId, Timestamp, TopicId, TopicName, TopicPartition,
 };
 
-use super::Missing;
+use super::NotFound;
 use crate::address::{PageAddress, segment};
 use crate::chart::{Axes, Reduce, chart};
 use crate::console::Console;
-use crate::format::{known, short_number};
+use crate::format::{format_sample, short_number};
 use crate::layout::{Page, Regions, Severity, Tab, heading, node_link, state};
 
-/// Rows of a list (console U4).
+/// The maximum number of rows in a list (console U4).
 const MAX_ROWS: usize = 100;
 
-/// How old the oldest record is that a group has not read.
-fn behind(seconds: f32) -> String {
+/// Formats a time lag: the age of the oldest record that a group has not read.
+fn time_lag(seconds: f32) -> String {
     if seconds > 0.0 {
         duration(Duration::from_secs_f32(seconds))
     } else {
@@ -45,17 +45,21 @@ fn group_state(group: &Group) -> Markup {
 pub(crate) async fn list(console: &Console, address: &PageAddress) -> Page {
     let image = console.caller().metadata();
     let search = address.get("q").unwrap_or_default();
-    let wanted = search.to_lowercase();
-    let all = image.groups().iter();
-    let found = all.filter(|(id, _)| id.as_str().to_lowercase().contains(&wanted));
-    let mut groups: Vec<_> = found.collect();
+    let needle = search.to_lowercase();
+    let mut groups: Vec<_> = image
+        .groups()
+        .iter()
+        .filter(|(id, _)| id.as_str().to_lowercase().contains(&needle))
+        .collect();
+
     let latest = console.insight().history(HistoryQuery::latest()).await;
     let last = |quantity| latest.part.last(&quantity);
-    // Groups without members are mostly remains.
+    // Groups without members are usually abandoned, so they come last.
     groups.sort_by_cached_key(|(id, group)| {
         let lag = last(Quantity::GroupLag((*id).clone()));
         (group.members.is_empty(), std::cmp::Reverse(lag as u64))
     });
+
     let filter = html! {
         form action="/groups" {
             input type="search" name="q" value=(search) aria-label="Filter by name" placeholder="Filter by name";
@@ -71,43 +75,46 @@ pub(crate) async fn list(console: &Console, address: &PageAddress) -> Page {
                 td { a href={ "/groups/" (segment(id.as_str())) } { (id) } }
                 td { (group_state(group)) }
                 td.n { (group.members.len()) }
-                td.n { (known(last(Quantity::GroupLag((*id).clone())), grouped)) }
-                td.n { (behind(last(Quantity::GroupBehind((*id).clone())))) }
+                td.n { (format_sample(last(Quantity::GroupLag((*id).clone())), grouped)) }
+                td.n { (time_lag(last(Quantity::GroupBehind((*id).clone())))) }
                 td { @if let Some(node) = image.coordinator(id).coordinator { (node_link(node)) } }
             } } }
         } } }
         @if groups.len() > MAX_ROWS { p.more.q { "Showing the first " (MAX_ROWS) " groups. Filter by name to find others." } }
     };
-    let below = counted(image.groups().len() as u64, "group", "groups");
+    let subtitle = counted(image.groups().len() as u64, "group", "groups");
+
     let mut regions = Regions::default();
     let body = html! {
-        (heading(&html! { "Groups" }, &html! { (below) }, Some(&filter)))
+        (heading(&html! { "Groups" }, &html! { (subtitle) }, Some(&filter)))
         (regions.add("groups", "panel", &table))
     };
     Page::new("Groups", Tab::Groups, regions, body)
 }
 
-/// A group in one partition.
+/// A group's position in one partition.
 struct Position {
     partition: TopicPartition,
-    /// The member that reads it.
+    /// The member to which the partition is assigned.
     member: Option<MemberId>,
     committed: Option<CommittedPosition>,
-    /// The readable records; `None` if the leader has not answered.
+    /// The range of readable offsets, or `None` if the leader has not responded.
     log: Option<Range<Offset>>,
-    /// The offset up to which lag is counted; `None` if the leader has not answered.
+    /// The offset up to which lag is counted, or `None` if the leader has not responded.
     lag_end: Option<Offset>,
 }
 
 impl Position {
-    /// Records that the group has not read; `None` if that is not known.
+    /// The number of records that the group has not read, if it is known.
     fn lag(&self) -> Option<u64> {
-        let (committed, log) = (self.committed?, self.log.as_ref()?);
+        let committed = self.committed?;
+        let log = self.log.as_ref()?;
         Some(self.lag_end?.min(log.end).since(committed.next_in(log)))
     }
 }
 
-/// The partitions that a group reads or has read, by their topics. Only topics that the user may describe count (SEC-26).
+/// Returns a group's position in each partition that it is assigned or has committed, by topic. Topics that the caller
+/// may not describe are omitted (SEC-26).
 async fn positions(
     console: &Console,
     image: &MetadataImage,
@@ -117,64 +124,73 @@ async fn positions(
     let offsets = image.offsets(id);
     let owners = partition_owners(image, group);
     let partitions: BTreeSet<_> = offsets.keys().chain(owners.keys()).copied().collect();
+
     let mut topics: BTreeMap<TopicId, Vec<PartitionId>> = BTreeMap::new();
     for partition in console
         .caller()
         .topics()
         .shown_partitions(image, partitions)
     {
-        let of_topic = topics.entry(partition.topic_id).or_default();
-        of_topic.push(partition.partition);
+        let topic_partitions = topics.entry(partition.topic_id).or_default();
+        topic_partitions.push(partition.partition);
     }
-    let shown = topics.into_iter().take(MAX_ROWS);
-    let of_topics = shown.map(|(topic_id, partitions)| {
-        let (committed, members) = (&offsets, &owners);
-        async move {
-            let topic = image.topic(topic_id)?;
-            let caller = console.caller();
-            let logs = caller.logs();
-            let (lag_ends, ranges) = join(
-                logs.lag_ends(topic, &partitions),
-                logs.log_ranges(topic, &partitions),
-            )
-            .await;
-            let ends = ranges.into_iter().zip(lag_ends);
-            let positions = partitions
-                .into_iter()
-                .zip(ends)
-                .map(|(number, (log, lag_end))| {
-                    let partition = TopicPartition::new(topic_id, number);
-                    Position {
-                        partition,
-                        member: members.get(&partition).map(|member| (*member).clone()),
-                        committed: committed.get(&partition).map(|at| at.offset),
-                        log,
-                        lag_end,
-                    }
-                });
-            Some((topic.name.clone(), positions.collect()))
-        }
-    });
-    let mut topics: Vec<_> = join_all(of_topics).await.into_iter().flatten().collect();
+
+    let lookups = topics
+        .into_iter()
+        .take(MAX_ROWS)
+        .map(|(topic_id, partitions)| {
+            let offsets = &offsets;
+            let owners = &owners;
+            async move {
+                let topic = image.topic(topic_id)?;
+                let caller = console.caller();
+                let logs = caller.logs();
+                let (lag_ends, ranges) = join(
+                    logs.lag_ends(topic, &partitions),
+                    logs.log_ranges(topic, &partitions),
+                )
+                .await;
+
+                let ends = ranges.into_iter().zip(lag_ends);
+                let positions = partitions
+                    .into_iter()
+                    .zip(ends)
+                    .map(|(number, (log, lag_end))| {
+                        let partition = TopicPartition::new(topic_id, number);
+                        Position {
+                            partition,
+                            member: owners.get(&partition).map(|member| (*member).clone()),
+                            committed: offsets.get(&partition).map(|commit| commit.offset),
+                            log,
+                            lag_end,
+                        }
+                    });
+                Some((topic.name.clone(), positions.collect()))
+            }
+        });
+
+    let mut topics: Vec<_> = join_all(lookups).await.into_iter().flatten().collect();
     topics.sort_by(|(a, _), (b, _)| a.cmp(b));
     topics
 }
 
-/// The partitions of a group, those with the most unread records first if there are many.
+/// Renders a group's partitions. If there are too many, it shows those with the highest lag.
 fn list_positions(group: &Group, topics: &[(TopicName, Vec<Position>)]) -> Markup {
-    let each = topics.iter();
-    let rows = each.flat_map(|(topic, list)| list.iter().map(move |row| (topic, row)));
-    let mut positions: Vec<_> = rows.collect();
-    let all = positions.len();
-    if all > MAX_ROWS {
+    let mut positions: Vec<_> = topics
+        .iter()
+        .flat_map(|(topic, positions)| positions.iter().map(move |position| (topic, position)))
+        .collect();
+    let total = positions.len();
+    if total > MAX_ROWS {
         positions.sort_by_key(|(_, position)| std::cmp::Reverse(position.lag()));
         positions.truncate(MAX_ROWS);
     }
+
     let clients = clients(group);
-    let known = |number: Option<u64>| number.map_or_else(|| "–".to_owned(), grouped);
+    let or_dash = |number: Option<u64>| number.map_or_else(|| "–".to_owned(), grouped);
     html! {
-        header { h2 { "Partitions" } @if all > MAX_ROWS { span.q { "showing " (MAX_ROWS) " of " (grouped(all as u64)) " with the highest lag" } } }
-        @if all == 0 { p.more.q { "The group has not read anything yet." } }
+        header { h2 { "Partitions" } @if total > MAX_ROWS { span.q { "showing " (MAX_ROWS) " of " (grouped(total as u64)) " with the highest lag" } } }
+        @if total == 0 { p.more.q { "The group has not read anything yet." } }
         @else { div.scroll { table {
             thead { tr {
                 th { "Topic" } th.n { "Partition" } th.n { "Committed offset" } th.n { "End offset" } th.n { "Lag" } th { "Member" }
@@ -190,8 +206,8 @@ fn list_positions(group: &Group, topics: &[(TopicName, Vec<Position>)]) -> Marku
                         Some(CommittedPosition::Latest) => "end",
                         None => "–",
                     } }
-                    td.n.m { (known(position.log.as_ref().map(|log| log.end.get()))) }
-                    td.n { (known(position.lag())) }
+                    td.n.m { (or_dash(position.log.as_ref().map(|log| log.end.get()))) }
+                    td.n { (or_dash(position.lag())) }
                     td { @match &position.member {
                         Some(id) => span.cut title=(id) { (clients.get(id).map_or(id.as_str(), |(client, _)| client)) },
                         None => span.q { "none" },
@@ -202,7 +218,7 @@ fn list_positions(group: &Group, topics: &[(TopicName, Vec<Position>)]) -> Marku
     }
 }
 
-/// The topics that a group reads, each with its lag.
+/// Renders the topics that a group reads, each with its lag.
 fn list_topics(name: &str, topics: &[(TopicName, Vec<Position>)], may_change: bool) -> Markup {
     html! {
         header { h2 { "Topics" } }
@@ -225,36 +241,41 @@ fn list_topics(name: &str, topics: &[(TopicName, Vec<Position>)], may_change: bo
     }
 }
 
-pub(crate) async fn page(console: &Console, name: &str) -> Result<Page, Missing> {
+pub(crate) async fn page(console: &Console, name: &str) -> Result<Page, NotFound> {
     let image = console.caller().metadata();
-    let missing = || Missing(format!("There is no group {name}."));
-    let id = GroupId::new(name).map_err(|_| missing())?;
-    let group = image.group(&id).ok_or_else(missing)?;
+    let not_found = || NotFound(format!("There is no group {name}."));
+    let id = GroupId::new(name).map_err(|_| not_found())?;
+    let group = image.group(&id).ok_or_else(not_found)?;
     let positions = positions(console, &image, &id, group).await;
-    let mut read = positions.iter().flat_map(|(_, each)| each);
-    let total: u64 = read.clone().filter_map(Position::lag).sum();
-    let lag = if read.all(|position| position.log.is_some() && position.lag_end.is_some()) {
+
+    let mut all_positions = positions.iter().flat_map(|(_, positions)| positions);
+    let total: u64 = all_positions.clone().filter_map(Position::lag).sum();
+    let lag = if all_positions.all(|position| position.log.is_some() && position.lag_end.is_some())
+    {
         format!("lag of {}", counted(total, "record", "records"))
     } else {
         "lag unknown".to_owned()
     };
+
     let query = HistoryQuery {
         groups: [id.clone()].into(),
         ..HistoryQuery::of_nodes(HistorySpan::Hour)
     };
     let history = console.insight().history(query).await;
-    let hour = history.part.samples(&Quantity::GroupLag(id.clone()));
+    let lag_samples = history.part.samples(&Quantity::GroupLag(id.clone()));
     let age = current(history.part.samples(&Quantity::GroupBehind(id.clone())), 1);
+
     let members = match group.members.len() {
         0 => "No members".to_owned(),
         count => counted(count as u64, "member", "members"),
     };
-    let below = html! {
+    let subtitle = html! {
         (members) ", " (lag)
-        @if let Some(seconds) = age.filter(|seconds| *seconds > 0.0 && total > 0) { "; the oldest unread record is " (behind(seconds)) " old" }
+        @if let Some(seconds) = age.filter(|seconds| *seconds > 0.0 && total > 0) { "; the oldest unread record is " (time_lag(seconds)) " old" }
         "."
         @if !group.members.is_empty() { " " (group_state(group)) }
     };
+
     let may_change = console.config().mode == ConsoleMode::On;
     let now = Timestamp::now().millis() / 10_000 * 10_000;
     let mut regions = Regions::default();
@@ -262,14 +283,15 @@ pub(crate) async fn page(console: &Console, name: &str) -> Result<Page, Missing>
     let delete = html! { a.btn href={ "/groups/" (segment(name)) "/delete" } { "Delete" } };
     let head = heading(
         &html! { span.long title=(id) { (id) } },
-        &below,
+        &subtitle,
         may_change.then_some(&delete),
     );
+
     let body = html! {
         (regions.add("head", "", &html! { (crumb) (head) }))
         (regions.add("lag", "panel", &html! {
             header { h2 { "Lag" } span.q { "in the last hour" } }
-            div.plot { (chart(hour, &Axes {
+            div.plot { (chart(lag_samples, &Axes {
                 reduce: Reduce::Mean,
                 label: "Consumer lag of the group in the last hour",
                 unit: |records| format!("{} records", short_number(records as u64)),
@@ -288,40 +310,49 @@ pub(crate) async fn page(console: &Console, name: &str) -> Result<Page, Missing>
     Ok(Page::new(id.to_string(), Tab::Groups, regions, body))
 }
 
-/// The clients' own names and their hosts, by their members. A client without a name has its member id.
+/// Returns each member's client ID and host. The member ID stands in for an empty client ID.
 fn clients(group: &Group) -> BTreeMap<&MemberId, (&str, &str)> {
-    fn named<'a>(id: &'a MemberId, client: &'a str) -> &'a str {
+    fn display_name<'a>(id: &'a MemberId, client: &'a str) -> &'a str {
         if client.is_empty() {
             id.as_str()
         } else {
             client
         }
     }
+
     match &group.members {
         GroupMembers::Consumer(consumer) => {
             let members = consumer.members.iter();
-            let row = members.map(|(id, member)| {
+            let clients = members.map(|(id, member)| {
                 let profile = &member.profile;
-                (id, (named(id, &profile.client_id), &*profile.client_host))
+                (
+                    id,
+                    (display_name(id, &profile.client_id), &*profile.client_host),
+                )
             });
-            row.collect()
+            clients.collect()
         }
         GroupMembers::Classic(classic) => {
             let members = classic.members.iter();
-            let row = members
-                .map(|(id, member)| (id, (named(id, &member.client_id), &*member.client_host)));
-            row.collect()
+            let clients = members.map(|(id, member)| {
+                (
+                    id,
+                    (display_name(id, &member.client_id), &*member.client_host),
+                )
+            });
+            clients.collect()
         }
     }
 }
 
-/// The members, with the number of their partitions.
+/// Renders the members, each with its number of partitions.
 fn list_members(group: &Group, topics: &[(TopicName, Vec<Position>)]) -> Markup {
     let mut partitions: BTreeMap<&MemberId, usize> = BTreeMap::new();
     let positions = topics.iter().flat_map(|(_, positions)| positions);
     for owner in positions.filter_map(|position| position.member.as_ref()) {
         *partitions.entry(owner).or_default() += 1;
     }
+
     let members = clients(group);
     html! {
         header { h2 { "Members" } }

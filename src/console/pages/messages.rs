@@ -1,9 +1,9 @@
-//! The records of a topic: search, follow, and one of them in full (console M2).
+//! The records page of a topic, which searches or follows its records and shows a selected one in full (console M2).
 
-mod bars;
 mod download;
+mod histogram;
+mod query;
 pub(crate) mod record;
-mod wanted;
 
 use std::time::Duration;
 
@@ -18,26 +18,26 @@ use quorate_types::words::{counted, grouped, sentence};
 use tokio::time::{Instant, sleep};
 
 use super::topic_frame::{TopicTab, frame};
-use super::{Missing, Visit};
+use super::{NotFound, Visit};
 use crate::address::{PageAddress, segment};
 use crate::console::Console;
 use crate::format::{error_sentence, time, with_code};
 use crate::layout::{Page, Regions, Tab};
-use crate::search::{From, Progress, Wanted};
+use crate::search::{Progress, SearchQuery, SearchStart};
 
-use self::wanted::{STARTS, wanted};
+use self::query::{STARTS, parse_query};
 
 pub(crate) use self::download::download;
 
-/// How long a new page waits for the first results.
-const FIRST_RESULTS: Duration = Duration::from_millis(250);
-/// Rows that are shown at first.
+/// How long the initial page load waits for search results.
+const FIRST_RESULTS_WAIT: Duration = Duration::from_millis(250);
+/// The number of rows shown until the user asks for all of them.
 const MAX_ROWS: usize = 100;
-/// Time between two looks at a running search.
-const PACE: Duration = Duration::from_millis(250);
+/// The refresh interval while a search is running.
+const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Ends the search of a page. Its results stay.
-pub(crate) fn stop(console: &Console, address: &PageAddress) {
+/// Stops the search of a page, and keeps its results.
+pub(crate) fn stop_search(console: &Console, address: &PageAddress) {
     let segments = address.segments();
     let name = segments.get(1).map(String::as_str).unwrap_or_default();
     if let Ok(topic) = console
@@ -46,32 +46,32 @@ pub(crate) fn stop(console: &Console, address: &PageAddress) {
         .to(Operation::Read)
         .known(TopicKey::Name(name))
     {
-        let wanted = wanted(&topic, address);
-        console.searches().stop(console.caller(), &wanted);
+        let query = parse_query(&topic, address);
+        console.searches().stop(console.caller(), &query);
     }
 }
 
-/// Looks at the search of a page, and starts it if the page is new.
-async fn progress(
+/// Polls the search of a page. Starts the search if the page is being loaded or the search has expired.
+async fn poll_search(
     console: &Console,
     topic: &Topic,
     filter: Filter,
-    wanted: &Wanted,
+    query: &SearchQuery,
     visit: Visit,
 ) -> Progress {
     let searches = console.searches();
     let caller = console.caller();
-    let known = searches
-        .look(caller, wanted)
-        .filter(|_| visit == Visit::Live);
-    if let Some(progress) = known {
+    if let Some(progress) = searches.poll(caller, query)
+        && visit == Visit::Live
+    {
         return progress;
     }
-    searches.start(caller, topic, filter, wanted);
-    let begun = Instant::now();
+
+    searches.start(caller, topic, filter, query);
+    let started_at = Instant::now();
     loop {
-        let progress = searches.look(caller, wanted).unwrap_or_default();
-        if progress.is_done || begun.elapsed() > FIRST_RESULTS {
+        let progress = searches.poll(caller, query).unwrap_or_default();
+        if progress.is_done || started_at.elapsed() > FIRST_RESULTS_WAIT {
             return progress;
         }
         sleep(Duration::from_millis(5)).await;
@@ -83,25 +83,27 @@ pub(crate) async fn page(
     name: &str,
     address: &PageAddress,
     visit: Visit,
-) -> Result<Page, Missing> {
-    let readable = console.caller().topics().to(Operation::Read);
-    let known = readable.known(TopicKey::Name(name));
-    let topic = known.map_err(|error| Missing(error_sentence(error.code, &error.message)))?;
-    let wanted = wanted(&topic, address);
-    let parsed = Filter::parse(&wanted.filter);
-    let columns = parsed
+) -> Result<Page, NotFound> {
+    let topics = console.caller().topics().to(Operation::Read);
+    let topic = topics.known(TopicKey::Name(name));
+    let topic = topic.map_err(|error| NotFound(error_sentence(error.code, &error.message)))?;
+    let query = parse_query(&topic, address);
+    let filter = Filter::parse(&query.filter);
+    let columns = filter
         .as_ref()
-        .map(|filter| wanted.columns_with(filter))
+        .map(|filter| query.columns_with(filter))
         .unwrap_or_default();
-    let mut bars = None;
-    let (progress, error) = match parsed {
+
+    let mut histogram = None;
+    let (progress, error) = match filter {
         Ok(filter) => {
-            let search = progress(console, &topic, filter, &wanted, visit);
-            // They do not change while the page is open.
+            let search = poll_search(console, &topic, filter, &query, visit);
+            // The histogram is not updated while the page is open.
             let progress = if visit == Visit::Load {
-                let (found, drawn) = join(search, bars::bars(console, &wanted, address)).await;
-                bars = drawn;
-                found
+                let (progress, markup) =
+                    join(search, histogram::render(console, &query, address)).await;
+                histogram = markup;
+                progress
             } else {
                 search.await
             };
@@ -115,149 +117,166 @@ pub(crate) async fn page(
             Some(error.to_string()),
         ),
     };
-    // It does not change while the page is open.
-    let selected = match visit {
+
+    // The selected record does not change while the page is open.
+    let selected_record = match visit {
         Visit::Load => record::selected(console, &topic, address).await,
         Visit::Live => None,
     };
+
     let mut regions = Regions::default();
     let body = html! {
         (frame(console, &topic, TopicTab::Messages))
         section.panel {
-            (ask(&topic, &wanted, console.caller().metadata().transactions().are_used()))
-            @if let Some(why) = &error { p.more.bad role="alert" { (with_code(&sentence(why))) } }
-            @if let Some(drawn) = &bars { (drawn) }
-            (regions.add("found", "", &found(&wanted, &progress, visit, address)))
-            div.split.one-record[selected.is_some()] {
-                (regions.add("records", "", &list(&progress, &columns, address)))
-                @if let Some(record) = &selected { (record) }
+            (search_form(&topic, &query, console.caller().metadata().transactions().are_used()))
+            @if let Some(error) = &error { p.more.bad role="alert" { (with_code(&sentence(error))) } }
+            @if let Some(histogram) = &histogram { (histogram) }
+            (regions.add("found", "", &search_status(&query, &progress, visit, address)))
+            div.split.one-record[selected_record.is_some()] {
+                (regions.add("records", "", &result_table(&progress, &columns, address)))
+                @if let Some(record) = &selected_record { (record) }
             }
         }
     };
+
     let page = Page::new(
         format!("{}: records", topic.name),
         Tab::Topics,
         regions,
         body,
     );
-    let pace = if progress.is_done {
+    let refresh_interval = if progress.is_done {
         Duration::from_secs(1)
     } else {
-        PACE
+        REFRESH_INTERVAL
     };
-    Ok(Page { pace, ..page })
+    Ok(Page {
+        refresh_interval,
+        ..page
+    })
 }
 
-/// The form of a search.
-fn ask(topic: &Topic, wanted: &Wanted, has_transactions: bool) -> Markup {
+/// Renders the search form.
+fn search_form(topic: &Topic, query: &SearchQuery, has_transactions: bool) -> Markup {
     html! {
         form.ask {
-            label { "Where " input name="where" value=(wanted.filter) placeholder="status = paid and total > 400, or any text" spellcheck="false" autocomplete="off"; }
+            label { "Where " input name="where" value=(query.filter) placeholder="status = paid and total > 400, or any text" spellcheck="false" autocomplete="off"; }
             label { "From " select name="from" {
-                @for (from, name, text) in STARTS { option value=(name) selected[wanted.from == from] { (text) } }
+                @for (from, name, text) in STARTS { option value=(name) selected[query.from == from] { (text) } }
             } }
             label { "Partition " select name="partition" {
                 option value="" { "all" }
                 @for number in (0..topic.partitions.min(1_000)).map(PartitionId::new) {
-                    option value=(number) selected[wanted.partition == Some(number)] { (number) }
+                    option value=(number) selected[query.partition == Some(number)] { (number) }
                 }
             } }
-            label { "Columns " input name="columns" value=(wanted.columns.join(", ")) placeholder="status, total" spellcheck="false" autocomplete="off"; }
+            label { "Columns " input name="columns" value=(query.columns.join(", ")) placeholder="status, total" spellcheck="false" autocomplete="off"; }
             @if has_transactions { label { "Aborted " select name="aborted" {
-                option value="" { "hide" } option value="show" selected[wanted.with_aborted] { "show" }
+                option value="" { "hide" } option value="show" selected[query.with_aborted] { "show" }
             } } }
-            @if let Some(before) = wanted.before { input type="hidden" name="before" value=(before.millis()); }
+            @if let Some(before) = query.before { input type="hidden" name="before" value=(before.millis()); }
             button.go { "Search" }
         }
     }
 }
 
-/// How far the search has come.
-fn found(wanted: &Wanted, progress: &Progress, visit: Visit, address: &PageAddress) -> Markup {
-    let follows = wanted.from == From::Now;
-    let found = progress.found.len();
-    let records = counted(found as u64, "record", "records");
-    // At its limit, a search ends although there may be more.
-    let count = match (found >= wanted.limit(), wanted.from) {
-        (false, _) => format!("{} found", grouped(found as u64)),
-        (true, From::Oldest) => format!("The oldest {records}"),
+/// Renders the progress of the search.
+fn search_status(
+    query: &SearchQuery,
+    progress: &Progress,
+    visit: Visit,
+    address: &PageAddress,
+) -> Markup {
+    let is_following = query.from == SearchStart::Now;
+    let hit_count = progress.hits.len();
+    let records = counted(hit_count as u64, "record", "records");
+
+    // A search ends at its limit, although more records may match.
+    let count = match (hit_count >= query.limit(), query.from) {
+        (false, _) => format!("{} found", grouped(hit_count as u64)),
+        (true, SearchStart::Oldest) => format!("The oldest {records}"),
         (true, _) => format!("The newest {records}"),
     };
+
     let read = counted(progress.read, "record", "records");
-    let share = (progress.read * 100)
+    let percent = (progress.read * 100)
         .checked_div(progress.total)
         .unwrap_or(100);
-    let speed = progress.read as f64 / progress.took.as_secs_f64().max(0.001);
+    let speed = progress.read as f64 / progress.elapsed.as_secs_f64().max(0.001);
+
     html! {
         div.found role="status" {
-            @if follows {
+            @if is_following {
                 b { "Following" }
                 span.q { (read) " since this page was opened" }
-                @if progress.left_out > 0 { span.q { (grouped(progress.left_out)) " older records are not shown" } }
+                @if progress.dropped > 0 { span.q { (grouped(progress.dropped)) " older records are not shown" } }
             } @else {
                 b { (count) }
-                @if !progress.is_done { progress max="100" value=(share) aria-label="Searched" {} }
+                @if !progress.is_done { progress max="100" value=(percent) aria-label="Searched" {} }
                 @if progress.is_waiting { span.q { "waiting for other searches" } }
                 span.q {
                     "searched " (read)
                     @if let Some(reached) = progress.reached {
-                        @if wanted.from == From::Newest { ", back to " } @else { ", up to " }
+                        @if query.from == SearchStart::Newest { ", back to " } @else { ", up to " }
                         (time(reached))
                     }
                     @if !progress.is_done { "; " (grouped(speed as u64)) " per second" }
                 }
             }
-            @if let Some(before) = wanted.before {
+            @if let Some(before) = query.before {
                 span { "Before " (time(before)) ". " a href=(address.with("before", None)) { "Show the newest" } }
             }
             @if let Some(error) = &progress.error { span.bad { (with_code(&sentence(error))) } }
-            // Without the script, nobody waits for a running search.
+            // The Stop button needs the script, so it is added only by live updates.
             @if !progress.is_done && visit == Visit::Live {
                 button type="button" data-post={ "/search/stop?page=" (address.encoded()) } { "Stop" }
             }
-            @if found > 0 && !follows { a href=(download_link(wanted, address)) download { "Download" } }
-            @if wanted.before.is_none() { span.r.q { "Equivalent command: " span.m { (command(wanted)) } } }
+            @if hit_count > 0 && !is_following { a href=(download_link(query, address)) download { "Download" } }
+            @if query.before.is_none() { span.r.q { "Equivalent command: " span.m { (command(query)) } } }
         }
     }
 }
 
-/// The address of a file with everything that the page's search has found.
-fn download_link(wanted: &Wanted, address: &PageAddress) -> String {
+/// Returns the URL that downloads the results of the page's search.
+fn download_link(query: &SearchQuery, address: &PageAddress) -> String {
     let page = address.with("record", None);
-    let query = page.split_once('?').map_or("", |(_, query)| query);
-    format!("/topics/{}/download?{query}", segment(&wanted.topic))
+    let parameters = page
+        .split_once('?')
+        .map_or("", |(_, parameters)| parameters);
+    format!("/topics/{}/download?{parameters}", segment(&query.topic))
 }
 
-/// The same search as a command.
-fn command(wanted: &Wanted) -> String {
-    let mut command = format!("quorate consume {}", wanted.topic);
-    if let Some(partition) = wanted.partition {
+/// Returns the `quorate consume` command that performs the same search.
+fn command(query: &SearchQuery) -> String {
+    let mut command = format!("quorate consume {}", query.topic);
+    if let Some(partition) = query.partition {
         command += &format!(" --partition {partition}");
     }
-    if !wanted.filter.is_empty() {
-        command += &format!(" --where '{}'", wanted.filter.replace('\'', "'\\''"));
+    if !query.filter.is_empty() {
+        command += &format!(" --where '{}'", query.filter.replace('\'', "'\\''"));
     }
-    if wanted.with_aborted {
+    if query.with_aborted {
         command += " --isolation uncommitted";
     }
-    command += &match wanted.from {
-        From::Newest => format!(" --last {}", wanted.limit()),
-        From::Oldest => " --from beginning --exit-at-end".to_owned(),
-        From::Now => String::new(),
+    command += &match query.from {
+        SearchStart::Newest => format!(" --last {}", query.limit()),
+        SearchStart::Oldest => " --from beginning --exit-at-end".to_owned(),
+        SearchStart::Now => String::new(),
     };
     command
 }
 
-fn list(progress: &Progress, columns: &[String], address: &PageAddress) -> Markup {
-    let selected = address.get("record");
-    let all = progress.found.len();
-    let shown = if address.get("rows") == Some("all") {
-        all
+fn result_table(progress: &Progress, columns: &[String], address: &PageAddress) -> Markup {
+    let selected_position = address.get("record");
+    let total = progress.hits.len();
+    let row_limit = if address.get("rows") == Some("all") {
+        total
     } else {
         MAX_ROWS
     };
+
     html! {
-        @if progress.found.is_empty() {
+        @if progress.hits.is_empty() {
             p.more.q { @if progress.is_done { "No records." } @else { "No records yet." } }
         } @else { div.scroll { table.rec {
             thead { tr {
@@ -265,19 +284,19 @@ fn list(progress: &Progress, columns: &[String], address: &PageAddress) -> Marku
                 @for column in columns { th { (column) } }
                 th { "Value" }
             } }
-            tbody { @for row in progress.found.iter().take(shown) {
-                @let place = format!("{}-{}", row.partition, row.offset);
-                tr.open[selected == Some(&place)].aborted[row.is_aborted] title=[row.is_aborted.then_some("Its transaction was aborted")] {
+            tbody { @for row in progress.hits.iter().take(row_limit) {
+                @let position = format!("{}-{}", row.partition, row.offset);
+                tr.open[selected_position == Some(&position)].aborted[row.is_aborted] title=[row.is_aborted.then_some("Its transaction was aborted")] {
                     td.m { (time(row.time)) }
                     td.n { (row.partition) }
-                    td.n.m { a href=(address.with("record", Some(&place))) { (grouped(row.offset.get())) } }
+                    td.n.m { a href=(address.with("record", Some(&position))) { (grouped(row.offset.get())) } }
                     td.m { (row.key) }
                     @for value in &row.columns { td { (value) } }
                     td.m.v { @match &row.value { Some(value) => (value), None => span.q { "tombstone" } } }
                 }
             } }
         } }
-            @if all > shown { p.more { a href=(address.with("rows", Some("all"))) { "Show all " (all) } } }
+            @if total > row_limit { p.more { a href=(address.with("rows", Some("all"))) { "Show all " (total) } } }
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The moves that are under way, and the nodes that drain.
+//! The panel that lists replica moves in progress and nodes that are draining.
 
 use maud::{Markup, html};
 use quorate_insight::Drain;
@@ -8,12 +8,13 @@ use quorate_types::words::{grouped, node_list, sentence};
 use crate::console::Console;
 use crate::format::{since, size};
 
-/// A panel with the first `rows` moves. Empty if nothing moves or drains.
+/// Renders the first `rows` moves. The panel is empty if no replica is moving and no node is draining.
 pub(super) async fn panel(console: &Console, image: &MetadataImage, rows: usize) -> Markup {
     let moves = console.insight().moves(image).await;
     let mut lines = moves.summary();
     lines.extend(console.insight().drains(image).iter().map(Drain::summary));
     let sentences: Vec<_> = lines.iter().map(|line| sentence(line)).collect();
+
     html! { @if !lines.is_empty() { section.panel {
         header { h2 { "Replica moves" } }
         p.more.q { (sentences.join(" ")) }
@@ -27,7 +28,7 @@ pub(super) async fn panel(console: &Console, image: &MetadataImage, rows: usize)
                 td.n { (since(progress.since)) }
                 td {
                     (progress.reason)
-                    @if let Some(why) = &progress.waits { " " span.q { "waiting: " (why) } }
+                    @if let Some(reason) = &progress.waits { " " span.q { "waiting: " (reason) } }
                 }
             } } }
         } } }

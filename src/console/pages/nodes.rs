@@ -1,4 +1,4 @@
-//! The nodes, and one of them.
+//! The list of nodes with the metadata quorum, and the page of one node.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,58 +12,61 @@ use quorate_types::NodeId;
 use quorate_types::words::{counted, duration, grouped, sentence};
 use tokio::time::timeout;
 
-use super::{Missing, moves, parts};
+use super::{NotFound, moves, parts};
 use crate::address::PageAddress;
 use crate::console::Console;
 use crate::format::{since, size, time, with_code};
 use crate::layout::{Page, Regions, Severity, Tab, heading, node_link, state};
 
-/// Rows of the list of nodes.
+/// The maximum number of rows in a list (console U4).
 const MAX_ROWS: usize = 100;
-/// How long the leader of the quorum may take to answer.
-const PATIENCE: Duration = Duration::from_millis(150);
-/// Width of the bar that shows how full a disk is, in pixels.
-const BAR: u64 = 72;
+/// How long to wait for the quorum's leader to describe the quorum.
+const QUORUM_TIMEOUT: Duration = Duration::from_millis(150);
+/// The width of the disk usage bar in pixels.
+const BAR_WIDTH: u64 = 72;
 
 type Reports = BTreeMap<NodeId, NodeReport>;
 
 pub(crate) async fn list(console: &Console) -> Page {
     let image = console.caller().metadata();
     let reports = console.insight().reports().await;
-    // Without an answer from the leader, this node's own view has to do.
-    let answer = timeout(PATIENCE, console.caller().describe_quorum()).await;
-    let described = answer.ok().and_then(Result::ok);
-    let quorum = described.unwrap_or_else(|| console.insight().quorum());
-    let moving = moves::panel(console, &image, MAX_ROWS).await;
+
+    // If the leader does not respond in time, use this node's own view of the quorum.
+    let response = timeout(QUORUM_TIMEOUT, console.caller().describe_quorum()).await;
+    let quorum = response.ok().and_then(Result::ok);
+    let quorum = quorum.unwrap_or_else(|| console.insight().quorum());
+
+    let moves_panel = moves::panel(console, &image, MAX_ROWS).await;
     let mut regions = Regions::default();
-    let up = image
+    let live_brokers = image
         .brokers()
         .values()
         .filter(|broker| console.insight().is_up(&image, broker.node));
-    let below = format!(
+    let subtitle = format!(
         "{} of {} up.",
-        up.count(),
+        live_brokers.count(),
         counted(image.brokers().len() as u64, "node is", "nodes are")
     );
+
     let body = html! {
-        (regions.add("head", "", &heading(&html! { "Nodes" }, &html! { (below) }, None)))
+        (regions.add("head", "", &heading(&html! { "Nodes" }, &html! { (subtitle) }, None)))
         (regions.add("nodes", "panel", &table(console, &image, &reports)))
-        (regions.add("moves", "", &moving))
+        (regions.add("moves", "", &moves_panel))
         (regions.add("quorum", "panel", &quorum_table(&quorum)))
     };
     Page::new("Nodes", Tab::Nodes, regions, body)
 }
 
-/// The state of a broker in a word, with how long it has lasted if something is wrong.
+/// Renders a node's state. For a node that is down, it includes for how long.
 fn broker_state(console: &Console, image: &MetadataImage, broker: &Broker) -> Markup {
-    let state_now = console.insight().state_of(broker);
-    // If only the state that is seen says so, the metadata does not know since when.
-    let event = image.broker_history(broker.node).pop();
-    let last = event.filter(|_| state_now == broker.state);
-    let lasts = last
-        .map(|event| format!(" for {}", since(event.time)))
-        .unwrap_or_default();
-    match state_now {
+    let observed_state = console.insight().state_of(broker);
+    // If the observed state is not in the metadata yet, the last event does not tell when that state began.
+    let downtime = match image.broker_history(broker.node).pop() {
+        Some(event) if observed_state == broker.state => format!(" for {}", since(event.time)),
+        _ => String::new(),
+    };
+
+    match observed_state {
         BrokerState::Active => match broker.mark {
             BrokerMark::Stays => state(Severity::Good, "up"),
             BrokerMark::Drains => state(Severity::Warning, "draining"),
@@ -71,43 +74,46 @@ fn broker_state(console: &Console, image: &MetadataImage, broker: &Broker) -> Ma
         },
         BrokerState::ShuttingDown => state(Severity::Warning, "shutting down"),
         BrokerState::Fenced if broker.starting => state(Severity::Warning, "starting"),
-        BrokerState::Fenced => state(Severity::Bad, &format!("down{lasts}")),
+        BrokerState::Fenced => state(Severity::Bad, &format!("down{downtime}")),
     }
 }
 
-/// The bar of a disk, with its figures.
+/// Renders the disk usage as a bar and as text.
 fn disk(storage: &Storage, full_in: Option<Duration>) -> Markup {
     let used = storage.size.saturating_sub(storage.free);
-    let width = (used * BAR).checked_div(storage.size).unwrap_or_default();
+    let width = (used * BAR_WIDTH)
+        .checked_div(storage.size)
+        .unwrap_or_default();
     html! {
         span.disk {
-            svg width=(BAR) height="6" aria-hidden="true" {
-                rect width=(BAR) height="6" rx="3" {}
+            svg width=(BAR_WIDTH) height="6" aria-hidden="true" {
+                rect width=(BAR_WIDTH) height="6" rx="3" {}
                 rect.u width=(width) height="6" rx="3" {}
             }
             (size(used)) " " span.q { "used of " (size(storage.size)) }
-            @if let Some(left) = full_in { span.q { "full in " (duration(left)) } }
+            @if let Some(time_left) = full_in { span.q { "full in " (duration(time_left)) } }
         }
     }
 }
 
-/// When the disk of a node will be full with records.
+/// Estimates the time until a node's disk is full.
 fn full_in(reports: &Reports, node: NodeId) -> Option<Duration> {
     let mut disks = Disk::all(reports).into_iter();
     disks.find(|disk| disk.nodes.contains(&node))?.full_in()
 }
 
-/// All nodes, those that are down first.
+/// Renders the table of all nodes. In a large cluster, those that are down come first.
 pub(crate) fn table(console: &Console, image: &MetadataImage, reports: &Reports) -> Markup {
     let counts = console.insight().counts(image);
     let controller = console.insight().controller();
     let mut brokers: Vec<&Broker> = image.brokers().values().collect();
     let is_up = |broker: &&Broker| console.insight().is_up(image, broker.node);
     brokers.sort_by_key(|broker| (is_up(broker), broker.node));
-    // A few nodes are easier to find in their own order.
+    // In a small cluster, nodes are easier to find in the order of their IDs.
     if brokers.len() <= 9 {
         brokers.sort_by_key(|broker| broker.node);
     }
+
     html! {
         header { h2 { "Nodes" } }
         div.scroll { table {
@@ -115,7 +121,7 @@ pub(crate) fn table(console: &Console, image: &MetadataImage, reports: &Reports)
                 th { "Node" } th { "State" } th.n { "Leaders" } th.n { "In sync" } th.n { "Log size" } th { "Disk" }
             } }
             tbody { @for broker in brokers.iter().take(MAX_ROWS) {
-                @let held = counts.node(broker.node);
+                @let node_counts = counts.node(broker.node);
                 @let storage = reports.get(&broker.node).and_then(|report| report.storage.as_ref());
                 tr {
                     td {
@@ -123,14 +129,14 @@ pub(crate) fn table(console: &Console, image: &MetadataImage, reports: &Reports)
                         @if controller == Some(broker.node) { " " span.q { "controller" } }
                     }
                     td { (broker_state(console, image, broker)) }
-                    td.n { (grouped(held.leads.into())) }
+                    td.n { (grouped(node_counts.leads.into())) }
                     td.n {
-                        @let in_sync = held.replicas - held.out_of_sync;
-                        @if held.out_of_sync == 0 { (grouped(in_sync.into())) }
-                        @else { span.bad { (grouped(in_sync.into())) " of " (grouped(held.replicas.into())) } }
+                        @let in_sync = node_counts.replicas - node_counts.out_of_sync;
+                        @if node_counts.out_of_sync == 0 { (grouped(in_sync.into())) }
+                        @else { span.bad { (grouped(in_sync.into())) " of " (grouped(node_counts.replicas.into())) } }
                     }
-                    td.n { (storage.map_or_else(|| "–".to_owned(), |known| size(known.logs))) }
-                    td { @match storage { Some(known) => (disk(known, full_in(reports, broker.node))), None => span.q { "–" } } }
+                    td.n { (storage.map_or_else(|| "–".to_owned(), |storage| size(storage.logs))) }
+                    td { @match storage { Some(storage) => (disk(storage, full_in(reports, broker.node))), None => span.q { "–" } } }
                 }
             } }
         } }
@@ -140,26 +146,30 @@ pub(crate) fn table(console: &Console, image: &MetadataImage, reports: &Reports)
 
 fn quorum_table(quorum: &QuorumDescription) -> Markup {
     let newest = quorum.last_log.unwrap_or_default().get();
-    let row = |member: &QuorumMember, votes: bool| {
+    let row = |member: &QuorumMember, is_voter: bool| {
         // During an outage, Raft may still name the last leader.
-        let leads = quorum.leader == Some(member.id) && quorum.outage.is_none();
-        let role = match (leads, votes) {
+        let is_leader = quorum.leader == Some(member.id) && quorum.outage.is_none();
+        let role = match (is_leader, is_voter) {
             (true, _) => "leader",
             (false, true) => "voter",
             (false, false) => "observer",
         };
-        let behind = member.matched.map(|at| newest.saturating_sub(at.get()));
+        let lag = member
+            .matched
+            .map(|index| newest.saturating_sub(index.get()));
+
         html! { tr {
             td { (node_link(member.id.node)) }
             td { (role) }
             td.m { (member.address) }
-            td.n { @match behind {
-                _ if leads => "–",
+            td.n { @match lag {
+                _ if is_leader => "–",
                 Some(entries) => (counted(entries, "entry", "entries")),
                 None => span.q { "unknown" },
             } }
         } }
     };
+
     let term = quorum.term;
     html! {
         header { h2 { "Metadata quorum" } span.q { "term " (term) ", " (grouped(newest)) " entries" } }
@@ -177,19 +187,21 @@ pub(crate) async fn page(
     console: &Console,
     node: &str,
     address: &PageAddress,
-) -> Result<Page, Missing> {
+) -> Result<Page, NotFound> {
     let image = console.caller().metadata();
-    let found = node.parse().ok().and_then(|id| image.broker(id));
-    let broker = found.ok_or_else(|| Missing(format!("There is no node {node}.")))?;
+    let broker = node.parse().ok().and_then(|id| image.broker(id));
+    let broker = broker.ok_or_else(|| NotFound(format!("There is no node {node}.")))?;
     let node = broker.node;
+
     let subject = Subject::Node(node);
-    let all = console.insight().findings(&image).await;
-    let findings: Vec<_> = all
+    let findings = console.insight().findings(&image).await;
+    let findings: Vec<_> = findings
         .into_iter()
-        .filter(|found| found.subject == subject || found.also.contains(&node))
+        .filter(|finding| finding.subject == subject || finding.also.contains(&node))
         .collect();
     let reports = console.insight().reports().await;
-    let answer = reports.get(&node);
+    let report = reports.get(&node);
+
     let mut regions = Regions::default();
     let head = html! {
         p.crumb { a href="/nodes" { "Nodes" } " /" }
@@ -202,7 +214,7 @@ pub(crate) async fn page(
             (regions.add("about", "panel", &about(console, &image, broker, &reports)))
             (regions.add("recent", "panel", &history(console, &subject)))
         }
-        @if let Some(report) = answer {
+        @if let Some(report) = report {
             (regions.add("settings", "panel", &settings(&report.settings, address)))
         }
     };
@@ -211,12 +223,13 @@ pub(crate) async fn page(
 
 fn about(console: &Console, image: &MetadataImage, broker: &Broker, reports: &Reports) -> Markup {
     let counts = console.insight().counts(image).node(broker.node);
-    let answer = reports.get(&broker.node);
+    let report = reports.get(&broker.node);
     let row = |name: &str, value: Markup| html! { tr { td.q { (name) } td { (value) } } };
+
     html! {
         header { h2 { "Details" } }
         div.scroll { table { tbody {
-            @if let Some(report) = answer {
+            @if let Some(report) = report {
                 (row("Version", html! { (report.version) }))
                 (row("Started", html! { (time(report.started)) ", " (since(report.started)) " ago" }))
                 (row("Memory", html! { (size(report.memory)) }))
@@ -231,8 +244,8 @@ fn about(console: &Console, image: &MetadataImage, broker: &Broker, reports: &Re
                 @if counts.out_of_sync > 0 { ", " span.bad { (counts.out_of_sync) " not in sync" } }
             }))
             (row("Client address", html! { span.m { (broker.client) } }))
-            @for (name, at) in &broker.listeners {
-                (row("Kafka address", html! { span.m { (at) } " " span.q { (name) } }))
+            @for (name, address) in &broker.listeners {
+                (row("Kafka address", html! { span.m { (address) } " " span.q { (name) } }))
             }
             (row("Internal address", html! { span.m { (broker.internal) } }))
             @if let Some(rack) = &broker.rack { (row("Rack", html! { (rack) })) }
@@ -240,26 +253,28 @@ fn about(console: &Console, image: &MetadataImage, broker: &Broker, reports: &Re
     }
 }
 
-/// The settings that were given to a node, with their sources. With `?settings=all`, the others too.
-fn settings(given: &BTreeMap<String, Setting>, address: &PageAddress) -> Markup {
+/// Renders a node's explicit settings with their sources. With `?settings=all`, it also lists the defaults.
+fn settings(settings: &BTreeMap<String, Setting>, address: &PageAddress) -> Markup {
     let shows_all = address.get("settings") == Some("all");
-    let is_shown = |key: &&Key| given.contains_key(key.name) || (shows_all && !key.hidden);
-    let listed = KEYS.iter().filter(is_shown);
-    let known = listed.map(|key| (key.name, key.default, key.help));
-    // Defaults of new topics, which are described on the pages of topics.
-    let names = given.keys().map(String::as_str);
-    let others = names.filter(|name| KEYS.iter().all(|key| key.name != *name));
-    let rows = known.chain(others.map(|name| (name, None, "Default for new topics")));
+    let is_shown = |key: &&Key| settings.contains_key(key.name) || (shows_all && !key.hidden);
+    let keys = KEYS.iter().filter(is_shown);
+    let node_settings = keys.map(|key| (key.name, key.default, key.help));
+    // Any other setting is a default for new topics, and is described on the topic pages.
+    let names = settings.keys().map(String::as_str);
+    let topic_defaults = names.filter(|name| KEYS.iter().all(|key| key.name != *name));
+    let rows =
+        node_settings.chain(topic_defaults.map(|name| (name, None, "Default for new topics")));
+
     html! {
         header {
             h2 { "Settings" }
-            span.q { (given.len()) " set" }
+            span.q { (settings.len()) " set" }
             @if shows_all { a.r href=(address.with("settings", None)) { "Hide defaults" } }
             @else { a.r href=(address.with("settings", Some("all"))) { "All settings" } }
         }
         div.scroll { table.set { tbody { @for (name, default, help) in rows { tr {
             td { span.m { (name) } }
-            @match given.get(name) {
+            @match settings.get(name) {
                 Some(setting) => {
                     td { b { (setting.value) } }
                     td.d { (with_code(&sentence(help))) " Set by " (setting.source) "." }
@@ -270,13 +285,13 @@ fn settings(given: &BTreeMap<String, Setting>, address: &PageAddress) -> Markup 
     }
 }
 
-/// What happened to a node or a topic.
+/// Renders the recent incidents of a node or a topic.
 pub(crate) fn history(console: &Console, subject: &Subject) -> Markup {
     let incidents = console.insight().incidents().lock();
-    let own = incidents
+    let subject_incidents = incidents
         .newest_first()
         .filter(|incident| incident.subject == *subject);
-    let recent: Vec<_> = own.take(20).collect();
+    let recent: Vec<_> = subject_incidents.take(20).collect();
     html! {
         header { h2 { "Recent events" } }
         @if recent.is_empty() { p.more.q { "No recent events." } }

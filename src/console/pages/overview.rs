@@ -1,4 +1,4 @@
-//! The overview: whether everything is available, and what needs attention.
+//! The overview page, which shows whether all partitions are available and what needs attention.
 
 use maud::{Markup, html};
 use quorate_insight::{ClusterHistory, Finding, HistoryQuery, HistorySpan, Severity, Subject};
@@ -12,10 +12,10 @@ use crate::address::PageAddress;
 use crate::console::Console;
 use crate::layout::{Page, Regions, Tab, heading};
 
-/// Incidents beside the tables.
-const RECENT: usize = 8;
-/// Rows of the list of topics.
-const TOPICS: usize = 8;
+/// The number of recent incidents that are shown.
+const MAX_INCIDENTS: usize = 8;
+/// The number of topics that are shown.
+const MAX_TOPICS: usize = 8;
 
 pub(crate) async fn page(console: &Console, address: &PageAddress) -> Page {
     let insight = console.insight();
@@ -24,31 +24,34 @@ pub(crate) async fn page(console: &Console, address: &PageAddress) -> Page {
     let reports = insight.reports().await;
     let span = figures::span(console, address);
     let history = insight.history(HistoryQuery::of_nodes(span)).await;
+
     let latest = insight.history(HistoryQuery::latest()).await;
     let mut rows = topics::sorted(console, &image, "", &latest, "");
-    rows.truncate(TOPICS);
+    rows.truncate(MAX_TOPICS);
     let names = rows.iter().map(|row| row.name.clone()).collect();
     let query = HistoryQuery {
         topics: names,
         ..HistoryQuery::of_nodes(HistorySpan::Hour)
     };
-    let of_topics = insight.history(query).await;
-    let start = match insight.missing_nodes() {
+    let topic_history = insight.history(query).await;
+
+    let start_button = match insight.missing_nodes() {
         Some(missing) => start_missing(console, &missing).await,
         None => html! {},
     };
-    let actions = html! { (start) (figures::ranges(address, span)) };
-    let moving = moves::panel(console, &image, TOPICS).await;
+    let actions = html! { (start_button) (figures::ranges(address, span)) };
+    let moves_panel = moves::panel(console, &image, MAX_TOPICS).await;
+
     let mut regions = Regions::default();
     let body = html! {
         (regions.add("verdict", "", &verdict(console, &image, &findings, &actions)))
         (regions.add("findings", "", &list_findings(console, &findings)))
-        (regions.add("moves", "", &moving))
+        (regions.add("moves", "", &moves_panel))
         (regions.add("figures", "panel", &figures::figures(console, &image, &history, span)))
         div.two {
             div {
                 (regions.add("nodes", "panel", &nodes::table(console, &image, &reports)))
-                (regions.add("topics", "panel", &busiest(console, &rows, &of_topics)))
+                (regions.add("topics", "panel", &busiest(console, &rows, &topic_history)))
             }
             (regions.add("recent", "panel", &recent(console)))
         }
@@ -56,7 +59,7 @@ pub(crate) async fn page(console: &Console, address: &PageAddress) -> Page {
     Page::new("Overview", Tab::Overview, regions, body)
 }
 
-/// The sentence at the top of the page. It is announced when it changes (console U7).
+/// Renders the summary at the top of the page. Screen readers announce it when it changes (console U7).
 fn verdict(
     console: &Console,
     image: &MetadataImage,
@@ -65,18 +68,17 @@ fn verdict(
 ) -> Markup {
     let counts = console.insight().counts(image).all;
     let partitions = |count: u32| counted(count.into(), "partition", "partitions");
-    let title = match (&findings.first(), counts) {
-        (Some(worst), _)
+    let title = match findings.first() {
+        Some(worst)
             if worst.subject == Subject::Cluster && worst.severity == Severity::Critical =>
         {
             worst.what.clone()
         }
-        (_, all) if all.offline > 0 => {
-            format!("{} without a leader", partitions(all.offline))
-        }
-        (_, all) if all.partitions == 0 => "The cluster is ready".to_owned(),
+        _ if counts.offline > 0 => format!("{} without a leader", partitions(counts.offline)),
+        _ if counts.partitions == 0 => "The cluster is ready".to_owned(),
         _ => "All partitions are available".to_owned(),
     };
+
     let attention = match findings.len() {
         0 => "Nothing needs attention.".to_owned(),
         1 => "1 problem needs attention.".to_owned(),
@@ -87,10 +89,10 @@ fn verdict(
         counted(image.topics().len() as u64, "topic", "topics"),
         partitions(counts.partitions),
     ];
-    let below = html! { (size.join(", ")) ". " (attention) };
+    let subtitle = html! { (size.join(", ")) ". " (attention) };
     heading(
         &html! { span role="status" { (title) } },
-        &below,
+        &subtitle,
         Some(actions),
     )
 }
@@ -107,7 +109,7 @@ fn recent(console: &Console) -> Markup {
     html! {
         header { h2 { "Recent events" } a.r href="/events" { "All events" } }
         ol.log {
-            @for entry in incidents.newest_first().take(RECENT) { (incident(entry)) }
+            @for entry in incidents.newest_first().take(MAX_INCIDENTS) { (incident(entry)) }
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Findings and incidents, which several pages show.
+//! Components that several pages share: findings, incidents and the outage banner.
 
 use maud::{Markup, html};
 use quorate_config::ConsoleMode;
@@ -11,12 +11,12 @@ use crate::failover::{FailoverReport, ProcessState};
 use crate::format::{time, with_code};
 use crate::layout::{Severity, icon};
 
-/// Characters of a name in a sentence.
+/// The maximum number of characters of a name within a sentence.
 const MAX_NAME: usize = 40;
-/// Findings that are shown in full.
+/// The maximum number of findings that are listed.
 const MAX_FINDINGS: usize = 12;
 
-/// A link to what a finding or an incident is about.
+/// Returns the path of the page for the subject of a finding or an incident.
 pub(crate) fn subject_link(subject: &Subject) -> Option<String> {
     match subject {
         Subject::Cluster => None,
@@ -26,8 +26,8 @@ pub(crate) fn subject_link(subject: &Subject) -> Option<String> {
     }
 }
 
-/// A sentence about a topic or a group, whose name is cut if it is long.
-pub(crate) fn short(text: &str, subject: &Subject) -> String {
+/// Truncates the name of a topic or a group wherever it occurs in `text`.
+pub(crate) fn truncate_name(text: &str, subject: &Subject) -> String {
     let name = match subject {
         Subject::Topic(topic) => topic.as_str(),
         Subject::Group(group) => group.as_str(),
@@ -39,7 +39,7 @@ pub(crate) fn short(text: &str, subject: &Subject) -> String {
     }
 }
 
-/// Problems, each with its time, its reason and what to do.
+/// Renders findings, each with its start time, its cause and advice.
 pub(crate) fn list_findings(console: &Console, findings: &[Finding]) -> Markup {
     let may_act = console.config().mode == ConsoleMode::On;
     html! {
@@ -52,10 +52,11 @@ pub(crate) fn list_findings(console: &Console, findings: &[Finding]) -> Markup {
                             quorate_insight::Severity::Warning => Severity::Warning,
                         }))
                         p {
-                            b { (short(&finding.what, &finding.subject)) }
+                            b { (truncate_name(&finding.what, &finding.subject)) }
                             @if let Some(since) = finding.since { span.q { " (since " (time(since)) ")" } }
                         }
-                        @if let Some(key) = finding.transaction.filter(|_| may_act) {
+                        @let abortable = if may_act { finding.transaction } else { None };
+                        @if let Some(key) = abortable {
                             form.do method="post" action="/do/abort-transaction" {
                                 input type="hidden" name="producer" value=(key.id);
                                 input type="hidden" name="epoch" value=(key.epoch);
@@ -75,14 +76,17 @@ pub(crate) fn list_findings(console: &Console, findings: &[Finding]) -> Markup {
     }
 }
 
-/// The button that brings a missing node back, if the console controls the nodes.
+/// Renders the button that starts or resumes a missing node, if the console controls the nodes.
 pub(crate) fn start_button(
     console: &Console,
     report: &FailoverReport,
     missing: &MissingNodes,
 ) -> Markup {
-    let may_act = console.config().mode == ConsoleMode::On;
-    let startable = missing.down.iter().filter(|_| may_act).find_map(|node| {
+    if console.config().mode != ConsoleMode::On {
+        return html! {};
+    }
+
+    let startable = missing.down.iter().find_map(|node| {
         let (action, name) = match report.processes.get(node)? {
             ProcessState::Down => ("start", "Start"),
             ProcessState::Paused => ("resume", "Resume"),
@@ -90,6 +94,7 @@ pub(crate) fn start_button(
         };
         Some((action, name, node))
     });
+
     html! { @if let Some((action, name, node)) = startable {
         form method="post" action={ "/failover/" (action) } {
             input type="hidden" name="node" value=(node);
@@ -98,7 +103,7 @@ pub(crate) fn start_button(
     } }
 }
 
-/// As [`start_button`], with the present state of the processes.
+/// Like [`start_button`], but first fetches the current state of the processes.
 pub(crate) async fn start_missing(console: &Console, missing: &MissingNodes) -> Markup {
     if !console.failover().controls_nodes() {
         return html! {};
@@ -107,11 +112,12 @@ pub(crate) async fn start_missing(console: &Console, missing: &MissingNodes) -> 
     start_button(console, &report, missing)
 }
 
-/// Says that too few nodes are up to write, or that this node belongs to a second cluster. Otherwise empty.
+/// Renders a banner if too few nodes are up to accept writes, or if this node belongs to a second cluster.
 pub(crate) async fn outage(console: &Console) -> Markup {
     let Some(headline) = console.insight().outage_headline() else {
         return html! {};
     };
+
     let start = match console.insight().missing_nodes() {
         Some(missing) => start_missing(console, &missing).await,
         None => html! {},
@@ -125,7 +131,7 @@ pub(crate) async fn outage(console: &Console) -> Markup {
     }
 }
 
-/// One incident: what happened, why, and what followed.
+/// Renders one incident with its cause and its consequences.
 pub(crate) fn incident(incident: &Incident) -> Markup {
     let link = subject_link(&incident.subject);
     html! {
@@ -134,7 +140,7 @@ pub(crate) fn incident(incident: &Incident) -> Markup {
             p {
                 @if incident.is_bad() { (icon(Severity::Bad)) }
                 @match link {
-                    Some(path) => a href=(path) { (short(&incident.what, &incident.subject)) },
+                    Some(path) => a href=(path) { (truncate_name(&incident.what, &incident.subject)) },
                     None => (incident.what),
                 }
             }
@@ -153,7 +159,7 @@ mod tests {
     fn a_long_name_does_not_hide_what_happened() {
         let text = |name: &str| {
             let subject = Subject::Group(GroupId::new(name).unwrap());
-            short(&format!("Group {name} is falling behind"), &subject)
+            truncate_name(&format!("Group {name} is falling behind"), &subject)
         };
         assert_eq!(text("a"), "Group a is falling behind");
         let cut = format!("Group {}… is falling behind", "ü".repeat(MAX_NAME));

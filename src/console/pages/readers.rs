@@ -1,4 +1,4 @@
-//! The groups that read a topic: how many records they have not read, and how old the oldest of them is in each partition.
+//! The consumer groups on a topic's page: their lag, and the age of their oldest unread record in each partition.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -13,31 +13,32 @@ use quorate_types::words::duration;
 use quorate_types::{GroupId, Offset, PartitionId, Timestamp};
 
 use crate::console::Console;
-use crate::layout::cut;
+use crate::layout::truncated;
 
-/// Groups that are drawn for each partition. Each has a shape of its own.
+/// The maximum number of groups that are drawn for each partition. Each has its own marker shape.
 const MAX_DRAWN: usize = 3;
-/// Records whose age is looked up for one look at a page.
+/// The maximum number of records whose age is looked up each time the page is rendered.
 const MAX_LOOKUPS: usize = 100;
-/// Lookups at the same time. Each reads a whole batch.
-const AT_ONCE: usize = 8;
-/// The axis of ages: its width in pixels, the space at its ends, and the oldest age in seconds.
+/// The maximum number of concurrent lookups. Each reads a whole batch.
+const MAX_CONCURRENT_LOOKUPS: usize = 8;
+/// The width of the age axis, and the margin at each of its ends, in pixels.
 const WIDTH: f32 = 184.0;
 const MARGIN: f32 = 12.0;
-const OLDEST: f32 = 86_400.0;
+/// The age at the left end of the axis.
+const MAX_AGE_SECONDS: f32 = 86_400.0;
 
-/// The logs of a topic, as their leaders have them.
+/// The logs of a topic's partitions, as described by their leaders.
 pub(super) type Logs = BTreeMap<PartitionId, LogDescription>;
 
-/// A group with offsets in a topic.
+/// A group that has committed offsets in a topic.
 pub(super) struct Reader {
     pub(super) group: GroupId,
     pub(super) members: usize,
-    /// Records that it has not read.
+    /// The number of records that the group has not read.
     pub(super) lag: u64,
-    /// The offset that it reads next in each partition, and how many records follow.
+    /// For each partition, the offset that the group reads next and the number of unread records.
     next: BTreeMap<PartitionId, (Offset, u64)>,
-    /// The age of the oldest record that it has not read; 0 if there is none.
+    /// For each partition, the age of the oldest unread record, or zero if there is none.
     ages: BTreeMap<PartitionId, Duration>,
 }
 
@@ -52,6 +53,7 @@ impl Reader {
                 if unread == 0 {
                     return Some((number, Duration::ZERO));
                 }
+
                 let partition = caller
                     .topics()
                     .known_partition(topic.clone(), number)
@@ -59,16 +61,20 @@ impl Reader {
                 let batch = caller.logs().batch_at(&partition, next).await?;
                 let now = Timestamp::now().millis();
                 let millis = now.saturating_sub(batch.header().base_timestamp.millis());
-                // Not 0, even if the producer's clock is ahead.
+                // Zero means no lag, so use at least 1 ms even if the producer's clock is ahead.
                 let age = u64::try_from(millis).unwrap_or_default().max(1);
                 Some((number, Duration::from_millis(age)))
             });
-        let answers: Vec<_> = stream::iter(ages).buffer_unordered(AT_ONCE).collect().await;
-        self.ages = answers.into_iter().flatten().collect();
+
+        let ages: Vec<_> = stream::iter(ages)
+            .buffer_unordered(MAX_CONCURRENT_LOOKUPS)
+            .collect()
+            .await;
+        self.ages = ages.into_iter().flatten().collect();
     }
 }
 
-/// The groups that read a topic, the latest first. Only the first few know their ages.
+/// Returns the groups that read a topic, with the highest lag first. Ages are looked up only for the first few.
 pub(super) async fn readers(console: &Console, topic: &Topic, logs: &Logs) -> Vec<Reader> {
     let numbers: Vec<PartitionId> = logs.keys().copied().collect();
     let lag_ends = console.caller().logs().lag_ends(topic, &numbers).await;
@@ -80,20 +86,21 @@ pub(super) async fn readers(console: &Console, topic: &Topic, logs: &Logs) -> Ve
             .caller()
             .may(Operation::Describe, Resource::group(id.as_str()))
     };
-    let visible = image.groups().iter().filter(|(id, _)| is_visible(id));
-    let found = visible.filter_map(|(id, group)| {
-        let all = image.offsets(id).into_iter();
-        let mut offsets = all
+    let groups = image.groups().iter().filter(|(id, _)| is_visible(id));
+    let readers = groups.filter_map(|(id, group)| {
+        let offsets = image.offsets(id).into_iter();
+        let mut offsets = offsets
             .filter(|(partition, _)| partition.topic_id == topic.id)
             .peekable();
         offsets.peek()?;
-        let each = offsets.filter_map(|(partition, committed)| {
+
+        let positions = offsets.filter_map(|(partition, committed)| {
             let log = logs.get(&partition.partition)?.range();
             let next = committed.offset.next_in(&log);
             let end = lag_ends[&partition.partition].map_or(log.end, |end| end.min(log.end));
             Some((partition.partition, (next, end.since(next))))
         });
-        let next: BTreeMap<_, _> = each.collect();
+        let next: BTreeMap<_, _> = positions.collect();
         Some(Reader {
             group: id.clone(),
             members: group.members.len(),
@@ -102,30 +109,31 @@ pub(super) async fn readers(console: &Console, topic: &Topic, logs: &Logs) -> Ve
             ages: BTreeMap::new(),
         })
     });
-    let mut readers: Vec<Reader> = found.collect();
+
+    let mut readers: Vec<Reader> = readers.collect();
     readers.sort_by_key(|reader| Reverse(reader.lag));
-    let drawn = (MAX_LOOKUPS / logs.len().max(1)).min(MAX_DRAWN);
-    for reader in readers.iter_mut().take(drawn) {
+    let drawn_count = (MAX_LOOKUPS / logs.len().max(1)).min(MAX_DRAWN);
+    for reader in readers.iter_mut().take(drawn_count) {
         reader.look_up_ages(console, topic).await;
     }
     readers
 }
 
-/// The place of an age on the axis. It is logarithmic, with the present at the right.
+/// Returns the x coordinate of an age. The axis is logarithmic, with the present at the right.
 fn position(age: f32) -> f32 {
-    let share = age.clamp(1.0, OLDEST).ln() / OLDEST.ln();
+    let share = age.clamp(1.0, MAX_AGE_SECONDS).ln() / MAX_AGE_SECONDS.ln();
     (WIDTH - MARGIN - share * (WIDTH - 2.0 * MARGIN)).round()
 }
 
-fn shape(which: usize, x: f32) -> Markup {
-    match which {
+fn shape(index: usize, x: f32) -> Markup {
+    match index {
         0 => html! { circle.f cx=(x) cy="11" r="4.5" {} },
         1 => html! { circle.o cx=(x) cy="11" r="4" {} },
         _ => html! { path.o d={ "M" (x) " 6.5l4.5 4.5-4.5 4.5-4.5-4.5Z" } {} },
     }
 }
 
-/// The readers that are drawn, with their shapes.
+/// Returns the groups that are drawn, each with the index of its marker shape.
 fn drawn(readers: &[Reader]) -> impl DoubleEndedIterator<Item = (usize, &Reader)> {
     let first = readers.iter().take(MAX_DRAWN).enumerate();
     first.filter(|(_, reader)| !reader.ages.is_empty())
@@ -135,46 +143,47 @@ pub(super) fn are_drawn(readers: &[Reader]) -> bool {
     drawn(readers).next().is_some()
 }
 
-/// Says which shape is which group.
+/// Renders the legend that maps marker shapes to groups.
 pub(super) fn legend(readers: &[Reader]) -> Markup {
     html! {
         @if are_drawn(readers) { span.legend {
             "Oldest unread record of"
-            @for (which, reader) in drawn(readers) { span {
-                svg width="12" height="22" aria-hidden="true" { (shape(which, 6.0)) }
-                (cut(reader.group.as_str()))
+            @for (index, reader) in drawn(readers) { span {
+                svg width="12" height="22" aria-hidden="true" { (shape(index, 6.0)) }
+                (truncated(reader.group.as_str()))
             } }
         } }
     }
 }
 
-/// The title of the column, with the scale.
+/// Renders the column header with the scale.
 pub(super) fn scale() -> Markup {
     html! { th.age { svg width=(WIDTH) height="16" role="img" aria-label="Age of the oldest unread record" {
-        @for (age, text) in [(OLDEST, "1 d"), (3_600.0, "1 h"), (60.0, "1 min"), (1.0, "now")] {
+        @for (age, text) in [(MAX_AGE_SECONDS, "1 d"), (3_600.0, "1 h"), (60.0, "1 min"), (1.0, "now")] {
             text x=(position(age)) y="12" { (text) }
         }
     } } }
 }
 
-/// How far behind the groups are in a partition.
+/// Renders the time lag of the groups in one partition.
 pub(super) fn axis(readers: &[Reader], number: PartitionId) -> Markup {
-    let each = drawn(readers).filter_map(|(which, reader)| {
+    let ages = drawn(readers).filter_map(|(index, reader)| {
         let age = *reader.ages.get(&number)?;
-        Some((which, &reader.group, age))
+        Some((index, &reader.group, age))
     });
-    let ages: Vec<_> = each.collect();
+    let ages: Vec<_> = ages.collect();
     let texts = ages.iter().map(|(_, group, age)| match *age {
         Duration::ZERO => format!("{group} has no lag"),
         age => format!("{group} is {} behind", duration(age)),
     });
     let text = texts.collect::<Vec<_>>().join(", ");
+
     html! { td.age { @if !ages.is_empty() {
         svg width=(WIDTH) height="22" role="img" aria-label=(text) {
             title { (text) }
             path.gr d={ "M" (MARGIN) " 11H" (WIDTH - MARGIN) } {}
-            // The latest group is on top.
-            @for (which, _, age) in ages.iter().rev() { (shape(*which, position(age.as_secs_f32()))) }
+            // Draw in reverse, so that the group with the highest lag is on top.
+            @for (index, _, age) in ages.iter().rev() { (shape(*index, position(age.as_secs_f32()))) }
         }
     } } }
 }
@@ -185,7 +194,7 @@ mod tests {
 
     #[test]
     fn the_axis_of_ages_is_logarithmic() {
-        let places = [0.0, 1.0, 60.0, 3_600.0, OLDEST, 1e9].map(position);
+        let places = [0.0, 1.0, 60.0, 3_600.0, MAX_AGE_SECONDS, 1e9].map(position);
         assert_eq!(places, [172.0, 172.0, 114.0, 57.0, 12.0, 12.0]);
     }
 }

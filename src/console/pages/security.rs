@@ -1,4 +1,4 @@
-//! The mode of security, the nodes' certificates, who calls how, and what is or would be refused (SEC-4).
+//! The security page: the mode, the nodes' certificates, recent clients, denied requests and the ACLs (SEC-4).
 
 use std::collections::BTreeMap;
 
@@ -10,9 +10,9 @@ use quorate_types::words::{counted, sentence};
 
 use crate::console::Console;
 use crate::format::{time, with_code};
-use crate::layout::{Page, Regions, Severity, Tab, cut, heading, node_link, state};
+use crate::layout::{Page, Regions, Severity, Tab, heading, node_link, state, truncated};
 
-/// Rows of each table (console U4).
+/// The maximum number of rows in each table (console U4).
 const MAX_ROWS: usize = 100;
 
 pub(crate) async fn page(console: &Console) -> Page {
@@ -20,7 +20,8 @@ pub(crate) async fn page(console: &Console) -> Page {
     let reports = console.insight().reports().await;
     let by_node = |report: &'_ NodeReport| (report.node, report.security.clone());
     let nodes: Vec<_> = reports.values().map(by_node).collect();
-    let meaning = match mode {
+
+    let subtitle = match mode {
         Mode::Off => {
             html! { "All clients have full access. Run " span.m { "quorate security" } " to see how to secure the cluster." }
         }
@@ -30,21 +31,22 @@ pub(crate) async fn page(console: &Console) -> Page {
         Mode::On => html! { "Clients can perform only the operations that an ACL allows." },
     };
     let title = html! { "Security is " (security.policy) };
+
     let mut regions = Regions::default();
     let body = html! {
-        (regions.add("head", "", &heading(&title, &meaning, None)))
+        (regions.add("head", "", &heading(&title, &subtitle, None)))
         (regions.add("certificates", "panel", &certificates(&nodes)))
         (regions.add("refusals", "panel", &refusals(&nodes)))
         (regions.add("callers", "panel", &callers(&nodes)))
-        (regions.add("rights", "panel", &rights(&security)))
+        (regions.add("rights", "panel", &permissions(&security)))
     };
     Page::new("Security", Tab::Security, regions, body)
 }
 
-fn table(title: &str, headings: &[&str], rows: Vec<Markup>, none: &str) -> Markup {
+fn table(title: &str, headings: &[&str], rows: Vec<Markup>, empty_text: &str) -> Markup {
     html! {
         header { h2 { (title) } }
-        @if rows.is_empty() { p.more.q { (with_code(none)) } } @else {
+        @if rows.is_empty() { p.more.q { (with_code(empty_text)) } } @else {
             div.scroll tabindex="0" role="region" aria-label=(title) { table {
                 thead { tr { @for name in headings { th { (name) } } } }
                 tbody { @for row in rows.iter().take(MAX_ROWS) { tr { (row) } } }
@@ -59,17 +61,18 @@ fn certificates(nodes: &[(NodeId, SecurityReport)]) -> Markup {
     let rows = nodes.iter().map(|(node, report)| {
         // A node that is down cannot be reached either, but that is not a certificate problem.
         let unreached = report.unreached.iter().filter(|(other, _)| is_responding(*other));
-        let unreached = unreached.map(|(other, why)| format!("cannot establish a TLS connection to node {other}: {why}"));
+        let unreached = unreached.map(|(other, reason)| format!("cannot establish a TLS connection to node {other}: {reason}"));
         let problems: Vec<String> = report.problems.iter().cloned().chain(unreached).collect();
         html! {
             td { (node_link(*node)) }
             @match &report.certificate {
-                Some(certificate) => { td { (cut(&certificate.name)) } td { (day(certificate.ends.millis())) } }
+                Some(certificate) => { td { (truncated(&certificate.name)) } td { (day(certificate.ends.millis())) } }
                 None => { td.q { "none" } td {} }
             }
             td.wrap { @for problem in &problems { p { (state(Severity::Warning, "")) (with_code(&sentence(problem))) } } }
         }
     });
+
     table(
         "Certificates",
         &["Node", "Name", "Expires", "Problems"],
@@ -84,16 +87,22 @@ fn day(millis: i64) -> String {
 }
 
 fn refusals(nodes: &[(NodeId, SecurityReport)]) -> Markup {
-    let mut merged = BTreeMap::new();
-    for it in nodes.iter().flat_map(|(_, report)| &report.refusals) {
-        let last = merged
-            .entry((it.is_trial, &it.principal, &it.host, &it.why))
-            .or_insert(it.last);
-        *last = it.last.max(*last);
+    let mut last_seen = BTreeMap::new();
+    for refusal in nodes.iter().flat_map(|(_, report)| &report.refusals) {
+        let last = last_seen
+            .entry((
+                refusal.is_trial,
+                &refusal.principal,
+                &refusal.host,
+                &refusal.why,
+            ))
+            .or_insert(refusal.last);
+        *last = refusal.last.max(*last);
     }
-    let rows = merged.into_iter().map(|((is_trial, principal, host, why), last)| {
+
+    let rows = last_seen.into_iter().map(|((is_trial, principal, host, reason), last)| {
         let verdict = if is_trial { state(Severity::Warning, "would be denied") } else { state(Severity::Bad, "denied") };
-        html! { td { (verdict) } td { (cut(principal)) } td { (host) } td { (time(last)) } td.wrap { (with_code(why)) } }
+        html! { td { (verdict) } td { (truncated(principal)) } td { (host) } td { (time(last)) } td.wrap { (with_code(reason)) } }
     });
     table(
         "Requests denied in the last hour",
@@ -104,12 +113,16 @@ fn refusals(nodes: &[(NodeId, SecurityReport)]) -> Markup {
 }
 
 fn callers(nodes: &[(NodeId, SecurityReport)]) -> Markup {
-    let mut merged = BTreeMap::new();
-    for it in nodes.iter().flat_map(|(_, report)| &report.clients) {
-        merged.insert((&it.principal, &it.host, it.is_encrypted), &it.method);
+    let mut methods = BTreeMap::new();
+    for client in nodes.iter().flat_map(|(_, report)| &report.clients) {
+        methods.insert(
+            (&client.principal, &client.host, client.is_encrypted),
+            &client.method,
+        );
     }
-    let rows = merged.into_iter().map(|((principal, host, is_encrypted), method)| {
-        html! { td { (cut(principal)) } td { (host) } td { (method) } td { @if is_encrypted { "yes" } @else { "no" } } }
+
+    let rows = methods.into_iter().map(|((principal, host, is_encrypted), method)| {
+        html! { td { (truncated(principal)) } td { (host) } td { (method) } td { @if is_encrypted { "yes" } @else { "no" } } }
     });
     table(
         "Clients in the last hour",
@@ -119,14 +132,15 @@ fn callers(nodes: &[(NodeId, SecurityReport)]) -> Markup {
     )
 }
 
-fn rights(security: &Security) -> Markup {
-    let supers = security.users.iter().filter(|(_, user)| user.is_super);
-    let all = supers
+fn permissions(security: &Security) -> Markup {
+    let super_users = security.users.iter().filter(|(_, user)| user.is_super);
+    let rules = super_users
         .map(|(name, _)| format!("{name} is a super user"))
         .chain(security.acls.iter().map(ToString::to_string));
-    let rows = all
+    let rows = rules
         .take(MAX_ROWS + 1)
         .map(|rule| html! { td.wrap { (rule) } });
+
     let users = counted(security.users.len() as u64, "user", "users");
     let title = format!(
         "{users}, {}",

@@ -1,4 +1,4 @@
-//! One topic: who leads its partitions, who is in sync, who reads it, and its settings.
+//! The page of one topic: the leaders and ISRs of its partitions, the groups that read it, and its settings.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use quorate_metadata::{ClusterEvent, MetadataImage, Registration, Topic};
 use quorate_types::words::{counted, duration, grouped, sentence};
 use quorate_types::{NodeId, Offset, PartitionId, TopicPartition};
 
-use super::Missing;
+use super::NotFound;
 use super::readers::{self, Reader, readers};
 use super::topic_frame::{TopicTab, frame};
 use crate::address::{PageAddress, segment};
@@ -21,29 +21,29 @@ use crate::console::Console;
 use crate::format::{error_sentence, size, time, with_code};
 use crate::layout::{Page, Regions, Tab, replica_legend, replica_on};
 
-/// Partitions that are shown one by one (console U4).
+/// The maximum number of partitions that are listed individually (console U4).
 const MAX_ROWS: usize = 100;
-/// In larger clusters, each partition has a list of its replicas.
+/// The maximum number of nodes that get a column each. In a larger cluster, each partition has a list of replicas.
 const MAX_COLUMNS: usize = 9;
-/// Events of a partition that are shown.
+/// The maximum number of events shown for a partition.
 const MAX_EVENTS: usize = 12;
-/// Time between two looks.
-const PACE: Duration = Duration::from_secs(3);
-/// Groups that are shown.
+/// Longer than on other pages, because each refresh queries the leaders of all listed partitions.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(3);
+/// The maximum number of groups that are listed.
 const MAX_GROUPS: usize = 50;
 
-/// Settings that are shown even if nobody has set them.
-const USUAL: [&str; 4] = [
+/// The settings that are shown even if they have their default values.
+const ALWAYS_SHOWN: [&str; 4] = [
     "retention.ms",
     "min.insync.replicas",
     "cleanup.policy",
     "durability",
 ];
 
-/// Kafka writes this number, or a negative one, for "no limit".
+/// Kafka uses this number, or a negative one, to mean "no limit".
 pub(super) const NO_LIMIT: u64 = i64::MAX as u64;
 
-/// The value of a setting with its unit.
+/// Formats the value of a setting with its unit.
 pub(super) fn setting_value(kind: &TopicValue, value: &str) -> String {
     let is_time = matches!(kind, TopicValue::Millis(_) | TopicValue::MaxMillis);
     let is_size = matches!(kind, TopicValue::Bytes(_) | TopicValue::MaxBytes);
@@ -63,40 +63,46 @@ struct PartitionRow {
     log: Option<LogDescription>,
 }
 
-/// A topic as it is shown.
+/// The data that the page displays.
 struct TopicView<'a> {
     image: &'a MetadataImage,
     topic: &'a Topic,
     address: &'a PageAddress,
     nodes: Vec<NodeId>,
-    /// Nodes that are down, although the metadata has them as active.
+    /// The nodes that are down, although the metadata still lists them as active.
     down: Vec<NodeId>,
     rows: Vec<PartitionRow>,
     readers: Vec<Reader>,
-    /// The partition that is shown in full.
+    /// The partition whose history is expanded.
     open: Option<PartitionId>,
-    /// The time between the last record of its previous leader and the first one of the present leader.
+    /// For the expanded partition, the time between the previous leader's last record and the current leader's first.
     pause: Option<Duration>,
 }
 
-/// How far the records on both sides of the last change of leader are apart. By default their times are those at which
-/// producers made them, so this tells whether records are missing, and not how long acknowledgements took.
+/// Returns the gap between the timestamps of the records just before and after the last leader change.
+///
+/// By default, producers assign these timestamps. The gap therefore indicates whether records are missing, and not how
+/// long acknowledgments were delayed.
 async fn pause(console: &Console, topic: &Topic, row: &PartitionRow) -> Option<Duration> {
     let log = row.log?;
     let last = Offset::new(log.epoch_start.get().checked_sub(1)?);
     if last < log.log_start {
         return None;
     }
-    let (topics, logs) = (console.caller().topics(), console.caller().logs());
+
+    let topics = console.caller().topics();
+    let logs = console.caller().logs();
     let partition = topics.known_partition(topic.clone(), row.number).ok()?;
     let before = logs.batch_at(&partition, last).await?;
     let after = logs.batch_at(&partition, log.epoch_start).await?;
-    // Compaction may have removed what was there.
+    // Compaction may have removed the records next to the leader change.
     if (before.end_offset(), after.base_offset()) != (log.epoch_start, log.epoch_start) {
         return None;
     }
-    let (last, first) = (before.header().newest(), after.header().base_timestamp);
-    let millis = first.millis().saturating_sub(last.millis());
+
+    let last_time = before.header().newest();
+    let first_time = after.header().base_timestamp;
+    let millis = first_time.millis().saturating_sub(last_time.millis());
     Some(Duration::from_millis(u64::try_from(millis).ok()?))
 }
 
@@ -104,14 +110,15 @@ pub(crate) async fn page(
     console: &Console,
     name: &str,
     address: &PageAddress,
-) -> Result<Page, Missing> {
+) -> Result<Page, NotFound> {
     let caller = console.caller();
-    let found = caller.topics().known(TopicKey::Name(name));
-    let topic = found.map_err(|error| Missing(error_sentence(error.code, &error.message)))?;
+    let topic = caller.topics().known(TopicKey::Name(name));
+    let topic = topic.map_err(|error| NotFound(error_sentence(error.code, &error.message)))?;
     let image = caller.metadata();
-    let numbers = choose(&image, &topic);
+
+    let numbers = listed_partitions(&image, &topic);
     let logs = caller.logs().describe_logs(&topic, &numbers).await;
-    let each = numbers.iter().zip(logs).filter_map(|(number, log)| {
+    let rows = numbers.iter().zip(logs).filter_map(|(number, log)| {
         let registration = image.partition(&TopicPartition::new(topic.id, *number))?;
         Some(PartitionRow {
             number: *number,
@@ -119,15 +126,17 @@ pub(crate) async fn page(
             log,
         })
     });
-    let rows: Vec<_> = each.collect();
+    let rows: Vec<_> = rows.collect();
     let logs = rows.iter().filter_map(|row| Some((row.number, row.log?)));
     let readers = readers(console, &topic, &logs.collect()).await;
-    let named = address.get("open").and_then(|open| open.parse().ok());
-    let open = named.map(PartitionId::new);
+
+    let open = address.get("open").and_then(|open| open.parse().ok());
+    let open = open.map(PartitionId::new);
     let pause = match rows.iter().find(|row| Some(row.number) == open) {
         Some(row) => pause(console, &topic, row).await,
         None => None,
     };
+
     let view = TopicView {
         image: &image,
         topic: &topic,
@@ -139,6 +148,7 @@ pub(crate) async fn page(
         open,
         pause,
     };
+
     let mut regions = Regions::default();
     let body = html! {
         (regions.add("head", "headed", &frame(console, &topic, TopicTab::Overview)))
@@ -151,20 +161,24 @@ pub(crate) async fn page(
         }
     };
     let page = Page::new(topic.name.to_string(), Tab::Topics, regions, body);
-    // Each look asks the leaders of all shown partitions.
-    Ok(Page { pace: PACE, ..page })
+    Ok(Page {
+        refresh_interval: REFRESH_INTERVAL,
+        ..page
+    })
 }
 
-/// The partitions to show one by one: all of them, or only those with a problem.
-fn choose(image: &MetadataImage, topic: &Topic) -> Vec<PartitionId> {
+/// Returns the partitions to list: all of them, or only those with a problem if there are too many.
+fn listed_partitions(image: &MetadataImage, topic: &Topic) -> Vec<PartitionId> {
     let numbers = (0..topic.partitions).map(PartitionId::new);
     if topic.partitions as usize <= MAX_ROWS {
         return numbers.collect();
     }
+
     let has_problem = |number: &PartitionId| {
         let registration = image.partition(&TopicPartition::new(topic.id, *number));
-        registration
-            .is_some_and(|known| known.leader.is_none() || known.out_of_sync().next().is_some())
+        registration.is_some_and(|registration| {
+            registration.leader.is_none() || registration.out_of_sync().next().is_some()
+        })
     };
     numbers.filter(has_problem).take(MAX_ROWS).collect()
 }
@@ -181,6 +195,7 @@ impl TopicView<'_> {
             .saturating_sub(counts.under_replicated)
             .max(counts.offline);
         let in_sync = hidden.min(all_in_sync as usize);
+
         html! {
             header { h2 { "Partitions" } (replica_legend()) (readers::legend(&self.readers)) }
             div.scroll { table.parts {
@@ -217,6 +232,7 @@ impl TopicView<'_> {
         let link = self
             .address
             .with("open", (!is_open).then_some(number.as_str()));
+
         html! {
             tr.open[is_open] {
                 td { a.fold href=(link) aria-expanded=(is_open) { (number) } }
@@ -227,8 +243,8 @@ impl TopicView<'_> {
                         }
                     } }
                 } @else {
-                    td { @for of_node in &registration.replicas {
-                        @let node = of_node.node;
+                    td { @for replica in &registration.replicas {
+                        @let node = replica.node;
                         span.st { (replica_on(registration, node, &self.down)) (node) } " "
                     } }
                 }
@@ -246,21 +262,22 @@ impl TopicView<'_> {
         }
     }
 
-    /// How the partition came to be as it is.
+    /// Renders the explanation of a partition's state, with the events that led to it.
     fn explain(&self, insight: &Insight, row: &PartitionRow) -> Markup {
         let explanation = Explanation::of(insight, self.image, self.topic, row.number);
         let history = self
             .image
             .partition_history(&TopicPartition::new(self.topic.id, row.number));
-        let from = history.len().saturating_sub(MAX_EVENTS);
-        let place = format!("{}-{}: ", self.topic.name, row.number);
+        let first_index = history.len().saturating_sub(MAX_EVENTS);
+        let prefix = format!("{}-{}: ", self.topic.name, row.number);
         let text = |event: &ClusterEvent| {
             let text = event.to_string();
-            sentence(text.strip_prefix(&place).unwrap_or(&text))
+            sentence(text.strip_prefix(&prefix).unwrap_or(&text))
         };
-        let last = history.len().saturating_sub(1);
+        let last_index = history.len().saturating_sub(1);
+
         html! {
-            @if let Some(known) = &explanation { b { "Partition " (row.number) " " (known.summary) "." } }
+            @if let Some(explanation) = &explanation { b { "Partition " (row.number) " " (explanation.summary) "." } }
             @if let Some(pause) = self.pause {
                 @let length = match pause.as_secs() {
                     0..10 => format!("{} ms", grouped(pause.as_millis() as u64)),
@@ -269,32 +286,33 @@ impl TopicView<'_> {
                 p.q { "The timestamps of the records just before and after the last leader change are " (length) " apart." }
             }
             ol {
-                @for (at, event) in history.iter().enumerate().skip(from) {
-                    li.now[at == last] {
+                @for (index, event) in history.iter().enumerate().skip(first_index) {
+                    li.now[index == last_index] {
                         (time(event.time))
                         span { (text(event)) }
                         span.q { (event.cause) }
                     }
                 }
-                @for advice in explanation.iter().flat_map(|known| &known.advice) {
+                @for advice in explanation.iter().flat_map(|explanation| &explanation.advice) {
                     li.next { span.m { "next" } span { (with_code(&sentence(advice))) } }
                 }
             }
         }
     }
 
-    /// The groups with offsets in the topic, and how many records they have not read.
+    /// Renders the groups that have committed offsets in the topic, with their lag.
     fn groups(&self) -> Markup {
-        // With hidden partitions, or without the answer of a leader, the sum would be too low.
-        let known = self.rows.iter().filter(|row| row.log.is_some());
-        let is_whole = known.count() == self.topic.partitions as usize;
+        // The total would be too low if a partition is not listed or its leader has not responded.
+        let rows_with_log = self.rows.iter().filter(|row| row.log.is_some());
+        let is_complete = rows_with_log.count() == self.topic.partitions as usize;
         let lag = |reader: &Reader| {
-            if is_whole {
+            if is_complete {
                 grouped(reader.lag)
             } else {
                 "–".to_owned()
             }
         };
+
         html! {
             header { h2 { "Groups" } }
             @if self.readers.is_empty() { p.more.q { "No group has committed offsets for this topic." } }
@@ -309,24 +327,25 @@ impl TopicView<'_> {
         }
     }
 
-    /// The settings in force: those that somebody has set, and the usual ones.
+    /// Renders the settings that are set explicitly, followed by those that are always shown.
     fn settings(&self) -> Markup {
         let mut settings: Vec<_> = TopicSettings::effective(&self.topic.config).collect();
-        let all = settings.len();
-        settings.retain(|(setting, _, is_set)| *is_set || USUAL.contains(&setting.name));
+        let total = settings.len();
+        settings.retain(|(setting, _, is_set)| *is_set || ALWAYS_SHOWN.contains(&setting.name));
         settings.sort_by_key(|(_, _, is_set)| !is_set);
-        let set = settings.iter().filter(|(_, _, is_set)| *is_set).count();
+        let set_count = settings.iter().filter(|(_, _, is_set)| *is_set).count();
+
         html! {
             header {
                 h2 { "Settings" }
-                span.q { @if set == 0 { "all at their defaults" } @else { (set) " set" } }
-                a.r href={ "/topics/" (segment(self.topic.name.as_str())) "/settings" } { "All " (all) " settings" }
+                span.q { @if set_count == 0 { "all at their defaults" } @else { (set_count) " set" } }
+                a.r href={ "/topics/" (segment(self.topic.name.as_str())) "/settings" } { "All " (total) " settings" }
             }
             div.scroll { table.set { tbody { @for (setting, value, is_set) in settings { tr {
                 td { span.m { (setting.name) } }
                 td.nb title=(value) {
-                    @let shown = setting_value(&setting.kind, value);
-                    @if is_set { b { (shown) } } @else { (shown) }
+                    @let text = setting_value(&setting.kind, value);
+                    @if is_set { b { (text) } } @else { (text) }
                 }
                 td.d { (with_code(&sentence(setting.help))) @if is_set { " Default: " (setting_value(&setting.kind, setting.default)) "." } }
             } } } } }

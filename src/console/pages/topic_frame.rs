@@ -1,4 +1,4 @@
-//! The head of all pages about one topic.
+//! The header that all pages of a topic share.
 
 use maud::{Markup, html};
 use quorate_config::ConsoleMode;
@@ -11,7 +11,7 @@ use crate::address::segment;
 use crate::console::Console;
 use crate::layout::heading;
 
-/// The pages about one topic.
+/// The tabs of a topic's pages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TopicTab {
     Overview,
@@ -21,14 +21,15 @@ pub(crate) enum TopicTab {
     None,
 }
 
-/// The name of the topic, its state, and the links to its other pages.
+/// Renders the topic's name, its state, and the links to its other pages.
 pub(crate) fn frame(console: &Console, topic: &Topic, tab: TopicTab) -> Markup {
     let image = console.caller().metadata();
     let first = image.partition(&TopicPartition::new(topic.id, PartitionId::ZERO));
     let replicas = first.map_or(0, |partition| partition.replication_factor());
     let counts = console.insight().counts(&image).topic(topic.id);
     let path = format!("/topics/{}", segment(topic.name.as_str()));
-    let below = html! {
+
+    let subtitle = html! {
         (counted(topic.partitions.into(), "partition", "partitions")) " with "
         (counted(replicas as u64, "replica", "replicas")) " each. " (partitions_state(&counts))
     };
@@ -38,16 +39,17 @@ pub(crate) fn frame(console: &Console, topic: &Topic, tab: TopicTab) -> Markup {
         a.btn href={ (path) "/records" } { "Delete records" }
         a.btn href={ (path) "/delete" } { "Delete" }
     };
-    let shown = (console.config().mode == ConsoleMode::On).then_some(&actions);
-    let link = |target: TopicTab, name: &str, below: &str| {
+    let actions = (console.config().mode == ConsoleMode::On).then_some(&actions);
+    let link = |target: TopicTab, name: &str, suffix: &str| {
         html! {
-            a href={ (path) (below) } aria-current=[(target == tab).then_some("page")] { (name) }
+            a href={ (path) (suffix) } aria-current=[(target == tab).then_some("page")] { (name) }
         }
     };
+
     html! {
         div {
             p.crumb { a href="/topics" { "Topics" } " /" }
-            (heading(&html! { span.long title=(topic.name) { (topic.name) } }, &below, shown))
+            (heading(&html! { span.long title=(topic.name) { (topic.name) } }, &subtitle, actions))
         }
         nav.tabs aria-label=(topic.name) {
             (link(TopicTab::Overview, "Overview", ""))

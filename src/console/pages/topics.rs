@@ -1,4 +1,4 @@
-//! The list of topics, and the search for anything by its name.
+//! The list of topics, and the page that finds topics, groups, nodes and pages by name.
 
 use maud::{Markup, html};
 use quorate_config::ConsoleMode;
@@ -10,18 +10,18 @@ use quorate_types::{PartitionId, TopicName, TopicPartition};
 use crate::address::{PageAddress, segment};
 use crate::chart::spark;
 use crate::console::Console;
-use crate::format::{known, size};
+use crate::format::{format_sample, size};
 use crate::layout::{Page, Regions, Severity, Tab, heading, node_link, state};
 
-/// Rows of a list (console U4).
+/// The maximum number of rows in a list (console U4).
 const MAX_ROWS: usize = 100;
-/// Results of each kind.
-const MAX_FOUND: usize = 20;
-/// Topics that are found together with links to their parts.
+/// The maximum number of search results of each kind.
+const MAX_RESULTS: usize = 20;
+/// If a search finds at most this many topics, it also shows links to their subpages.
 const MAX_WITH_LINKS: usize = 3;
 
-/// Pages that can be found by their names.
-const PLACES: [(&str, &str); 6] = [
+/// The pages that can be found by name.
+const PAGES: [(&str, &str); 6] = [
     ("Create a topic", "/create-topic"),
     ("Topics", "/topics"),
     ("Groups", "/groups"),
@@ -30,17 +30,17 @@ const PLACES: [(&str, &str); 6] = [
     ("Failover", "/failover"),
 ];
 
-/// What a read-only console does not offer.
-const CHANGES: [&str; 2] = ["Create a topic", "Produce a record"];
+/// The links that a read-only console hides.
+const WRITE_LINKS: [&str; 2] = ["Create a topic", "Produce a record"];
 
-/// The parts of a topic's page.
-const PARTS: [(&str, &str); 3] = [
+/// The subpages of a topic.
+const SUBPAGES: [(&str, &str); 3] = [
     ("Records", "messages"),
     ("Settings", "settings"),
     ("Produce a record", "produce"),
 ];
 
-/// What topics of the same state are sorted by: its name in the address, its column, and its value.
+/// A sort order for topics in the same state: its value in the address, its column title, and its sort key.
 type Order = (&'static str, &'static str, fn(&TopicRow) -> f32);
 
 const ORDERS: [Order; 3] = [
@@ -48,25 +48,25 @@ const ORDERS: [Order; 3] = [
     ("writes", "Records/s", |row| row.records),
     ("lag", "Lag", |row| row.lag),
 ];
-const USUAL_ORDER: &str = "writes";
+const DEFAULT_ORDER: &str = "writes";
 
-/// What a list of topics shows besides their state.
+/// The columns that a list of topics shows in addition to their state.
 #[derive(Clone, Copy)]
 pub(crate) enum Columns<'a> {
-    /// The writes of the last hour.
+    /// A sparkline of the writes in the last hour.
     Hour(&'a ClusterHistory),
-    /// Everything that the list can be sorted by. This is the address of its page.
+    /// All sortable columns. Contains the page's address, for the links that change the order.
     Orders(&'a PageAddress),
 }
 
-/// A topic in a list. NaN: unknown.
+/// A topic in a list. Unknown measurements are NaN.
 pub(crate) struct TopicRow {
     pub(crate) name: TopicName,
     /// Acknowledged records per second.
     records: f32,
-    /// Records that groups have not read.
+    /// The number of records that groups have not read.
     lag: f32,
-    /// Bytes, without copies.
+    /// The size in bytes, counting one replica per partition.
     size: f32,
     partitions: u32,
     replicas: usize,
@@ -92,7 +92,7 @@ fn row(
     }
 }
 
-/// The topics whose names contain a text: the worst state first, then by one of [`ORDERS`].
+/// Returns the topics whose names contain `search`, sorted by the worst state first and then by one of [`ORDERS`].
 pub(crate) fn sorted(
     console: &Console,
     image: &MetadataImage,
@@ -103,20 +103,28 @@ pub(crate) fn sorted(
     let column = ORDERS.iter().find(|(name, _, _)| *name == order);
     let value = column.map_or(ORDERS[1].2, |(_, _, value)| *value);
     let counts = console.insight().counts(image);
-    let wanted = search.to_lowercase();
-    let visible = console.caller().topics();
-    let all = image.topics().values().filter(|topic| visible.shows(topic));
-    let topics = all.filter(|topic| topic.name.as_str().to_lowercase().contains(&wanted));
-    let mut rows: Vec<TopicRow> = topics
+    let needle = search.to_lowercase();
+    let topics = console.caller().topics();
+
+    let mut rows: Vec<TopicRow> = image
+        .topics()
+        .values()
+        .filter(|topic| topics.shows(topic))
+        .filter(|topic| topic.name.as_str().to_lowercase().contains(&needle))
         .map(|topic| row(image, topic, counts.topic(topic.id), latest))
         .collect();
+
     rows.sort_by(|a, b| {
-        let badness = |row: &TopicRow| {
-            let all = row.counts;
-            (all.offline, all.below_min_isr, all.under_replicated)
+        let severity = |row: &TopicRow| {
+            let counts = row.counts;
+            (
+                counts.offline,
+                counts.below_min_isr,
+                counts.under_replicated,
+            )
         };
-        let worst = badness(b).cmp(&badness(a));
-        worst
+        let by_severity = severity(b).cmp(&severity(a));
+        by_severity
             .then(value(b).total_cmp(&value(a)))
             .then_with(|| a.name.cmp(&b.name))
     });
@@ -124,29 +132,29 @@ pub(crate) fn sorted(
     rows
 }
 
-/// The state of a topic's partitions.
+/// Renders the worst state among a topic's partitions.
 pub(crate) fn partitions_state(counts: &PartitionCounts) -> Markup {
-    let shown = |count: u32| grouped(count.into());
+    let format_count = |count: u32| grouped(count.into());
     match counts {
         counts if counts.offline > 0 => state(
             Severity::Bad,
-            &format!("{} without a leader", shown(counts.offline)),
+            &format!("{} without a leader", format_count(counts.offline)),
         ),
         counts if counts.below_min_isr > 0 => state(
             Severity::Bad,
-            &format!("{} below min ISR", shown(counts.below_min_isr)),
+            &format!("{} below min ISR", format_count(counts.below_min_isr)),
         ),
         counts if counts.under_replicated > 0 => state(
             Severity::Warning,
-            &format!("{} under-replicated", shown(counts.under_replicated)),
+            &format!("{} under-replicated", format_count(counts.under_replicated)),
         ),
         _ => state(Severity::Good, "in sync"),
     }
 }
 
-/// The columns of [`ORDERS`]. Each title sorts the list.
+/// Renders the column headers for [`ORDERS`], each as a link that sorts the list.
 fn titles(address: &PageAddress) -> Markup {
-    let sorted_by = address.get("sort").unwrap_or(USUAL_ORDER);
+    let sorted_by = address.get("sort").unwrap_or(DEFAULT_ORDER);
     html! { @for (name, title, _) in ORDERS {
         th.n aria-sort=[(name == sorted_by).then_some("descending")] {
             a href=(address.with("sort", Some(name))) { (title) }
@@ -154,13 +162,14 @@ fn titles(address: &PageAddress) -> Markup {
     } }
 }
 
-/// A table of topics.
+/// Renders a table of topics.
 pub(crate) fn table(console: &Console, rows: &[TopicRow], columns: Columns<'_>) -> Markup {
     if rows.is_empty() {
         let may_create = console.config().mode == ConsoleMode::On;
         return html! { p.more.q { "No topics. " @if may_create { a href="/create-topic" { "Create a topic" } } } };
     }
-    let hour = |history: &ClusterHistory, row: &TopicRow| {
+
+    let sparkline = |history: &ClusterHistory, row: &TopicRow| {
         let samples = history
             .part
             .samples(&Quantity::TopicRecords(row.name.clone()));
@@ -169,6 +178,7 @@ pub(crate) fn table(console: &Console, rows: &[TopicRow], columns: Columns<'_>) 
             &format!("Records written to {} in the last hour", row.name),
         )
     };
+
     html! {
         div.scroll { table {
             thead { tr {
@@ -183,11 +193,11 @@ pub(crate) fn table(console: &Console, rows: &[TopicRow], columns: Columns<'_>) 
                 td { (partitions_state(&row.counts)) }
                 td.n { (grouped(row.partitions.into())) }
                 @match columns {
-                    Columns::Hour(history) => td { (hour(history, row)) },
-                    Columns::Orders(_) => { td.n { (row.replicas) } td.n { (known(row.size, size)) } }
+                    Columns::Hour(history) => td { (sparkline(history, row)) },
+                    Columns::Orders(_) => { td.n { (row.replicas) } td.n { (format_sample(row.size, size)) } }
                 }
-                td.n { (known(row.records, grouped)) }
-                td.n { (known(row.lag, grouped)) }
+                td.n { (format_sample(row.records, grouped)) }
+                td.n { (format_sample(row.lag, grouped)) }
             } } }
         } }
     }
@@ -201,10 +211,11 @@ pub(crate) async fn page(console: &Console, address: &PageAddress) -> Page {
         ..HistoryQuery::latest()
     };
     let latest = console.insight().history(query).await;
-    let order = address.get("sort").unwrap_or(USUAL_ORDER);
+    let order = address.get("sort").unwrap_or(DEFAULT_ORDER);
     let rows = sorted(console, &image, search, &latest, order);
-    let all = image.topics().len();
-    let below = counted(all as u64, "topic", "topics");
+
+    let total = image.topics().len();
+    let subtitle = counted(total as u64, "topic", "topics");
     let filter = html! {
         @if console.config().mode == ConsoleMode::On { a.btn href="/create-topic" { "Create a topic" } }
         form action="/topics" {
@@ -217,47 +228,58 @@ pub(crate) async fn page(console: &Console, address: &PageAddress) -> Page {
         (table(console, &rows, Columns::Orders(address)))
         @if rows.len() == MAX_ROWS { p.more.q { "Showing the first " (MAX_ROWS) " topics, those with problems first. Filter by name to find others." } }
     };
+
     let body = html! {
-        (heading(&html! { "Topics" }, &html! { (below) }, Some(&filter)))
+        (heading(&html! { "Topics" }, &html! { (subtitle) }, Some(&filter)))
         (regions.add("topics", "panel", &list))
     };
     Page::new("Topics", Tab::Topics, regions, body)
 }
 
-/// Everything whose name contains a text.
+/// Renders the page that lists everything whose name contains `search`.
 pub(crate) fn find(console: &Console, search: &str) -> Page {
     let image = console.caller().metadata();
-    let wanted = search.to_lowercase();
+    let needle = search.to_lowercase();
     let topics = sorted(console, &image, search, &ClusterHistory::default(), "");
-    let ids = image.groups().keys();
-    let named = ids.filter(|id| id.as_str().to_lowercase().contains(&wanted));
-    let groups: Vec<_> = named.take(MAX_FOUND).collect();
-    let number = wanted.trim_start_matches("node").trim();
-    let known = image.brokers().keys();
-    let nodes: Vec<_> = known.filter(|node| node.to_string() == number).collect();
+    let groups: Vec<_> = image
+        .groups()
+        .keys()
+        .filter(|id| id.as_str().to_lowercase().contains(&needle))
+        .take(MAX_RESULTS)
+        .collect();
+    let number = needle.trim_start_matches("node").trim();
+    let nodes: Vec<_> = image
+        .brokers()
+        .keys()
+        .filter(|node| node.to_string() == number)
+        .collect();
+
     let may_change = console.config().mode == ConsoleMode::On;
-    let is_allowed = |title: &str| may_change || !CHANGES.contains(&title);
-    let allowed = PLACES.iter().filter(|(title, _)| is_allowed(title));
-    let listed = allowed.filter(|(title, _)| title.to_lowercase().contains(&wanted));
-    let pages: Vec<_> = listed.collect();
-    let found = !(topics.is_empty() && groups.is_empty() && nodes.is_empty() && pages.is_empty());
-    let below = if found {
+    let is_allowed = |title: &str| may_change || !WRITE_LINKS.contains(&title);
+    let pages: Vec<_> = PAGES
+        .iter()
+        .filter(|(title, _)| is_allowed(title) && title.to_lowercase().contains(&needle))
+        .collect();
+
+    let has_results =
+        !(topics.is_empty() && groups.is_empty() && nodes.is_empty() && pages.is_empty());
+    let subtitle = if has_results {
         html! { "Topics, groups, nodes and pages that match this name." }
     } else {
         html! { "No topic, group, node or page matches this name." }
     };
     let has_few = topics.len() <= MAX_WITH_LINKS;
     let body = html! {
-        (heading(&html! { "“" (search) "”" }, &below, None))
-        @if found {
+        (heading(&html! { "“" (search) "”" }, &subtitle, None))
+        @if has_results {
             ul.panel.hits {
                 @for node in nodes { li { (node_link(*node)) } }
                 @for (title, path) in pages { li { a href=(path) { (title) } " " span.q { "page" } } }
-                @for topic in topics.iter().take(MAX_FOUND) {
+                @for topic in topics.iter().take(MAX_RESULTS) {
                     @let path = format!("/topics/{}", segment(topic.name.as_str()));
                     li {
                         a href=(path) { (topic.name) } " " span.q { "topic" }
-                        @if has_few { @for (title, part) in PARTS.iter().filter(|(title, _)| is_allowed(title)) { " · " a href={ (path) "/" (part) } { (title) } } }
+                        @if has_few { @for (title, part) in SUBPAGES.iter().filter(|(title, _)| is_allowed(title)) { " · " a href={ (path) "/" (part) } { (title) } } }
                     }
                 }
                 @for group in groups {

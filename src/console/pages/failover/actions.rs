@@ -1,4 +1,4 @@
-//! What the buttons of the failover page do.
+//! Handles the buttons of the failover page.
 
 use std::time::Duration;
 
@@ -15,8 +15,8 @@ use crate::address::PageAddress;
 use crate::console::Console;
 use crate::format::error_sentence;
 
-/// The browser gets its answer before this node stops.
-const FAREWELL: Duration = Duration::from_millis(100);
+/// The delay before this node is killed or paused, which lets the response reach the browser first.
+const SELF_STOP_DELAY: Duration = Duration::from_millis(100);
 
 const PAGE: &str = "/failover";
 
@@ -42,7 +42,8 @@ async fn authorize(
     console.caller().authorize(operation, resource).await
 }
 
-async fn carry_out(console: &Console, action: &str, form: &PageAddress) -> Result<String, String> {
+/// Performs an action, and returns the URL to redirect to.
+async fn perform(console: &Console, action: &str, form: &PageAddress) -> Result<String, String> {
     let failover = console.failover();
     match action {
         "write" => {
@@ -50,7 +51,8 @@ async fn carry_out(console: &Console, action: &str, form: &PageAddress) -> Resul
             let topic = TopicName::new(name).map_err(|error| error.to_string())?;
             failover
                 .start_writing(
-                    (console.caller(), console.client()),
+                    console.caller(),
+                    console.client(),
                     console.insight(),
                     topic.as_str(),
                 )
@@ -58,24 +60,26 @@ async fn carry_out(console: &Console, action: &str, form: &PageAddress) -> Resul
         }
         "stop-writing" => failover.stop_writing().await?,
         "kill" | "pause" | "resume" | "start" => {
-            let named = form
+            let node = form
                 .get("node")
                 .and_then(|node| node.parse::<NodeId>().ok());
-            let node = named.ok_or("the form does not specify a node")?;
-            let text = format!("{action} {node}");
+            let node = node.ok_or("the form does not specify a node")?;
+            let command = format!("{action} {node}");
             let stops_this_node =
                 node == console.gateway().me() && matches!(action, "kill" | "pause");
             if !stops_this_node {
-                failover.control(&text).await?;
+                failover.control(&command).await?;
                 return Ok(PAGE.to_owned());
             }
-            let later = console.clone();
+
+            let this_node = console.clone();
             tokio::spawn(async move {
-                sleep(FAREWELL).await;
-                // If it fails, the page still shows the node as it is.
-                let _failed = later.failover().control(&text).await;
+                sleep(SELF_STOP_DELAY).await;
+                // If this fails, the page keeps showing the node's actual state.
+                let _ = this_node.failover().control(&command).await;
             });
-            // This node will not answer any more, but another one shows the same page.
+
+            // This node is about to stop responding, so redirect to the same page on another node.
             let other = console.other_nodes().into_iter().next();
             return Ok(other.unwrap_or_default() + PAGE);
         }
@@ -84,7 +88,7 @@ async fn carry_out(console: &Console, action: &str, form: &PageAddress) -> Resul
     Ok(PAGE.to_owned())
 }
 
-/// `POST /failover/ACTION`.
+/// Handles `POST /failover/ACTION`.
 pub(crate) async fn act(
     Extension(console): Extension<Console>,
     Path(action): Path<String>,
@@ -95,8 +99,8 @@ pub(crate) async fn act(
         return refusal(&console, &error_sentence(error.code, &error.message), PAGE);
     }
 
-    match carry_out(&console, &action, &form).await {
+    match perform(&console, &action, &form).await {
         Ok(next) => Redirect::to(&next).into_response(),
-        Err(why) => refusal(&console, &sentence(&why), PAGE),
+        Err(reason) => refusal(&console, &sentence(&reason), PAGE),
     }
 }

@@ -1,4 +1,4 @@
-//! The picture of the failover page: leaders, and acknowledged writes on a time axis.
+//! The diagram on the failover page: each partition's replicas, and its acknowledged writes on a time axis.
 
 use std::fmt::Write;
 
@@ -8,19 +8,19 @@ use quorate_types::{NodeId, PartitionId};
 
 use super::{View, ms};
 use crate::address::PageAddress;
-use crate::layout::{cut, replica_on};
+use crate::layout::{replica_on, truncated};
 
-/// Width of the time axis in the units of its picture.
+/// The width of the time axis in SVG units.
 const WIDTH: u64 = 1_000;
-/// The part of the picture before a fault, in percent.
-const BEFORE: u64 = 30;
-/// The shortest picture of a fault, and the picture without one, in µs.
-const SHORTEST: u64 = 1_000_000;
-const LIVE: u64 = 10_000_000;
-/// Width of a node's column in pixels.
-const COLUMN: usize = 120;
+/// The share of the time axis that lies before the fault.
+const PERCENT_BEFORE: u64 = 30;
+/// The minimum length of the time axis around a fault, and its length in the live view.
+const MIN_SPAN_MICROS: u64 = 1_000_000;
+const LIVE_SPAN_MICROS: u64 = 10_000_000;
+/// The width of a node's column in pixels.
+const COLUMN_WIDTH: usize = 120;
 
-/// The time span of a picture, in µs since 1970.
+/// The period that the time axis covers. Times are in microseconds since the Unix epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Span {
     from: u64,
@@ -28,51 +28,54 @@ struct Span {
 }
 
 impl Span {
-    /// From shortly before a fault until shortly after its longest pause.
+    /// Returns a span from shortly before a fault until shortly after its longest pause in writes.
     fn around(fault: u64, longest: u64) -> Self {
-        // The pause takes at most three quarters of what comes after the fault.
-        let needed = longest * 4 / 3 * 100 / (100 - BEFORE);
-        let length = needed.max(SHORTEST).next_multiple_of(SHORTEST);
+        // The pause fills at most three quarters of the axis after the fault.
+        let min_length = longest * 4 / 3 * 100 / (100 - PERCENT_BEFORE);
+        let length = min_length
+            .max(MIN_SPAN_MICROS)
+            .next_multiple_of(MIN_SPAN_MICROS);
         Self {
-            from: fault.saturating_sub(length * BEFORE / 100),
+            from: fault.saturating_sub(length * PERCENT_BEFORE / 100),
             length,
         }
     }
 
     fn position(&self, time: u64) -> Option<u64> {
-        let at = time.checked_sub(self.from)?;
-        (at <= self.length).then(|| at * WIDTH / self.length)
+        let elapsed = time.checked_sub(self.from)?;
+        (elapsed <= self.length).then(|| elapsed * WIDTH / self.length)
     }
 
-    /// A line for each of the times, as a path. Lines at the same place are drawn once.
+    /// Returns an SVG path with a vertical line for each time. Lines at the same position are drawn once.
     fn lines(&self, times: &[u64]) -> String {
         let mut positions: Vec<u64> = times
             .iter()
             .filter_map(|time| self.position(*time))
             .collect();
         positions.dedup();
+
         let mut path = String::new();
         for position in positions {
-            // Writing to memory does not fail.
+            // Writing to a string cannot fail.
             let _ = write!(path, "M{position} 12V28");
         }
         path
     }
 }
 
-/// The longest pause that begins before the end of the picture: from one acknowledgement to the next.
-fn pause(times: &[u64], fault: u64, now: u64) -> Option<(u64, u64)> {
+/// Returns the start and end of the longest gap between acknowledgments, from the last one before `fault` until `now`.
+fn longest_pause(times: &[u64], fault: u64, now: u64) -> Option<(u64, u64)> {
     let first = times.partition_point(|time| *time <= fault);
     let before = times.get(first.checked_sub(1)?)?;
     let ends = times[first..].iter().copied().chain([now]);
-    let begins = std::iter::once(*before).chain(times[first..].iter().copied());
-    begins
+    let starts = std::iter::once(*before).chain(times[first..].iter().copied());
+    starts
         .zip(ends)
         .max_by_key(|(begin, end)| end.saturating_sub(*begin))
 }
 
 impl View<'_> {
-    pub(super) fn stage(&self, address: &PageAddress, has_fault: bool) -> Markup {
+    pub(super) fn diagram(&self, address: &PageAddress, has_fault: bool) -> Markup {
         let writes = self.report.writes.as_ref();
         let longest = self
             .fault
@@ -80,13 +83,14 @@ impl View<'_> {
         let span = match self.fault {
             Some(fault) => Span::around(fault.at, longest.unwrap_or_default()),
             None => {
-                let now = writes.map_or(LIVE, |probe| probe.now);
+                let now = writes.map_or(LIVE_SPAN_MICROS, |probe| probe.now);
                 Span {
-                    from: now.saturating_sub(LIVE),
-                    length: LIVE,
+                    from: now.saturating_sub(LIVE_SPAN_MICROS),
+                    length: LIVE_SPAN_MICROS,
                 }
             }
         };
+
         html! {
             div.scroll { table.show {
                 thead { tr {
@@ -118,12 +122,13 @@ impl View<'_> {
     fn axis(&self, span: Span) -> Markup {
         let writes = self.report.writes.as_ref();
         let has_ended = writes.is_some_and(|probe| probe.has_ended);
-        let after = |percent: u64| ms(span.length * (percent - BEFORE) / 100);
+        let after = |percent: u64| ms(span.length * (percent - PERCENT_BEFORE) / 100);
+
         html! {
             div.ax {
                 @match self.fault {
                     Some(fault) => {
-                        span.p0 { "−" (ms(span.length * BEFORE / 100)) }
+                        span.p0 { "−" (ms(span.length * PERCENT_BEFORE / 100)) }
                         span.p1 { @match fault.fault {
                             quorate_workload::Fault::Killed => "kill -9",
                             quorate_workload::Fault::Paused => "kill -STOP",
@@ -144,28 +149,30 @@ impl View<'_> {
     }
 
     fn row(&self, number: PartitionId, registration: &Registration, span: Span) -> Markup {
-        let moved = self.moves.get(&number);
+        let leader_change = self.leader_changes.get(&number);
         html! {
-            tr.moved[moved.is_some()] {
-                td { span.name { (cut(&self.topic)) "-" (number) } }
+            tr.moved[leader_change.is_some()] {
+                td { span.name { (truncated(&self.topic)) "-" (number) } }
                 td.stage colspan=(self.nodes.len()) { (self.leaders(number, registration)) }
                 td.t { (self.writes(number, span)) }
             }
         }
     }
 
-    /// The replicas of a partition in the columns of their nodes, with an arrow to a new leader.
+    /// Draws a partition's replicas in the columns of their nodes, with an arrow from the old leader to the new one.
     fn leaders(&self, number: PartitionId, registration: &Registration) -> Markup {
-        let column = |node: NodeId| self.nodes.iter().position(|known| *known == node);
-        let center = |column: usize| column * COLUMN + COLUMN / 2;
+        let column = |node: NodeId| self.nodes.iter().position(|other| *other == node);
+        let center = |column: usize| column * COLUMN_WIDTH + COLUMN_WIDTH / 2;
+
         let arrow = self
-            .moves
+            .leader_changes
             .get(&number)
             .zip(self.fault)
-            // The node may lead again by now, or yet another one.
-            .filter(|(moved, _)| registration.leader == Some(moved.to))
-            .and_then(|(moved, fault)| {
-                let (from, to) = (center(column(fault.node)?), center(column(moved.to)?));
+            // Leadership may have moved again since the fault.
+            .filter(|(change, _)| registration.leader == Some(change.to))
+            .and_then(|(change, fault)| {
+                let from = center(column(fault.node)?);
+                let to = center(column(change.to)?);
                 Some(if from < to {
                     format!(
                         "M{} 20H{to1}M{tip} 15.5L{to1} 20L{tip} 24.5",
@@ -182,6 +189,7 @@ impl View<'_> {
                     )
                 })
             });
+
         let down = self
             .missing
             .as_ref()
@@ -191,12 +199,13 @@ impl View<'_> {
             || "no leader".to_owned(),
             |node| format!("led by node {node}"),
         );
-        let width = self.nodes.len() * COLUMN;
+        let width = self.nodes.len() * COLUMN_WIDTH;
+
         html! {
             svg width=(width) height="40" viewBox={ "0 0 " (width) " 40" } role="img" aria-label=(label) {
                 @for replica in &registration.replicas {
-                    @if let Some(place) = column(replica.node) {
-                        g transform={ "translate(" (center(place) - 16) " 4) scale(1.46)" } {
+                    @if let Some(index) = column(replica.node) {
+                        g transform={ "translate(" (center(index) - 16) " 4) scale(1.46)" } {
                             (replica_on(registration, replica.node, down))
                         }
                     }
@@ -211,38 +220,45 @@ impl View<'_> {
         let Some(writes) = &self.report.writes else {
             return html! {};
         };
-        let found = match self.fault {
+
+        let times = match self.fault {
             Some(fault) => fault.acknowledged.get(index),
             None => writes.recent.get(index),
         };
-        let times = found.map(Vec::as_slice).unwrap_or_default();
+        let times = times.map(Vec::as_slice).unwrap_or_default();
+
         let gap = self.fault.and_then(|fault| {
-            let until = times.last().copied().filter(|_| fault.is_over);
-            pause(times, fault.at, until.unwrap_or(writes.now))
+            let end = match times.last() {
+                Some(last) if fault.is_over => *last,
+                _ => writes.now,
+            };
+            longest_pause(times, fault.at, end)
         });
         let bar = gap.map(|(begin, end)| {
             let right = span.position(end).unwrap_or(WIDTH);
             (span.position(begin).unwrap_or_default(), right)
         });
-        let shown = self
+
+        let gap_text = self
             .fault
             .and_then(|fault| fault.gaps.get(index))
             .map(|gap| ms(*gap));
-        let label = match &shown {
+        let label = match &gap_text {
             Some(gap) => format!("no write acknowledged for {gap}"),
             None => counted_writes(times.len()),
         };
+
         html! {
             svg.tl viewBox={ "0 0 " (WIDTH) " 40" } preserveAspectRatio="none" role="img" aria-label=(label) {
                 @if let Some((begin, end)) = bar {
                     rect.gap x=(begin) y="13" width=(end.saturating_sub(begin)) height="14" {}
                 }
                 path.tick d=(span.lines(times)) {}
-                @if let Some(at) = self.fault.and_then(|fault| span.position(fault.at)) {
-                    path.kill d={ "M" (at) " 0V40" } {}
+                @if let Some(x) = self.fault.and_then(|fault| span.position(fault.at)) {
+                    path.kill d={ "M" (x) " 0V40" } {}
                 }
             }
-            @if let Some(gap) = shown { span.ms { (gap) } }
+            @if let Some(gap) = gap_text { span.ms { (gap) } }
         }
     }
 }
@@ -284,8 +300,8 @@ mod tests {
 
     #[test]
     fn a_pause_lies_between_two_acknowledgements() {
-        assert_eq!(pause(&[10, 20, 90, 95], 25, 100), Some((20, 90)));
-        assert_eq!(pause(&[10, 20], 25, 100), Some((20, 100)));
-        assert_eq!(pause(&[], 25, 100), None);
+        assert_eq!(longest_pause(&[10, 20, 90, 95], 25, 100), Some((20, 90)));
+        assert_eq!(longest_pause(&[10, 20], 25, 100), Some((20, 100)));
+        assert_eq!(longest_pause(&[], 25, 100), None);
     }
 }

@@ -1,5 +1,5 @@
-//! The forms that reset a group's offsets and delete records. Both first ask for a place in the logs, then show what
-//! happens to each partition.
+//! The forms that reset a group's offsets and delete records. Both ask for a target offset first, and then preview the
+//! effect on each partition.
 
 use std::collections::BTreeMap;
 
@@ -8,19 +8,21 @@ use quorate_metadata::{CommittedPosition, MetadataImage, Topic};
 use quorate_types::words::{counted, grouped};
 use quorate_types::{GroupId, PartitionId};
 
-use super::{Change, confirm, find, hidden, of_topic, post, titled};
-use crate::actions::committed;
+use super::{Change, confirm, find, hidden, post, static_page, topic_fields};
 use crate::address::segment;
 use crate::console::Console;
-use crate::form::{Form, Refused};
-use crate::layout::{Page, Tab, cut, heading};
-use crate::pages::Missing;
+use crate::form::{Form, FormError};
+use crate::layout::{Page, Tab, heading, truncated};
+use crate::offset_target::{
+    OffsetChange, OffsetTarget, committed_offsets, offset_changes, selected_partitions,
+};
+use crate::pages::NotFound;
 use crate::pages::topic_frame::{TopicTab, frame};
-use crate::places::{MovedPosition, Place, moves, partitions};
 
-/// Partitions that a preview lists.
+/// The maximum number of partitions in a preview.
 const MAX_ROWS: usize = 100;
 
+/// An option of the `to` field: its value and its label.
 type Choice = (&'static str, &'static str);
 
 const RESETS: [Choice; 5] = [
@@ -37,14 +39,14 @@ const DELETIONS: [Choice; 3] = [
     ("latest", "all records"),
 ];
 
-/// Asks for a place.
-fn ask(form: &Form, label: &str, choices: &[Choice], fields: &Markup) -> Markup {
-    let chosen = form.get("to").unwrap_or(choices[0].0);
+/// Renders the form that asks for the target offset.
+fn target_form(form: &Form, label: &str, choices: &[Choice], fields: &Markup) -> Markup {
+    let selection = form.get("to").unwrap_or(choices[0].0);
     html! { section.panel { form.change {
         (fields)
         (form.field("to", label, &html! {
             select name="to" { @for (value, text) in choices {
-                option value=(value) selected[chosen == *value] { (text) }
+                option value=(value) selected[selection == *value] { (text) }
             } }
         }))
         (form.field("value", "Time, offset or number of records (if required)", &html! {
@@ -58,94 +60,108 @@ fn ask(form: &Form, label: &str, choices: &[Choice], fields: &Markup) -> Markup 
     } } }
 }
 
-/// The fields that say the same again when the preview is accepted.
-fn chosen(form: &Form, place: Place) -> Markup {
+/// Renders the hidden fields that submit the same target when the user accepts the preview.
+fn target_fields(form: &Form, target: OffsetTarget) -> Markup {
     html! {
         (hidden("to", form.get("to").unwrap_or_default()))
-        (hidden("value", &place.value()))
+        (hidden("value", &target.value()))
         (hidden("partition", form.get("partition").unwrap_or_default()))
     }
 }
 
-/// What happens to each partition, those with most records first if there are many.
-fn list(mut moves: Vec<MovedPosition>, from: &str, to: &str) -> Markup {
-    let all = moves.len();
-    if all > MAX_ROWS {
-        moves.sort_by_key(|moved| std::cmp::Reverse(moved.from.get().abs_diff(moved.to.get())));
-        moves.truncate(MAX_ROWS);
+/// Renders the change in each partition. If there are too many, it shows those that affect the most records.
+fn change_table(mut changes: Vec<OffsetChange>, from: &str, to: &str) -> Markup {
+    let total = changes.len();
+    if total > MAX_ROWS {
+        changes
+            .sort_by_key(|change| std::cmp::Reverse(change.from.get().abs_diff(change.to.get())));
+        changes.truncate(MAX_ROWS);
     }
+
     html! {
         div.scroll { table {
             thead { tr { th { "Partition" } th.n { (from) } th.n { (to) } th.n { "Records" } } }
-            tbody { @for moved in &moves { tr {
-                td { (moved.partition) }
-                td.n.m { (grouped(moved.from.get())) }
-                td.n.m { (grouped(moved.to.get())) }
-                td.n { (grouped(moved.from.get().abs_diff(moved.to.get()))) }
+            tbody { @for change in &changes { tr {
+                td { (change.partition) }
+                td.n.m { (grouped(change.from.get())) }
+                td.n.m { (grouped(change.to.get())) }
+                td.n { (grouped(change.from.get().abs_diff(change.to.get()))) }
             } } }
         } }
-        @if all > MAX_ROWS { p.q { "and " (all - MAX_ROWS) " more partitions" } }
+        @if total > MAX_ROWS { p.q { "and " (total - MAX_ROWS) " more partitions" } }
     }
 }
 
-/// The place that the form asks for, with what it means for each partition. `None` if nothing is chosen yet.
+/// Resolves the form's target in each partition. Returns `None` if no target has been chosen yet.
 async fn preview(
     console: &Console,
     topic: &Topic,
     form: &Form,
     committed: &BTreeMap<PartitionId, CommittedPosition>,
-) -> Option<Result<(Place, Vec<MovedPosition>), Refused>> {
+) -> Option<Result<(OffsetTarget, Vec<OffsetChange>), FormError>> {
     form.get("to")?;
-    let found = async {
-        let (place, partitions) = (Place::of(form.typed())?, partitions(form.typed(), topic)?);
-        let moves = moves(console.caller(), topic, place, partitions, committed).await?;
-        if moves.is_empty() {
+
+    let resolve = async {
+        let target = OffsetTarget::from_form(form.values())?;
+        let partitions = selected_partitions(form.values(), topic)?;
+        let changes =
+            offset_changes(console.caller(), topic, target, partitions, committed).await?;
+        if changes.is_empty() {
             Err("the group has no committed offsets for the selected partitions".into())
         } else {
-            Ok((place, moves))
+            Ok((target, changes))
         }
     };
-    Some(found.await)
+    Some(resolve.await)
 }
 
-/// The group of a page.
-fn group(image: &MetadataImage, name: &str) -> Result<GroupId, Missing> {
-    let parsed = GroupId::new(name).ok();
-    let id = parsed.filter(|id| image.group(id).is_some());
-    id.ok_or_else(|| Missing(format!("There is no group {name}.")))
+/// Returns the ID of an existing group.
+fn group(image: &MetadataImage, name: &str) -> Result<GroupId, NotFound> {
+    let id = GroupId::new(name).ok();
+    let id = id.filter(|id| image.group(id).is_some());
+    id.ok_or_else(|| NotFound(format!("There is no group {name}.")))
 }
 
-/// Moves a group to another place in a topic.
-pub(super) async fn reset(console: &Console, name: &str, form: &Form) -> Result<Page, Missing> {
+/// Renders the page that resets a group's offsets in a topic.
+pub(super) async fn reset(console: &Console, name: &str, form: &Form) -> Result<Page, NotFound> {
     let image = console.caller().metadata();
     let id = group(&image, name)?;
     let (members, epoch) = image
         .group(&id)
         .map(|group| (group.members.len(), group.epoch.get()))
         .unwrap_or_default();
+
     let topic = find(console, form.get("topic").unwrap_or_default())?;
     let topic_name = topic.name.as_str();
     let fields = hidden("topic", topic_name);
-    let content = match preview(console, &topic, form, &committed(&image, &id, &topic)).await {
+    let content = match preview(
+        console,
+        &topic,
+        form,
+        &committed_offsets(&image, &id, &topic),
+    )
+    .await
+    {
         _ if members > 0 => html! { section.panel { p.more {
             "The group has " (counted(members as u64, "member", "members")) ". Stop all members before you reset its offsets."
         } } },
-        None => ask(form, "Reset to", &RESETS, &fields),
-        Some(Err(refused)) => {
-            let again = Form::refused(form.typed().clone(), refused);
-            ask(&again, "Reset to", &RESETS, &fields)
+        None => target_form(form, "Reset to", &RESETS, &fields),
+        Some(Err(error)) => {
+            let form = Form::refused(form.values().clone(), error);
+            target_form(&form, "Reset to", &RESETS, &fields)
         }
-        Some(Ok((place, moves))) => {
-            let records = |count: fn(&MovedPosition) -> u64| moves.iter().map(count).sum();
-            let again = records(|moved| moved.from.get().saturating_sub(moved.to.get()));
-            let skipped = records(|moved| moved.to.get().saturating_sub(moved.from.get()));
-            let value = place.value();
-            let flag = match place {
-                Place::Earliest => "--to-earliest".to_owned(),
-                Place::Latest => "--to-latest".to_owned(),
-                Place::Time(_) => format!("--to-timestamp {value}"),
-                Place::Offset(_) => format!("--to-offset {value}"),
-                Place::Shift(_) => format!("--shift-by {value}"),
+        Some(Ok((target, changes))) => {
+            let records = |count: fn(&OffsetChange) -> u64| changes.iter().map(count).sum();
+            let reread_count = records(|change| change.from.get().saturating_sub(change.to.get()));
+            let skip_count = records(|change| change.to.get().saturating_sub(change.from.get()));
+
+            let value = target.value();
+            let flag = match target {
+                OffsetTarget::Earliest => "--to-earliest".to_owned(),
+                OffsetTarget::Latest => "--to-latest".to_owned(),
+                OffsetTarget::Time(_) => format!("--to-timestamp {value}"),
+                OffsetTarget::Offset(_) => format!("--to-offset {value}"),
+                OffsetTarget::Shift(_) => format!("--shift-by {value}"),
             };
             let change = Change {
                 action: "reset-offsets",
@@ -153,64 +169,76 @@ pub(super) async fn reset(console: &Console, name: &str, form: &Form) -> Result<
                 is_dangerous: true,
                 command: &format!("quorate group reset-offsets {name} --topic {topic_name} {flag}"),
             };
+
             let content = html! {
-                (of_topic(&topic)) (hidden("group", name)) (hidden("epoch", &epoch.to_string()))
-                (chosen(form, place))
+                (topic_fields(&topic)) (hidden("group", name)) (hidden("epoch", &epoch.to_string()))
+                (target_fields(form, target))
                 p {
-                    b { (counted(again, "record will be", "records will be")) " read again" } ", and "
-                    b { (counted(skipped, "record will be", "records will be")) " skipped" } "."
+                    b { (counted(reread_count, "record will be", "records will be")) " read again" } ", and "
+                    b { (counted(skip_count, "record will be", "records will be")) " skipped" } "."
                 }
-                (list(moves, "Current offset", "New offset"))
+                (change_table(changes, "Current offset", "New offset"))
             };
             post(form, &change, &content)
         }
     };
-    let below = html! { "Change the group's position in " a href={ "/topics/" (segment(topic_name)) } { (cut(topic_name)) } };
+
+    let subtitle = html! { "Change the group's position in " a href={ "/topics/" (segment(topic_name)) } { (truncated(topic_name)) } };
     let body = html! {
-        p.crumb { a href={ "/groups/" (segment(name)) } { (cut(name)) } " /" }
-        (heading(&html! { "Reset offsets" }, &below, None))
+        p.crumb { a href={ "/groups/" (segment(name)) } { (truncated(name)) } " /" }
+        (heading(&html! { "Reset offsets" }, &subtitle, None))
         (content)
     };
-    Ok(titled(format!("{name}: reset offsets"), Tab::Groups, body))
+    Ok(static_page(
+        format!("{name}: reset offsets"),
+        Tab::Groups,
+        body,
+    ))
 }
 
-/// Deletes the oldest records of a topic.
+/// Renders the page that deletes the oldest records of a topic.
 pub(super) async fn delete_records(
     console: &Console,
     name: &str,
     form: &Form,
-) -> Result<Page, Missing> {
+) -> Result<Page, NotFound> {
     let topic = find(console, name)?;
     let content = match preview(console, &topic, form, &BTreeMap::new()).await {
-        None => ask(form, "Delete", &DELETIONS, &html! {}),
-        Some(Err(refused)) => {
-            let again = Form::refused(form.typed().clone(), refused);
-            ask(&again, "Delete", &DELETIONS, &html! {})
+        None => target_form(form, "Delete", &DELETIONS, &html! {}),
+        Some(Err(error)) => {
+            let form = Form::refused(form.values().clone(), error);
+            target_form(&form, "Delete", &DELETIONS, &html! {})
         }
-        Some(Ok((place, moves))) => {
-            let records = moves
+        Some(Ok((target, changes))) => {
+            let records = changes
                 .iter()
-                .map(|moved| moved.to.get().saturating_sub(moved.from.get()));
+                .map(|change| change.to.get().saturating_sub(change.from.get()));
             let change = Change {
                 action: "delete-records",
                 button: "Delete the records",
                 is_dangerous: true,
-                command: &match place {
-                    Place::Latest => format!("quorate topic delete-records {name} --all"),
+                command: &match target {
+                    OffsetTarget::Latest => format!("quorate topic delete-records {name} --all"),
                     _ => {
                         format!("quorate topic delete-records {name} --partition N --before OFFSET")
                     }
                 },
             };
+
             let content = html! {
-                (of_topic(&topic)) (chosen(form, place))
+                (topic_fields(&topic)) (target_fields(form, target))
                 p { "This deletes " b { (counted(records.sum(), "record", "records")) } " permanently." }
-                (list(moves, "Current start offset", "New start offset"))
+                (change_table(changes, "Current start offset", "New start offset"))
                 (confirm(form, name))
             };
             post(form, &change, &content)
         }
     };
+
     let body = html! { (frame(console, &topic, TopicTab::None)) (content) };
-    Ok(titled(format!("{name}: delete records"), Tab::Topics, body))
+    Ok(static_page(
+        format!("{name}: delete records"),
+        Tab::Topics,
+        body,
+    ))
 }

@@ -1,4 +1,4 @@
-//! The settings of a topic, and the form that changes one of them.
+//! The settings page of a topic, and the form that changes one setting.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,40 +11,41 @@ use quorate_config::{
 use quorate_metadata::Topic;
 use quorate_types::words::sentence;
 
-use super::{Change, confirm, find, hidden, of_topic, post, titled};
+use super::{Change, confirm, find, hidden, post, static_page, topic_fields};
 use crate::address::PageAddress;
 use crate::console::Console;
-use crate::form::{Form, Refused};
+use crate::form::{Form, FormError};
 use crate::format::with_code;
 use crate::layout::{Page, Tab};
-use crate::pages::Missing;
+use crate::pages::NotFound;
 use crate::pages::topic::{NO_LIMIT, setting_value};
 use crate::pages::topic_frame::{TopicTab, frame};
 
-/// All settings of a topic, or one of them with its new value.
+/// Lists all settings of a topic, or renders the form for the setting that the address selects.
 pub(super) fn page(
     console: &Console,
     name: &str,
     address: &PageAddress,
     form: &Form,
-) -> Result<Page, Missing> {
+) -> Result<Page, NotFound> {
     let topic = find(console, name)?;
-    let in_force: Vec<_> = TopicSettings::effective(&topic.config).collect();
-    let chosen = in_force
+    let settings: Vec<_> = TopicSettings::effective(&topic.config).collect();
+    let selection = settings
         .iter()
         .find(|(setting, ..)| address.get("change") == Some(setting.name));
     let may_change = console.config().mode == ConsoleMode::On;
+
     let body = html! {
         (frame(console, &topic, TopicTab::Settings))
-        @match chosen {
-            Some((setting, value, _)) => (change(&topic, (setting, value), address, form)),
+        @match selection {
+            Some((setting, value, _)) => (change(&topic, setting, value, address, form)),
             None => section.panel { div.scroll { table.set {
                 thead { tr { th { "Setting" } th { "Value" } th { "Description" } th {} } }
-                tbody { @for (setting, value, is_set) in &in_force { tr {
+                tbody { @for (setting, value, is_set) in &settings { tr {
                     td { span.m { (setting.name) } }
                     td.nb title=(value) {
-                        @let shown = setting_value(&setting.kind, value);
-                        @if *is_set { b { (shown) } } @else { (shown) }
+                        @let text = setting_value(&setting.kind, value);
+                        @if *is_set { b { (text) } } @else { (text) }
                     }
                     td.d { (with_code(&sentence(setting.help))) " Default: " (setting_value(&setting.kind, setting.default)) "." }
                     td { @if may_change { a.act href=(address.with("change", Some(setting.name))) aria-label={ "Change " (setting.name) } { "Change" } } }
@@ -52,17 +53,17 @@ pub(super) fn page(
             } } }
         }
     };
-    Ok(titled(format!("{name}: settings"), Tab::Topics, body))
+    Ok(static_page(format!("{name}: settings"), Tab::Topics, body))
 }
 
-/// Whether a setting allows the loss of records.
-pub(crate) fn is_unclean(setting: &str, to: &str) -> bool {
+/// Whether a change enables unclean leader election, which can lose records.
+pub(crate) fn enables_unclean_election(setting: &str, to: &str) -> bool {
     setting == "unclean.leader.election.enable" && to == "true"
 }
 
-/// Whether a new value of a setting deletes records that the old one kept.
+/// Whether the new value of a setting deletes records that the old value retained.
 fn deletes_records(setting: &str, from: &str, to: &str) -> bool {
-    // A negative number is "no limit".
+    // A negative number means "no limit", and the cast turns it into a very large limit.
     let limit = |text: &str| text.parse::<i64>().map_or(u64::MAX, |limit| limit as u64);
     match setting {
         "retention.ms" | "retention.bytes" => limit(to) < limit(from),
@@ -71,12 +72,13 @@ fn deletes_records(setting: &str, from: &str, to: &str) -> bool {
     }
 }
 
-/// The value that a topic stores for what people write: `7d`, `1 GiB`, `no limit`.
-fn stored(kind: &TopicValue, text: &str) -> String {
+/// Converts user input such as `7d`, `1 GiB` or `no limit` to the value that the topic stores.
+fn to_stored(kind: &TopicValue, text: &str) -> String {
     let compact: String = text.split_whitespace().collect();
     let is_time = matches!(kind, TopicValue::Millis(_) | TopicValue::MaxMillis);
     let is_size = matches!(kind, TopicValue::Bytes(_) | TopicValue::MaxBytes);
-    let parsed = match &*compact {
+
+    let value = match &*compact {
         "nolimit" if is_time || is_size => Some("-1".to_owned()),
         _ if is_time => {
             let time = parse_duration(&compact.replace("min", "m")).ok();
@@ -85,11 +87,11 @@ fn stored(kind: &TopicValue, text: &str) -> String {
         _ if is_size => parse_bytes(&compact).ok().map(|bytes| bytes.to_string()),
         _ => None,
     };
-    parsed.unwrap_or_else(|| text.trim().to_owned())
+    value.unwrap_or_else(|| text.trim().to_owned())
 }
 
-/// A stored value as people write it.
-fn written(kind: &TopicValue, value: &str) -> String {
+/// Converts a stored value to the form in which a user would enter it.
+fn to_input(kind: &TopicValue, value: &str) -> String {
     let number = value
         .parse::<u64>()
         .ok()
@@ -103,64 +105,63 @@ fn written(kind: &TopicValue, value: &str) -> String {
     }
 }
 
-/// Asks for a new value, or shows what it changes.
+/// Asks for a new value, or previews the change if the address contains a valid one.
 fn change(
     topic: &Topic,
-    (setting, value): (&TopicSetting, &str),
+    setting: &TopicSetting,
+    value: &str,
     address: &PageAddress,
     form: &Form,
 ) -> Markup {
     let Some(text) = address.get("to") else {
-        return ask(setting, value, form);
+        return value_form(setting, value, form);
     };
-    let to = stored(&setting.kind, text);
+
+    let to = to_stored(&setting.kind, text);
     let config = BTreeMap::from([(setting.name.to_owned(), to.clone())]);
     match TopicSettings::parse(&config) {
-        Ok(_valid) => preview(topic, setting, (value, &to), form),
+        Ok(_valid) => preview(topic, setting, value, &to, form),
         Err(invalid) => {
-            let refused = Refused::at("to", invalid.reason);
-            ask(setting, value, &Form::refused(address.clone(), refused))
+            let error = FormError::at("to", invalid.reason);
+            value_form(setting, value, &Form::refused(address.clone(), error))
         }
     }
 }
 
-fn ask(setting: &TopicSetting, value: &str, form: &Form) -> Markup {
+fn value_form(setting: &TopicSetting, value: &str, form: &Form) -> Markup {
     let units = match setting.kind {
         TopicValue::Millis(_) | TopicValue::MaxMillis => "New value, such as 90s, 12h or 7d",
         TopicValue::Bytes(_) | TopicValue::MaxBytes => "New value, such as 64KiB, 500MiB or 1GiB",
         _ => "New value",
     };
-    let shown = written(&setting.kind, value);
+    let text = to_input(&setting.kind, value);
+
     html! { section.panel {
         form.change {
             (hidden("change", setting.name))
             h2.m { (setting.name) }
             p.q { (with_code(&sentence(setting.help))) }
-            (form.field("to", units, &html! { input name="to" value=(form.value("to", &shown)) required; }))
+            (form.field("to", units, &html! { input name="to" value=(form.value("to", &text)) required; }))
             (form.problem())
             button.go { "Preview" }
         }
     } }
 }
 
-/// What a new value changes.
-fn preview(
-    topic: &Topic,
-    setting: &TopicSetting,
-    (value, to): (&str, &str),
-    form: &Form,
-) -> Markup {
+/// Renders the preview of a changed setting, with the button that applies it.
+fn preview(topic: &Topic, setting: &TopicSetting, value: &str, to: &str, form: &Form) -> Markup {
     let name = &topic.name;
     let with_unit = |value: &str| {
-        let shown = setting_value(&setting.kind, value);
-        if shown == value {
-            shown
+        let text = setting_value(&setting.kind, value);
+        if text == value {
+            text
         } else {
-            format!("{shown} ({value})")
+            format!("{text} ({value})")
         }
     };
+
     let fields = html! {
-        (of_topic(topic))
+        (topic_fields(topic))
         (hidden("setting", setting.name))
         (hidden("from", value))
         (hidden("to", to))
@@ -172,11 +173,12 @@ fn preview(
         @if deletes_records(setting.name, value, to) {
             p.bad { "Records that the new value does not retain are permanently deleted within minutes." }
         }
-        @if is_unclean(setting.name, to) {
+        @if enables_unclean_election(setting.name, to) {
             p.bad { "With this setting, a failover may lose acknowledged records." }
             (confirm(form, name.as_str()))
         }
     };
+
     let change = Change {
         action: "alter-topic",
         button: "Apply the change",
@@ -203,11 +205,11 @@ mod tests {
             ("min.insync.replicas", " 2 ", "2"),
             ("retention.ms", "soon", "soon"),
         ] {
-            assert_eq!(stored(kind(name), text), value, "{name}={text}");
+            assert_eq!(to_stored(kind(name), text), value, "{name}={text}");
         }
         let ms = kind("retention.ms");
-        assert_eq!(written(ms, "259200000"), "3d");
-        assert_eq!(written(ms, "-1"), "-1");
-        assert_eq!(written(kind("segment.bytes"), "1073741824"), "1GiB");
+        assert_eq!(to_input(ms, "259200000"), "3d");
+        assert_eq!(to_input(ms, "-1"), "-1");
+        assert_eq!(to_input(kind("segment.bytes"), "1073741824"), "1GiB");
     }
 }

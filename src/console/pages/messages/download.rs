@@ -1,4 +1,4 @@
-//! What a search has found, as a file.
+//! Downloads the results of a search as newline-delimited JSON.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -17,69 +17,77 @@ use quorate_metadata::Topic;
 use quorate_record::record_as_json;
 use quorate_types::{Offset, PartitionId};
 
-use super::wanted::wanted;
+use super::query::parse_query;
 use crate::address::PageAddress;
 use crate::console::Console;
 use crate::format::error_sentence;
 use crate::quotas::within_quota;
 use crate::records::{pick, read_batch};
 
-/// The most headers in the downloaded records of one batch. As JSON, each takes about 700 bytes of memory (SEC-35).
+/// The maximum number of headers in the downloaded records of one batch. As JSON, each takes about 700 bytes (SEC-35).
 const MAX_HEADERS: usize = 50_000;
 
-/// Places of records that are left to read, by partition and offset.
-type Places = Peekable<IntoIter<(PartitionId, Offset)>>;
+/// The positions of the records that remain to be read, sorted by partition and offset.
+type Positions = Peekable<IntoIter<(PartitionId, Offset)>>;
 
-fn refuse(status: StatusCode, why: &str) -> Response {
-    (status, format!("{why}\n")).into_response()
+fn refuse(status: StatusCode, message: &str) -> Response {
+    (status, format!("{message}\n")).into_response()
 }
 
-/// Reads the next records: all that are in the same batch. `None` at the end.
+/// Reads and formats the next records that share a batch. Returns `None` when no records remain.
 async fn next_lines(
     console: &Console,
     topic: &Topic,
-    places: &mut Places,
+    positions: &mut Positions,
 ) -> Option<io::Result<String>> {
-    let (number, first) = places.next()?;
+    let (number, first) = positions.next()?;
     let caller = console.caller();
-    let read = async {
+
+    let read_records = async {
         let partition = caller
             .topics()
             .known_partition(topic.clone(), number)
             .ok()?;
         let batch = read_batch(caller, &partition, first).await?;
+
         let end = batch.end_offset();
         let mut offsets = BTreeSet::from([first]);
-        while let Some((_, offset)) = places.next_if(|at| at.0 == number && at.1 < end) {
+        while let Some((_, offset)) =
+            positions.next_if(|(partition, offset)| *partition == number && *offset < end)
+        {
             offsets.insert(offset);
         }
+
         let count = offsets.len();
         pick(caller, batch, offsets).await.filter(|records| {
             let headers: usize = records.iter().map(|record| record.headers.len()).sum();
             records.len() == count && headers <= MAX_HEADERS
         })
     };
-    let formatted = async {
-        read.await.map(|records| {
+
+    let format_lines = async {
+        read_records.await.map(|records| {
             let name = topic.name.as_str();
-            let each = records.iter();
-            let lines =
-                each.map(|record| format!("{}\n", record_as_json(name, number.get(), record)));
+            let lines = records
+                .iter()
+                .map(|record| format!("{}\n", record_as_json(name, number.get(), record)));
             lines.collect::<String>()
         })
     };
-    let lines = match within_quota(caller, formatted).await {
+    let lines = match within_quota(caller, format_lines).await {
         Ok(lines) => lines,
         Err(error) => return Some(Err(io::Error::other(error.message))),
     };
 
-    let gone = || io::Error::other(format!("{}-{number} cannot be read at {first}", topic.name));
-    Some(lines.ok_or_else(gone))
+    let unreadable =
+        || io::Error::other(format!("{}-{number} cannot be read at {first}", topic.name));
+    Some(lines.ok_or_else(unreadable))
 }
 
-/// `GET /topics/NAME/download`, with the query of the page: the records that its search has found, whole, as
-/// `quorate consume --format json` prints them, by partition and offset. The download fails if one of them cannot be read
-/// any more.
+/// Handles `GET /topics/NAME/download`, which takes the same query parameters as the records page.
+///
+/// The response contains the search's results in full, in the format of `quorate consume --format json`, sorted by
+/// partition and offset. The download fails if one of them can no longer be read.
 pub(crate) async fn download(Extension(console): Extension<Console>, uri: Uri) -> Response {
     let address = PageAddress::of(&uri);
     let segments = address.segments();
@@ -98,18 +106,21 @@ pub(crate) async fn download(Extension(console): Extension<Console>, uri: Uri) -
             );
         }
     };
+
     let searches = console.searches();
-    let Some(mut places) = searches.places(console.caller(), &wanted(&topic, &address)) else {
+    let Some(mut positions) = searches.positions(console.caller(), &parse_query(&topic, &address))
+    else {
         return refuse(
             StatusCode::NOT_FOUND,
             "The search results have expired. Reload the page to search again.",
         );
     };
     let Some(permit) = searches.admit_download(console.caller()) else {
-        let why = "Too many downloads are in progress. Try again later.";
-        return refuse(StatusCode::SERVICE_UNAVAILABLE, why);
+        let message = "Too many downloads are in progress. Try again later.";
+        return refuse(StatusCode::SERVICE_UNAVAILABLE, message);
     };
-    places.sort_unstable();
+
+    positions.sort_unstable();
     let headers = [
         (CONTENT_TYPE, "application/x-ndjson".to_owned()),
         (
@@ -117,10 +128,14 @@ pub(crate) async fn download(Extension(console): Extension<Console>, uri: Uri) -
             format!("attachment; filename=\"{}.ndjson\"", topic.name),
         ),
     ];
-    let left = (places.into_iter().peekable(), console, topic, permit);
-    let lines = stream::unfold(left, |(mut places, console, topic, permit)| async move {
-        let lines = next_lines(&console, &topic, &mut places).await?;
-        Some((lines, (places, console, topic, permit)))
-    });
+
+    let state = (positions.into_iter().peekable(), console, topic, permit);
+    let lines = stream::unfold(
+        state,
+        |(mut positions, console, topic, permit)| async move {
+            let lines = next_lines(&console, &topic, &mut positions).await?;
+            Some((lines, (positions, console, topic, permit)))
+        },
+    );
     (headers, Body::from_stream(lines)).into_response()
 }

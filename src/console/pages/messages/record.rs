@@ -1,4 +1,4 @@
-//! One record in full: as JSON, as text or as bytes.
+//! Displays one record in full, as JSON, text or a hex dump.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
@@ -15,13 +15,13 @@ use crate::format::{size, time};
 use crate::records::{pick, read_batch};
 use crate::search::preview;
 
-/// The most bytes of a value that are shown.
+/// The maximum number of bytes of a value that are shown.
 const MAX_SHOWN: usize = 64 << 10;
-/// The most headers that are shown.
+/// The maximum number of headers that are shown.
 const MAX_SHOWN_HEADERS: usize = 200;
 
-/// The place of a record as it stands in an address: `3-1817661184`.
-pub(crate) fn place(text: &str) -> Option<(PartitionId, Offset)> {
+/// Parses a record's partition and offset as they appear in an address, such as `3-1817661184`.
+pub(crate) fn parse_position(text: &str) -> Option<(PartitionId, Offset)> {
     let (partition, offset) = text.split_once('-')?;
     Some((
         PartitionId::new(partition.parse().ok()?),
@@ -33,7 +33,8 @@ pub(crate) fn place(text: &str) -> Option<(PartitionId, Offset)> {
 pub(crate) async fn read(
     console: &Console,
     topic: &Topic,
-    (number, offset): (PartitionId, Offset),
+    number: PartitionId,
+    offset: Offset,
 ) -> Option<Record> {
     let caller = console.caller();
     let partition = caller
@@ -44,14 +45,17 @@ pub(crate) async fn read(
     pick(caller, batch, BTreeSet::from([offset])).await?.pop()
 }
 
-/// Breaks a JSON text into lines, and keeps everything else as it is.
+/// Indents JSON text without parsing it, which preserves the order of keys and the formatting of numbers.
 fn indented(json: &str) -> String {
-    let (mut text, mut depth, mut is_quoted, mut is_escaped) =
-        (String::new(), 0_usize, false, false);
-    let line = |text: &mut String, depth: usize| {
+    let mut text = String::new();
+    let mut depth = 0_usize;
+    let mut is_quoted = false;
+    let mut is_escaped = false;
+    let new_line = |text: &mut String, depth: usize| {
         text.push('\n');
         text.extend(std::iter::repeat_n("  ", depth));
     };
+
     let mut chars = json.chars().peekable();
     while let Some(char) = chars.next() {
         if is_quoted {
@@ -60,25 +64,26 @@ fn indented(json: &str) -> String {
             is_escaped = char == '\\' && !is_escaped;
             continue;
         }
+
         match char {
             '{' | '[' => {
                 text.push(char);
                 while chars.next_if(|next| next.is_whitespace()).is_some() {}
                 if chars.peek().is_some_and(|next| !matches!(next, '}' | ']')) {
                     depth += 1;
-                    line(&mut text, depth);
+                    new_line(&mut text, depth);
                 } else if let Some(end) = chars.next() {
                     text.push(end);
                 }
             }
             '}' | ']' => {
                 depth = depth.saturating_sub(1);
-                line(&mut text, depth);
+                new_line(&mut text, depth);
                 text.push(char);
             }
             ',' => {
                 text.push(char);
-                line(&mut text, depth);
+                new_line(&mut text, depth);
             }
             ':' => text.push_str(": "),
             char if char.is_whitespace() => {}
@@ -91,15 +96,16 @@ fn indented(json: &str) -> String {
     text
 }
 
-/// Bytes as people know them from `hexdump -C`.
+/// Formats bytes like `hexdump -C`.
 fn hex(bytes: &[u8]) -> String {
     let mut text = String::new();
-    for (at, line) in bytes.chunks(16).enumerate() {
-        // Writing to memory does not fail.
-        let _ = write!(text, "{:06x} ", at * 16);
+    for (index, line) in bytes.chunks(16).enumerate() {
+        // Writing to a string cannot fail.
+        let _ = write!(text, "{:06x} ", index * 16);
         for byte in line {
             let _ = write!(text, " {byte:02x}");
         }
+
         text.extend(std::iter::repeat_n("   ", 16 - line.len()));
         text.push_str("  ");
         text.extend(line.iter().map(|byte| match byte {
@@ -111,9 +117,9 @@ fn hex(bytes: &[u8]) -> String {
     text
 }
 
-/// The views of a value. The first that fits is the default.
+/// Returns the names and contents of the views that apply to a value. The first one is the default.
 fn views(value: &[u8]) -> Vec<(&'static str, String)> {
-    let shown = &value[..value.len().min(MAX_SHOWN)];
+    let prefix = &value[..value.len().min(MAX_SHOWN)];
     let mut views = Vec::new();
     if let Ok(text) = std::str::from_utf8(value) {
         let is_json = value.len() <= MAX_SHOWN
@@ -124,41 +130,44 @@ fn views(value: &[u8]) -> Vec<(&'static str, String)> {
         }
         views.push(("Text", preview(value, MAX_SHOWN)));
     }
-    views.push(("Hex", hex(shown)));
+
+    views.push(("Hex", hex(prefix)));
     views
 }
 
-/// The record that the address names, if there is one.
+/// Renders the record that the address selects, if any.
 pub(super) async fn selected(
     console: &Console,
     topic: &Topic,
     address: &PageAddress,
 ) -> Option<Markup> {
     let text = address.get("record")?;
-    let place = place(text)?;
+    let (partition, offset) = parse_position(text)?;
     let close = html! { a.btn href=(address.with("record", None)) aria-label="Close" { "×" } };
-    let Some(record) = read(console, topic, place).await else {
+    let Some(record) = read(console, topic, partition, offset).await else {
         return Some(html! {
             aside.one aria-label="The selected record" {
-                h2 { "Partition " (place.0) ", offset " (grouped(place.1.get())) span.r { (close) } }
+                h2 { "Partition " (partition) ", offset " (grouped(offset.get())) span.r { (close) } }
                 p.q { "The record no longer exists, or its partition has no leader." }
             }
         });
     };
+
     let value = record.value.as_deref();
     let views = value.map(views).unwrap_or_default();
-    let chosen = views
+    let selected_view = views
         .iter()
         .find(|(name, _)| address.get("as") == Some(name))
         .or(views.first());
     let bytes = record.key.as_deref().map_or(0, <[u8]>::len) + value.map_or(0, <[u8]>::len);
-    let again = format!(
+    let copy_link = format!(
         "/topics/{}/produce?copy={text}",
         segment(topic.name.as_str())
     );
+
     Some(html! {
         aside.one aria-label="The selected record" {
-            h2 { "Partition " (place.0) ", offset " (grouped(place.1.get())) span.r { (close) } }
+            h2 { "Partition " (partition) ", offset " (grouped(offset.get())) span.r { (close) } }
             dl {
                 dt { "Time" } dd { (time(record.timestamp)) }
                 dt { "Key" } dd.m { @match record.key.as_deref() { Some(key) => (preview(key, 500)), None => span.q { "none" } } }
@@ -174,7 +183,7 @@ pub(super) async fn selected(
                 }
                 dt { "Size" } dd { (size(bytes as u64)) }
             }
-            @match chosen {
+            @match selected_view {
                 None => p.q { "The record is a tombstone: its value is null." },
                 Some((name, text)) => {
                     nav.tabs aria-label="Shown as" { @for (other, _) in &views {
@@ -183,7 +192,7 @@ pub(super) async fn selected(
                     pre { (text) }
                 }
             }
-            a.btn href=(again) { "Edit and produce again" }
+            a.btn href=(copy_link) { "Edit and produce again" }
         }
     })
 }
@@ -218,6 +227,9 @@ mod tests {
         assert_eq!(names(b"{\"a\":1}"), ["JSON", "Text", "Hex"]);
         assert_eq!(names(b"{oops"), ["Text", "Hex"]);
         assert_eq!(names(&[0xff]), ["Hex"]);
-        assert_eq!(place("3-17"), Some((PartitionId::new(3), Offset::new(17))));
+        assert_eq!(
+            parse_position("3-17"),
+            Some((PartitionId::new(3), Offset::new(17)))
+        );
     }
 }

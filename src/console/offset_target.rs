@@ -1,0 +1,250 @@
+//! Resolves the target of an offset reset or a record deletion to an offset in each partition.
+//!
+//! A form names the target as the start or end of the log, a time, an offset, or a shift from the group's committed
+//! offset. The preview and the action both use [`offset_changes`] to resolve it.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use chrono::{DateTime, NaiveDate, NaiveDateTime, SecondsFormat};
+use futures::{StreamExt, TryStreamExt, stream};
+use quorate_config::parse_duration;
+use quorate_gateway::Caller;
+use quorate_metadata::{CommittedPosition, MetadataImage, Topic};
+use quorate_types::{GroupId, Offset, PartitionId, Timestamp};
+
+use crate::address::PageAddress;
+use crate::form::FormError;
+
+/// The maximum number of concurrent offset lookups by timestamp.
+const MAX_CONCURRENT_LOOKUPS: usize = 32;
+/// The accepted formats of times without a time zone, which are interpreted as UTC.
+const TIME_FORMATS: [&str; 4] = [
+    "%Y-%m-%d %H:%M",
+    "%Y-%m-%d %H:%M:%S",
+    "%Y-%m-%dT%H:%M",
+    "%Y-%m-%dT%H:%M:%S",
+];
+
+/// A position in a log, which is resolved separately for each partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OffsetTarget {
+    Earliest,
+    Latest,
+    /// The first record at or after this time, or the end if there is none.
+    Time(Timestamp),
+    Offset(Offset),
+    /// This many records after the committed offset.
+    Shift(i64),
+}
+
+/// Parses an absolute time, or an age such as `3h`.
+fn parse_time(text: &str, now: Timestamp) -> Option<Timestamp> {
+    if let Ok(duration) = parse_duration(text) {
+        let ago = i64::try_from(duration.as_millis()).ok()?;
+        return Some(Timestamp::from_millis(
+            now.millis().saturating_sub(ago).max(0),
+        ));
+    }
+
+    let zoned = DateTime::parse_from_rfc3339(text).ok();
+    let naive = || {
+        let mut formats = TIME_FORMATS.iter();
+        formats.find_map(|format| NaiveDateTime::parse_from_str(text, format).ok())
+    };
+    let midnight = || text.parse::<NaiveDate>().ok()?.and_hms_opt(0, 0, 0);
+
+    let millis = match zoned {
+        Some(time) => time.timestamp_millis(),
+        None => naive().or_else(midnight)?.and_utc().timestamp_millis(),
+    };
+    Some(Timestamp::from_millis(millis))
+}
+
+impl OffsetTarget {
+    /// Parses the form fields `to` and `value`.
+    ///
+    /// # Errors
+    /// Fails if either field is invalid.
+    pub(crate) fn from_form(form: &PageAddress) -> Result<Self, FormError> {
+        let value = form.get("value").unwrap_or_default().trim();
+        let number = value.replace(',', "");
+        let invalid = |reason| FormError::at("value", reason);
+
+        match form.get("to") {
+            Some("earliest") => Ok(Self::Earliest),
+            Some("latest") => Ok(Self::Latest),
+            Some("time") => parse_time(value, Timestamp::now()).map(Self::Time).ok_or(invalid(
+                "enter a time in UTC, such as 2026-01-31 12:00, or an age, such as 3h or 7d",
+            )),
+            Some("offset") => {
+                let offset = number.parse().map(Offset::new).map(Self::Offset);
+                offset.map_err(|_| invalid("enter an offset as a whole number, 0 or greater"))
+            }
+            Some("shift") => number.parse().map(Self::Shift).map_err(|_| {
+                invalid("enter the number of records to skip, or a negative number such as -100 to move back")
+            }),
+            _ => Err(FormError::at("to", "choose one of the options")),
+        }
+    }
+
+    /// Formats the target for the form field `value`. An age becomes an absolute time, so that the action uses the
+    /// same target as its preview.
+    pub(crate) fn value(self) -> String {
+        match self {
+            Self::Earliest | Self::Latest => String::new(),
+            Self::Time(time) => DateTime::from_timestamp_millis(time.millis())
+                .map(|utc| utc.to_rfc3339_opts(SecondsFormat::Millis, true))
+                .unwrap_or_default(),
+            Self::Offset(offset) => offset.to_string(),
+            Self::Shift(shift) => shift.to_string(),
+        }
+    }
+}
+
+/// A partition's offset before and after a reset or a deletion.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct OffsetChange {
+    pub(crate) partition: PartitionId,
+    /// The group's committed offset, or the log start offset if there is no group or it has not committed one.
+    pub(crate) from: Offset,
+    pub(crate) to: Offset,
+}
+
+/// Returns the offsets that a group has committed in a topic.
+pub(crate) fn committed_offsets(
+    image: &MetadataImage,
+    group: &GroupId,
+    topic: &Topic,
+) -> BTreeMap<PartitionId, CommittedPosition> {
+    image
+        .offsets(group)
+        .into_iter()
+        .filter(|(partition, _)| partition.topic_id == topic.id)
+        .map(|(partition, committed)| (partition.partition, committed.offset))
+        .collect()
+}
+
+/// Returns the partition that the form field `partition` names, or all partitions if the field is empty.
+///
+/// # Errors
+/// Fails if there is no such partition.
+pub(crate) fn selected_partitions(
+    form: &PageAddress,
+    topic: &Topic,
+) -> Result<Range<u32>, FormError> {
+    let Some(text) = form.get("partition") else {
+        return Ok(0..topic.partitions);
+    };
+
+    let number = text.trim().parse::<u32>().ok();
+    let number = number.filter(|number| *number < topic.partitions);
+    number.map(|number| number..number + 1).ok_or_else(|| {
+        let last = topic.partitions - 1;
+        FormError::at("partition", format!("enter a partition from 0 to {last}"))
+    })
+}
+
+/// Resolves `target` in each partition. A shift skips the partitions that have no committed offset.
+///
+/// # Errors
+/// Fails if a leader does not respond.
+pub(crate) async fn offset_changes(
+    caller: &Caller,
+    topic: &Topic,
+    target: OffsetTarget,
+    partitions: Range<u32>,
+    committed: &BTreeMap<PartitionId, CommittedPosition>,
+) -> Result<Vec<OffsetChange>, FormError> {
+    let is_affected = |partition: &PartitionId| {
+        !matches!(target, OffsetTarget::Shift(_)) || committed.contains_key(partition)
+    };
+    let ids = partitions.map(PartitionId::new).filter(is_affected);
+    let partitions: Vec<PartitionId> = ids.collect();
+    let logs = caller.logs().log_ranges(topic, &partitions).await;
+
+    let changes = partitions
+        .into_iter()
+        .zip(logs)
+        .map(|(partition, log)| async move {
+            let no_response = || {
+                FormError::from(&*format!(
+                    "the leader of partition {partition} is not responding"
+                ))
+            };
+            let log = log.ok_or_else(no_response)?;
+
+            let from = committed
+                .get(&partition)
+                .map_or(log.start, |position| position.next_in(&log));
+            let offset = match target {
+                OffsetTarget::Earliest => log.start,
+                OffsetTarget::Latest => log.end,
+                OffsetTarget::Offset(offset) => offset,
+                OffsetTarget::Shift(shift) => Offset::new(from.get().saturating_add_signed(shift)),
+                OffsetTarget::Time(time) => {
+                    let metadata = caller.topics().known_partition(topic.clone(), partition)?;
+                    caller
+                        .logs()
+                        .offset_at(&metadata, time)
+                        .await?
+                        .unwrap_or(log.end)
+                }
+            };
+
+            let to = offset.clamp(log.start, log.end.max(log.start));
+            Ok(OffsetChange {
+                partition,
+                from,
+                to,
+            })
+        });
+    stream::iter(changes)
+        .buffered(MAX_CONCURRENT_LOOKUPS)
+        .try_collect()
+        .await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_may_be_written_in_several_ways() {
+        let now = Timestamp::from_millis(1_769_860_800_000);
+        let time = |text| parse_time(text, now).map(Timestamp::millis);
+        for text in [
+            "2026-01-31T12:00:00Z",
+            "2026-01-31 12:00",
+            "2026-01-31T13:00:00+01:00",
+            "0s",
+        ] {
+            assert_eq!(time(text), Some(now.millis()), "{text}");
+        }
+        assert_eq!(time("3h"), Some(now.millis() - 10_800_000));
+        assert_eq!(time("2026-01-31"), Some(now.millis() - 43_200_000));
+        assert_eq!(time("yesterday"), None);
+    }
+
+    #[test]
+    fn a_target_is_read_again_from_its_own_value() {
+        let read = |query: &str| OffsetTarget::from_form(&PageAddress::parse(query));
+        for query in [
+            "?to=earliest",
+            "?to=offset&value=1,000",
+            "?to=shift&value=-5",
+            "?to=time&value=3h",
+        ] {
+            let target = read(query).unwrap();
+            let form = PageAddress::parse(query).with("value", Some(&target.value()));
+            assert_eq!(read(&form), Ok(target));
+        }
+        for (query, field) in [
+            ("", "to"),
+            ("?to=offset&value=-1", "value"),
+            ("?to=shift", "value"),
+        ] {
+            assert_eq!(read(query).unwrap_err().field, Some(field));
+        }
+    }
+}
