@@ -1,5 +1,6 @@
-//! The one place that decides what a caller may do (SEC-22). A refusal is final for most clients, so a quorum confirms the
-//! image first (SEC-18).
+//! Authorization: the only place that decides what a caller may do (SEC-22).
+//!
+//! Most clients treat a denial as final, so the node first confirms with the quorum that its image is current (SEC-18).
 
 use std::sync::Arc;
 
@@ -10,10 +11,10 @@ use quorate_types::{ErrorCode, RequestError};
 use tokio::time::{Instant, sleep_until};
 
 use crate::caller::Caller;
-use crate::gateway::Gateway;
+use crate::gateway::{Confirmation, Gateway};
 
 impl Gateway {
-    /// The security settings in this node's image, and the mode in force.
+    /// The security settings in this node's image, and the effective security mode.
     pub fn security(&self) -> (Arc<Security>, Mode) {
         let image = self.image();
         let mode = match image.cluster_id() {
@@ -23,27 +24,33 @@ impl Gateway {
         (Arc::clone(image.security()), mode)
     }
 
-    /// Returns when this node's image is as new as `since`, or else as this call. One confirmation serves all callers that
-    /// wait for it.
+    /// Waits until this node's image includes every change that was committed before `since`, which defaults to now.
+    /// Concurrent callers share one confirmation, and confirmations are rate-limited.
     ///
     /// # Errors
-    /// `LEADER_NOT_AVAILABLE`, which clients retry, if no quorum confirms that.
-    pub(crate) fn confirm_rights(
+    /// `LEADER_NOT_AVAILABLE`, which clients retry, if the quorum does not respond.
+    pub(crate) fn confirm_permissions(
         &self,
         since: Option<Instant>,
     ) -> BoxFuture<'_, Result<(), RequestError>> {
         Box::pin(async move {
-            let asked = since.unwrap_or_else(Instant::now);
+            let since = since.unwrap_or_else(Instant::now);
             let mut last = self.access().last_confirmation.lock().await;
-            if last.is_none_or(|(begun, _)| begun <= asked) {
+
+            if last.is_none_or(|last| last.started_at <= since) {
                 let interval = self.config().confirm_interval;
-                sleep_until(last.map_or(asked, |(begun, _)| begun + interval)).await;
-                let begun = Instant::now();
-                *last = Some((begun, self.fresh_image().await.is_some()));
+                sleep_until(last.map_or(since, |last| last.started_at + interval)).await;
+                let started_at = Instant::now();
+                let succeeded = self.fresh_image().await.is_some();
+                *last = Some(Confirmation {
+                    started_at,
+                    succeeded,
+                });
             }
-            if last.is_some_and(|(_, is_confirmed)| is_confirmed) {
+            if last.is_some_and(|last| last.succeeded) {
                 return Ok(());
             }
+
             let me = self.me();
             let why = format!(
                 "node {me} cannot verify users and permissions because the metadata quorum is not responding; \
@@ -54,26 +61,29 @@ impl Gateway {
     }
 }
 
-fn is_unknown(login: &Login, security: &Security) -> bool {
+fn is_anonymous_without_permissions(login: &Login, security: &Security) -> bool {
     login.method == LoginMethod::None && !security.has_rights(login)
 }
 
 impl Caller {
-    /// What security would say in a mode.
+    /// Decides whether the caller would be admitted in `mode` and, if `permission` is set, whether it has that too.
     pub(crate) fn decide(
         &self,
         security: &Security,
         mode: Mode,
-        right: Option<(Operation, Resource<'_>)>,
+        permission: Option<(Operation, Resource<'_>)>,
     ) -> Result<(), Denial> {
         security.admit(mode, self.login(), || self.gateway.time())?;
-        match right.filter(|_| mode == Mode::On) {
-            Some((operation, resource)) => security.authorize(self.login(), operation, resource),
-            None => Ok(()),
+        match permission {
+            Some((operation, resource)) if mode == Mode::On => {
+                security.authorize(self.login(), operation, resource)
+            }
+            _ => Ok(()),
         }
     }
 
-    /// Whether the caller may do something now. For the items of lists: nothing is confirmed or noted.
+    /// Whether this node's image allows the caller an operation. Use it to filter lists: a denial is neither confirmed
+    /// with the quorum nor logged.
     pub fn may(&self, operation: Operation, resource: Resource<'_>) -> bool {
         let (security, mode) = self.gateway.security();
         self.decide(&security, mode, Some((operation, resource)))
@@ -87,7 +97,7 @@ impl Caller {
             && (mode != Mode::On || security.is_super(self.login()))
     }
 
-    /// Whether the caller may do anything at all. If not, nothing expensive must be done for it (SEC-34).
+    /// Whether the caller has any permission at all. If not, no expensive work may be done for it (SEC-34).
     pub fn has_permissions(&self) -> bool {
         let (security, mode) = self.gateway.security();
         mode != Mode::On || security.has_rights(self.login())
@@ -106,33 +116,37 @@ impl Caller {
         Tenant::Principal(self.login().principal.clone())
     }
 
-    /// Decides by this node's image, which may be old. In the mode `trial`, it notes what `on` would refuse.
+    /// Checks a permission against this node's image, which may be stale. In `trial` mode, it records what `on` mode
+    /// would deny.
     ///
     /// # Errors
-    /// As for [`Self::authorize`], but not confirmed.
+    /// As for [`Self::authorize`], except that denials are not confirmed with the quorum.
     pub fn check(&self, operation: Operation, resource: Resource<'_>) -> Result<(), RequestError> {
-        let ((security, mode), right) = (self.gateway.security(), Some((operation, resource)));
+        let (security, mode) = self.gateway.security();
+        let permission = Some((operation, resource));
         let explain = |denial: Denial| denial.explain(self.login(), operation, resource);
-        self.decide(&security, mode, right).map_err(explain)?;
+        self.decide(&security, mode, permission).map_err(explain)?;
+
         if mode == Mode::Trial
-            && let Err(denial) = self.decide(&security, Mode::On, right)
+            && let Err(denial) = self.decide(&security, Mode::On, permission)
         {
             let audit = &self.gateway.access().audit;
-            audit.note_trial(
+            audit.record_trial(
                 &security,
                 self.login(),
-                (operation, resource),
+                operation,
+                resource,
                 explain(denial).message,
             );
         }
         Ok(())
     }
 
-    /// Checks that the caller may do something.
+    /// Checks that the caller may perform an operation on a resource.
     ///
     /// # Errors
-    /// `TOPIC_`, `GROUP_` or `CLUSTER_AUTHORIZATION_FAILED`; `SASL_AUTHENTICATION_FAILED` if the login has ended or the
-    /// connection is not served; `LEADER_NOT_AVAILABLE` if no quorum confirms one of these.
+    /// `TOPIC_`, `GROUP_` or `CLUSTER_AUTHORIZATION_FAILED`; `SASL_AUTHENTICATION_FAILED` if the login is no longer
+    /// valid or the connection is not admitted; `LEADER_NOT_AVAILABLE` if the quorum cannot confirm the denial.
     pub async fn authorize(
         &self,
         operation: Operation,
@@ -142,7 +156,8 @@ impl Caller {
             .await
     }
 
-    /// Runs a check. If it refuses the caller, runs it again on a confirmed image, and notes a second refusal.
+    /// Runs an access check. If it denies the caller, repeats it on an image that the quorum has confirmed, and writes
+    /// a second denial to the audit log.
     pub(crate) async fn confirm_refusal<T>(
         &self,
         check: impl Fn() -> Result<T, RequestError>,
@@ -151,11 +166,12 @@ impl Caller {
             Err(error) if error.code.is_access_refused() => {}
             other => return other,
         }
-        self.gateway.confirm_rights(self.request_time).await?;
+
+        self.gateway.confirm_permissions(self.request_time).await?;
         check().inspect_err(|error| self.note_refusal(error))
     }
 
-    /// Writes a refusal to the audit log, if it is one of access (SEC-28).
+    /// Writes an error to the audit log if it is an authentication or authorization failure (SEC-28).
     pub fn note_refusal(&self, error: &RequestError) {
         if error.code.is_access_refused() {
             let (security, _) = self.gateway.security();
@@ -166,48 +182,51 @@ impl Caller {
         }
     }
 
-    /// Checks that the cluster serves this caller at all. An edge calls it before each request.
+    /// Checks that the cluster admits this caller at all. A frontend calls it before each request.
     ///
     /// # Errors
-    /// `SASL_AUTHENTICATION_FAILED` if the login has ended, lacks TLS, or comes from too far; `LEADER_NOT_AVAILABLE` if no
-    /// quorum confirms that.
+    /// `SASL_AUTHENTICATION_FAILED` if the login is no longer valid, does not use TLS, or comes from a network that is
+    /// not allowed; `LEADER_NOT_AVAILABLE` if the quorum cannot confirm the denial.
     pub async fn check_login(&self) -> Result<(), RequestError> {
         let check = || {
             let (security, mode) = self.gateway.security();
-            let decided = self.decide(&security, mode, None);
-            decided.map_err(|denial| {
+            let decision = self.decide(&security, mode, None);
+            decision.map_err(|denial| {
                 denial.explain(self.login(), Operation::Describe, Resource::CLUSTER)
             })
         };
         self.confirm_refusal(check).await
     }
 
-    /// Checks that the caller may ask for a list, of which it gets what it [`Self::may`] describe. A caller without a login
-    /// and without rights gets an error: an empty list would hide that the login is missing (SEC-26).
+    /// Checks that the caller may request a list, which must then be filtered with [`Self::may`]. An anonymous caller
+    /// without permissions gets an error, because an empty list would hide that it has not logged in (SEC-26).
     ///
     /// # Errors
     /// As for [`Self::authorize`].
     #[boxed]
     pub async fn authorize_list(&self) -> Result<(), RequestError> {
         let (security, mode) = self.gateway.security();
-        if is_unknown(self.login(), &security) {
+        if is_anonymous_without_permissions(self.login(), &security) {
             return self.authorize(Operation::Describe, Resource::CLUSTER).await;
         }
+
         if mode == Mode::On && !security.is_super(self.login()) {
-            // A right that was just granted shows in the list. Without a quorum, the rights that this node knows count.
-            let _unconfirmed = self.gateway.confirm_rights(self.request_time).await;
+            // Make the list reflect permissions that were just granted. Without a quorum, this node's image decides.
+            let _unconfirmed = self.gateway.confirm_permissions(self.request_time).await;
         }
         Ok(())
     }
 
-    /// The operations that the caller may do to a resource, as bits (KIP-430). Those on the cluster need Describe on it.
+    /// The operations that the caller may perform on a resource, as a bit set (KIP-430). For the cluster, the set is
+    /// empty unless the caller may describe it.
     pub fn operations_on(&self, resource: Resource<'_>) -> i32 {
         if resource == Resource::CLUSTER && !self.may(Operation::Describe, resource) {
             return 0;
         }
 
-        let all = resource.kind.operations().iter();
-        let allowed = all.filter(|operation| self.may(**operation, resource));
-        allowed.fold(0, |bits, operation| bits | 1 << *operation as i32)
+        let operations = resource.kind.operations().iter();
+        operations
+            .filter(|operation| self.may(**operation, resource))
+            .fold(0, |bits, operation| bits | 1 << *operation as i32)
     }
 }

@@ -1,5 +1,5 @@
-//! Changes of topics. They return when this node's image shows them, so that the client can use them here at
-//! once.
+//! Creates, alters and deletes topics. Each call returns once this node's image shows the change, so that the client
+//! can rely on it in its next request to this node.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,12 +22,14 @@ use crate::gateway::Gateway;
 
 /// How long the metadata quorum may take to decide a change.
 const DECISION_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often a pending change checks whether the quorum has an outage. A quorum that has just come back decides sooner.
+/// The interval at which a pending change checks for a quorum outage. A quorum that has just recovered decides within
+/// this time.
 const OUTAGE_CHECK: Duration = Duration::from_secs(1);
 /// How long this node's image may take to show the change.
 const IMAGE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Settings in one change of a topic, and bytes of a setting's name. There are far fewer, with shorter names.
+/// The maximum number of settings in one topic change. Far fewer settings exist.
 const MAX_SETTINGS: usize = 256;
+/// The maximum length of a setting's name, in bytes. Real names are much shorter.
 const MAX_SETTING_NAME: usize = 256;
 
 /// A topic to create.
@@ -37,16 +39,16 @@ pub struct NewTopic {
     pub name: String,
     /// The number of partitions; `None` for the node's default.
     pub partitions: Option<u32>,
-    /// The replicas of each partition; `None` for the node's default, or fewer if there are fewer brokers.
+    /// The replication factor; `None` for the node's default, or the number of brokers if that is lower.
     pub replication_factor: Option<u32>,
-    /// Settings by Kafka's names.
+    /// The topic's settings, by their Kafka names.
     pub config: BTreeMap<String, String>,
     /// The replicas of each partition, the preferred leader first; empty if the cluster chooses them.
     pub assignment: Vec<Vec<NodeId>>,
 }
 
-/// Keeps long lists of unknown settings out of the metadata log, where every node would store them before they are refused
-/// (SEC-34).
+/// Keeps long lists of unknown settings out of the metadata log, where every node would store them before they are
+/// rejected (SEC-34).
 fn check_setting_names<'a>(
     mut names: impl ExactSizeIterator<Item = &'a String>,
 ) -> Result<(), RequestError> {
@@ -71,58 +73,60 @@ fn requested_settings(
 }
 
 impl Gateway {
-    /// Waits until too many nodes are down to decide anything. Returns the error that says so.
+    /// Waits until so many nodes are down that the quorum cannot decide anything, and returns the error for that.
     async fn wait_for_outage(&self) -> RequestError {
         loop {
             sleep(OUTAGE_CHECK).await;
             if self.quorum().missing_nodes().is_some() {
                 let message = "the change may still take effect later";
-                let undecided = RequestError::new(ErrorCode::RequestTimedOut, message);
-                return self.name_missing_nodes(undecided);
+                let error = RequestError::new(ErrorCode::RequestTimedOut, message);
+                return self.name_missing_nodes(error);
             }
         }
     }
 
-    /// Waits until this node's image shows a change that the quorum has decided.
-    async fn wait_for(&self, is_done: impl FnMut(&MetadataImage) -> bool) -> bool {
-        let mut is_done = is_done;
+    /// Waits until this node's image satisfies `is_done`. Returns `false` if that takes longer than [`IMAGE_TIMEOUT`].
+    async fn wait_for(&self, mut is_done: impl FnMut(&MetadataImage) -> bool) -> bool {
         let mut images = self.quorum().images();
-        let seen = images.wait_for(|image| is_done(image));
-        timeout(IMAGE_TIMEOUT, seen)
+        let change = images.wait_for(|image| is_done(image));
+        timeout(IMAGE_TIMEOUT, change)
             .await
             .is_ok_and(|image| image.is_ok())
     }
 
-    /// Waits for the brokers of a new cluster that have not joined yet: for 5 s until the first one has, and for
-    /// 5 s more until all have. A topic that is created before them would have fewer replicas for ever, or would
-    /// be refused.
+    /// Waits for the brokers of a new cluster to join: up to 5 s for the first, and up to 5 s more for the others. A
+    /// topic that is created earlier would be rejected, or would permanently have fewer replicas.
     async fn wait_while_forming(&self) {
         let has_joined = |image: &MetadataImage, node: NodeId| {
             image.broker(node).is_some_and(|broker| !broker.starting)
         };
-        // A node that starts does not know the voters before it hears of the first broker.
+
+        // A starting node does not know the voters until it has learned of the first broker.
         let voters = || self.quorum().describe().voters.into_iter();
-        let joined = |image: &MetadataImage| voters().any(|voter| has_joined(image, voter.id.node));
-        self.wait_for(joined).await;
-        let all = |image: &MetadataImage| voters().all(|voter| has_joined(image, voter.id.node));
-        self.wait_for(all).await;
+        let any_joined =
+            |image: &MetadataImage| voters().any(|voter| has_joined(image, voter.id.node));
+        self.wait_for(any_joined).await;
+
+        let all_joined =
+            |image: &MetadataImage| voters().all(|voter| has_joined(image, voter.id.node));
+        self.wait_for(all_joined).await;
     }
 
-    /// The replicas of a new partition for which no number is requested.
+    /// The replication factor of a new topic whose request does not specify one.
     fn default_replication_factor(&self) -> u32 {
         let image = self.image();
-        // A drain may be taken back, so it must not give new topics fewer replicas.
+        // Draining brokers count, because a drain can be canceled and must not give new topics fewer replicas.
         let brokers = image
             .brokers()
             .values()
-            .filter(|it| it.mark != BrokerMark::Leaves);
+            .filter(|broker| broker.mark != BrokerMark::Leaves);
         let count = u32::try_from(brokers.count()).unwrap_or(u32::MAX);
         self.config().replication_factor.min(count).max(1)
     }
 }
 
 impl<'a> Topics<'a> {
-    /// Carries out a change of a resource, or only checks it.
+    /// Proposes a change to a resource or, with `validate_only`, only checks that it would succeed.
     async fn change(
         self,
         resource: Resource<'_>,
@@ -130,11 +134,11 @@ impl<'a> Topics<'a> {
         validate_only: bool,
     ) -> Result<(), RequestError> {
         if !validate_only {
-            let proposal =
-                self.caller
-                    .propose((self.operation, resource), command, DECISION_TIMEOUT);
+            let proposal = self
+                .caller
+                .propose(self.operation, resource, command, DECISION_TIMEOUT);
             return tokio::select! {
-                decided = proposal => decided.map(|_done| ()),
+                result = proposal => result.map(drop),
                 outage = self.gateway.wait_for_outage() => Err(outage),
             };
         }
@@ -152,28 +156,28 @@ impl<'a> Topics<'a> {
         }
     }
 
-    /// The topic that [`Self::create`] would create now: with this node's defaults for the numbers of partitions and
-    /// replicas, which are then `Some`, and for its settings.
+    /// Fills in this node's defaults as [`Self::create`] would. In the result, the number of partitions and the
+    /// replication factor are always `Some`.
     ///
     /// # Errors
     /// `INVALID_CONFIG`.
-    pub fn with_defaults(self, new: NewTopic) -> Result<NewTopic, RequestError> {
+    pub fn with_defaults(self, topic: NewTopic) -> Result<NewTopic, RequestError> {
         let gateway = self.gateway;
         let mut config = gateway.config().topic_defaults.clone();
-        config.extend(new.config);
+        config.extend(topic.config);
 
         Ok(NewTopic {
-            partitions: new.partitions.or(Some(gateway.config().partitions)),
-            replication_factor: new
+            partitions: topic.partitions.or(Some(gateway.config().partitions)),
+            replication_factor: topic
                 .replication_factor
                 .or_else(|| Some(gateway.default_replication_factor())),
             config: requested_settings(config)?,
-            ..new
+            ..topic
         })
     }
 
-    /// Creates a topic, and returns it as this node's image has it. With `validate_only`, it only checks whether
-    /// the topic could be created, and returns `None`.
+    /// Creates a topic and returns it from this node's image. With `validate_only`, it only checks whether the topic
+    /// could be created, and returns `None`.
     ///
     /// # Errors
     /// `TOPIC_ALREADY_EXISTS`, `INVALID_TOPIC_EXCEPTION`, `INVALID_PARTITIONS`, `INVALID_REPLICATION_FACTOR`,
@@ -181,38 +185,42 @@ impl<'a> Topics<'a> {
     #[boxed('a)]
     pub async fn create(
         self,
-        new: NewTopic,
+        topic: NewTopic,
         validate_only: bool,
     ) -> Result<Option<Topic>, RequestError> {
         let gateway = self.gateway;
-        let name = TopicName::new(&new.name)
+        let name = TopicName::new(&topic.name)
             .map_err(|error| RequestError::new(ErrorCode::InvalidTopic, error.to_string()))?;
-        // Create on the cluster allows every name.
+
+        // The Create permission on the cluster covers every topic name.
         let resource = || {
             let (security, _) = gateway.security();
-            let any = security.authorize(self.caller.login(), Operation::Create, Resource::CLUSTER);
-            if any.is_ok() {
+            let on_cluster =
+                security.authorize(self.caller.login(), Operation::Create, Resource::CLUSTER);
+            if on_cluster.is_ok() {
                 Resource::CLUSTER
             } else {
-                Resource::topic(&new.name)
+                Resource::topic(&topic.name)
             }
         };
         self.caller
             .confirm_refusal(|| self.caller.check(Operation::Create, resource()))
             .await?;
+
         gateway.wait_while_forming().await;
         refuse_accidental_cluster(gateway)?;
+
         let id = Uuid::new_v4();
         let topic_id = TopicId::from(id);
-        let new = self.with_defaults(new.clone())?;
+        let topic = self.with_defaults(topic.clone())?;
         let command = Command::CreateTopic(CreateTopic {
             name,
             topic_id,
-            partitions: new.partitions.unwrap_or_default(),
-            replication_factor: new.replication_factor.unwrap_or_default(),
+            partitions: topic.partitions.unwrap_or_default(),
+            replication_factor: topic.replication_factor.unwrap_or_default(),
             seed: id.as_u64_pair().0,
-            config: new.config,
-            assignment: new.assignment,
+            config: topic.config,
+            assignment: topic.assignment,
             tenant: self.caller.tenant(),
         });
         self.to(Operation::Create)
@@ -221,7 +229,8 @@ impl<'a> Topics<'a> {
         if validate_only {
             return Ok(None);
         }
-        self.charge_partitions(new.partitions.unwrap_or(gateway.config().partitions));
+
+        self.charge_partitions(topic.partitions.unwrap_or(gateway.config().partitions));
         if !gateway
             .wait_for(|image| image.topic(topic_id).is_some())
             .await
@@ -231,8 +240,9 @@ impl<'a> Topics<'a> {
                 "the topic was created, but this node has not seen it yet; try again",
             ));
         }
-        let created = self.caller.metadata().topic(topic_id).cloned();
-        created.map(Some).ok_or_else(|| {
+
+        let topic = self.caller.metadata().topic(topic_id).cloned();
+        topic.map(Some).ok_or_else(|| {
             RequestError::new(
                 ErrorCode::UnknownServerError,
                 "the topic was deleted right after it was created",
@@ -240,8 +250,8 @@ impl<'a> Topics<'a> {
         })
     }
 
-    /// Changes settings of a topic: sets some, and resets others to their defaults. If this node's image lags,
-    /// or the topic is altered again, the returned topic may not show the change.
+    /// Sets some settings of a topic, and resets others to their defaults. The returned topic may not show the change
+    /// if this node's image lags or the topic has been altered again.
     ///
     /// # Errors
     /// `INVALID_CONFIG`, `INVALID_REQUEST` if there is nothing to alter, and those of [`Self::find`].
@@ -253,12 +263,14 @@ impl<'a> Topics<'a> {
         unset: Vec<String>,
         validate_only: bool,
     ) -> Result<Topic, RequestError> {
-        let (gateway, topics) = (self.gateway, self.to(Operation::AlterConfigs));
+        let gateway = self.gateway;
+        let topics = self.to(Operation::AlterConfigs);
         let topic = topics.find(TopicKey::Name(name)).await?;
         if set.is_empty() && unset.is_empty() {
             let message = "nothing to alter; specify settings to set or unset";
             return Err(RequestError::new(ErrorCode::InvalidRequest, message));
         }
+
         check_setting_names(unset.iter())?;
         let alter = AlterTopic {
             topic_id: topic.id,
@@ -269,11 +281,7 @@ impl<'a> Topics<'a> {
         if alter.set.is_empty() && alter.unset.is_empty() {
             return Ok(topic);
         }
-        let is_altered = |config: &BTreeMap<String, String>| {
-            let mut set = alter.set.iter();
-            set.all(|(key, value)| config.get(key) == Some(value))
-                && alter.unset.iter().all(|key| !config.contains_key(key))
-        };
+
         topics
             .change(
                 Resource::topic(name),
@@ -284,20 +292,27 @@ impl<'a> Topics<'a> {
         if validate_only {
             return Ok(topic);
         }
-        let altered = |image: &MetadataImage| {
-            let current = image.topic(topic.id);
-            current.is_none_or(|found| is_altered(&found.config))
+
+        let is_applied = |image: &MetadataImage| {
+            image.topic(topic.id).is_none_or(|topic| {
+                let config = &topic.config;
+                alter
+                    .set
+                    .iter()
+                    .all(|(key, value)| config.get(key) == Some(value))
+                    && alter.unset.iter().all(|key| !config.contains_key(key))
+            })
         };
-        // The change is decided, even if this node's image lags.
-        let _lag = gateway.wait_for(altered).await;
+        // The change has succeeded even if this node's image lags behind.
+        let _lag = gateway.wait_for(is_applied).await;
         topics.known(TopicKey::Name(name))
     }
 
-    /// Adds partitions to a topic until it has `count`. Every group with offsets in the topic reads them from
-    /// their first record.
+    /// Adds partitions to a topic until it has `count`. Every group that has offsets in the topic reads the new
+    /// partitions from their first record.
     ///
     /// # Errors
-    /// `INVALID_PARTITIONS` unless the topic has fewer; those of [`Self::find`].
+    /// `INVALID_PARTITIONS` if the topic already has `count` or more; those of [`Self::find`].
     #[boxed('a)]
     pub async fn add_partitions(
         self,
@@ -306,9 +321,11 @@ impl<'a> Topics<'a> {
         assignment: Vec<Vec<NodeId>>,
         validate_only: bool,
     ) -> Result<Topic, RequestError> {
-        let (gateway, topics) = (self.gateway, self.to(Operation::Alter));
+        let gateway = self.gateway;
+        let topics = self.to(Operation::Alter);
         let topic = topics.find(TopicKey::Name(name)).await?;
-        let add = Command::AddPartitions(AddPartitions {
+
+        let command = Command::AddPartitions(AddPartitions {
             topic_id: topic.id,
             partitions: count,
             seed: Uuid::new_v4().as_u64_pair().0,
@@ -316,18 +333,19 @@ impl<'a> Topics<'a> {
             tenant: self.caller.tenant(),
         });
         topics
-            .change(Resource::topic(name), add, validate_only)
+            .change(Resource::topic(name), command, validate_only)
             .await?;
         if validate_only {
             return Ok(topic);
         }
+
         self.charge_partitions(count.saturating_sub(topic.partitions));
-        let added = |image: &MetadataImage| {
+        let is_applied = |image: &MetadataImage| {
             let current = image.topic(topic.id);
-            current.is_none_or(|found| found.partitions >= count)
+            current.is_none_or(|current| current.partitions >= count)
         };
-        // The partitions are there, even if this node's image lags.
-        let _lag = gateway.wait_for(added).await;
+        // The change has succeeded even if this node's image lags behind.
+        let _lag = gateway.wait_for(is_applied).await;
         topics.known(TopicKey::Name(name))
     }
 
@@ -337,13 +355,14 @@ impl<'a> Topics<'a> {
             .charge(QuotaKind::ControllerMutationRate, count.into());
     }
 
-    /// Deletes a topic with its records. That takes Delete on the topic or on the cluster.
+    /// Deletes a topic and its records. This requires Delete on the topic or on the cluster.
     ///
     /// # Errors
-    /// `REQUEST_TIMED_OUT`, after which the topic may be gone; those of [`Self::find`].
+    /// `REQUEST_TIMED_OUT`, after which the topic may have been deleted; those of [`Self::find`].
     #[boxed('a)]
     pub async fn delete(self, key: TopicKey<'_>) -> Result<Topic, RequestError> {
-        let (gateway, topics) = (self.gateway, self.to(Operation::Delete));
+        let gateway = self.gateway;
+        let topics = self.to(Operation::Delete);
         let lookup = topics.find(key).await;
         let is_by_cluster = matches!(&lookup, Err(error) if error.code == ErrorCode::TopicAuthorizationFailed)
             && self.caller.may(Operation::Delete, Resource::CLUSTER);
@@ -368,7 +387,7 @@ impl<'a> Topics<'a> {
             .await?;
         self.charge_partitions(topic.partitions);
 
-        // The topic is deleted, even if this node's image lags.
+        // The deletion has succeeded even if this node's image lags behind.
         let _lag = gateway
             .wait_for(|image| image.topic(topic_id).is_none())
             .await;

@@ -1,6 +1,7 @@
-//! Recent callers and refusals, for the audit log (SEC-28), and for `quorate security` (SEC-4).
+//! Tracks recent clients and denied requests, for the audit log (SEC-28) and for `quorate security` (SEC-4).
 //!
-//! Bounds: [`MAX_ENTRIES`] callers and as many refusals; one line a minute for each, and [`MAX_LINES`] for all.
+//! It keeps at most [`MAX_ENTRIES`] clients and as many denials. It logs at most one line per minute for each entry,
+//! and [`MAX_LINES`] per minute in total.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -18,18 +19,18 @@ const MAX_LINES: u32 = 1_000;
 const MINUTE_MS: i64 = 60_000;
 const HOUR_MS: i64 = 60 * MINUTE_MS;
 
-/// Something that happened once or several times.
+/// An event that has occurred one or more times.
 struct AuditEntry {
     login: Login,
     count: u64,
     last: Timestamp,
-    /// The time of its last line in the log, and the count at that time.
+    /// When the entry was last written to the log, and its count at that time.
     logged: Option<(Timestamp, u64)>,
-    /// The right that the caller would have lacked, if it was served all the same.
+    /// In `trial` mode, the permission that the caller lacked although its request was served.
     trial: Option<(Operation, ResourceType, String)>,
 }
 
-/// The entries by caller, address, and a key of their own.
+/// Entries by principal, address and an additional key.
 struct AuditTable<K>(BTreeMap<(Principal, IpAddr, K), AuditEntry>);
 
 impl<K> Default for AuditTable<K> {
@@ -39,6 +40,7 @@ impl<K> Default for AuditTable<K> {
 }
 
 impl<K: Ord> AuditTable<K> {
+    /// Counts an occurrence and returns its entry. If the table is full, evicts the older half first.
     fn count(&mut self, login: &Login, key: K, now: Timestamp) -> &mut AuditEntry {
         let full_key = (login.principal.clone(), login.host, key);
         if self.0.len() >= MAX_ENTRIES && !self.0.contains_key(&full_key) {
@@ -46,6 +48,7 @@ impl<K: Ord> AuditTable<K> {
             let median = *times.select_nth_unstable(MAX_ENTRIES / 2).1;
             self.0.retain(|_, entry| entry.last > median);
         }
+
         let entry = self.0.entry(full_key).or_insert_with(|| AuditEntry {
             login: login.clone(),
             count: 0,
@@ -56,17 +59,19 @@ impl<K: Ord> AuditTable<K> {
         if entry.login.method != login.method {
             entry.login = login.clone();
         }
-        (entry.count, entry.last) = (entry.count + 1, now);
+
+        entry.count += 1;
+        entry.last = now;
         entry
     }
 
     fn recent(&self, now: Timestamp) -> impl Iterator<Item = (&K, &AuditEntry)> {
-        let all = self.0.iter().map(|((_, _, key), entry)| (key, entry));
-        all.filter(move |(_, entry)| now.millis() - entry.last.millis() < HOUR_MS)
+        let entries = self.0.iter().map(|((_, _, key), entry)| (key, entry));
+        entries.filter(move |(_, entry)| now.millis() - entry.last.millis() < HOUR_MS)
     }
 }
 
-/// The lines that the log has got in one minute.
+/// Counts the lines that were logged in the current minute.
 #[derive(Default)]
 struct LineBudget {
     minute: i64,
@@ -74,7 +79,7 @@ struct LineBudget {
 }
 
 impl LineBudget {
-    /// If an entry is due for a line, returns how often it has happened since its last one.
+    /// If the entry may be logged now, returns the number of its occurrences since it was last logged.
     fn take(&mut self, entry: &mut AuditEntry) -> Option<u64> {
         let now = entry.last;
         if entry
@@ -83,6 +88,7 @@ impl LineBudget {
         {
             return None;
         }
+
         let minute = now.millis() / MINUTE_MS;
         self.used = if minute == self.minute {
             self.used.saturating_add(1)
@@ -93,21 +99,23 @@ impl LineBudget {
         if self.used == MAX_LINES {
             warn!(target: "quorate::audit", "the audit log has reached its rate limit and is paused until the next minute");
         }
-        let before = entry.logged.map_or(0, |(_, count)| count);
-        (self.used < MAX_LINES).then(|| {
-            entry.logged = Some((now, entry.count));
-            entry.count - before
-        })
+        if self.used >= MAX_LINES {
+            return None;
+        }
+
+        let logged_count = entry.logged.map_or(0, |(_, count)| count);
+        entry.logged = Some((now, entry.count));
+        Some(entry.count - logged_count)
     }
 }
 
 #[derive(Default)]
 struct AuditState {
-    /// The entry that set the mode for which the tables were made.
+    /// The metadata log index of the policy that the tables apply to. A newer policy clears them.
     policy_version: RaftIndex,
-    /// By whether the caller uses TLS.
+    /// Keyed by whether the client uses TLS.
     clients: AuditTable<bool>,
-    /// By the reason.
+    /// Keyed by the reason for the denial.
     refusals: AuditTable<String>,
     lines: LineBudget,
 }
@@ -120,22 +128,25 @@ impl Audit {
         let mut state = self.0.lock();
         if state.policy_version < security.policy_version {
             state.policy_version = security.policy_version;
-            (state.clients, state.refusals) = Default::default();
+            state.clients = AuditTable::default();
+            state.refusals = AuditTable::default();
         }
         state
     }
 
-    pub(crate) fn note_client(&self, security: &Security, login: &Login) {
+    pub(crate) fn record_client(&self, security: &Security, login: &Login) {
         let state = &mut *self.state(security);
         let entry = state
             .clients
             .count(login, login.is_encrypted, Timestamp::now());
-        // A caller that stays gets a line every hour.
+
+        // A client that remains active is logged once per hour.
         let is_new = entry
             .logged
             .is_none_or(|(at, _)| entry.last.millis() - at.millis() > HOUR_MS);
         if login.method != LoginMethod::None && is_new && state.lines.take(entry).is_some() {
-            let (principal, client_id) = (login.principal.as_str(), &*login.client_id);
+            let principal = login.principal.as_str();
+            let client_id = &*login.client_id;
             info!(target: "quorate::audit", principal, host = %login.host, method = %login.method, client_id, "logged in");
         }
     }
@@ -147,17 +158,21 @@ impl Audit {
             .refusals
             .count(login, why.to_owned(), Timestamp::now());
         entry.trial = None;
+
         if let Some(count) = state.lines.take(entry) {
-            let (principal, client_id) = (login.principal.as_str(), &*login.client_id);
+            let principal = login.principal.as_str();
+            let client_id = &*login.client_id;
             warn!(target: "quorate::audit", principal, host = %login.host, client_id, why, count, "refused");
         }
     }
 
-    pub(crate) fn note_trial(
+    /// Records a request that was served in `trial` mode but that `on` mode would deny.
+    pub(crate) fn record_trial(
         &self,
         security: &Security,
         login: &Login,
-        (operation, resource): (Operation, Resource<'_>),
+        operation: Operation,
+        resource: Resource<'_>,
         why: String,
     ) {
         let state = &mut *self.state(security);
@@ -169,15 +184,18 @@ impl Audit {
                 resource.name.chars().take(1_024).collect(),
             )
         });
+
         if let Some(count) = state.lines.take(entry) {
-            let (principal, client_id) = (login.principal.as_str(), &*login.client_id);
+            let principal = login.principal.as_str();
+            let client_id = &*login.client_id;
             info!(target: "quorate::audit", principal, host = %login.host, client_id, why, count, "would be refused");
         }
     }
 
-    /// The callers and refusals of the last hour. What `on` would refuse is judged by the present ACLs.
+    /// The clients and denials of the last hour. A denial from `trial` mode is omitted if the current ACLs allow it.
     pub(crate) fn report(&self, security: &Security) -> (Vec<SeenClient>, Vec<SeenRefusal>) {
-        let (state, now) = (self.state(security), Timestamp::now());
+        let state = self.state(security);
+        let now = Timestamp::now();
         let lacks_tls = |login| security.admit(Mode::On, login, || now) == Err(Denial::Unencrypted);
         let refusal = |entry: &AuditEntry, why: String, is_trial| SeenRefusal {
             principal: entry.login.principal.to_string(),
@@ -187,7 +205,8 @@ impl Audit {
             count: entry.count,
             last: entry.last,
         };
-        let standing = state.refusals.recent(now).filter(|(_, entry)| {
+
+        let entries = state.refusals.recent(now).filter(|(_, entry)| {
             entry.trial.as_ref().is_none_or(|(operation, kind, name)| {
                 let resource = Resource { kind: *kind, name };
                 lacks_tls(&entry.login)
@@ -196,13 +215,14 @@ impl Audit {
                         .is_err()
             })
         });
-        let mut refusals: Vec<_> = standing
+        let mut refusals: Vec<_> = entries
             .map(|(why, entry)| refusal(entry, why.clone(), entry.trial.is_some()))
             .collect();
+
         let mut clients = Vec::new();
         for (_, entry) in state.clients.recent(now) {
             let login = &entry.login;
-            // With `off`, nothing is known of a caller but its login.
+            // In `off` mode, requests are not checked, so only the login can show a future denial.
             let why = match security.policy.mode {
                 Mode::Off if lacks_tls(login) => Some("it does not use TLS".to_owned()),
                 Mode::Off if !security.has_rights(login) => {
@@ -210,7 +230,8 @@ impl Audit {
                 }
                 _ => None,
             };
-            refusals.extend(why.map(|text| refusal(entry, text, true)));
+            refusals.extend(why.map(|why| refusal(entry, why, true)));
+
             clients.push(SeenClient {
                 principal: login.principal.to_string(),
                 host: login.host.to_string(),
@@ -235,30 +256,35 @@ mod tests {
         let trial = SecurityChange::SetPolicy(Policy::new(Mode::Trial));
         security.apply(&trial, RaftIndex::new(1)).unwrap();
         let login = Login::anonymous([10, 0, 0, 7].into(), true, true);
+
         for topic in ["a", "b", "b"] {
-            audit.note_trial(
+            audit.record_trial(
                 &security,
                 &login,
-                (Operation::Read, Resource::topic(topic)),
+                Operation::Read,
+                Resource::topic(topic),
                 topic.to_owned(),
             );
         }
-        let granted = Acl::allow(
+
+        let acl = Acl::allow(
             login.principal.clone(),
             Operation::Read,
             Resource::topic("a"),
         );
         security
-            .apply(&SecurityChange::AddAcl(granted), RaftIndex::new(2))
+            .apply(&SecurityChange::AddAcl(acl), RaftIndex::new(2))
             .unwrap();
+
         let (_, refusals) = audit.report(&security);
         assert_eq!(
             refusals
                 .iter()
-                .map(|it| (&*it.why, it.count))
+                .map(|refusal| (&*refusal.why, refusal.count))
                 .collect::<Vec<_>>(),
             [("b", 2)]
         );
+
         security.apply(&trial, RaftIndex::new(3)).unwrap();
         assert_eq!(audit.report(&security).1, []);
     }

@@ -1,4 +1,5 @@
-//! The one way to a node's data: whatever an edge reads or changes, it does as a caller.
+//! The [`Caller`], on whose behalf a protocol frontend reads or changes anything, and its views of the cluster.
+//! Frontends have no other access to a node's data.
 
 use std::sync::{Arc, OnceLock};
 
@@ -10,25 +11,25 @@ use tokio::time::Instant;
 
 use crate::gateway::Gateway;
 
-/// The sender of a request, and what it may read and change. Cheap to clone.
+/// The sender of a request. Its identity determines what it may read and change. Cheap to clone.
 #[derive(Clone)]
 pub struct Caller {
     pub(crate) gateway: Gateway,
     pub(crate) login: Arc<Login>,
-    /// The client that a node acts for, if that client is charged for the shared limits.
+    /// When a node acts for a client, the tenant that is charged for the use of shared limits.
     pub(crate) charged_to: Option<Tenant>,
     may_forward: bool,
-    /// When the current request had arrived completely. One confirmation that begins later then serves all refusals of the
-    /// request (SEC-18); with `None`, each waits for a new one. Whoever sets this must clear it after the request.
+    /// When the current request was fully received. One quorum confirmation that starts after this time covers all
+    /// denials in the request (SEC-18); with `None`, each denial waits for a new one. Clear it after the request.
     pub request_time: Option<Instant>,
-    /// Computed at the first use, because every batch needs it.
+    /// Computed on first use and cached, because every batch needs it.
     pub(crate) producer_owner: OnceLock<ProducerOwner>,
 }
 
 /// The cluster's topics, as one caller sees and changes them.
 #[derive(Clone, Copy)]
 pub struct Topics<'a> {
-    /// The right that lookups need.
+    /// The operation for which lookups are authorized.
     pub(crate) operation: Operation,
     pub(crate) caller: &'a Caller,
     pub(crate) gateway: &'a Gateway,
@@ -48,14 +49,14 @@ pub struct Groups<'a> {
     pub(crate) gateway: &'a Gateway,
 }
 
-/// The cluster's transactions, as one caller makes and sees them.
+/// The cluster's transactions, as one caller runs and inspects them.
 #[derive(Clone, Copy)]
 pub struct Transactions<'a> {
     pub(crate) caller: &'a Caller,
     pub(crate) gateway: &'a Gateway,
 }
 
-/// The places of the cluster's replicas, as one caller changes them.
+/// The placement of the cluster's replicas, as one caller changes it.
 #[derive(Clone, Copy)]
 pub struct Replicas<'a> {
     pub(crate) caller: &'a Caller,
@@ -63,8 +64,10 @@ pub struct Replicas<'a> {
 }
 
 impl Gateway {
-    /// The sender of a request. `may_forward` says whether the request may be passed on to another node. A client that looks up leaders itself wants to be refused
-    /// instead, and a request that was passed on once is not passed on again.
+    /// Creates the caller for a request.
+    ///
+    /// `may_forward` says whether the request may be forwarded to another node. It is false for clients that look up
+    /// leaders themselves and expect an error instead, and for requests that have already been forwarded once.
     pub fn caller(&self, login: Login, may_forward: bool) -> Caller {
         Caller {
             gateway: self.clone(),
@@ -83,7 +86,7 @@ impl Caller {
         &self.login
     }
 
-    /// The same client, for requests that this node makes for it, wherever they have to go.
+    /// The same caller with forwarding allowed, for requests that this node makes on its behalf.
     #[must_use]
     pub fn forwarding(&self) -> Self {
         Self {
@@ -92,42 +95,48 @@ impl Caller {
         }
     }
 
-    /// Whether the request may be passed on to another node.
+    /// Whether the request may be forwarded to another node.
     pub fn may_forward(&self) -> bool {
         self.may_forward
     }
 
-    /// The node that serves the caller.
+    /// The gateway that serves the caller.
     pub fn gateway(&self) -> &Gateway {
         &self.gateway
     }
 
-    /// All of the cluster's metadata. It may be old. An edge shows only what the caller [`Self::may`] describe.
+    /// The cluster's complete metadata, which may be stale. A frontend must reveal only what the caller
+    /// [`Self::may`] describe.
     pub fn metadata(&self) -> Arc<MetadataImage> {
         self.gateway.image()
     }
 
-    /// The metadata with all changes that the quorum decided before this call. `None` if no quorum confirms it in time.
+    /// The metadata, including every change that was committed before this call. `None` if the quorum does not confirm
+    /// that in time.
     ///
-    /// Callers without any permission share the paced confirmations of refusals (SEC-18), so this may come before authorization.
+    /// It is safe to call this before authorization, because callers without any permission share the rate-limited
+    /// confirmations that denials use (SEC-18).
     #[boxed]
     pub async fn fresh_metadata(&self) -> Option<Arc<MetadataImage>> {
         if self.has_permissions() {
             return self.gateway.fresh_image().await;
         }
 
-        self.gateway.confirm_rights(self.request_time).await.ok()?;
+        self.gateway
+            .confirm_permissions(self.request_time)
+            .await
+            .ok()?;
         Some(self.metadata())
     }
 
-    /// [`Self::fresh_metadata`], or the present one if no quorum confirms it.
+    /// Like [`Self::fresh_metadata`], but falls back to this node's image if the quorum does not respond.
     #[boxed]
     pub async fn newest_metadata(&self) -> Arc<MetadataImage> {
-        let fresh = self.fresh_metadata().await;
-        fresh.unwrap_or_else(|| self.metadata())
+        let image = self.fresh_metadata().await;
+        image.unwrap_or_else(|| self.metadata())
     }
 
-    /// Topics, and changes of them.
+    /// Topic lookups and changes.
     pub fn topics(&self) -> Topics<'_> {
         Topics {
             operation: Operation::Describe,
@@ -152,7 +161,7 @@ impl Caller {
         }
     }
 
-    /// Moves, and the marks of brokers.
+    /// Replica moves, broker marks and cluster settings.
     pub fn replicas(&self) -> Replicas<'_> {
         Replicas {
             caller: self,

@@ -1,4 +1,4 @@
-//! What the calls of the gateway take.
+//! The argument and result types of the gateway's calls.
 
 use std::sync::Arc;
 
@@ -8,39 +8,39 @@ use quorate_types::{
     Endpoint, ErrorCode, Isolation, LeaderEpoch, PartitionId, RequestError, TopicId, TopicPartition,
 };
 
-/// Where a request has to go.
+/// The node that must handle a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Route {
-    /// To this node.
+    /// This node.
     Local,
-    /// To the node with this internal address.
+    /// The node with this internal address.
     Remote(Endpoint),
 }
 
-/// How a request names a topic.
+/// How a request identifies a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TopicKey<'a> {
-    /// By its name.
+    /// By name.
     Name(&'a str),
-    /// By its id, which another topic of the same name does not have.
+    /// By ID, which distinguishes it from earlier and later topics with the same name.
     Id(TopicId),
-    /// By both: the topic of that name must have the id.
+    /// By name and ID. The topic with that name must have that ID.
     Both(&'a str, TopicId),
 }
 
 impl<'a> TopicKey<'a> {
-    /// The name, with the id if there is one.
+    /// Identifies a topic by name, and also by ID if there is one.
     pub fn new(name: &'a str, id: Option<TopicId>) -> Self {
-        id.map_or(Self::Name(name), |known| Self::Both(name, known))
+        id.map_or(Self::Name(name), |id| Self::Both(name, id))
     }
 }
 
-/// A partition as the current image has it.
+/// A partition's metadata at the time it was looked up.
 #[derive(Debug, Clone)]
 pub struct PartitionMetadata {
-    /// Its id.
+    /// The partition's ID.
     pub id: TopicPartition,
-    /// Its topic.
+    /// The topic that it belongs to.
     pub topic: Topic,
     /// Its replicas and its leader.
     pub registration: Arc<Registration>,
@@ -49,19 +49,19 @@ pub struct PartitionMetadata {
 /// An offset to look up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OffsetLookup {
-    /// Which one.
+    /// The position in the log whose offset is requested.
     pub position: OffsetPosition,
     /// Whether the log ends at the last stable offset or at the high watermark.
     pub isolation: Isolation,
-    /// The leader epoch that the client knows; another one is refused.
+    /// The leader epoch that the client expects. The lookup fails if the leader has a different one.
     pub current_epoch: Option<LeaderEpoch>,
-    /// Whether a quorum has to confirm the leadership. A client that starts to read at the offset, and may
-    /// commit it, needs that.
+    /// Whether the quorum must confirm that the node is still the leader. This is required if the client will start
+    /// reading at the offset, because it may also commit it.
     pub is_confirmed: bool,
 }
 
 impl OffsetLookup {
-    /// Looks up an offset to read committed records from, at any leader epoch.
+    /// A confirmed lookup with `read_committed` isolation, at any leader epoch.
     pub fn of(position: OffsetPosition) -> Self {
         Self {
             position,
@@ -72,25 +72,27 @@ impl OffsetLookup {
     }
 }
 
-/// An offset to commit, with its partition as the client names it.
+/// An offset to commit, with its partition identified as in the client's request.
 #[derive(Debug, Clone)]
 pub struct NamedOffset<'a> {
     /// The topic.
     pub topic: TopicKey<'a>,
     /// The partition's number.
     pub partition: PartitionId,
-    /// The next record to read; `None` deletes the committed offset.
+    /// The offset of the next record to read. `None` deletes the committed offset.
     pub offset: Option<CommittedPosition>,
     /// The leader epoch of the last record that was read, if known (KIP-320).
     pub leader_epoch: Option<LeaderEpoch>,
-    /// A text that the client stores with the offset.
+    /// Arbitrary text that the client stores with the offset.
     pub metadata: &'a str,
 }
 
-/// Most characters of metadata for one offset, in UTF-16 as Kafka counts them.
+/// The maximum length of an offset's metadata, in UTF-16 code units as in Kafka.
 const MAX_METADATA: usize = 4_096;
 
 impl NamedOffset<'_> {
+    /// Checks the length of the metadata.
+    ///
     /// # Errors
     /// `OFFSET_METADATA_TOO_LARGE`.
     pub fn check_metadata(&self) -> Result<(), RequestError> {
@@ -98,16 +100,17 @@ impl NamedOffset<'_> {
         if is_short || self.metadata.encode_utf16().count() <= MAX_METADATA {
             return Ok(());
         }
-        let place = self.place();
-        let message = format!("{place}: metadata can have at most {MAX_METADATA} characters");
+
+        let partition = self.partition_name();
+        let message = format!("{partition}: metadata can have at most {MAX_METADATA} characters");
         Err(RequestError::new(
             ErrorCode::OffsetMetadataTooLarge,
             message,
         ))
     }
 
-    /// The partition as the client names it.
-    pub(crate) fn place(&self) -> String {
+    /// The partition's name for error messages, using the topic name or ID that the client sent.
+    pub(crate) fn partition_name(&self) -> String {
         let partition = self.partition;
         match self.topic {
             TopicKey::Name(name) | TopicKey::Both(name, _) => format!("{name}-{partition}"),

@@ -1,4 +1,4 @@
-//! Proposes changes of the metadata for a caller, among them those of users, rights and the mode.
+//! Proposes metadata changes on behalf of a caller, including changes to users, ACLs and the security mode.
 
 use std::time::Duration;
 
@@ -13,19 +13,19 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::caller::Caller;
 use crate::gateway::Gateway;
 
-/// How long the quorum may take to decide a change of security.
+/// How long the quorum may take to decide a security change.
 const DECISION_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
-/// Changes in one entry of the metadata log.
+/// The maximum number of security changes in one entry of the metadata log.
 const CHANGES_PER_COMMAND: usize = 1_000;
 
 impl Gateway {
-    /// This node's callers and refusals, and what is wrong with the issuer of tokens. The rest is left empty.
+    /// A report with this node's recent clients and denials, and any problem with the token issuer. Other fields are empty.
     pub fn security_report(&self) -> SecurityReport {
         let (security, _) = self.security();
         let (clients, refusals) = self.access().audit.report(&security);
         let issuer = security.issuer.as_ref();
-        let problem = issuer.and_then(|(known, _)| self.access().issuer_keys.problem(known));
+        let problem = issuer.and_then(|(issuer, _)| self.access().issuer_keys.problem(issuer));
         SecurityReport {
             problems: problem.into_iter().collect(),
             clients,
@@ -34,7 +34,7 @@ impl Gateway {
         }
     }
 
-    /// Fetches the keys of the issuer of tokens if that is due. The node calls it every few seconds.
+    /// Fetches the token issuer's keys if a refresh is due. The node calls it every few seconds.
     #[boxed]
     pub async fn refresh_issuer_keys(&self) {
         if let Some((issuer, _)) = &self.security().0.issuer {
@@ -44,7 +44,7 @@ impl Gateway {
 }
 
 impl Caller {
-    /// Returns when this node's image is as new as this call.
+    /// Waits up to `limit` until this node's image includes every change that was committed before this call.
     async fn catch_up(&self, limit: Duration) -> Result<(), RequestError> {
         let deadline = Instant::now() + limit;
         while self.fresh_metadata().await.is_none() {
@@ -59,24 +59,34 @@ impl Caller {
         Ok(())
     }
 
-    /// Proposes a command if the caller has a right. The image that says so is as new as this call: a node that has been
-    /// away may not know that security is on.
+    /// Proposes a command if the caller may perform `operation` on `resource`. The permission is checked against a fresh
+    /// image, because a node that was disconnected may not know that security has been turned on.
     pub(crate) async fn propose(
         &self,
-        (operation, resource): (Operation, Resource<'_>),
+        operation: Operation,
+        resource: Resource<'_>,
         command: Command,
         timeout: Duration,
     ) -> Result<Outcome, RequestError> {
-        let began = Instant::now();
+        assert!(
+            !matches!(
+                operation,
+                Operation::Describe | Operation::DescribeConfigs | Operation::Read
+            ),
+            "the read-only permission {operation} must not authorize a metadata change"
+        );
+
+        let started_at = Instant::now();
         self.catch_up(timeout).await?;
         self.check(operation, resource)
             .inspect_err(|error| self.note_refusal(error))?;
-        self.propose_by_name(command, timeout.saturating_sub(began.elapsed()))
+
+        self.propose_with_requester(command, timeout.saturating_sub(started_at.elapsed()))
             .await
     }
 
-    /// The events of the command name the caller (SEC-28).
-    async fn propose_by_name(
+    /// Proposes a command so that its cluster events identify the caller (SEC-28).
+    async fn propose_with_requester(
         &self,
         command: Command,
         timeout: Duration,
@@ -91,8 +101,8 @@ impl Caller {
             .await
     }
 
-    /// Ends all sessions of the caller's user in the console, on all nodes (SEC-16). Does nothing unless the caller has shown
-    /// a cookie.
+    /// Ends all console sessions of the caller's user, on all nodes (SEC-16). Does nothing unless the caller was
+    /// authenticated by a cookie.
     ///
     /// # Errors
     /// `REQUEST_TIMED_OUT` if the quorum does not decide in time. The sessions may then continue.
@@ -103,7 +113,7 @@ impl Caller {
             return Ok(());
         }
 
-        let _turn = timeout(DECISION_TIMEOUT, self.gateway.access().logout.lock())
+        let _guard = timeout(DECISION_TIMEOUT, self.gateway.access().logout.lock())
             .await
             .map_err(|_| {
                 RequestError::new(
@@ -121,12 +131,13 @@ impl Caller {
             .propose(vec![command], DECISION_TIMEOUT)
             .await?;
 
-        // The sessions have ended, even if this node's image lags.
+        // The logout has succeeded even if this node's image lags behind.
         let _lag = self.gateway.fresh_image().await;
         Ok(())
     }
 
-    /// Users, ACLs and the mode are guarded in every mode, or somebody could plant a user before the switch (SEC-14).
+    /// Checks that the caller may make a security change. Changes to users, ACLs and the mode are authorized in every
+    /// mode. Otherwise, anyone could create a user for themselves before security is turned on (SEC-14).
     fn check_change(
         &self,
         security: &Security,
@@ -139,6 +150,7 @@ impl Caller {
             }
             _ => Operation::Alter,
         };
+
         let lacks_login = login.method == LoginMethod::None && !security.has_rights(login);
         if (security.needs_super_user(change) || lacks_login) && !security.is_super(login) {
             let why = format!(
@@ -151,14 +163,15 @@ impl Caller {
                 why,
             ));
         }
-        let allowed = security.authorize(login, operation, Resource::CLUSTER);
-        allowed.map_err(|denial| denial.explain(login, operation, Resource::CLUSTER))
+
+        let result = security.authorize(login, operation, Resource::CLUSTER);
+        result.map_err(|denial| denial.explain(login, operation, Resource::CLUSTER))
     }
 
-    /// What would become of each change of security, in their order. Nothing is changed.
+    /// Validates security changes without making them, and returns the result that each would have, in order.
     ///
     /// # Errors
-    /// For each change those of [`Security::apply`], and `CLUSTER_AUTHORIZATION_FAILED`. For all of them
+    /// For a change: those of [`Security::apply`], and `CLUSTER_AUTHORIZATION_FAILED`. For the whole request:
     /// `REQUEST_TIMED_OUT`, and those of [`Self::check_login`].
     #[boxed]
     pub async fn check_security_changes(
@@ -167,6 +180,7 @@ impl Caller {
     ) -> Result<Vec<Result<(), RequestError>>, RequestError> {
         self.catch_up(DECISION_TIMEOUT).await?;
         self.check_login().await?;
+
         let (before, _) = self.gateway.security();
         let mut after = Security::clone(&before);
         let outcomes = changes.iter().map(|change| {
@@ -177,8 +191,8 @@ impl Caller {
         Ok(outcomes.collect())
     }
 
-    /// Makes the changes of security that are valid and allowed, and returns the outcome of each. This node's image shows
-    /// them afterwards.
+    /// Makes the security changes that are valid and authorized, and returns the result of each. This node's image
+    /// normally shows them when the call returns.
     ///
     /// # Errors
     /// As for [`Self::check_security_changes`]. After `REQUEST_TIMED_OUT`, changes may have been made.
@@ -188,27 +202,30 @@ impl Caller {
         changes: &[SecurityChange],
     ) -> Result<Vec<Result<(), RequestError>>, RequestError> {
         let mut outcomes = self.check_security_changes(changes).await?;
-        let valid: Vec<usize> = (0..changes.len())
+        let valid_indexes: Vec<usize> = (0..changes.len())
             .filter(|index| outcomes[*index].is_ok())
             .collect();
-        for indexes in valid.chunks(CHANGES_PER_COMMAND) {
-            let mut proposed: Vec<_> = indexes
+
+        for indexes in valid_indexes.chunks(CHANGES_PER_COMMAND) {
+            let mut batch: Vec<_> = indexes
                 .iter()
                 .map(|index| changes[*index].clone())
                 .collect();
             if !self.gateway.security().0.has_key() {
-                proposed.push(SecurityChange::InitKey(Secret::new(
+                batch.push(SecurityChange::InitKey(Secret::new(
                     rand::random::<[u8; 32]>(),
                 )));
             }
-            let command = Command::AlterSecurity { changes: proposed };
-            if let Outcome::Judged { refused } =
-                self.propose_by_name(command, DECISION_TIMEOUT).await?
+
+            let command = Command::AlterSecurity { changes: batch };
+            if let Outcome::Judged { refused } = self
+                .propose_with_requester(command, DECISION_TIMEOUT)
+                .await?
             {
-                let failed = refused
+                let rejections = refused
                     .iter()
                     .filter_map(|item| Some((*indexes.get(item.group as usize)?, item.code)));
-                for (index, code) in failed {
+                for (index, code) in rejections {
                     outcomes[index] = Err(RequestError::new(
                         code,
                         "a concurrent change was applied first",
@@ -217,8 +234,8 @@ impl Caller {
             }
         }
 
-        // The changes are made, even if this node's image lags. If they have ended the caller's own login, its connection
-        // is about to be closed (SEC-33), and the response must not wait for the quorum.
+        // The changes have succeeded even if this node's image lags behind. If they have invalidated the caller's own
+        // login, its connection is about to be closed (SEC-33), so the response must not wait for the quorum.
         tokio::select! {
             _lag = self.fresh_metadata() => {}
             () = wait_for_end_of_login(&self.gateway, self.login()) => {}

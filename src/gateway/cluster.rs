@@ -1,4 +1,4 @@
-//! Leader elections on request, and the metadata quorum with its members' progress.
+//! Cluster administration: requested leader elections, the feature level, and the state of the metadata quorum.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,33 +13,34 @@ use crate::caller::{Caller, Topics};
 
 /// How long the quorum may take to decide a change of the feature level.
 const FEATURE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Partitions in one command to the metadata quorum.
+/// The maximum number of partitions in one election command.
 const ELECTIONS_PER_COMMAND: usize = 1_000;
 
-const ALTER_CLUSTER: (Operation, Resource<'_>) = (Operation::Alter, Resource::CLUSTER);
-
-/// Which leader an election should bring (KIP-460).
+/// The type of a requested leader election (KIP-460).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Election {
-    /// The first of the replicas.
+    /// Elects the first replica in the assignment.
     Preferred,
-    /// Any replica, for a partition without a leader.
+    /// Elects any replica, if the partition has no leader.
     Unclean,
 }
 
 impl Election {
+    /// Checks that this election would change the partition's leader.
+    ///
     /// # Errors
-    /// `ELECTION_NOT_NEEDED` if the partition has this leader already, `UNKNOWN_TOPIC_OR_PARTITION`, and the error of
-    /// [`Self::failed`] if every replica that could lead has a failed disk (R13).
+    /// `ELECTION_NOT_NEEDED` if the partition already has a suitable leader; `UNKNOWN_TOPIC_OR_PARTITION`; the error of
+    /// [`Self::failure`] if every replica that could lead has a failed disk (R13).
     fn check_needed(self, image: &MetadataImage, id: &TopicPartition) -> Result<(), RequestError> {
         let Some(partition) = image.partition(id) else {
             let why = "there is no such partition";
             return Err(RequestError::new(ErrorCode::UnknownTopicOrPartition, why));
         };
+
         let preferred = partition.replicas.first().map(|replica| replica.node);
         match (self, partition.leader) {
             (_, None) if partition.fsync_established => Ok(()),
-            (_, None) => Err(self.failed()),
+            (_, None) => Err(self.failure()),
             (Self::Preferred, leader) if leader != preferred => Ok(()),
             (_, Some(leader)) => {
                 let why = format!("node {leader} is already the leader");
@@ -48,8 +49,8 @@ impl Election {
         }
     }
 
-    /// Why the election did not bring the leader.
-    fn failed(self) -> RequestError {
+    /// The error for an election that did not produce the requested leader.
+    fn failure(self) -> RequestError {
         let (code, why) = match self {
             Self::Preferred => (
                 ErrorCode::PreferredLeaderNotAvailable,
@@ -66,12 +67,12 @@ impl Election {
 }
 
 impl<'a> Topics<'a> {
-    /// Elects leaders of partitions, and returns the outcomes in their order. An unclean election needs the topic's
-    /// `unclean.leader.election.enable`. It then takes the longest log, even that of a copy (OPS-8).
+    /// Elects leaders, and returns one result for each partition, in order. An unclean election requires the topic's
+    /// `unclean.leader.election.enable`. It chooses the longest log, even if that replica is an incomplete copy (OPS-8).
     ///
     /// # Errors
-    /// For each partition `ELECTION_NOT_NEEDED`, `PREFERRED_LEADER_NOT_AVAILABLE`, `ELIGIBLE_LEADERS_NOT_AVAILABLE`
-    /// or `UNKNOWN_TOPIC_OR_PARTITION`; for all of them `REQUEST_TIMED_OUT`.
+    /// For a partition: `ELECTION_NOT_NEEDED`, `PREFERRED_LEADER_NOT_AVAILABLE`, `ELIGIBLE_LEADERS_NOT_AVAILABLE` or
+    /// `UNKNOWN_TOPIC_OR_PARTITION`. For the whole request: `REQUEST_TIMED_OUT`.
     #[boxed('a)]
     pub async fn elect_leaders(
         self,
@@ -82,8 +83,9 @@ impl<'a> Topics<'a> {
         self.caller
             .authorize(Operation::Alter, Resource::CLUSTER)
             .await?;
+
         let before = self.caller.newest_metadata().await;
-        let chosen = match election {
+        let elected = match election {
             Election::Unclean => {
                 self.caller
                     .replicas()
@@ -92,29 +94,36 @@ impl<'a> Topics<'a> {
             }
             Election::Preferred => BTreeSet::new(),
         };
-        let checks = partitions.iter().map(|id| {
-            let is_chosen = chosen.contains(id);
-            if is_chosen {
+
+        let check = |id: &TopicPartition| {
+            if elected.contains(id) {
                 Ok(())
             } else {
                 election.check_needed(&before, id)
             }
-        });
-        let checked: Vec<_> = checks.collect();
-        let is_needed = |(_, checked): &(_, &Result<(), _>)| checked.is_ok();
-        let found = partitions.iter().zip(&checked).filter(is_needed);
-        let distinct: BTreeSet<TopicPartition> = found.map(|(id, _)| *id).collect();
-        let needed: Vec<_> = distinct.difference(&chosen).copied().collect();
-        for chunk in needed.chunks(ELECTIONS_PER_COMMAND) {
+        };
+        let checks: Vec<_> = partitions.iter().map(check).collect();
+
+        let candidates: BTreeSet<TopicPartition> = partitions
+            .iter()
+            .zip(&checks)
+            .filter(|(_, check)| check.is_ok())
+            .map(|(id, _)| *id)
+            .collect();
+        let remaining: Vec<_> = candidates.difference(&elected).copied().collect();
+        for chunk in remaining.chunks(ELECTIONS_PER_COMMAND) {
             let partitions = chunk.to_vec();
             let command = Command::ElectPreferredLeaders { partitions };
-            self.caller.propose(ALTER_CLUSTER, command, timeout).await?;
+            self.caller
+                .propose(Operation::Alter, Resource::CLUSTER, command, timeout)
+                .await?;
         }
+
         let after = self.caller.newest_metadata().await;
-        let outcomes = partitions.iter().zip(checked).map(|(id, result)| {
+        let outcomes = partitions.iter().zip(checks).map(|(id, result)| {
             result?;
             match election.check_needed(&after, id) {
-                Ok(()) => Err(election.failed()),
+                Ok(()) => Err(election.failure()),
                 Err(error) if error.code == ErrorCode::ElectionNotNeeded => Ok(()),
                 Err(error) => Err(error),
             }
@@ -127,39 +136,48 @@ impl Caller {
     /// Raises the feature level of the cluster.
     ///
     /// # Errors
-    /// Those of a change that the quorum refuses or does not decide in time.
+    /// The error with which the quorum rejects the change, or `REQUEST_TIMED_OUT`.
     #[boxed]
     pub async fn set_feature(&self, level: u32) -> Result<(), RequestError> {
         let command = Command::SetFeature { level };
-        let decided = self.propose(ALTER_CLUSTER, command, FEATURE_TIMEOUT).await;
-        decided.map(|_done| ())
+        self.propose(
+            Operation::Alter,
+            Resource::CLUSTER,
+            command,
+            FEATURE_TIMEOUT,
+        )
+        .await?;
+        Ok(())
     }
 
-    /// The metadata quorum with the progress of its members, which only its leader knows.
+    /// Describes the metadata quorum. The request is forwarded to its leader, which alone knows the members' progress.
     ///
     /// # Errors
-    /// `LEADER_NOT_AVAILABLE` without a leader, `BROKER_NOT_AVAILABLE` if it does not answer.
+    /// `LEADER_NOT_AVAILABLE` if there is no leader; `BROKER_NOT_AVAILABLE` if the leader does not respond.
     #[boxed]
     pub async fn describe_quorum(&self) -> Result<QuorumDescription, RequestError> {
         self.authorize(Operation::Describe, Resource::CLUSTER)
             .await?;
+
         let image = self.metadata();
-        let known = self
+        let leader = self
             .gateway
             .quorum()
             .controller()
             .and_then(|leader| image.broker(leader));
-        let leader = known.ok_or_else(|| {
+        let leader = leader.ok_or_else(|| {
             let why = "the metadata quorum currently has no leader";
             RequestError::new(ErrorCode::LeaderNotAvailable, why)
         })?;
+
         if leader.node == self.gateway.me() {
             return Ok(self.gateway.quorum().describe());
         }
-        let told = self
+
+        let response = self
             .gateway
             .forward()
             .describe_quorum(&leader.internal, self.login());
-        told.await.map_err(|error| error.of_node(leader.node))
+        response.await.map_err(|error| error.of_node(leader.node))
     }
 }

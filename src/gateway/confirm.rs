@@ -1,6 +1,8 @@
-//! R18: a node answers clients from its metadata image, which may be out of date. Before it gives an
-//! answer that a client treats as final, a quorum must confirm that the image was current after the
-//! request arrived. Otherwise the client gets a retriable error.
+//! Confirms final responses with the quorum (R18).
+//!
+//! A node answers clients from its metadata image, which may be stale. Before it gives a response that a client treats
+//! as final, the quorum must confirm that the image was current after the request arrived. Otherwise, the client gets a
+//! retriable error.
 
 use std::sync::Arc;
 
@@ -14,42 +16,46 @@ use crate::calls::PartitionMetadata;
 use crate::gateway::Gateway;
 
 impl Caller {
-    /// Looks up a topic or partition. If it is missing, this node's image may be old: only a fresh
-    /// one can tell that it does not exist.
+    /// Runs the lookup of a topic or partition. If that finds nothing, repeats it on a fresh image, because a stale one
+    /// cannot prove that something does not exist.
     ///
     /// # Errors
-    /// Those of `look_up`; `LEADER_NOT_AVAILABLE` if no quorum confirms them.
+    /// Those of `look_up`; `LEADER_NOT_AVAILABLE` if the quorum cannot confirm the error.
     pub(crate) async fn confirm_missing<T>(
         &self,
         look_up: impl Fn() -> Result<T, RequestError>,
     ) -> Result<T, RequestError> {
         use ErrorCode::{InconsistentTopicId, UnknownTopicId, UnknownTopicOrPartition};
-        let missing = match self.confirm_refusal(&look_up).await {
+
+        let error = match self.confirm_refusal(&look_up).await {
             Err(error) => error,
-            found => return found,
+            result => return result,
         };
-        match missing.code {
+        match error.code {
             UnknownTopicOrPartition | UnknownTopicId | InconsistentTopicId => {}
-            _ => return Err(missing),
+            _ => return Err(error),
         }
-        // M33: the client probably means the other cluster, where its topic still exists.
+
+        // If a second cluster exists, the client probably means that one, where its topic still exists (M33).
         if let Some(conflict) = self.gateway.quorum().second_cluster() {
-            let message = format!("{} ({})", conflict.headline(), missing.message);
+            let message = format!("{} ({})", conflict.headline(), error.message);
             return Err(RequestError::new(ErrorCode::LeaderNotAvailable, message));
         }
+
         if self.fresh_metadata().await.is_some() {
             return look_up();
         }
+
         let message = format!(
             "{}, according to node {}, but the metadata quorum could not confirm this; try again",
-            missing.message,
+            error.message,
             self.gateway.me()
         );
         Err(RequestError::new(ErrorCode::LeaderNotAvailable, message))
     }
 }
 
-/// Refuses a write to a second cluster that was founded by accident (M33).
+/// Rejects a write if this cluster was formed by accident while the original one still exists (M33).
 ///
 /// # Errors
 /// `LEADER_NOT_AVAILABLE`, so that clients retry until the original cluster is back.
@@ -64,8 +70,8 @@ pub(crate) fn refuse_accidental_cluster(gateway: &Gateway) -> Result<(), Request
 }
 
 impl Gateway {
-    /// An image with all changes that the quorum decided before this call; `None` if no quorum confirms one in time.
-    /// Rarely needed. It is boxed so that it does not enlarge the futures of all requests.
+    /// An image with every change that was committed before this call, or `None` if the quorum does not confirm one in
+    /// time. The future is rarely needed, and is boxed so that it does not enlarge the futures of all requests.
     pub(crate) fn fresh_image(&self) -> BoxFuture<'_, Option<Arc<MetadataImage>>> {
         Box::pin(self.quorum().fresh_image())
     }
@@ -73,7 +79,7 @@ impl Gateway {
     /// Confirms that this node has led the partition since `partition` was looked up.
     ///
     /// # Errors
-    /// `NOT_LEADER_OR_FOLLOWER`: another node leads, or no quorum confirms that this one does.
+    /// `NOT_LEADER_OR_FOLLOWER` if another node is the leader or the quorum does not respond.
     pub(crate) async fn confirm_leading(
         &self,
         partition: &PartitionMetadata,
@@ -88,6 +94,7 @@ impl Gateway {
             );
             return Err(RequestError::new(ErrorCode::NotLeaderOrFollower, message));
         };
+
         let tenure = Tenure::Leader(partition.id, partition.registration.leader_epoch);
         if tenure.holds(self.me(), Some(&image)) {
             Ok(image)
@@ -96,21 +103,22 @@ impl Gateway {
         }
     }
 
-    /// Confirms that this node has coordinated the group since its shard was in this state.
+    /// Confirms that this node has been the group's coordinator since `shard` was looked up.
     ///
     /// # Errors
-    /// `NOT_COORDINATOR`, or `COORDINATOR_NOT_AVAILABLE` if no quorum confirms it.
+    /// `NOT_COORDINATOR`; `COORDINATOR_NOT_AVAILABLE` if the quorum does not respond.
     pub(crate) async fn confirm_coordinating(
         &self,
         group: &GroupId,
         shard: Shard,
     ) -> Result<(), RequestError> {
-        let fresh = self.fresh_image().await;
+        let image = self.fresh_image().await;
         let tenure = Tenure::Coordinator(group.clone(), shard);
-        if tenure.holds(self.me(), fresh.as_deref()) {
+        if tenure.holds(self.me(), image.as_deref()) {
             return Ok(());
         }
-        let code = match fresh {
+
+        let code = match image {
             Some(_) => ErrorCode::NotCoordinator,
             None => ErrorCode::CoordinatorNotAvailable,
         };

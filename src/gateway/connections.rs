@@ -1,4 +1,5 @@
-//! Ties a client's connections and streams to its login: they count toward its share (SEC-32), and end with it (SEC-33).
+//! Associates a client's connections and streams with its login. They count toward its share of the node's connections
+//! (SEC-32), and are closed when the login expires or is revoked (SEC-33).
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use quorate_types::{ErrorCode, RequestError};
 use crate::caller::Caller;
 use crate::gateway::Gateway;
 
-/// How often a node checks for logins that have ended.
+/// The interval at which a node checks for logins that are no longer valid.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A connection, as one caller uses it.
@@ -21,18 +22,18 @@ pub struct CallerConnection<'a> {
 }
 
 impl Caller {
-    /// The connection on which the caller's request has arrived.
+    /// The connection on which the caller's request arrived.
     pub fn on<'a>(&'a self, peer: &'a Peer) -> CallerConnection<'a> {
         CallerConnection { caller: self, peer }
     }
 }
 
 impl CallerConnection<'_> {
-    /// Makes the connection the caller's: it counts toward the caller's share, and ends with the caller's login. Returns the
-    /// tenant that the caller's requests are charged to.
+    /// Assigns the connection to the caller, so that it counts toward the caller's share and is closed when the login
+    /// ends. Returns the tenant that the caller's requests are charged to.
     ///
-    /// Returns `None` for a caller that has no permission at all, or that is not served. Such a caller keeps the limits of a
-    /// client that has not logged in, and does not take a connection over from another caller.
+    /// Returns `None` if the caller is not admitted or has no permissions. Such a caller keeps the limits of an
+    /// unauthenticated client, and does not take over a connection from another caller.
     ///
     /// # Errors
     /// `THROTTLING_QUOTA_EXCEEDED` if the caller has used up its share of the connections.
@@ -52,7 +53,7 @@ impl CallerConnection<'_> {
         }
 
         let tenant = caller.tenant();
-        // A node's connection carries the requests of many clients.
+        // A connection from another node carries the requests of many clients, so it belongs to none of them.
         if peer.is_internal {
             return Ok(Some(tenant));
         }
@@ -70,11 +71,12 @@ impl CallerConnection<'_> {
                 message,
             ));
         }
+
         peer.end_with(logins, &caller.login);
         Ok(Some(tenant))
     }
 
-    /// [`Self::claim`] for a request. It also notes the caller among the clients that this node has seen (SEC-4).
+    /// Calls [`Self::claim`] for a new request, and records the caller in this node's list of recent clients (SEC-4).
     ///
     /// # Errors
     /// As for [`Self::claim`].
@@ -83,13 +85,13 @@ impl CallerConnection<'_> {
             let gateway = &self.caller.gateway;
             let (security, _) = gateway.security();
             let audit = &gateway.access().audit;
-            audit.note_client(&security, self.caller.login());
+            audit.record_client(&security, self.caller.login());
         }
         self.claim()
     }
 
-    /// [`Self::arrive`] for a call that keeps its limits for as long as it lasts. Before it limits a caller with a login, it
-    /// confirms that no permission has just been granted (SEC-18).
+    /// Like [`Self::arrive`], for a call whose limits are fixed when it starts. Before it restricts an authenticated
+    /// caller, it confirms with the quorum that the caller was not just granted a permission (SEC-18).
     ///
     /// # Errors
     /// As for [`Self::claim`].
@@ -99,12 +101,12 @@ impl CallerConnection<'_> {
             return Ok(tenant);
         }
 
-        let _unconfirmed = self.caller.gateway.confirm_rights(None).await;
+        let _unconfirmed = self.caller.gateway.confirm_permissions(None).await;
         self.claim()
     }
 
-    /// The same caller, but `tenant` is charged for its use of the shared limits (SEC-25). Returns `None` unless the connection
-    /// is on the port for nodes, because a client must not choose who is charged.
+    /// The same caller, except that `tenant` is charged for its use of shared limits (SEC-25). Returns `None` unless
+    /// the connection is on the internal port, because a client must not choose who is charged.
     pub fn charged_to(self, tenant: Tenant) -> Option<Caller> {
         if !self.peer.is_internal {
             return None;
@@ -115,14 +117,14 @@ impl CallerConnection<'_> {
         Some(caller)
     }
 
-    /// Watches the caller's login for a stream. The stream must end when the login does, or else the connection is closed.
+    /// Watches the caller's login for a stream. If the stream outlives the login, the whole connection is closed.
     pub fn watch_login(self) -> LoginWatch {
         let logins = &self.caller.gateway.access().open_logins;
         self.peer.watch_login(logins, &self.caller.login)
     }
 }
 
-/// Ends the connections and streams of logins that have ended. Runs until it is dropped.
+/// Closes the connections and streams whose logins are no longer valid. Runs until it is dropped.
 #[boxed]
 pub async fn sweep_logins(gateway: Gateway) {
     let mut ticks = aligned_interval(SWEEP_INTERVAL);

@@ -1,5 +1,5 @@
-//! What this node asks partition leaders on other nodes, to read from any partition. Requests of clients that belong to
-//! another node do not pass through here: the gRPC edge passes them on as they came.
+//! The interface through which the gateway queries other nodes, such as the leader of a partition that it must read.
+//! A client request that is forwarded as a whole does not use it: the gRPC frontend forwards that unchanged.
 
 use async_trait::async_trait;
 use quorate_auth::Login;
@@ -12,7 +12,7 @@ use quorate_types::{Endpoint, ErrorCode, NodeId, RequestError};
 
 use crate::calls::{OffsetLookup, PartitionMetadata};
 
-/// Asks other nodes, at their internal addresses. Each call ends soon after the time that its request allows.
+/// Sends requests to the internal addresses of other nodes. Each call returns soon after its timeout at the latest.
 #[async_trait]
 pub trait Forward: LoadSource {
     /// Sends a fetch to the partition's leader.
@@ -42,7 +42,7 @@ pub trait Forward: LoadSource {
         client: &Login,
     ) -> Result<LogDescription, ForwardError>;
 
-    /// Asks a node for the open transactions of the partitions that it leads, with the rights of a node.
+    /// Asks a node for the open transactions in the partitions that it leads, with a node's permissions.
     async fn open_transactions(
         &self,
         to: &Endpoint,
@@ -59,57 +59,57 @@ pub trait Forward: LoadSource {
 /// Why a forwarded request failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ForwardError {
-    /// The other node refused it.
+    /// The other node responded with an error.
     Refused(RequestError),
-    /// No answer came.
+    /// The other node did not respond.
     Unanswered {
-        /// Whether the request may have arrived.
+        /// Whether the request may have reached the node.
         was_sent: bool,
         /// The connection's error.
         why: String,
     },
 }
 
-/// Whether a request can be sent again if the first attempt got no answer.
+/// Whether a request can be sent again if the first attempt got no response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Retry {
-    /// It changes nothing, or the second attempt has the same effect as the first.
+    /// The request is read-only or idempotent.
     Safe,
     /// The first attempt may have been applied, and the second would be applied too.
     Unsafe,
 }
 
 impl ForwardError {
-    /// What to tell the client of a request to a partition's leader. Its code is retriable if there was no
-    /// answer, but `REQUEST_TIMED_OUT` if a retry is unsafe.
+    /// Converts the failure of a request to a partition's leader into the client's error. If there was no response,
+    /// the code invites a retry, unless the request was sent and a retry is unsafe: then it is `REQUEST_TIMED_OUT`.
     pub fn of_leader(self, retry: Retry) -> RequestError {
-        let unsent = match retry {
+        let retry_code = match retry {
             Retry::Safe => ErrorCode::LeaderNotAvailable,
             Retry::Unsafe => ErrorCode::NotLeaderOrFollower,
         };
-        self.into_error("the leader", unsent, retry)
+        self.into_error("the leader", retry_code, retry)
     }
 
-    /// The same for a request to a group's coordinator.
+    /// Like [`Self::of_leader`], for a request to a group's coordinator.
     pub fn of_coordinator(self, retry: Retry) -> RequestError {
-        let unsent = ErrorCode::CoordinatorNotAvailable;
-        self.into_error("the group's coordinator", unsent, retry)
+        let retry_code = ErrorCode::CoordinatorNotAvailable;
+        self.into_error("the group's coordinator", retry_code, retry)
     }
 
-    /// The same for a request that only this node can answer, and that can be repeated.
+    /// Like [`Self::of_leader`], for a repeatable request that only `node` can answer.
     pub fn of_node(self, node: NodeId) -> RequestError {
-        let unsent = ErrorCode::BrokerNotAvailable;
-        self.into_error(&format!("node {node}"), unsent, Retry::Safe)
+        let retry_code = ErrorCode::BrokerNotAvailable;
+        self.into_error(&format!("node {node}"), retry_code, Retry::Safe)
     }
 
-    fn into_error(self, node: &str, unsent: ErrorCode, retry: Retry) -> RequestError {
+    fn into_error(self, node: &str, retry_code: ErrorCode, retry: Retry) -> RequestError {
         let (was_sent, why) = match self {
             Self::Refused(error) => return error,
             Self::Unanswered { was_sent, why } => (was_sent, why),
         };
         let code = match retry {
             Retry::Unsafe if was_sent => ErrorCode::RequestTimedOut,
-            _ => unsent,
+            _ => retry_code,
         };
         RequestError::new(code, format!("{node} did not respond: {why}"))
     }

@@ -1,4 +1,4 @@
-//! The state that all edges of a node share.
+//! The [`Gateway`]: the configuration and state that all protocol frontends of a node share.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -23,29 +23,30 @@ use crate::issuer_keys::IssuerKeys;
 use crate::login_queue::LoginQueue;
 use crate::producer_pool::ProducerPool;
 
-/// Timeouts of requests, and defaults of new topics.
+/// Request timeouts, defaults for new topics, and security settings.
 #[derive(Debug, Clone)]
 pub struct GatewayConfig {
-    /// Timeout of a request that names none.
+    /// The timeout of a request that does not specify one.
     pub default_timeout: Duration,
-    /// The longest timeout of a request. Longer ones are reduced to it.
+    /// The maximum timeout of a request. Longer timeouts are reduced to this.
     pub max_timeout: Duration,
     /// `transaction-timeout-max`: the longest timeout that a producer may choose for its transactions.
     pub max_transaction_timeout: Duration,
-    /// `num-partitions`: partitions of a new topic for which no number is requested.
+    /// `num-partitions`: the number of partitions of a new topic, unless the request specifies it.
     pub partitions: u32,
-    /// `default-replication-factor`: replicas of its partitions, if there are enough brokers.
+    /// `default-replication-factor`: the replication factor of a new topic, if there are enough brokers.
     pub replication_factor: u32,
-    /// Settings of new topics, unless the request has its own.
+    /// The settings of a new topic, unless the request overrides them.
     pub topic_defaults: BTreeMap<String, String>,
-    /// The most long polls that may wait at other nodes at the same time. A stream needs one for each partition
-    /// that it waits for; without one, it polls the partition every 250 ms.
+    /// The maximum number of long polls that this node has waiting at other nodes. A stream needs one for each
+    /// partition that it waits for; without one, it polls the partition every 250 ms.
     pub forwarded_polls: usize,
-    /// The least time between two confirmations for refusals and logins, so that guessing costs the quorum little (SEC-18).
+    /// The minimum interval between two quorum confirmations for logins and denied requests. It limits the load that
+    /// password guessing can put on the quorum (SEC-18).
     pub confirm_interval: Duration,
     /// The node's certificates.
     pub tls: NodeTls,
-    /// Where the node keeps the keys of the issuer of tokens.
+    /// The file in which the node caches the public keys of the token issuer.
     pub issuer_keys_file: Option<PathBuf>,
 }
 
@@ -66,7 +67,7 @@ impl Default for GatewayConfig {
     }
 }
 
-/// Serves the requests of all edges. Cheap to clone.
+/// Serves the requests of all protocol frontends. Cheap to clone.
 #[derive(Clone)]
 pub struct Gateway {
     state: Arc<GatewayState>,
@@ -78,61 +79,81 @@ struct GatewayState {
     quorum: QuorumHandle,
     forward: Arc<dyn Forward>,
     config: GatewayConfig,
-    /// Permits for polls at other nodes: for long ones, and for short ones when no long one is free.
-    polls: (SharedLimit, SharedLimit),
+    polls: PollLimits,
     previews: WorkQueue,
-    /// Counts the requests that name neither a partition nor a key.
+    /// Counts the produce requests that specify neither a partition nor a key.
     round_robin: AtomicU32,
-    /// The rest of the last block that the quorum has allocated to this node.
+    /// The remainder of the last block of producer IDs that the quorum allocated to this node.
     unused_producer_ids: Mutex<Range<u64>>,
     access: AccessState,
 }
 
-/// What a node remembers about its callers.
+/// Limits on the fetches that streams have waiting at other nodes.
+pub(crate) struct PollLimits {
+    pub(crate) long: SharedLimit,
+    /// Used when no permit for a long poll is available.
+    pub(crate) short: SharedLimit,
+}
+
+/// One attempt to confirm with the quorum that this node's image is current.
+#[derive(Clone, Copy)]
+pub(crate) struct Confirmation {
+    pub(crate) started_at: tokio::time::Instant,
+    pub(crate) succeeded: bool,
+}
+
+/// The token buckets that enforce quotas.
+#[derive(Default)]
+pub(crate) struct QuotaBuckets {
+    pub(crate) buckets: BTreeMap<(QuotaEntity, QuotaKind), Bucket>,
+    /// When the full buckets were last removed.
+    pub(crate) swept_at: Option<std::time::Instant>,
+}
+
+/// The state that a node keeps about its callers.
 pub(crate) struct AccessState {
-    /// When the last confirmation of rights began, and whether it succeeded.
-    pub(crate) last_confirmation: tokio::sync::Mutex<Option<(tokio::time::Instant, bool)>>,
+    /// The latest confirmation of users and permissions. The lock is held while one is in progress.
+    pub(crate) last_confirmation: tokio::sync::Mutex<Option<Confirmation>>,
     pub(crate) kept_epochs: Mutex<KeptEpochs>,
     pub(crate) producers: ProducerPool,
     pub(crate) passwords: Mutex<PasswordChecks>,
-    /// Held while a password is hashed, so that passwords take one core at most.
+    /// Held while a password is hashed, so that hashing uses at most one core.
     pub(crate) hashing: Arc<tokio::sync::Mutex<()>>,
-    /// The places of attempts that wait to be hashed.
+    /// Login attempts that wait for their password to be hashed.
     pub(crate) password_queue: LoginQueue,
-    /// The same for attempts that wait for their user's budget of checks. They must not take the places of other users.
+    /// Login attempts that wait for their user's budget of password checks. They have their own queue so that they
+    /// cannot crowd out other users.
     pub(crate) budget_queue: LoginQueue,
-    /// The same for failed attempts whose answer is delayed.
+    /// Failed login attempts whose response is being delayed.
     pub(crate) delay_queue: LoginQueue,
-    /// Held while a logout is proposed, so that logouts cost the quorum little.
+    /// Held while a logout is proposed, which limits the load that logouts put on the quorum.
     pub(crate) logout: tokio::sync::Mutex<()>,
-    /// Hashes the passwords that are remembered.
+    /// The random key with which cached passwords are hashed. It never leaves this process.
     pub(crate) process_key: Secret,
     pub(crate) issuer_keys: IssuerKeys,
     pub(crate) open_logins: OpenLogins,
     pub(crate) audit: Audit,
-    /// With the time at which the full ones were last removed.
-    pub(crate) buckets: Mutex<(Buckets, Option<std::time::Instant>)>,
+    pub(crate) buckets: Mutex<QuotaBuckets>,
 }
 
-type Buckets = BTreeMap<(QuotaEntity, QuotaKind), Bucket>;
-
-/// Passwords of one user name and network that wait to be hashed. Each delays other users by a few milliseconds.
+/// The maximum number of passwords per user name and network that wait to be hashed. Each delays other users by a few
+/// milliseconds.
 const MAX_HASHES_PER_USER: usize = 2;
-/// Attempts of one user name and network that wait for their budget of checks, or for their refusal.
+/// The maximum number of attempts per user name and network that wait for their budget or for a delayed rejection.
 const MAX_WAITING_PER_USER: usize = 64;
-/// Changes of topics that are validated at a time.
+/// The maximum number of `validate_only` topic changes that are evaluated concurrently.
 const MAX_PREVIEWS: usize = 4;
 
-/// The outcomes of recent logins with passwords.
+/// The outcomes of recent password logins.
 #[derive(Default)]
 pub(crate) struct PasswordChecks {
     pub(crate) guesses: Guesses,
-    /// A keyed hash of each user's right password and of the keys that accepted it.
-    pub(crate) right: BTreeMap<Principal, Secret>,
+    /// For each user, a keyed hash of the correct password and of the SCRAM keys that accepted it.
+    pub(crate) accepted: BTreeMap<Principal, Secret>,
 }
 
 impl Gateway {
-    /// The gateway of node `me`.
+    /// Creates the gateway of node `me`.
     pub fn new(
         me: NodeId,
         broker: Broker,
@@ -140,14 +161,16 @@ impl Gateway {
         forward: Arc<dyn Forward>,
         config: GatewayConfig,
     ) -> Self {
-        let polls = || SharedLimit::new(config.forwarded_polls);
         Self {
             state: Arc::new(GatewayState {
                 me,
                 broker,
                 quorum,
                 forward,
-                polls: (polls(), polls()),
+                polls: PollLimits {
+                    long: SharedLimit::new(config.forwarded_polls),
+                    short: SharedLimit::new(config.forwarded_polls),
+                },
                 access: AccessState {
                     last_confirmation: tokio::sync::Mutex::default(),
                     kept_epochs: Mutex::default(),
@@ -175,12 +198,12 @@ impl Gateway {
         }
     }
 
-    /// Runs the validation of changes that are not to be made.
+    /// The queue that evaluates `validate_only` changes.
     pub(crate) fn previews(&self) -> &WorkQueue {
         &self.state.previews
     }
 
-    /// This node.
+    /// The ID of this node.
     pub fn me(&self) -> NodeId {
         self.state.me
     }
@@ -190,12 +213,12 @@ impl Gateway {
         &self.state.broker
     }
 
-    /// This node's member of the metadata quorum.
+    /// This node's handle to the metadata quorum.
     pub(crate) fn quorum(&self) -> &QuorumHandle {
         &self.state.quorum
     }
 
-    /// Timeouts and defaults.
+    /// The gateway's configuration.
     pub fn config(&self) -> &GatewayConfig {
         &self.state.config
     }
@@ -208,7 +231,7 @@ impl Gateway {
         &self.state.access
     }
 
-    pub(crate) fn polls(&self) -> &(SharedLimit, SharedLimit) {
+    pub(crate) fn polls(&self) -> &PollLimits {
         &self.state.polls
     }
 
@@ -216,41 +239,41 @@ impl Gateway {
         &self.state.unused_producer_ids
     }
 
-    /// This node's metadata image, which may be old.
+    /// This node's metadata image, which may be stale.
     pub(crate) fn image(&self) -> Arc<MetadataImage> {
         self.state.quorum.image()
     }
 
-    /// The time for records that come without one: the cluster's, so that a wrong clock of this node does no harm.
+    /// The timestamp for records that arrive without one. It is the cluster's time, because this node's clock may be wrong.
     pub fn time(&self) -> Timestamp {
         self.broker().time()
     }
 
-    /// The timeout of a request that asks for `requested_ms` (0: none in particular).
+    /// The effective timeout of a request that asks for `requested_ms`. Zero selects the default.
     pub fn request_timeout(&self, requested_ms: u32) -> Duration {
         let config = self.config();
         match requested_ms {
             0 => config.default_timeout,
-            requested => Duration::from_millis(requested.into()).min(config.max_timeout),
+            millis => Duration::from_millis(millis.into()).min(config.max_timeout),
         }
     }
 
-    /// The partition for a request that names neither a partition nor a key.
+    /// Chooses the partition for a request that specifies neither a partition nor a key.
     pub(crate) fn round_robin_partition(&self, partitions: u32) -> PartitionId {
         let count = self.state.round_robin.fetch_add(1, Ordering::Relaxed);
         PartitionId::new(count % partitions.max(1))
     }
 
-    /// Names the missing nodes in the error of a write that can succeed only once they are back.
+    /// If the quorum is down because nodes are missing, adds their names to the message of a retriable error.
     #[must_use]
     pub fn name_missing_nodes(&self, error: RequestError) -> RequestError {
-        let missing = self
-            .quorum()
-            .missing_nodes()
-            .filter(|_| error.code.is_retriable());
-        match missing {
-            Some(known) => RequestError {
-                message: format!("{} ({})", known.headline(), error.message),
+        if !error.code.is_retriable() {
+            return error;
+        }
+
+        match self.quorum().missing_nodes() {
+            Some(missing) => RequestError {
+                message: format!("{} ({})", missing.headline(), error.message),
                 ..error
             },
             None => error,
@@ -260,18 +283,24 @@ impl Gateway {
     /// Proposes commands to the metadata quorum, and returns the outcome of the last one.
     ///
     /// # Errors
-    /// The refusal; `REQUEST_TIMED_OUT` if the quorum does not decide in time: the command may be
-    /// applied later.
+    /// The error with which the quorum rejected the command. `REQUEST_TIMED_OUT` if the quorum does not decide in
+    /// time, in which case the command may still be applied later.
     pub(crate) async fn propose(
         &self,
         commands: Vec<Command>,
         timeout: Duration,
     ) -> Result<Outcome, RequestError> {
-        let answer = self.quorum().propose(commands, timeout).await;
-        let outcomes = answer.map_err(|error| {
+        assert!(
+            matches!(commands[..], [_] | [Command::RequestedBy { .. }, _]),
+            "only the last outcome is checked, so the rejection of an earlier command would be lost"
+        );
+
+        let result = self.quorum().propose(commands, timeout).await;
+        let outcomes = result.map_err(|error| {
             let message = format!("the metadata quorum did not confirm the change: {error}");
             self.name_missing_nodes(RequestError::new(ErrorCode::RequestTimedOut, message))
         })?;
+
         match outcomes.into_iter().next_back() {
             Some(Outcome::Refused(refusal)) => {
                 Err(RequestError::new(refusal.code, refusal.message))

@@ -1,4 +1,4 @@
-//! Takes requests about consumer groups to their coordinators. This node's image says which node that is.
+//! Routes consumer group requests to the group's coordinator, which it finds in this node's image.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,16 +19,16 @@ use crate::gateway::Gateway;
 const IMAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl<'a> Groups<'a> {
-    /// Checks that the caller may do something to a group, which need not exist.
+    /// Checks that the caller may perform an operation on a group, which need not exist.
     ///
     /// # Errors
-    /// `GROUP_AUTHORIZATION_FAILED`; `COORDINATOR_NOT_AVAILABLE` if no quorum confirms that.
+    /// `GROUP_AUTHORIZATION_FAILED`; `COORDINATOR_NOT_AVAILABLE` if the quorum cannot confirm the denial.
     pub async fn authorize(self, operation: Operation, group: &str) -> Result<(), RequestError> {
-        let allowed = self
+        let result = self
             .caller
             .authorize(operation, Resource::group(group))
             .await;
-        allowed.map_err(|error| match error.code {
+        result.map_err(|error| match error.code {
             ErrorCode::LeaderNotAvailable => {
                 RequestError::new(ErrorCode::CoordinatorNotAvailable, error.message)
             }
@@ -36,115 +36,125 @@ impl<'a> Groups<'a> {
         })
     }
 
-    /// Whether the caller sees a group in lists.
+    /// Whether a group appears in the caller's lists.
     pub fn shows(self, group: &GroupId) -> bool {
         let resources = [Resource::CLUSTER, Resource::group(group.as_str())];
         resources
             .into_iter()
-            .any(|it| self.caller.may(Operation::Describe, it))
+            .any(|resource| self.caller.may(Operation::Describe, resource))
     }
 
-    /// The classic groups that this node coordinates and that wait for their members to join. Includes groups that the
-    /// caller may not see.
+    /// The classic groups that this node coordinates and that are waiting for their members to join. The result
+    /// includes groups that the caller may not see.
     #[boxed('a)]
     pub async fn rebalancing(self) -> BTreeSet<GroupId> {
         self.gateway.broker().groups().rebalancing().await
     }
 
-    /// The timeouts of groups.
+    /// The timeouts that apply to groups.
     pub fn timing(self) -> &'a GroupTiming {
         self.gateway.broker().groups().timing()
     }
 
-    /// Where a group's coordinator is, and the state of the group's shard that says so.
+    /// The route to a group's coordinator, and the state of the group's shard from which it was derived.
     ///
     /// # Errors
     /// `COORDINATOR_NOT_AVAILABLE`; `NOT_COORDINATOR` if another node coordinates the group and the request may not be
-    /// passed on.
+    /// forwarded.
     pub fn coordinator(self, group: &GroupId) -> Result<(Route, Shard), RequestError> {
         let image = self.gateway.image();
         let shard = image.coordinator(group);
         let unavailable = || self.error(group, ErrorCode::CoordinatorNotAvailable);
         let node = shard.coordinator.ok_or_else(unavailable)?;
+
         if node == self.gateway.me() {
             return Ok((Route::Local, shard));
         }
         if !self.caller.may_forward() {
             return Err(self.error(group, ErrorCode::NotCoordinator));
         }
+
         let coordinator = image.broker(node).ok_or_else(unavailable)?;
         Ok((Route::Remote(coordinator.internal.clone()), shard))
     }
 
-    /// Waits for the answer of a coordinator on another node. Stops waiting when another node takes over the
-    /// group's shard.
+    /// Waits for the response of a coordinator on another node. Stops waiting if the group's shard gets a new
+    /// coordinator.
     ///
     /// # Errors
-    /// The coordinator's; `COORDINATOR_NOT_AVAILABLE` if it does not answer, or `REQUEST_TIMED_OUT` if a retry is
-    /// unsafe.
+    /// The coordinator's error. If it does not respond, `COORDINATOR_NOT_AVAILABLE`, or `REQUEST_TIMED_OUT` if a retry
+    /// is unsafe.
     pub async fn await_coordinator<T>(
         self,
         group: &GroupId,
         shard: Shard,
         retry: Retry,
-        answer: impl Future<Output = Result<T, ForwardError>>,
+        response: impl Future<Output = Result<T, ForwardError>>,
     ) -> Result<T, RequestError> {
-        let failed = tokio::select! {
-            answer = answer => match answer {
+        let error = tokio::select! {
+            response = response => match response {
                 Ok(response) => return Ok(response),
                 Err(ForwardError::Refused(error)) => return Err(error),
-                Err(unanswered) => unanswered,
+                Err(error) => error,
             },
             () = self.gateway.broker().groups().wait_for_new_coordinator(group, shard) => {
                 let why = "another node coordinates the group now".to_owned();
                 ForwardError::Unanswered { was_sent: true, why }
             }
         };
+
         Err(self
             .gateway
-            .name_coordinator(failed.of_coordinator(retry), group))
+            .name_coordinator(error.of_coordinator(retry), group))
     }
 
-    /// Handles a request of a classic group's member. Clients find the coordinator themselves.
+    /// Handles a request from a member of a classic group. It is never forwarded: such clients find the coordinator.
     ///
     /// # Errors
-    /// `NOT_COORDINATOR` if another node coordinates the group; those of [`Self::group_error`].
+    /// `NOT_COORDINATOR` if another node coordinates the group; the coordinator's error.
     #[boxed('a)]
-    pub async fn classic(self, event: ClassicRequest) -> Result<ClassicAnswer, RequestError> {
-        let group = event.group().clone();
+    pub async fn classic(self, request: ClassicRequest) -> Result<ClassicAnswer, RequestError> {
+        let group = request.group().clone();
         self.authorize(Operation::Read, group.as_str()).await?;
+
         let (route, shard) = self.coordinator(&group)?;
         if route != Route::Local {
             return Err(self.error(&group, ErrorCode::NotCoordinator));
         }
-        match self.gateway.broker().groups().classic(event).await {
+
+        match self.gateway.broker().groups().classic(request).await {
             Ok(answer) => Ok(answer),
             Err(error) => Err(self.gateway.group_error(&group, shard, &error).await),
         }
     }
 
-    /// Handles the heartbeat of a member. This node must coordinate the group; `shard` is what [`Self::coordinator`] has
-    /// returned.
+    /// Handles a member's heartbeat. This node must be the group's coordinator, and `shard` must come from
+    /// [`Self::coordinator`].
     ///
     /// # Errors
-    /// What the coordinator refuses.
+    /// Those of [`Self::authorize`]; `TOPIC_AUTHORIZATION_FAILED`; the coordinator's error.
     #[boxed('a)]
-    pub async fn heartbeat(self, beat: Heartbeat, shard: Shard) -> Result<Answer, RequestError> {
-        let group = beat.group.clone();
+    pub async fn heartbeat(
+        self,
+        heartbeat: Heartbeat,
+        shard: Shard,
+    ) -> Result<Answer, RequestError> {
+        let group = heartbeat.group.clone();
         self.authorize(Operation::Read, group.as_str()).await?;
-        for topic in beat.profile.iter().flat_map(|profile| &profile.topics) {
+        for topic in heartbeat.profile.iter().flat_map(|profile| &profile.topics) {
             self.caller
                 .authorize(Operation::Read, Resource::topic(topic.as_str()))
                 .await?;
         }
-        match self.gateway.broker().groups().heartbeat(beat).await {
+
+        match self.gateway.broker().groups().heartbeat(heartbeat).await {
             Ok(answer) => Ok(answer),
             Err(error) => Err(self.gateway.group_error(&group, shard, &error).await),
         }
     }
 
-    /// Deletes a group without members, and its offsets. Then this node's image soon lacks it, too. This node must
-    /// coordinate the group.
+    /// Deletes an empty group and its offsets, then waits briefly for this node's image to show that. This node must
+    /// be the group's coordinator.
     ///
     /// # Errors
     /// `NON_EMPTY_GROUP`, `GROUP_ID_NOT_FOUND`; `NOT_COORDINATOR` if another node coordinates the group.
@@ -155,32 +165,32 @@ impl<'a> Groups<'a> {
         if route != Route::Local {
             return Err(self.error(group, ErrorCode::NotCoordinator));
         }
+
         let gateway = self.gateway;
-        let deleted_epoch = gateway.image().group(group).map(|deleted| deleted.epoch);
+        let deleted_epoch = gateway.image().group(group).map(|group| group.epoch);
         if let Err(error) = gateway.broker().groups().delete(group.clone()).await {
             return Err(gateway.group_error(group, shard, &error).await);
         }
+
         let mut images = gateway.quorum().images();
-        // A group that was created again under this id has another epoch.
-        let gone = images.wait_for(|image| {
+        // A group that has since been recreated with the same ID has a different epoch.
+        let deletion = images.wait_for(|image| {
             let current = image.group(group);
-            current.is_none_or(|found| Some(found.epoch) != deleted_epoch)
+            current.is_none_or(|current| Some(current.epoch) != deleted_epoch)
         });
-        // The group is deleted, even if this node's image lags.
-        let _lag = timeout(IMAGE_TIMEOUT, gone).await;
+        // The deletion has succeeded even if this node's image lags behind.
+        let _lag = timeout(IMAGE_TIMEOUT, deletion).await;
         Ok(())
     }
 
-    /// An error for a group that this node does not coordinate, with the coordinator if this node
-    /// knows it.
+    /// The error for a group that this node cannot serve. It includes the coordinator's address if that is known.
     pub fn error(self, group: &GroupId, code: ErrorCode) -> RequestError {
         self.gateway.coordinator_error(group, code)
     }
 }
 
 impl Gateway {
-    /// An error for a group that this node does not coordinate, with the coordinator if this node
-    /// knows it.
+    /// The error for a group that this node cannot serve. It includes the coordinator's address if that is known.
     pub(crate) fn coordinator_error(&self, group: &GroupId, code: ErrorCode) -> RequestError {
         let message = match code {
             ErrorCode::NotCoordinator => {
@@ -191,35 +201,36 @@ impl Gateway {
         self.name_coordinator(RequestError::new(code, message), group)
     }
 
-    /// Adds the group's coordinator to an error, if this node knows it.
+    /// Adds the group's coordinator to an error, if it is known and is another node.
     #[must_use]
     pub(crate) fn name_coordinator(&self, error: RequestError, group: &GroupId) -> RequestError {
         let image = self.image();
         let coordinator = image.coordinator(group).coordinator;
-        let elsewhere = coordinator.filter(|node| *node != self.me());
-        let known = elsewhere.and_then(|node| image.broker(node));
+        let broker = coordinator
+            .filter(|node| *node != self.me())
+            .and_then(|node| image.broker(node));
         RequestError {
-            coordinator: known.map(|broker| Box::new((broker.node, broker.client.clone()))),
+            coordinator: broker.map(|broker| Box::new((broker.node, broker.client.clone()))),
             ..error
         }
     }
 
-    /// The error that this node returns as the group's coordinator. A final one is returned only if this node
-    /// has coordinated the group since its shard was in this state (R18).
+    /// Converts an error of the local coordinator into the client's error. A non-retriable error is returned only
+    /// after the quorum confirms that this node has been the coordinator since `shard` was looked up (R18).
     pub(crate) async fn group_error(
         &self,
         group: &GroupId,
         shard: Shard,
         error: &GroupError,
     ) -> RequestError {
-        let told = RequestError::new(error.code(), error.to_string());
+        let request_error = RequestError::new(error.code(), error.to_string());
         match error {
-            GroupError::NotCoordinator { .. } => self.name_coordinator(told, group),
-            _ if told.code.is_retriable() => told,
-            // A former coordinator does not know the members that have joined since.
+            GroupError::NotCoordinator { .. } => self.name_coordinator(request_error, group),
+            _ if request_error.code.is_retriable() => request_error,
+            // A coordinator that has been replaced does not know the members that have joined since.
             _ => match self.confirm_coordinating(group, shard).await {
-                Ok(()) => told,
-                Err(replaced) => replaced,
+                Ok(()) => request_error,
+                Err(error) => error,
             },
         }
     }

@@ -1,8 +1,8 @@
-//! The public keys of the cluster's issuer of tokens. A node keeps the last good set in a file, so that logins work after a
-//! restart while the issuer is down (SEC-17).
+//! Fetches and caches the public keys of the cluster's token issuer. A node saves the last valid key set in a file, so
+//! that logins work after a restart even while the issuer is down (SEC-17).
 //!
-//! Clients take a refusal as final. So a token is refused for an unknown key only by a key set that was requested after the
-//! token arrived. If the node may not or cannot fetch one, the error is retriable.
+//! Clients treat a rejection as final. A token with an unknown key is therefore rejected only if the key set was
+//! requested after the token arrived. If the node is rate-limited or cannot fetch the keys, the error is retriable.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,28 +16,28 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 use tracing::warn;
 
-/// Keys are fetched again after this long, so that those which the issuer has withdrawn stop working.
+/// The age at which keys are fetched again, so that keys that the issuer has withdrawn stop working.
 const MAX_AGE: Duration = Duration::from_secs(3_600);
 /// The time between retries of a failed fetch, and the average time between fetches for unknown keys.
 const FETCH_INTERVAL: Duration = Duration::from_secs(10);
-/// Fetches for unknown keys that may follow each other at once, after a quiet time.
+/// The maximum number of consecutive fetches for unknown keys after an idle period.
 const FETCH_BURST: u32 = 3;
 
 #[derive(Default)]
-struct KnownKeys {
-    /// The addresses that the rest is about.
+struct KeyCache {
+    /// The issuer URLs that the other fields apply to.
     url: String,
     keys_url: Option<String>,
     keys: Option<Arc<TokenKeys>>,
     /// When the last completed fetch began.
     fetched_at: Option<Instant>,
-    /// Why it failed.
+    /// Why the last fetch failed, if it did.
     problem: Option<String>,
-    /// The budget of fetches for unknown keys, as the time at which it is full again.
+    /// The time at which the budget of fetches for unknown keys will be full again.
     budget_full_at: Option<Instant>,
 }
 
-impl KnownKeys {
+impl KeyCache {
     fn take_from_budget(&mut self, now: Instant) -> bool {
         let full_at = self.budget_full_at.unwrap_or(now).max(now) + FETCH_INTERVAL;
         if full_at > now + FETCH_BURST * FETCH_INTERVAL {
@@ -51,7 +51,7 @@ impl KnownKeys {
 pub(crate) struct IssuerKeys {
     tls: NodeTls,
     file: Option<PathBuf>,
-    known: Mutex<KnownKeys>,
+    cache: Mutex<KeyCache>,
     /// Held during a fetch.
     fetching: tokio::sync::Mutex<()>,
 }
@@ -61,57 +61,58 @@ impl IssuerKeys {
         Self {
             tls,
             file,
-            known: Mutex::default(),
+            cache: Mutex::default(),
             fetching: tokio::sync::Mutex::default(),
         }
     }
 
-    fn look<T>(&self, issuer: &TokenIssuer, at: impl FnOnce(&mut KnownKeys) -> T) -> T {
-        let mut known = self.known.lock();
-        if known.url != issuer.url || known.keys_url != issuer.keys_url {
-            *known = KnownKeys {
+    /// Runs `action` on the cache, which is reset first if the issuer's URLs have changed.
+    fn with_cache<T>(&self, issuer: &TokenIssuer, action: impl FnOnce(&mut KeyCache) -> T) -> T {
+        let mut cache = self.cache.lock();
+        if cache.url != issuer.url || cache.keys_url != issuer.keys_url {
+            *cache = KeyCache {
                 url: issuer.url.clone(),
                 keys_url: issuer.keys_url.clone(),
-                ..KnownKeys::default()
+                ..KeyCache::default()
             };
         }
-        at(&mut known)
+        action(&mut cache)
     }
 
     /// Why the last fetch failed.
     pub(crate) fn problem(&self, issuer: &TokenIssuer) -> Option<String> {
-        self.look(issuer, |known| known.problem.clone())
+        self.with_cache(issuer, |cache| cache.problem.clone())
     }
 
-    /// The name in a token and its end, or why it is refused.
+    /// Verifies a token. Returns its principal and expiration time, or the reason for rejecting it.
     ///
     /// # Errors
-    /// `BROKER_NOT_AVAILABLE` if no known key fits, and the issuer cannot be asked for newer ones at present.
+    /// `BROKER_NOT_AVAILABLE` if the token matches no cached key and newer keys cannot be fetched right now.
     pub(crate) async fn verify(
         &self,
         issuer: &TokenIssuer,
         token: &Secret,
         now: Timestamp,
     ) -> Result<Result<(Principal, Timestamp), TokenError>, RequestError> {
-        let arrived = Instant::now();
-        let check = || match self.look(issuer, |known| known.keys.clone()) {
+        let arrived_at = Instant::now();
+        let check = || match self.with_cache(issuer, |cache| cache.keys.clone()) {
             Some(keys) => keys.verify(issuer, token, now),
             None => Err(TokenError::UnknownKey),
         };
-        let is_current = || self.look(issuer, |known| known.fetched_at > Some(arrived));
+        let is_current = || self.with_cache(issuer, |cache| cache.fetched_at > Some(arrived_at));
 
         let mut outcome = check();
         if outcome != Err(TokenError::UnknownKey) {
             return Ok(outcome);
         }
 
-        // The fetch that this call waits for may bring the key.
-        let _alone = self.fetching.lock().await;
+        // If another fetch is in progress, wait for it, because it may return the key.
+        let _guard = self.fetching.lock().await;
         self.load_file(issuer).await;
         outcome = check();
         if outcome == Err(TokenError::UnknownKey)
             && !is_current()
-            && self.look(issuer, |known| known.take_from_budget(Instant::now()))
+            && self.with_cache(issuer, |cache| cache.take_from_budget(Instant::now()))
         {
             self.fetch(issuer).await;
             outcome = check();
@@ -121,6 +122,7 @@ impl IssuerKeys {
         if outcome != Err(TokenError::UnknownKey) || is_current() && problem.is_none() {
             return Ok(outcome);
         }
+
         let why = problem.unwrap_or_else(|| {
             "the token is not signed with a known key, and this node has only just refreshed the issuer's \
              keys; try again".to_owned()
@@ -130,14 +132,14 @@ impl IssuerKeys {
 
     /// Fetches the keys if they are an hour old, or if the last fetch failed.
     pub(crate) async fn refresh(&self, issuer: &TokenIssuer) {
-        let _alone = self.fetching.lock().await;
-        let is_due = self.look(issuer, |known| {
-            let age = if known.problem.is_some() {
+        let _guard = self.fetching.lock().await;
+        let is_due = self.with_cache(issuer, |cache| {
+            let max_age = if cache.problem.is_some() {
                 FETCH_INTERVAL
             } else {
                 MAX_AGE
             };
-            known.fetched_at.is_none_or(|at| at.elapsed() >= age)
+            cache.fetched_at.is_none_or(|at| at.elapsed() >= max_age)
         });
 
         if is_due {
@@ -146,9 +148,9 @@ impl IssuerKeys {
         }
     }
 
-    /// Replaces the keys, or notes why that failed. The caller holds `fetching`.
+    /// Replaces the keys, or records why the fetch failed. The caller must hold the `fetching` lock.
     async fn fetch(&self, issuer: &TokenIssuer) {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let (keys, problem) = match self.download(issuer).await {
             Ok(keys) => (Some(Arc::new(keys)), None),
             Err(why) => (
@@ -162,10 +164,11 @@ impl IssuerKeys {
         {
             warn!("{why}");
         }
-        self.look(issuer, |known| {
-            known.keys = keys.or(known.keys.take());
-            known.fetched_at = Some(began);
-            known.problem = problem;
+
+        self.with_cache(issuer, |cache| {
+            cache.keys = keys.or(cache.keys.take());
+            cache.fetched_at = Some(started_at);
+            cache.problem = problem;
         });
     }
 
@@ -183,12 +186,12 @@ impl IssuerKeys {
             None => {
                 let address = issuer.discovery_url();
                 discovery = serde_json::from_slice(&get(&address).await?).unwrap_or_default();
-                let missing = || {
+                let missing_uri = || {
                     format!(
                         "{address} has no `jwks_uri`; specify the URL of the keys with --keys-url"
                     )
                 };
-                discovery["jwks_uri"].as_str().ok_or_else(missing)?
+                discovery["jwks_uri"].as_str().ok_or_else(missing_uri)?
             }
         };
         let discovered_issuer = discovery["issuer"].as_str();
@@ -213,37 +216,37 @@ impl IssuerKeys {
         };
 
         let temporary = file.with_extension("new");
-        let written = async {
+        let write = async {
             tokio::fs::write(&temporary, content.to_string()).await?;
             tokio::fs::File::open(&temporary).await?.sync_all().await?;
             tokio::fs::rename(&temporary, file).await
         };
-        if let Err(error) = written.await {
+        if let Err(error) = write.await {
             warn!(%error, file = %file.display(), "cannot save the token issuer's keys for the next start");
         }
     }
 
-    /// Before the first fetch, takes the keys that the node had when it stopped.
+    /// Loads the keys that an earlier run saved, unless keys have already been loaded or fetched.
     async fn load_file(&self, issuer: &TokenIssuer) {
-        if self.look(issuer, |known| {
-            known.keys.is_none() && known.fetched_at.is_none()
+        if self.with_cache(issuer, |cache| {
+            cache.keys.is_none() && cache.fetched_at.is_none()
         }) {
             let keys = self.read_file(issuer).await;
-            self.look(issuer, |known| known.keys = keys.map(Arc::new));
+            self.with_cache(issuer, |cache| cache.keys = keys.map(Arc::new));
         }
     }
 
     async fn read_file(&self, issuer: &TokenIssuer) -> Option<TokenKeys> {
         let content = tokio::fs::read(self.file.as_ref()?).await.ok()?;
-        let stored: Value = serde_json::from_slice(&content).ok()?;
-        if stored["issuer"] != issuer.url
-            || stored["keys_url"].as_str() != issuer.keys_url.as_deref()
+        let document: Value = serde_json::from_slice(&content).ok()?;
+        if document["issuer"] != issuer.url
+            || document["keys_url"].as_str() != issuer.keys_url.as_deref()
         {
             return None;
         }
         TokenKeys::parse(
-            stored["set"].as_str()?.as_bytes(),
-            stored["discovered_issuer"].as_str(),
+            document["set"].as_str()?.as_bytes(),
+            document["discovered_issuer"].as_str(),
         )
     }
 }

@@ -1,4 +1,4 @@
-//! Tells clients of new leaders and coordinators as soon as this node knows them.
+//! Long polling for metadata, so that clients learn of new leaders and coordinators as soon as this node does.
 
 use std::hash::Hasher;
 use std::sync::Arc;
@@ -11,33 +11,35 @@ use xxhash_rust::xxh3::Xxh3Default;
 
 use crate::caller::Caller;
 
-/// How long to wait for an election.
+/// The maximum time to wait for a leader change.
 const ELECTION_WAIT: Duration = Duration::from_secs(1);
 
-/// The leaders of some topics and the coordinators of all groups, as of an entry of the metadata log.
+/// A fingerprint of the leaders of some topics and the coordinators of all groups, as of one metadata log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeadersVersion {
-    /// The last entry in the image.
+    /// The index of the last entry that the image had applied.
     pub applied: RaftIndex,
-    /// A hash over their epochs.
+    /// A hash of the leader and coordinator epochs.
     pub epochs: u64,
 }
 
 impl LeadersVersion {
-    /// The version in this image.
+    /// Computes the version of `topics` in an image.
     pub fn new<'a>(image: &MetadataImage, topics: impl IntoIterator<Item = &'a Topic>) -> Self {
         let mut hash = Xxh3Default::new();
         for topic in topics {
             hash.write(topic.id.as_bytes());
             for number in 0..topic.partitions {
                 let id = TopicPartition::new(topic.id, PartitionId::new(number));
-                let epoch = image.partition(&id).map(|known| known.leader_epoch);
-                hash.write(&epoch.map_or(-1, |known| known.to_signed()).to_be_bytes());
+                let epoch = image.partition(&id).map(|partition| partition.leader_epoch);
+                hash.write(&epoch.map_or(-1, |epoch| epoch.to_signed()).to_be_bytes());
             }
         }
+
         for shard in image.shards().values() {
             hash.write(&shard.epoch.to_signed().to_be_bytes());
         }
+
         Self {
             applied: image.applied().index,
             epochs: hash.finish(),
@@ -46,35 +48,38 @@ impl LeadersVersion {
 }
 
 impl Caller {
-    /// The metadata as soon as it has newer leaders than `known`, and after a second in any case. `version` is that of the
-    /// same topics.
+    /// Returns the metadata as soon as its leaders are newer than `client_version`, or after one second at the latest.
+    /// `version` must compute the version for the same topics as `client_version`.
     pub async fn newer_leaders(
         &self,
-        known: LeadersVersion,
+        client_version: LeadersVersion,
         version: impl Fn(&MetadataImage) -> LeadersVersion,
     ) -> Arc<MetadataImage> {
         let mut images = self.gateway.quorum().images();
-        let mut checked: Option<Arc<MetadataImage>> = None;
+        let mut last_image: Option<Arc<MetadataImage>> = None;
+
         let change = async {
             loop {
                 let image = images.borrow_and_update().clone();
-                // Most entries of the log are commits of offsets, and change no leader.
-                let is_same = checked.as_ref().is_some_and(|before| {
-                    before.partitions().ptr_eq(image.partitions())
-                        && before.shards().ptr_eq(image.shards())
+                // Most log entries are offset commits, which change no leader. Skip the hash for those.
+                let is_same = last_image.as_ref().is_some_and(|last| {
+                    last.partitions().ptr_eq(image.partitions())
+                        && last.shards().ptr_eq(image.shards())
                 });
-                if !is_same && image.applied().index >= known.applied {
-                    if version(&image).epochs != known.epochs {
+                if !is_same && image.applied().index >= client_version.applied {
+                    if version(&image).epochs != client_version.epochs {
                         return;
                     }
-                    checked = Some(image);
+                    last_image = Some(image);
                 }
+
                 if images.changed().await.is_err() {
                     return;
                 }
             }
         };
-        let _none = timeout(ELECTION_WAIT, change).await;
+
+        let _timed_out = timeout(ELECTION_WAIT, change).await;
         self.metadata()
     }
 }

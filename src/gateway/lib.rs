@@ -1,6 +1,8 @@
-//! What every edge needs to serve clients: where topics, partitions and groups are, who leads and
-//! coordinates, admin changes, producer ids and epochs, and typed errors. An edge translates its protocol to
-//! these calls and back. The gateway alone decides who may do what (SEC-22).
+//! Request handling that all protocol frontends (gRPC, Kafka and the console) share: looking up topics, partition
+//! leaders and group coordinators, making admin changes, assigning producer IDs and epochs, and enforcing quotas.
+//!
+//! A frontend decodes a request, makes calls on behalf of its [`Caller`], and encodes the results. Only the gateway
+//! makes authorization decisions (SEC-22).
 
 mod access;
 mod admin;
@@ -48,7 +50,7 @@ pub use quotas::Quotas;
 pub use replicas::{ReassignOptions, Reassigned, Target};
 pub use transactions::KeptClient;
 
-/// Describes the metrics. To be called once, when the recorder is installed.
+/// Registers the descriptions of this crate's metrics. Call it once, after installing the recorder.
 pub fn describe_metrics() {
     metrics::describe_counter!(
         "quorate_access_refused_total",

@@ -1,6 +1,6 @@
-//! Bounds the login attempts that wait, so that neither one user name nor one address can keep others out (SEC-20).
+//! Bounds the number of waiting login attempts, so that no single user name or address can lock others out (SEC-20).
 //!
-//! An attempt has not proven its name yet, so it cannot be charged to a principal like other shared limits (SEC-31).
+//! An attempt is not authenticated yet, so unlike other shared limits (SEC-31), this one cannot charge a principal.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::IpAddr;
@@ -8,13 +8,13 @@ use std::net::IpAddr;
 use parking_lot::Mutex;
 use quorate_auth::{Principal, network_of};
 
-/// Networks are spread over this many shards, so that one network cannot take all places.
+/// The number of shards that networks are hashed to, so that one network cannot take every slot.
 const SHARDS: usize = 16;
-/// Attempts in one shard, besides those in reserved places.
+/// The maximum number of attempts in one shard, not counting reserved slots.
 const MAX_ATTEMPTS: usize = 128;
-/// Further places in a shard, for addresses that have none. They are enough for every address of an IPv4 network.
-const RESERVED_PLACES: usize = 256;
-/// Attempts from one address.
+/// Additional slots per shard for addresses that hold none. There is one for every address of an IPv4 /24 network.
+const RESERVED_SLOTS: usize = 256;
+/// The maximum number of attempts from one address.
 const MAX_PER_ADDRESS: usize = 96;
 
 /// A waiting attempt.
@@ -24,29 +24,29 @@ struct Attempt {
     user: Principal,
 }
 
-/// The places of attempts that wait for the same thing.
+/// The login attempts that are waiting for the same resource.
 pub(crate) struct LoginQueue {
     shards: [Mutex<Vec<Attempt>>; SHARDS],
     max_per_user: usize,
 }
 
-/// Why an attempt gets no place.
+/// Why an attempt cannot enter the queue.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum QueueFull {
-    /// Other attempts have all places of its user name.
+    /// Its user name has reached its limit.
     ForUser,
-    /// Other attempts have all places of its address or its network.
+    /// Its address or network has reached its limit.
     ForHost,
 }
 
-/// A place in a [`LoginQueue`], which is released on drop.
-pub(crate) struct Place<'a> {
+/// A slot in a [`LoginQueue`], which is released on drop.
+pub(crate) struct QueueSlot<'a> {
     shard: &'a Mutex<Vec<Attempt>>,
     attempt: Attempt,
 }
 
 impl LoginQueue {
-    /// A queue in which one user name has at most `max_per_user` places in each network.
+    /// Creates a queue in which one user name can hold at most `max_per_user` slots per network.
     pub(crate) fn new(max_per_user: usize) -> Self {
         Self {
             shards: Default::default(),
@@ -54,23 +54,24 @@ impl LoginQueue {
         }
     }
 
-    /// Takes a place without waiting.
-    pub(crate) fn enter(&self, host: IpAddr, user: &Principal) -> Result<Place<'_>, QueueFull> {
+    /// Takes a slot without waiting.
+    pub(crate) fn enter(&self, host: IpAddr, user: &Principal) -> Result<QueueSlot<'_>, QueueFull> {
         let mut hasher = DefaultHasher::new();
         network_of(host).hash(&mut hasher);
         let shard = &self.shards[hasher.finish() as usize % SHARDS];
 
         let mut attempts = shard.lock();
-        let of_user = attempts.iter().filter(|other| other.user == *user).count();
-        if of_user >= self.max_per_user {
+        let user_attempts = attempts.iter().filter(|other| other.user == *user).count();
+        if user_attempts >= self.max_per_user {
             return Err(QueueFull::ForUser);
         }
-        let of_host = attempts.iter().filter(|other| other.host == host).count();
-        let capacity = match of_host {
-            0 => MAX_ATTEMPTS + RESERVED_PLACES,
+
+        let host_attempts = attempts.iter().filter(|other| other.host == host).count();
+        let capacity = match host_attempts {
+            0 => MAX_ATTEMPTS + RESERVED_SLOTS,
             _ => MAX_ATTEMPTS,
         };
-        if of_host >= MAX_PER_ADDRESS || attempts.len() >= capacity {
+        if host_attempts >= MAX_PER_ADDRESS || attempts.len() >= capacity {
             return Err(QueueFull::ForHost);
         }
 
@@ -79,11 +80,11 @@ impl LoginQueue {
             user: user.clone(),
         };
         attempts.push(attempt.clone());
-        Ok(Place { shard, attempt })
+        Ok(QueueSlot { shard, attempt })
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for QueueSlot<'_> {
     fn drop(&mut self) {
         let mut attempts = self.shard.lock();
         if let Some(index) = attempts.iter().position(|other| *other == self.attempt) {
@@ -129,7 +130,7 @@ mod tests {
             guesses.extend((0..100).map_while(|user| enter(host, &format!("{host}-{user}")).ok()));
         }
 
-        assert!(guesses.len() < MAX_ATTEMPTS + RESERVED_PLACES);
+        assert!(guesses.len() < MAX_ATTEMPTS + RESERVED_SLOTS);
         assert!(enter(0, "alice").is_ok());
     }
 }

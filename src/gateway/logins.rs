@@ -1,4 +1,4 @@
-//! Finds out who calls: by a certificate, a password or a token (SEC-13 to SEC-20).
+//! Authentication: identifies a caller by its certificate, password or token (SEC-13 to SEC-20).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,30 +18,32 @@ use tokio::time::{sleep, sleep_until, timeout};
 use crate::gateway::Gateway;
 use crate::login_queue::QueueFull;
 
-/// How long a password may wait for its check and for its refusal. Clients give a login 10 s or more.
+/// The maximum time for checking a password and delaying its rejection. Clients wait at least 10 s for a login.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often a waiting attempt looks whether it is its turn.
+/// The polling interval of an attempt that is waiting for its turn.
 const TURN_INTERVAL: Duration = Duration::from_millis(20);
-/// How long a SCRAM login waits for the quorum. Known users must get in while the quorum elects a leader.
+/// How long a SCRAM login waits for the quorum. It is short, so that existing users can log in during an election.
 const SALT_TIMEOUT: Duration = Duration::from_millis(250);
-/// Users whose right password is remembered.
-const MAX_REMEMBERED: usize = 10_000;
-/// The same for an unknown user and a wrong password.
+/// The maximum number of users whose correct password is cached.
+const MAX_CACHED_PASSWORDS: usize = 10_000;
+/// The message for both an unknown user and a wrong password, so that it does not reveal which users exist.
 const WRONG_PASSWORD: &str = "the user name or the password is wrong";
 
-/// The logins of one connection. Each method fails with `SASL_AUTHENTICATION_FAILED` if the login is wrong, and with a
-/// retriable code if this node cannot tell at present.
+/// Authenticates the callers on one connection. Each method fails with `SASL_AUTHENTICATION_FAILED` if the credentials
+/// are wrong, and with a retriable code if this node cannot verify them right now.
 pub struct Logins {
     gateway: Gateway,
-    /// The caller before it has shown a password or a token.
+    /// The identity of the connection itself, before any password or token is presented.
     connection: Login,
 }
 
 /// A SCRAM login that waits for the client's proof.
 pub struct ScramLogin {
     user: Principal,
-    /// The keys that the challenge was made with, and the user's version.
-    known: (ScramKeys, RaftIndex),
+    /// The keys that the challenge was created with.
+    keys: ScramKeys,
+    /// The version of the user that the keys belong to.
+    version: RaftIndex,
     challenge: ScramChallenge,
 }
 
@@ -51,19 +53,21 @@ fn busy<E>(_: E) -> RequestError {
 }
 
 impl Logins {
-    /// The logins on a connection to this node.
+    /// Creates the authenticator for a connection to this node.
     pub fn new(gateway: &Gateway, peer: &Peer) -> Self {
         let host = peer.address.ip();
-        let nobody = Login::anonymous(host, peer.is_encrypted, is_nearby(host, peer.local));
+        let anonymous = Login::anonymous(host, peer.is_encrypted, is_nearby(host, peer.local));
+
         let connection = match &peer.certificate {
-            // While security is on, only nodes reach this port. Before, whoever reaches it can change the metadata log.
+            // With security on, only nodes can reach the internal port. With it off, anyone who reaches that port can
+            // already change the metadata log.
             _ if peer.is_internal => Login {
                 host,
                 ..Login::node()
             },
             Some((certificate, role)) => {
                 let fingerprint = certificate.fingerprint.clone();
-                match nobody.certified(
+                match anonymous.certified(
                     &certificate.subject,
                     &certificate.name,
                     fingerprint,
@@ -73,18 +77,19 @@ impl Logins {
                         has_super_certificate: *role != CertificateRole::Client,
                         ..login
                     },
-                    None => nobody,
+                    None => anonymous,
                 }
             }
-            None => nobody,
+            None => anonymous,
         };
+
         Self {
             gateway: gateway.clone(),
             connection,
         }
     }
 
-    /// The caller as its certificate names it, or else `ANONYMOUS`.
+    /// The identity in the connection's certificate, or `ANONYMOUS` if there is none.
     pub fn by_connection(&self) -> Login {
         self.connection.clone()
     }
@@ -102,55 +107,60 @@ impl Logins {
             .await
     }
 
-    /// Whether passwords and tokens may be sent as they are (SEC-15).
+    /// Whether the client may send a password or token itself, as opposed to a SCRAM proof (SEC-15).
     pub fn takes_plain_secrets(&self) -> bool {
         self.connection.is_encrypted || self.gateway.security().0.policy.is_tls_optional
     }
 
-    /// Notes a failed login, and returns its error.
+    /// Writes a failed login to the audit log, and returns its error.
     pub fn refuse(&self, user: Option<&Principal>, why: impl Into<String>) -> RequestError {
         let error = RequestError::new(ErrorCode::SaslAuthenticationFailed, why);
         let principal = user.cloned().unwrap_or_else(Principal::anonymous);
-        let claimed = self.connection.named(principal, LoginMethod::None, None);
-        self.gateway.caller(claimed, false).note_refusal(&error);
+        let login = self.connection.named(principal, LoginMethod::None, None);
+        self.gateway.caller(login, false).note_refusal(&error);
         error
     }
 
     async fn check_encrypted(&self) -> Result<(), RequestError> {
         if !self.takes_plain_secrets() {
-            self.gateway.confirm_rights(None).await?;
+            self.gateway.confirm_permissions(None).await?;
         }
+        if self.takes_plain_secrets() {
+            return Ok(());
+        }
+
         let why = "password and token authentication require TLS; connect with https, --tls-dir or \
              security.protocol=SASL_SSL";
-        self.takes_plain_secrets()
-            .then_some(())
-            .ok_or_else(|| self.refuse(None, why))
+        Err(self.refuse(None, why))
     }
 
-    /// The caller of an HTTP request, by its header `authorization` or else by its connection (SEC-16).
+    /// Authenticates an HTTP request by its `authorization` header or, if it has none, by its connection (SEC-16).
     #[boxed]
     pub async fn by_header(
         &self,
         peer: &Peer,
         header: Option<&[u8]>,
     ) -> Result<Login, RequestError> {
-        let Some(whole) = header.map(Secret::new) else {
+        let Some(header) = header.map(Secret::new) else {
             return Ok(self.by_connection());
         };
+
         let (security, mode) = self.gateway.security();
-        let lasts = |login: &Login| security.admit(mode, login, || self.gateway.time()).is_ok();
-        if let Some(login) = peer.remembered(&whole).filter(lasts) {
+        let is_valid = |login: &Login| security.admit(mode, login, || self.gateway.time()).is_ok();
+        if let Some(login) = peer.remembered(&header).filter(is_valid) {
             return Ok(login);
         }
-        let text = str::from_utf8(whole.expose()).unwrap_or_default();
+
+        let text = str::from_utf8(header.expose()).unwrap_or_default();
         let (scheme, value) = text.split_once(' ').unwrap_or_default();
-        let decoded = STANDARD
+        let credentials = STANDARD
             .decode(value.trim())
             .ok()
             .and_then(|bytes| String::from_utf8(bytes).ok());
+
         let login = match (
             &*scheme.to_ascii_lowercase(),
-            decoded.as_ref().and_then(|pair| pair.split_once(':')),
+            credentials.as_ref().and_then(|pair| pair.split_once(':')),
         ) {
             ("basic", Some((user, password)))
                 if mode != Mode::Off || !security.users.is_empty() =>
@@ -160,7 +170,7 @@ impl Logins {
             ("bearer", _) if security.issuer.is_some() || mode != Mode::Off => {
                 self.by_token(&Secret::new(value.trim())).await?
             }
-            // A proxy in front of an open cluster may have a header of its own.
+            // With security off, ignore the header: it may belong to a proxy in front of the cluster.
             _ if mode == Mode::Off => return Ok(self.by_connection()),
             _ => {
                 return Err(self.refuse(
@@ -169,34 +179,36 @@ impl Logins {
                 ));
             }
         };
-        peer.remember(whole, login.clone());
+
+        peer.remember(header, login.clone());
         Ok(login)
     }
 
     fn with_failures<T>(
         &self,
         user: &Principal,
-        look: impl FnOnce(&mut Failures, Instant) -> T,
+        action: impl FnOnce(&mut Failures, Instant) -> T,
     ) -> T {
         let mut checks = self.gateway.access().passwords.lock();
         let now = Instant::now();
-        look(
+        action(
             checks.guesses.failures(user, self.connection.host, now),
             now,
         )
     }
 
-    /// Takes a check from the budget of this user and network, and waits for one if necessary (SEC-20). Returns `false`,
-    /// and takes nothing, if the password with this hash is already known to be wrong.
+    /// Takes one password check from the budget of this user and network, waiting if necessary (SEC-20). Returns
+    /// `false` without taking one if the password with this hash is already known to be wrong.
     ///
-    /// The check is taken before the outcome is known, or a caller could abandon each attempt that is not accepted at once.
+    /// The budget is charged before the outcome is known. Otherwise, an attacker could avoid the charge by abandoning
+    /// each attempt that does not succeed immediately.
     async fn begin_check(
         &self,
         user: &Principal,
         hash: Option<&Secret>,
         deadline: Instant,
     ) -> Result<bool, RequestError> {
-        let mut place = None;
+        let mut slot = None;
         loop {
             let outcome = self.with_failures(user, |failures, now| {
                 if hash.is_some_and(|hash| failures.is_known_wrong(hash)) {
@@ -211,9 +223,9 @@ impl Logins {
             if Instant::now() >= deadline {
                 return Err(busy(()));
             }
-            if place.is_none() {
+            if slot.is_none() {
                 let queue = &self.gateway.access().budget_queue;
-                place = Some(queue.enter(self.connection.host, user).map_err(busy)?);
+                slot = Some(queue.enter(self.connection.host, user).map_err(busy)?);
             }
             sleep(TURN_INTERVAL).await;
         }
@@ -223,8 +235,8 @@ impl Logins {
         self.with_failures(user, |failures, now| failures.delays_refusals(now))
     }
 
-    /// Delays the error of an attempt after repeated failures, which slows down clients that retry (SEC-20). A refusal waits
-    /// for its turn. Without a turn before `deadline`, the attempt ends like one that could not be checked.
+    /// Delays the error of an attempt after repeated failures, which slows down clients that retry (SEC-20). If the
+    /// rejection cannot be scheduled before `deadline`, the attempt fails as if the node had been too busy to check it.
     async fn delay_failure(
         &self,
         user: &Principal,
@@ -232,15 +244,16 @@ impl Logins {
         deadline: Instant,
     ) -> RequestError {
         let is_delayed = self.delays_refusals(user);
-        let mut turn = None;
+        let mut reject_at = None;
         if !error.code.is_retriable() {
-            turn = self.with_failures(user, |failures, now| {
+            reject_at = self.with_failures(user, |failures, now| {
                 failures.schedule_refusal(now, deadline)
             });
         }
-        match turn {
-            Some(turn) => {
-                sleep_until(turn.into()).await;
+
+        match reject_at {
+            Some(reject_at) => {
+                sleep_until(reject_at.into()).await;
                 error
             }
             None if is_delayed => {
@@ -251,13 +264,13 @@ impl Logins {
         }
     }
 
-    /// The keys of both mechanisms, each with the user's version. Kafka's API can give them different passwords.
+    /// The user's keys and version for each SCRAM mechanism. Kafka's API can set a different password for each.
     fn password_keys(&self, user: &Principal) -> [(ScramKeys, RaftIndex); 2] {
         let (security, _) = self.gateway.security();
         ScramMechanism::ALL.map(|mechanism| security.keys_of(user, mechanism))
     }
 
-    /// The user's version if one of the keys accepts the password.
+    /// Returns the user's version if the keys of either mechanism accept the password.
     async fn check_password(
         &self,
         user: &Principal,
@@ -267,7 +280,7 @@ impl Logins {
     ) -> Result<Option<RaftIndex>, RequestError> {
         let access = self.gateway.access();
         let [(first, first_version), (second, second_version)] = keys;
-        // A missing mechanism has the version zero.
+        // A mechanism for which the user has no password has version zero.
         let version = first_version.max(second_version);
         let parts = [&first.stored_key, &second.stored_key, password].map(Secret::expose);
         let hash = access.process_key.sign(user.as_str(), &parts.concat());
@@ -276,21 +289,22 @@ impl Logins {
             return Ok(None);
         }
 
-        // The budget of checks bounds the attempts that wait here. One that is ahead may have the same password.
-        let place = loop {
-            if access.passwords.lock().right.get(user) == Some(&hash) {
+        // The budget of checks bounds the attempts that wait here. An earlier attempt may verify the same password in
+        // the meantime, in which case this one needs no slot.
+        let slot = loop {
+            if access.passwords.lock().accepted.get(user) == Some(&hash) {
                 break None;
             }
             match access.password_queue.enter(self.connection.host, user) {
-                Ok(place) => break Some(place),
+                Ok(slot) => break Some(slot),
                 Err(QueueFull::ForUser) if Instant::now() < deadline => sleep(TURN_INTERVAL).await,
                 Err(full) => return Err(busy(full)),
             }
         };
 
-        if let Some(_place) = place {
-            let turn = timeout(CHECK_TIMEOUT, Arc::clone(&access.hashing).lock_owned()).await;
-            let turn = turn.map_err(busy)?;
+        if let Some(_slot) = slot {
+            let guard = timeout(CHECK_TIMEOUT, Arc::clone(&access.hashing).lock_owned()).await;
+            let guard = guard.map_err(busy)?;
 
             // Clients with the same outdated password may all have arrived before the first one was checked.
             if self.with_failures(user, |failures, _| failures.is_known_wrong(&hash)) {
@@ -299,21 +313,21 @@ impl Logins {
             }
 
             let password = password.clone();
-            let is_right = spawn_blocking(move || {
-                // The thread keeps the turn, even if the caller goes away.
-                let _turn = turn;
+            let is_correct = spawn_blocking(move || {
+                // The thread holds the lock until it has finished, even if the caller is canceled.
+                let _guard = guard;
                 first.accepts(&password) || second.accepts(&password)
             });
-            if !is_right.await.map_err(busy)? {
+            if !is_correct.await.map_err(busy)? {
                 self.with_failures(user, |failures, _| failures.remember_wrong(hash));
                 return Ok(None);
             }
 
             let mut checks = access.passwords.lock();
-            if checks.right.len() >= MAX_REMEMBERED {
-                checks.right.pop_first();
+            if checks.accepted.len() >= MAX_CACHED_PASSWORDS {
+                checks.accepted.pop_first();
             }
-            checks.right.insert(user.clone(), hash);
+            checks.accepted.insert(user.clone(), hash);
         }
 
         self.with_failures(user, |failures, _| failures.refund_check());
@@ -333,11 +347,11 @@ impl Logins {
                 .check_password(&user, &password, keys.clone(), deadline)
                 .await;
             if !matches!(outcome, Ok(Some(_))) {
-                self.gateway.confirm_rights(None).await?;
-                let confirmed = self.password_keys(&user);
-                if confirmed != keys {
+                self.gateway.confirm_permissions(None).await?;
+                let fresh_keys = self.password_keys(&user);
+                if fresh_keys != keys {
                     outcome = self
-                        .check_password(&user, &password, confirmed, deadline)
+                        .check_password(&user, &password, fresh_keys, deadline)
                         .await;
                 }
             }
@@ -349,18 +363,20 @@ impl Logins {
                 .connection
                 .named(user, LoginMethod::Password(version), None)),
             Err(error) => {
-                // One gRPC connection can have many such attempts. SCRAM needs no place, because each has its own connection.
+                // One gRPC connection can have many delayed attempts, so they are bounded here. SCRAM needs no slot,
+                // because each of its attempts has its own connection.
                 let queue = &self.gateway.access().delay_queue;
-                let _place = self
-                    .delays_refusals(&user)
-                    .then(|| queue.enter(self.connection.host, &user).map_err(busy))
-                    .transpose()?;
+                let _slot = if self.delays_refusals(&user) {
+                    Some(queue.enter(self.connection.host, &user).map_err(busy)?)
+                } else {
+                    None
+                };
                 Err(self.delay_failure(&user, error, deadline).await)
             }
         }
     }
 
-    /// Answers the first message of a SCRAM client.
+    /// Responds to the first message of a SCRAM client with a challenge.
     #[boxed]
     pub async fn begin_scram(
         &self,
@@ -369,76 +385,85 @@ impl Logins {
     ) -> Result<(ScramLogin, String), RequestError> {
         let request = ScramRequest::parse(message).map_err(|why| self.refuse(None, why))?;
         let user = Principal::new(&request.user).map_err(|_| self.refuse(None, WRONG_PASSWORD))?;
-        // The salt cannot be taken back later. Every login waits, so that the time does not tell who exists.
-        let _unconfirmed = timeout(SALT_TIMEOUT, self.gateway.confirm_rights(None)).await;
-        let known = self.gateway.security().0.keys_of(&user, mechanism);
+
+        // A salt cannot be corrected once it is sent, so refresh the image first. Every login waits for that, so that
+        // the response time does not reveal which users exist.
+        let _unconfirmed = timeout(SALT_TIMEOUT, self.gateway.confirm_permissions(None)).await;
+
+        let (keys, version) = self.gateway.security().0.keys_of(&user, mechanism);
         let nonce = quorate_auth::draw_password(rand::random());
-        let (challenge, answer) = request.challenge(known.0.clone(), &nonce);
-        Ok((
-            ScramLogin {
-                user,
-                known,
-                challenge,
-            },
-            answer,
-        ))
+        let (challenge, response) = request.challenge(keys.clone(), &nonce);
+        let login = ScramLogin {
+            user,
+            keys,
+            version,
+            challenge,
+        };
+        Ok((login, response))
     }
 
-    /// Checks the proof of a SCRAM client. Also returns the node's own proof.
+    /// Verifies the proof of a SCRAM client. Returns the login and the server's final message, with its own proof.
     #[boxed]
     pub async fn finish_scram(
         &self,
-        begun: ScramLogin,
+        login: ScramLogin,
         message: &[u8],
     ) -> Result<(Login, String), RequestError> {
         let ScramLogin {
             user,
-            known,
+            keys,
+            version,
             challenge,
-        } = begun;
+        } = login;
         let deadline = Instant::now() + CHECK_TIMEOUT;
-        let has_changed = || self.gateway.security().0.keys_of(&user, known.0.mechanism) != known;
+        let has_changed = || {
+            let (security, _) = self.gateway.security();
+            let (current_keys, current_version) = security.keys_of(&user, keys.mechanism);
+            current_keys != keys || current_version != version
+        };
 
         // Each proof differs, so a repeated wrong password cannot be recognized.
         let attempt = async {
             self.begin_check(&user, None, deadline).await?;
-            let answer = challenge.verify(message);
-            if answer.is_some() {
+            let response = challenge.verify(message);
+            if response.is_some() {
                 self.with_failures(&user, |failures, _| failures.refund_check());
             } else {
-                self.gateway.confirm_rights(None).await?;
+                self.gateway.confirm_permissions(None).await?;
             }
 
             if has_changed() {
                 let why = "the user's credentials have just changed; authenticate again";
                 return Err(RequestError::new(ErrorCode::LeaderNotAvailable, why));
             }
-            answer.ok_or_else(|| self.refuse(Some(&user), WRONG_PASSWORD))
+            response.ok_or_else(|| self.refuse(Some(&user), WRONG_PASSWORD))
         };
 
         match attempt.await {
-            Ok(answer) => Ok((
+            Ok(response) => Ok((
                 self.connection
-                    .named(user, LoginMethod::Password(known.1), None),
-                answer,
+                    .named(user, LoginMethod::Password(version), None),
+                response,
             )),
             Err(error) => Err(self.delay_failure(&user, error, deadline).await),
         }
     }
 
-    /// Logs in with a token of the cluster's issuer (SEC-17). The login may already have ended, by up to 30 s.
+    /// Logs in with a token from the cluster's issuer (SEC-17). The login may have expired up to 30 s ago.
     #[boxed]
     pub async fn by_token(&self, token: &Secret) -> Result<Login, RequestError> {
         self.check_encrypted().await?;
         let issuer = || self.gateway.security().0.issuer.clone();
-        let before = issuer();
+
+        let old_issuer = issuer();
         let mut outcome = self.check_token(token).await?;
         if outcome.is_err() {
-            self.gateway.confirm_rights(None).await?;
-            if issuer() != before {
+            self.gateway.confirm_permissions(None).await?;
+            if issuer() != old_issuer {
                 outcome = self.check_token(token).await?;
             }
         }
+
         outcome.map_err(|error| self.refuse(None, error.to_string()))
     }
 
@@ -447,15 +472,16 @@ impl Logins {
             let why = "this cluster does not accept tokens; configure an issuer with `quorate security tokens`";
             return Ok(Err(TokenError::Invalid(why)));
         };
-        let verified = self
+
+        let result = self
             .gateway
             .access()
             .issuer_keys
             .verify(&issuer, token, self.gateway.time())
             .await?;
-        Ok(verified.map(|(name, ends)| {
+        Ok(result.map(|(principal, expires_at)| {
             self.connection
-                .named(name, LoginMethod::Token(version), Some(ends))
+                .named(principal, LoginMethod::Token(version), Some(expires_at))
         }))
     }
 }

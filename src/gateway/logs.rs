@@ -1,4 +1,5 @@
-//! Reads at a partition's leader: records, and offsets by position or time.
+//! The read path: fetches records and looks up offsets at a partition's leader, on this node or another one. It also
+//! deletes records on request.
 
 use std::ops::Range;
 use std::path::Path;
@@ -25,32 +26,33 @@ use crate::caller::Logs;
 use crate::calls::{OffsetLookup, PartitionMetadata, Route};
 use crate::forward::{ForwardError, Retry};
 
-/// Most bytes of records from another node.
+/// The maximum size of a fetch from another node, in bytes.
 const MAX_FORWARDED_BYTES: usize = 512 << 10;
-/// Pause of a stream before it polls another node, when too many long polls wait there.
+/// How long a stream pauses before it polls another node, when no permit for a long poll is available.
 const SHORT_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a leader may take to tell something about a partition.
+/// How long a leader may take to answer a query about a partition.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Partitions whose leaders are asked at a time.
+/// The maximum number of partitions whose leaders are queried concurrently.
 const LEADER_REQUESTS: usize = 64;
 
-/// What to tell the client of a fetch that failed.
+/// Converts the error of a fetch into the client's error.
 pub fn fetch_error(error: &FetchError) -> RequestError {
-    let mut told = RequestError::new(error.code(), error.to_string());
+    let mut request_error = RequestError::new(error.code(), error.to_string());
     match *error {
         FetchError::DataLoss { epoch, from, to } => {
-            told.lost = Some(LostRange { epoch, from, to });
+            request_error.lost = Some(LostRange { epoch, from, to });
         }
         FetchError::OutOfRange {
             log_start, log_end, ..
-        } => told.log = Some(Box::new(log_start..log_end)),
+        } => request_error.log = Some(Box::new(log_start..log_end)),
         _ => {}
     }
-    told
+    request_error
 }
 
-/// Leaves out markers and the batches of aborted transactions. The high watermark becomes the end of what the reader may read.
-fn only_records(mut fetched: Fetched, isolation: Isolation) -> Fetched {
+/// Removes transaction markers and the batches of aborted transactions. For a `read_committed` consumer, it also lowers
+/// the high watermark to the last stable offset.
+fn filter_batches(mut fetched: Fetched, isolation: Isolation) -> Fetched {
     fetched.high_watermark = match isolation {
         Isolation::Committed => fetched.last_stable,
         Isolation::Uncommitted => fetched.high_watermark,
@@ -58,49 +60,63 @@ fn only_records(mut fetched: Fetched, isolation: Isolation) -> Fetched {
     let Some(aborted) = fetched.aborted.take().as_deref().map(AbortedBatches::new) else {
         return fetched;
     };
-    let (all, mut kept, mut at) = (&fetched.bytes, Vec::<Range<usize>>::new(), 0);
+
+    // Collect the byte ranges of the visible batches, and merge adjacent ones.
+    let bytes = &fetched.bytes;
+    let mut ranges = Vec::<Range<usize>>::new();
+    let mut position = 0;
     let mut last_epoch = None;
-    while let Some(header) = all.get(at..).and_then(|rest| BatchHeader::read(rest).ok()) {
+    while let Some(header) = bytes
+        .get(position..)
+        .and_then(|rest| BatchHeader::read(rest).ok())
+    {
         let is_hidden = header.is_control || aborted.contains(&header);
         last_epoch = is_hidden.then_some(header.leader_epoch);
-        let end = at + header.size;
-        match kept.last_mut() {
+        let end = position + header.size;
+        match ranges.last_mut() {
             _ if is_hidden => {}
-            Some(last) if last.end == at => last.end = end,
-            _ => kept.push(at..end),
+            Some(last) if last.end == position => last.end = end,
+            _ => ranges.push(position..end),
         }
-        at = end;
+        position = end;
     }
+
     fetched.last_epoch = fetched.last_epoch.or(last_epoch);
-    fetched.bytes = match &kept[..] {
-        [only] => all.slice(only.clone()),
-        several => {
-            let mut joined = BytesMut::with_capacity(several.iter().map(Range::len).sum());
-            several
-                .iter()
-                .for_each(|part| joined.extend_from_slice(&all[part.clone()]));
-            joined.freeze()
+    fetched.bytes = match &ranges[..] {
+        [range] => bytes.slice(range.clone()),
+        ranges => {
+            let mut buffer = BytesMut::with_capacity(ranges.iter().map(Range::len).sum());
+            for range in ranges {
+                buffer.extend_from_slice(&bytes[range.clone()]);
+            }
+            buffer.freeze()
         }
     };
     fetched
 }
 
 impl<'a> Logs<'a> {
-    /// Each call asks anew, so that a stream loses a right with its next request or response (SEC-24).
+    /// Checks that the caller may perform an operation on a partition's topic. The result is never cached, so a revoked
+    /// permission takes effect with a stream's next request or response (SEC-24).
     pub(crate) async fn authorize(
         self,
         operation: Operation,
         partition: &PartitionMetadata,
     ) -> Result<(), RequestError> {
+        assert_eq!(
+            partition.topic.id, partition.id.topic_id,
+            "access to a partition must be authorized against its own topic"
+        );
+
         self.caller
             .authorize(operation, Resource::topic(partition.topic.name.as_str()))
             .await
     }
 
-    /// Where a partition's leader is.
+    /// The route to a partition's leader.
     ///
     /// # Errors
-    /// `LEADER_NOT_AVAILABLE`; `NOT_LEADER_OR_FOLLOWER` if another node leads and the request may not be passed on.
+    /// `LEADER_NOT_AVAILABLE`; `NOT_LEADER_OR_FOLLOWER` if another node leads and the request may not be forwarded.
     pub fn leader(self, partition: &PartitionMetadata) -> Result<Route, RequestError> {
         let gateway = self.gateway;
         let Some(node) = partition.registration.leader else {
@@ -114,14 +130,15 @@ impl<'a> Logs<'a> {
         if node == gateway.me() {
             return Ok(Route::Local);
         }
-        let image = gateway.image();
-        let broker = image.broker(node).filter(|_| self.caller.may_forward());
-        match broker {
-            Some(leader) => Ok(Route::Remote(leader.internal.clone())),
-            None => Err(gateway.not_leader(partition)),
+
+        match gateway.image().broker(node) {
+            Some(leader) if self.caller.may_forward() => Ok(Route::Remote(leader.internal.clone())),
+            _ => Err(gateway.not_leader(partition)),
         }
     }
 
+    /// Checks that this node is the partition's leader.
+    ///
     /// # Errors
     /// Those of [`Self::leader`]; `NOT_LEADER_OR_FOLLOWER` if another node leads.
     fn check_is_leader(self, partition: &PartitionMetadata) -> Result<(), RequestError> {
@@ -131,36 +148,38 @@ impl<'a> Logs<'a> {
         }
     }
 
-    /// The partitions that this node hosts, with the bytes of their logs.
+    /// The partitions that this node hosts, with the sizes of their logs in bytes.
     pub fn hosted(self) -> Vec<(TopicPartition, u64)> {
         let broker = self.gateway.broker();
-        let hosted = broker.hosted().into_iter().map(|hosted| hosted.id);
-        hosted
-            .map(|id| (id, broker.log_size(&id).unwrap_or_default()))
+        let ids = broker.hosted().into_iter().map(|replica| replica.id);
+        ids.map(|id| (id, broker.log_size(&id).unwrap_or_default()))
             .collect()
     }
 
-    /// The path of the data directory, and the space of its disk if the file system tells it.
+    /// The path of the data directory, and the space on its disk if the file system reports it.
     pub fn directory(self) -> (&'a Path, Option<Space>) {
         self.gateway.broker().log_directory()
     }
 
-    /// The partitions that a client reads in one request after the other.
+    /// Creates an empty set of partitions that a client fetches in consecutive requests.
     pub fn fetch_set(self) -> FetchSet {
         self.gateway.broker().fetch_set(Holder::Response)
     }
 
-    /// The caller's share of the memory for records on their way to clients.
+    /// The caller's share of the memory for fetch responses.
     pub fn fetch_memory(self) -> FetchBudget {
         self.gateway.broker().fetch_memory(self.caller.tenant())
     }
 
-    /// Fetches from a partition's leader, without markers, and without aborted batches for a committed reader (TX-7). Also returns the memory reserved for the records. A fetch from another
-    /// node returns at most 512 KiB, or one larger batch. If many long polls of streams already wait at other
-    /// nodes, another one returns early and may have no records.
+    /// Fetches records from a partition's leader, and also returns the memory that is reserved for them. Transaction
+    /// markers are removed, and so are aborted batches for a `read_committed` consumer (TX-7).
+    ///
+    /// A fetch from another node returns at most 512 KiB, or one larger batch. If too many long polls are already
+    /// waiting at other nodes, a stream's fetch returns early and may be empty.
     ///
     /// # Errors
-    /// The leader's, with the present leader if another node leads; `LEADER_NOT_AVAILABLE` if it does not answer.
+    /// The leader's error, which identifies the current leader if that is another node; `LEADER_NOT_AVAILABLE` if the
+    /// leader does not respond.
     #[boxed('a)]
     pub async fn fetch(
         self,
@@ -175,6 +194,7 @@ impl<'a> Logs<'a> {
                 .quotas()
                 .throttle(QuotaKind::ConsumerByteRate)
                 .await?;
+
             let call = self.gateway.broker().fetch(
                 partition.id,
                 position,
@@ -183,39 +203,41 @@ impl<'a> Logs<'a> {
                 self.caller.tenant(),
             );
             let (result, memory) = match call.await {
-                Ok((fetched, memory)) => (Ok(only_records(fetched, position.isolation)), memory),
+                Ok((fetched, memory)) => (Ok(filter_batches(fetched, position.isolation)), memory),
                 Err(error) => (Err(error), None),
             };
+
             if let Ok(fetched) = &result {
                 self.pay_for_read(fetched.bytes.len()).await?;
             }
             return Ok((self.check_fetched(partition, result).await?, memory));
         };
-        // The answer's size is unknown until it is here, and no memory is reserved for it before. So it has to be
-        // small.
+
+        // Memory can be reserved only once the response has arrived and its size is known, so it must be small.
         position.max_bytes = position.max_bytes.min(MAX_FORWARDED_BYTES);
-        let answer = if holder == Holder::Stream && !limits.max_wait.is_zero() {
-            let polled = self.poll_remote(&leader, partition, position, limits);
-            polled.await
+        let response = if holder == Holder::Stream && !limits.max_wait.is_zero() {
+            let poll = self.poll_remote(&leader, partition, position, limits);
+            poll.await
         } else {
-            let fetched = self.gateway.forward().fetch(
+            let call = self.gateway.forward().fetch(
                 &leader,
                 partition,
                 position,
                 limits,
                 self.caller.login(),
             );
-            fetched.await
+            call.await
         };
-        let fetched = answer.map_err(|error| error.of_leader(Retry::Safe))?;
+        let fetched = response.map_err(|error| error.of_leader(Retry::Safe))?;
+
         let budget = self.fetch_memory();
-        let reserved = budget.reserve_exact(fetched.bytes.len(), holder);
-        let memory = reserved.await.map_err(|error| fetch_error(&error))?;
+        let reservation = budget.reserve_exact(fetched.bytes.len(), holder);
+        let memory = reservation.await.map_err(|error| fetch_error(&error))?;
         Ok((fetched, memory))
     }
 
-    /// A stream's long poll at another node. If too many wait already, it becomes a short poll after a pause, so
-    /// that waiting streams do not crowd out other forwarded requests.
+    /// Sends a stream's long poll to another node. If too many are already waiting, it pauses and sends a short poll
+    /// instead, so that idle streams do not crowd out other forwarded requests.
     async fn poll_remote(
         self,
         leader: &Endpoint,
@@ -223,24 +245,27 @@ impl<'a> Logs<'a> {
         position: FetchPosition,
         mut limits: FetchLimits,
     ) -> Result<Fetched, ForwardError> {
-        let (long_polls, short_polls) = self.gateway.polls();
+        let polls = self.gateway.polls();
         let tenant = self.caller.tenant();
-        let _permit = match long_polls.try_acquire(&tenant, 1) {
+        let _permit = match polls.long.try_acquire(&tenant, 1) {
             Some(permit) => permit,
             None => {
                 sleep(SHORT_POLL_INTERVAL).await;
-                (limits.max_wait, limits.min_bytes) = (Duration::ZERO, 0);
-                short_polls.acquire(&tenant, 1).await
+                limits.max_wait = Duration::ZERO;
+                limits.min_bytes = 0;
+                polls.short.acquire(&tenant, 1).await
             }
         };
-        let fetched =
+
+        let call =
             self.gateway
                 .forward()
                 .fetch(leader, partition, position, limits, self.caller.login());
-        fetched.await
+        call.await
     }
 
-    /// Waits until the caller's quota allows it to receive `bytes` of records (SEC-30). [`Self::fetch`] does this itself.
+    /// Charges `bytes` of records to the caller's fetch quota, and waits until the quota allows them (SEC-30).
+    /// [`Self::fetch`] does this itself.
     ///
     /// # Errors
     /// `THROTTLING_QUOTA_EXCEEDED` if that would take more than 10 s. The records must then be dropped.
@@ -254,41 +279,45 @@ impl<'a> Logs<'a> {
             .await
     }
 
-    /// What to tell the client of a fetch. Confirms the leadership before a final answer (R18): a replaced
-    /// leader lacks newer records.
+    /// Converts the result of a local fetch into the client's result. Before it reports divergence or a non-retriable
+    /// error, it confirms that this node is still the leader, because a replaced one lacks newer records (R18).
     ///
     /// # Errors
     /// As for [`Self::fetch`].
     pub async fn check_fetched(
         self,
         partition: &PartitionMetadata,
-        fetched: Result<Fetched, FetchError>,
+        result: Result<Fetched, FetchError>,
     ) -> Result<Fetched, RequestError> {
         self.authorize(Operation::Read, partition).await?;
-        if fetched.as_ref().is_ok_and(|read| read.diverging.is_some()) {
+        if result
+            .as_ref()
+            .is_ok_and(|fetched| fetched.diverging.is_some())
+        {
             self.gateway.confirm_leading(partition).await?;
         }
-        self.check_at_leader(partition, fetched).await
+        self.check_at_leader(partition, result).await
     }
 
-    /// What to tell the client of a request to a partition that this node leads. Confirms the leadership before a final
-    /// error (R18).
+    /// Converts the result of a request to the local leader into the client's result. Before it returns a non-retriable
+    /// error, it confirms that this node is still the leader (R18).
     async fn check_at_leader<T>(
         self,
         partition: &PartitionMetadata,
         result: Result<T, FetchError>,
     ) -> Result<T, RequestError> {
         let error = match result {
-            Ok(done) => return Ok(done),
+            Ok(value) => return Ok(value),
             Err(error) => error,
         };
+
         if !error.code().is_retriable() {
             self.gateway.confirm_leading(partition).await?;
         }
         Err(self.gateway.name_leader(fetch_error(&error), &partition.id))
     }
 
-    /// Where the records of a leader epoch end, in a partition that this node leads. See
+    /// The end offset of a leader epoch, in a partition that this node leads. See
     /// [`Broker::end_of_epoch`](quorate_broker::Broker::end_of_epoch).
     ///
     /// # Errors
@@ -301,13 +330,15 @@ impl<'a> Logs<'a> {
         current_epoch: Option<LeaderEpoch>,
     ) -> Result<Option<(LeaderEpoch, Offset)>, RequestError> {
         self.authorize(Operation::Describe, partition).await?;
-        let found = self
+
+        let result = self
             .gateway
             .broker()
             .end_of_epoch(&partition.id, epoch, current_epoch);
         let end =
-            found.map_err(|error| self.gateway.name_leader(fetch_error(&error), &partition.id))?;
-        // The client may conclude that its records are gone.
+            result.map_err(|error| self.gateway.name_leader(fetch_error(&error), &partition.id))?;
+
+        // The client may conclude from the result that its records were lost, so confirm the leadership (R18).
         self.gateway.confirm_leading(partition).await?;
         Ok(end)
     }
@@ -317,15 +348,15 @@ impl<'a> Logs<'a> {
         self.gateway.broker().epoch_at(&partition.id, offset)
     }
 
-    /// The batch with an offset, from the partition's leader, or the next one if compaction has removed it. `None` if there
-    /// is neither, if the caller may not read it, or if the leader does not answer within a second.
+    /// Fetches the batch that contains an offset, or the next batch if compaction has removed it. Returns `None` if
+    /// there is neither, if the caller may not read it, or if the leader does not respond within a second.
     #[boxed('a)]
     pub async fn batch_at(self, partition: &PartitionMetadata, offset: Offset) -> Option<Batch> {
-        self.caller
-            .topics()
-            .to(Operation::Read)
-            .shows(&partition.topic)
-            .then_some(())?;
+        let topics = self.caller.topics().to(Operation::Read);
+        if !topics.shows(&partition.topic) {
+            return None;
+        }
+
         let position = FetchPosition {
             offset,
             max_bytes: 1,
@@ -337,17 +368,17 @@ impl<'a> Logs<'a> {
             max_bytes: 1,
             max_wait: Duration::ZERO,
         };
+
         let call = self.fetch(partition, position, limits, Holder::Response);
         let (fetched, _memory) = timeout(LEADER_TIMEOUT, call).await.ok()?.ok()?;
         let batches = Batch::split(fetched.bytes).ok()?;
         batches.into_iter().next()
     }
 
-    /// The offset of the first record of this time or a later one, as the partition's leader knows it; `None` if there is
-    /// none.
+    /// Asks the partition's leader for the offset of the first record at or after `time`. `None` if there is none.
     ///
     /// # Errors
-    /// As for [`Self::fetch`]; `REQUEST_TIMED_OUT` if the leader does not answer within a second.
+    /// As for [`Self::fetch`]; `REQUEST_TIMED_OUT` if the leader does not respond within a second.
     #[boxed('a)]
     pub async fn offset_at(
         self,
@@ -359,10 +390,10 @@ impl<'a> Logs<'a> {
             ..OffsetLookup::of(OffsetPosition::Timestamp(time))
         };
         let call = self.list_offset(partition, lookup);
-        let answer = timeout(LEADER_TIMEOUT, call).await;
-        let late =
+        let response = timeout(LEADER_TIMEOUT, call).await;
+        let timeout_error =
             |_| RequestError::new(ErrorCode::RequestTimedOut, "the leader is not responding");
-        Ok(answer.map_err(late)??.offset)
+        Ok(response.map_err(timeout_error)??.offset)
     }
 
     /// Looks up an offset at the partition's leader.
@@ -376,31 +407,35 @@ impl<'a> Logs<'a> {
         lookup: OffsetLookup,
     ) -> Result<ListedOffset, RequestError> {
         self.authorize(Operation::Describe, partition).await?;
+
         if let Route::Remote(leader) = self.leader(partition)? {
-            let listed =
+            let call =
                 self.gateway
                     .forward()
                     .list_offset(&leader, partition, lookup, self.caller.login());
-            return listed.await.map_err(|error| error.of_leader(Retry::Safe));
+            return call.await.map_err(|error| error.of_leader(Retry::Safe));
         }
+
         let call = self.gateway.broker().list_offset(
             partition.id,
             lookup.position,
             lookup.isolation,
             lookup.current_epoch,
         );
-        let listed = call
+        let offset = call
             .await
             .map_err(|error| self.gateway.name_leader(fetch_error(&error), &partition.id))?;
-        // Nobody can confirm it during an outage of the quorum. The log has the records up to here all the same (R18).
+
+        // During a quorum outage, the leadership cannot be confirmed. The offset is still returned, because the log
+        // does contain the records up to it (R18).
         if lookup.is_confirmed && self.gateway.quorum().outage().is_none() {
             self.gateway.confirm_leading(partition).await?;
         }
-        Ok(listed)
+        Ok(offset)
     }
 
-    /// Deletes the records of a partition before an offset, or all committed ones (KIP-107). Returns the new log start.
-    /// This node must lead the partition.
+    /// Deletes a partition's records before an offset, or all committed records if `before` is `None` (KIP-107).
+    /// Returns the new log start offset. This node must be the partition's leader.
     ///
     /// # Errors
     /// `OFFSET_OUT_OF_RANGE` for an offset above the high watermark; `REQUEST_TIMED_OUT` if an in-sync replica has not
@@ -413,6 +448,7 @@ impl<'a> Logs<'a> {
         timeout: Duration,
     ) -> Result<Offset, RequestError> {
         self.authorize(Operation::Delete, partition).await?;
+
         if !partition.topic.settings.cleanup.deletes {
             let name = &partition.topic.name;
             let why = format!(
@@ -421,15 +457,16 @@ impl<'a> Logs<'a> {
             );
             return Err(RequestError::new(ErrorCode::InvalidRequest, why));
         }
+
         self.check_is_leader(partition)?;
-        let deleted = self
+        let deletion = self
             .gateway
             .broker()
             .delete_records(partition.id, before, timeout);
-        self.check_at_leader(partition, deleted.await).await
+        self.check_at_leader(partition, deletion.await).await
     }
 
-    /// Describes the log of a partition, as its leader has it.
+    /// Describes a partition's log on its leader.
     ///
     /// # Errors
     /// As for [`Self::fetch`].
@@ -439,59 +476,60 @@ impl<'a> Logs<'a> {
         partition: &PartitionMetadata,
     ) -> Result<LogDescription, RequestError> {
         self.authorize(Operation::Describe, partition).await?;
+
         if let Route::Remote(leader) = self.leader(partition)? {
-            let described =
-                self.gateway
-                    .forward()
-                    .describe_log(&leader, partition, self.caller.login());
-            return described
-                .await
-                .map_err(|error| error.of_leader(Retry::Safe));
+            let call = self
+                .gateway
+                .forward()
+                .describe_log(&leader, partition, self.caller.login());
+            return call.await.map_err(|error| error.of_leader(Retry::Safe));
         }
-        let described = self.gateway.broker().describe_log(&partition.id).await;
-        described.map_err(|error| self.gateway.name_leader(fetch_error(&error), &partition.id))
+
+        let result = self.gateway.broker().describe_log(&partition.id).await;
+        result.map_err(|error| self.gateway.name_leader(fetch_error(&error), &partition.id))
     }
 
-    /// Asks the leaders of a topic's partitions, some at a time. `None` for those that do not answer within a second.
+    /// Runs `ask` for each partition, [`LEADER_REQUESTS`] at a time. The result is `None` for a partition whose leader
+    /// does not respond within a second.
     async fn ask_leaders<T, F: Future<Output = Option<T>>>(
         self,
         topic: &Topic,
         partitions: &[PartitionId],
         ask: impl Fn(PartitionMetadata) -> F,
     ) -> Vec<Option<T>> {
-        let is_shown = self.caller.topics().shows(topic);
+        let is_visible = self.caller.topics().shows(topic);
         let ask_one = |number: &PartitionId| {
-            let known = self.caller.topics().known_partition(topic.clone(), *number);
-            let answer = known
-                .ok()
-                .filter(|_| is_shown)
-                .map(|partition| timeout(LEADER_TIMEOUT, ask(partition)));
-            async { answer?.await.ok().flatten() }
+            let response = match self.caller.topics().known_partition(topic.clone(), *number) {
+                Ok(partition) if is_visible => Some(timeout(LEADER_TIMEOUT, ask(partition))),
+                _ => None,
+            };
+            async { response?.await.ok().flatten() }
         };
-        let mut answers = Vec::with_capacity(partitions.len());
-        for some in partitions.chunks(LEADER_REQUESTS) {
-            answers.extend(join_all(some.iter().map(ask_one)).await);
+
+        let mut responses = Vec::with_capacity(partitions.len());
+        for chunk in partitions.chunks(LEADER_REQUESTS) {
+            responses.extend(join_all(chunk.iter().map(ask_one)).await);
         }
-        answers
+        responses
     }
 
-    /// The logs of a topic's partitions, in the order of `partitions`; `None` if the leader does not answer within a
-    /// second.
+    /// Describes the logs of a topic's partitions, in the order of `partitions`. An entry is `None` if its leader does
+    /// not respond within a second.
     #[boxed('a)]
     pub async fn describe_logs(
         self,
         topic: &Topic,
         partitions: &[PartitionId],
     ) -> Vec<Option<LogDescription>> {
-        // Also for a client that finds leaders itself: here it has asked this node.
+        // Forward even for a client that finds leaders itself, because it expects this node to cover all partitions.
         let caller = self.caller.forwarding();
         let logs = caller.logs();
         let ask = |partition| async move { logs.describe_log(&partition).await.ok() };
         logs.ask_leaders(topic, partitions, ask).await
     }
 
-    /// The high watermarks of a topic's partitions, in the order of `partitions`; `None` if the leader does not
-    /// answer within a second.
+    /// The high watermarks of a topic's partitions, in the order of `partitions`. An entry is `None` if its leader does
+    /// not respond within a second.
     #[boxed('a)]
     pub async fn high_watermarks(
         self,
@@ -505,7 +543,7 @@ impl<'a> Logs<'a> {
         logs.ask_leaders(topic, partitions, ask).await
     }
 
-    /// The same with the log starts.
+    /// Like [`Self::high_watermarks`], but returns the range from the log start offset to the high watermark.
     #[boxed('a)]
     pub async fn log_ranges(
         self,
@@ -525,8 +563,8 @@ impl<'a> Logs<'a> {
         logs.ask_leaders(topic, partitions, ask).await
     }
 
-    /// The offsets up to which lag is counted ([`OffsetPosition::RecordsEnd`]), in the order of `partitions`; `None` if the
-    /// leader does not answer within a second.
+    /// Like [`Self::high_watermarks`], but returns the offsets against which consumer lag is measured
+    /// ([`OffsetPosition::RecordsEnd`]).
     #[boxed('a)]
     pub async fn lag_ends(self, topic: &Topic, partitions: &[PartitionId]) -> Vec<Option<Offset>> {
         let caller = self.caller.forwarding();
@@ -536,7 +574,7 @@ impl<'a> Logs<'a> {
         logs.ask_leaders(topic, partitions, ask).await
     }
 
-    /// Either end of a log, as its leader knows it.
+    /// Asks the leader for the start or end of a log, without confirming its leadership.
     async fn end_of_log(
         self,
         partition: &PartitionMetadata,
@@ -546,7 +584,7 @@ impl<'a> Logs<'a> {
             is_confirmed: false,
             ..OffsetLookup::of(position)
         };
-        let listed = self.list_offset(partition, lookup).await;
-        listed.ok()?.offset
+        let result = self.list_offset(partition, lookup).await;
+        result.ok()?.offset
     }
 }

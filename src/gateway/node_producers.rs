@@ -1,4 +1,8 @@
-//! The node as a transactional producer for its clients, so that they need no id, epoch or sequence (TX-14).
+//! Lets the node act as a transactional producer on behalf of its clients, so that they need no producer ID, epoch or
+//! sequence numbers (TX-14).
+//!
+//! A client can name a *writer*, which is a transactional ID, and number its transactions so that a retry is committed
+//! only once. Otherwise, it borrows one of the node's own producers.
 
 use quorate_auth::{Login, Operation, QuotaKind, Resource};
 use quorate_macros::boxed;
@@ -14,34 +18,36 @@ use crate::caller::{Caller, Transactions};
 use crate::producer_pool::{MAX_READY, NODE_PREFIX};
 use crate::transactions::refusal;
 
-/// A producer that one call has for itself, until this is dropped.
+/// A transactional producer that one call uses exclusively until it drops this value.
 pub struct NodeProducer {
     client: Caller,
     init: InitTransactions,
-    _lock: Option<OwnedMutexGuard<()>>,
+    /// The lock of a named writer. `None` for one of the node's own producers.
+    writer_lock: Option<OwnedMutexGuard<()>>,
     _permit: SharedPermit,
 }
 
 impl<'a> Transactions<'a> {
-    /// Whether a writer of the caller has committed this number, or a higher one. Numbers begin at 1.
+    /// Whether the caller's writer has committed the transaction with this number or a later one. Numbers start at 1.
     #[boxed('a)]
     pub async fn has_written(self, writer: &str, number: u64) -> bool {
         let may_write = self
             .caller
             .may(Operation::Write, Resource::transactional_id(writer));
-        let Some(name) = TransactionalId::new(writer)
-            .ok()
-            .filter(|_| may_write && number > 0)
-        else {
+        if !may_write || number == 0 {
+            return false;
+        }
+        let Ok(name) = TransactionalId::new(writer) else {
             return false;
         };
+
         let image = self.caller.newest_metadata().await;
         let producer = image.transactions().by_name(&name);
-        producer.is_some_and(|it| it.written >= number)
+        producer.is_some_and(|producer| producer.written >= number)
     }
 
-    /// Waits for a producer that makes a transaction of `bytes` for the caller: the producer of `writer`, or one of the
-    /// node's own. Its transactions time out after `timeout_ms`.
+    /// Waits for a producer that runs a transaction of `bytes` for the caller: the producer of `writer`, or else one of
+    /// the node's own. Its transactions time out after `timeout_ms`.
     ///
     /// # Errors
     /// Those of [`Self::authorize`] for the writer; `INVALID_TRANSACTION_TIMEOUT`.
@@ -52,11 +58,13 @@ impl<'a> Transactions<'a> {
         timeout_ms: u32,
         bytes: usize,
     ) -> Result<NodeProducer, RequestError> {
-        let (me, all) = (self.gateway.me(), &self.gateway.access().producers);
-        let named = match writer {
+        let me = self.gateway.me();
+        let pool = &self.gateway.access().producers;
+        let writer = match writer {
             Some(name) => Some(self.authorize(Operation::Write, name).await?),
             None => None,
         };
+
         self.caller
             .quotas()
             .throttle(QuotaKind::ProducerByteRate)
@@ -65,38 +73,47 @@ impl<'a> Transactions<'a> {
             .quotas()
             .spend(QuotaKind::ProducerByteRate, bytes as f64)
             .await?;
-        let lock = match &named {
-            Some(name) => Some(all.lock_of(name).lock_owned().await),
+
+        assert!(
+            writer
+                .as_ref()
+                .is_none_or(|name| !name.as_str().starts_with(NODE_PREFIX)),
+            "a named writer must not take over one of the nodes' own producers"
+        );
+        let lock = match &writer {
+            Some(name) => Some(pool.lock_of(name).lock_owned().await),
             None => None,
         };
-        let permit = all.permits.acquire(&self.caller.tenant(), 1).await;
+        let permit = pool.permits.acquire(&self.caller.tenant(), 1).await;
+
         let placeholder = TransactionalId::new(NODE_PREFIX).expect("the prefix is a valid name");
         let mut init = InitTransactions {
             node: Some(me),
-            ..self.init_of(placeholder, timeout_ms)?
+            ..self.init_command(placeholder, timeout_ms)?
         };
-        init.name = named.unwrap_or_else(|| {
+        init.name = writer.unwrap_or_else(|| {
             init.client = format!("clients of node {me}");
-            all.take_own(me, &init.tenant)
+            pool.take_own(me, &init.tenant)
         });
+
         Ok(NodeProducer {
             client: self.caller.clone(),
             init,
-            _lock: lock,
+            writer_lock: lock,
             _permit: permit,
         })
     }
 }
 
 impl NodeProducer {
-    /// Whether this node's image shows that another node has initialized the producer since.
+    /// Whether this node's image shows that another node has initialized the producer in the meantime.
     pub fn is_used_by_another_node(&self) -> bool {
         let image = self.client.gateway.image();
         let producer = image.transactions().by_name(&self.init.name);
-        producer.is_some_and(|it| it.node.is_some() && it.node != self.init.node)
+        producer.is_some_and(|producer| producer.node.is_some() && producer.node != self.init.node)
     }
 
-    /// The node itself, which writes the batches. Check the client's rights to the topics first.
+    /// The caller with which the node writes the batches. It has all permissions, so authorize the client first.
     pub fn writer(&self) -> Caller {
         let mut node = self.client.gateway.caller(Login::node(), true);
         node.charged_to = Some(self.client.tenant());
@@ -109,7 +126,7 @@ impl NodeProducer {
         image
             .transactions()
             .by_name(&self.init.name)
-            .is_some_and(|it| it.written >= number)
+            .is_some_and(|producer| producer.written >= number)
     }
 
     /// Whether this node's image shows a transaction as aborted.
@@ -117,7 +134,8 @@ impl NodeProducer {
         self.client.gateway.image().transactions().status(key) == TransactionStatus::Aborted
     }
 
-    /// Begins a transaction. That takes an init, unless this process has seen the end of the producer's last one.
+    /// Begins a transaction. The producer is initialized first, unless this process ended its previous transaction and
+    /// the image shows no change since.
     ///
     /// # Errors
     /// `REQUEST_TIMED_OUT`.
@@ -131,15 +149,16 @@ impl NodeProducer {
             .lock()
             .ready
             .remove(&self.init.name);
-        let present = gateway
+        let current = gateway
             .image()
             .transactions()
             .by_name(&self.init.name)
-            .filter(|it| it.tenant == self.init.tenant)
-            .map(|it| (it.open, self.init.timeout_ms));
-        match ready.filter(|_| ready == present) {
-            Some((key, _)) => Ok(key),
-            None => {
+            .filter(|producer| producer.tenant == self.init.tenant)
+            .map(|producer| (producer.open, self.init.timeout_ms));
+
+        match ready {
+            Some((key, _)) if ready == current => Ok(key),
+            _ => {
                 self.client
                     .transactions()
                     .next_key(TransactionChange::Init(self.init.clone()))
@@ -148,11 +167,15 @@ impl NodeProducer {
         }
     }
 
-    /// Commits the transaction with these offsets. Returns `false` if it was aborted because the writer has committed its
-    /// `number` before. Can be repeated.
+    /// Commits the transaction together with `offsets`. Returns `false` if it was aborted instead because the writer
+    /// has already committed this `number`. The call is idempotent.
     ///
     /// # Errors
-    /// `PRODUCER_FENCED` if the cluster has aborted it; the group's refusal of the offsets; `REQUEST_TIMED_OUT`.
+    /// `PRODUCER_FENCED` if the cluster has aborted the transaction; the error with which the group rejects the
+    /// offsets; `REQUEST_TIMED_OUT`.
+    ///
+    /// # Panics
+    /// If `number` is set although the producer has no named writer.
     #[boxed]
     pub async fn commit(
         &self,
@@ -160,6 +183,11 @@ impl NodeProducer {
         offsets: Option<TransactionOffsets>,
         number: Option<u64>,
     ) -> Result<bool, RequestError> {
+        assert!(
+            number.is_none() || self.writer_lock.is_some(),
+            "a number on a shared producer would discard the transactions of other clients as duplicates"
+        );
+
         self.end(EndTransaction {
             offsets,
             number,
@@ -168,7 +196,7 @@ impl NodeProducer {
         .await
     }
 
-    /// Aborts the transaction. If that fails, the next init or the timeout does it.
+    /// Aborts the transaction. If that fails, the next initialization or the timeout aborts it.
     #[boxed]
     pub async fn abort(&self, key: TransactionKey) {
         let _undecided = self.end(EndTransaction::new(key, false)).await;
@@ -188,6 +216,7 @@ impl NodeProducer {
                 return Err(refusal(code));
             }
         };
+
         let ready = &mut gateway.access().producers.state.lock().ready;
         if ready.len() >= MAX_READY {
             ready.clear();

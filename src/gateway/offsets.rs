@@ -1,6 +1,6 @@
-//! Commits the offsets of consumer groups.
+//! Validates and commits the offsets of consumer groups.
 //!
-//! Bound: the offsets in a commit. [`NamedOffset::check_metadata`] limits the metadata of each.
+//! A commit has at most [`MAX_OFFSETS`] offsets, and [`NamedOffset::check_metadata`] limits the metadata of each.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,24 +14,24 @@ use quorate_types::{ErrorCode, GroupId, RequestError, TopicPartition};
 use crate::caller::Groups;
 use crate::calls::{NamedOffset, Route};
 
-/// Most offsets in one commit.
+/// The maximum number of offsets in one commit.
 pub const MAX_OFFSETS: usize = 10_000;
 
 /// A commit whose offsets this node has checked against its image.
 struct CheckedCommit {
     offsets: Vec<OffsetToCommit>,
-    /// The index in the request of each of `offsets`.
+    /// For each entry of `offsets`, its index in the request.
     indexes: Vec<usize>,
-    /// Offsets whose partitions do not exist, or do not belong to the member: by their index.
+    /// The request indexes of the rejected offsets, with their errors.
     refused: RefusedOffsets,
 }
 
 impl<'a> Groups<'a> {
-    /// Checks a commit. Refuses partitions that do not exist, or that the member does
-    /// not own, in this node's image.
+    /// Validates a commit against this node's image. Rejects the offsets of partitions that do not exist, that the
+    /// caller may not read, or that the member does not own. Denials are logged only if the image `is_confirmed`.
     ///
     /// # Errors
-    /// `INVALID_REQUEST`, `INVALID_TOPIC_EXCEPTION` or `OFFSET_METADATA_TOO_LARGE` refuse the whole commit.
+    /// `INVALID_REQUEST`, `INVALID_TOPIC_EXCEPTION` and `OFFSET_METADATA_TOO_LARGE` reject the whole commit.
     fn check_commit(
         self,
         group: &GroupId,
@@ -49,16 +49,18 @@ impl<'a> Groups<'a> {
                 "the commit has {count} offsets, but the limit is {MAX_OFFSETS}"
             ));
         }
+
         let image = self.caller.metadata();
         let member = by.and_then(|committer| {
             let members = image.consumer_members(group)?;
             members.members.get(&committer.member)
         });
         let is_owned = |partition: &TopicPartition| {
-            member.is_none_or(|known| known.owned.contains_key(partition))
+            member.is_none_or(|member| member.owned.contains_key(partition))
         };
         let topics = self.caller.topics().to(Operation::Read);
-        let mut seen = BTreeSet::new();
+
+        let mut partitions = BTreeSet::new();
         let mut commit = CheckedCommit {
             offsets: Vec::with_capacity(offsets.len()),
             indexes: Vec::with_capacity(offsets.len()),
@@ -66,10 +68,10 @@ impl<'a> Groups<'a> {
         };
         for (index, offset) in offsets.iter().enumerate() {
             offset.check_metadata()?;
-            let found = topics
+            let lookup = topics
                 .known(offset.topic)
                 .and_then(|topic| topics.known_partition(topic, offset.partition));
-            let partition = match found {
+            let partition = match lookup {
                 Ok(partition) => partition.id,
                 Err(error) if error.code == ErrorCode::InvalidTopic => return Err(error),
                 Err(error) => {
@@ -80,13 +82,15 @@ impl<'a> Groups<'a> {
                     continue;
                 }
             };
-            if !seen.insert(partition) {
-                return invalid(format!("{} is listed twice", offset.place()));
+
+            if !partitions.insert(partition) {
+                return invalid(format!("{} is listed twice", offset.partition_name()));
             }
             if !is_owned(&partition) {
                 commit.refused.push((index, ErrorCode::PartitionNotOwned));
                 continue;
             }
+
             commit.indexes.push(index);
             commit.offsets.push(OffsetToCommit {
                 partition,
@@ -95,14 +99,20 @@ impl<'a> Groups<'a> {
                 metadata: offset.metadata.to_owned(),
             });
         }
+
+        assert_eq!(
+            commit.offsets.len() + commit.refused.len(),
+            offsets.len(),
+            "an offset that is neither proposed nor rejected would be reported as committed"
+        );
         Ok(commit)
     }
 
-    /// Checks offsets for a transaction. Returns those that it may have, and the refused ones by their index in `offsets`.
-    /// Any node can do this: the quorum checks the member (TX-2).
+    /// Validates offsets for a transaction. Returns the accepted offsets, and the rejected ones by their index in
+    /// `offsets`. Any node can do this, because the quorum checks the group membership (TX-2).
     ///
     /// # Errors
-    /// `INVALID_REQUEST`, `INVALID_TOPIC_EXCEPTION` or `OFFSET_METADATA_TOO_LARGE` refuse all offsets; those of
+    /// `INVALID_REQUEST`, `INVALID_TOPIC_EXCEPTION` and `OFFSET_METADATA_TOO_LARGE` reject all offsets; those of
     /// [`Self::authorize`].
     #[boxed('a)]
     pub async fn check_for_transaction(
@@ -112,19 +122,21 @@ impl<'a> Groups<'a> {
         offsets: &[NamedOffset<'_>],
     ) -> Result<(TransactionOffsets, RefusedOffsets), RequestError> {
         self.authorize(Operation::Read, group.as_str()).await?;
-        if offsets.iter().any(|named| named.offset.is_none()) {
+        if offsets.iter().any(|offset| offset.offset.is_none()) {
             return Err(RequestError::new(
                 ErrorCode::InvalidRequest,
                 "a transaction cannot delete offsets",
             ));
         }
+
         let mut commit = self.check_commit(&group, by.as_ref(), offsets, false)?;
         if !commit.refused.is_empty() {
-            // The image that led to the refusals may be old.
+            // The rejections may be due to a stale image, so check again with a fresh one.
             let unavailable = || self.error(&group, ErrorCode::CoordinatorNotAvailable);
             self.gateway.fresh_image().await.ok_or_else(unavailable)?;
             commit = self.check_commit(&group, by.as_ref(), offsets, true)?;
         }
+
         Ok((
             TransactionOffsets {
                 group,
@@ -137,12 +149,12 @@ impl<'a> Groups<'a> {
         ))
     }
 
-    /// Commits offsets of a group that this node coordinates. Returns the refused ones by their index in `offsets`; all others
-    /// are committed. A commit with a sequence number can be repeated.
+    /// Commits offsets for a group that this node coordinates. Returns the rejected offsets by their index in
+    /// `offsets`; all others have been committed. A commit with a sequence number is idempotent.
     ///
     /// # Errors
-    /// `INVALID_REQUEST`, `INVALID_TOPIC_EXCEPTION` or `OFFSET_METADATA_TOO_LARGE` refuse the whole commit; so do
-    /// `NOT_COORDINATOR` and what the coordinator refuses.
+    /// `INVALID_REQUEST`, `INVALID_TOPIC_EXCEPTION`, `OFFSET_METADATA_TOO_LARGE`, `NOT_COORDINATOR` and the
+    /// coordinator's errors reject the whole commit.
     #[boxed('a)]
     pub async fn commit(
         self,
@@ -153,7 +165,7 @@ impl<'a> Groups<'a> {
     ) -> Result<RefusedOffsets, RequestError> {
         let deletions = offsets
             .iter()
-            .filter(|named| named.offset.is_none())
+            .filter(|offset| offset.offset.is_none())
             .count();
         if deletions > 0 {
             self.authorize(Operation::Delete, group.as_str()).await?;
@@ -161,17 +173,20 @@ impl<'a> Groups<'a> {
         if deletions < offsets.len().max(1) {
             self.authorize(Operation::Read, group.as_str()).await?;
         }
+
         let (route, shard) = self.coordinator(group)?;
         if route != Route::Local {
             return Err(self.error(group, ErrorCode::NotCoordinator));
         }
+
         let mut commit = self.check_commit(group, by.as_ref(), offsets, false)?;
         if !commit.refused.is_empty() {
-            // The image that led to the refusals may be old.
+            // The rejections may be due to a stale image, so check again with a fresh one.
             self.gateway.confirm_coordinating(group, shard).await?;
             commit = self.check_commit(group, by.as_ref(), offsets, true)?;
         }
-        let mut refused = commit.refused;
+
+        let mut rejections = commit.refused;
         if !commit.offsets.is_empty() {
             let call = CommitCall {
                 group: group.clone(),
@@ -181,14 +196,14 @@ impl<'a> Groups<'a> {
                 tenant: self.caller.tenant(),
             };
             match self.gateway.broker().groups().commit(call).await {
-                Ok(more) => {
+                Ok(quorum_rejections) => {
                     let indexes = &commit.indexes;
-                    let original = |(index, code)| Some((*indexes.get(index)?, code));
-                    refused.extend(more.into_iter().filter_map(original));
+                    let to_request_index = |(index, code)| Some((*indexes.get(index)?, code));
+                    rejections.extend(quorum_rejections.into_iter().filter_map(to_request_index));
                 }
                 Err(error) => return Err(self.gateway.group_error(group, shard, &error).await),
             }
         }
-        Ok(refused)
+        Ok(rejections)
     }
 }

@@ -1,4 +1,5 @@
-//! Lists the transactions that are really open: the leaders are asked, since the image does not know what was written.
+//! Lists open transactions. It asks the partition leaders, because the image does not know which transactions have
+//! written records.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -21,21 +22,21 @@ use crate::logs::fetch_error;
 /// How long a node may take to list its transactions.
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// An open transaction in all its partitions.
+/// An open transaction, combined from all partitions that it has written to.
 #[derive(Debug, Clone)]
 pub struct DescribedTransaction {
-    /// Its producer id and epoch.
+    /// Its producer ID and epoch.
     pub key: TransactionKey,
-    /// Its producer, unless the image has forgotten it.
+    /// Its producer, unless that has been removed from the image.
     pub producer: Option<Arc<TransactionalProducer>>,
-    /// The longest time for which a leader has known it.
+    /// The longest time for which it has been open in any partition.
     pub age: Duration,
-    /// Where it has records, as far as the caller may describe these topics.
+    /// The partitions in which it has records, limited to the topics that the caller may describe.
     pub partitions: Vec<PartitionTransaction>,
 }
 
 impl DescribedTransaction {
-    /// Its transactional id, unless that has expired.
+    /// Its transactional ID, unless that has expired.
     pub fn name(&self) -> Option<&TransactionalId> {
         self.producer.as_ref()?.name.as_ref()
     }
@@ -44,22 +45,22 @@ impl DescribedTransaction {
 /// The open transactions of a cluster.
 #[derive(Debug, Clone, Default)]
 pub struct TransactionList {
-    /// The oldest first.
+    /// The transactions, oldest first.
     pub transactions: Vec<DescribedTransaction>,
-    /// The nodes that did not answer. Their partitions may have more.
+    /// The nodes that did not respond. Their partitions may have further open transactions.
     pub silent: Vec<NodeId>,
 }
 
 impl<'a> Transactions<'a> {
-    /// Whether the caller sees a transactional id in lists.
+    /// Whether a transactional ID appears in the caller's lists. Without an ID, that requires Describe on the cluster.
     pub fn shows(self, name: Option<&TransactionalId>) -> bool {
-        let own = name.map(|id| Resource::transactional_id(id.as_str()));
+        let resource = name.map(|id| Resource::transactional_id(id.as_str()));
         self.caller
-            .may(Operation::Describe, own.unwrap_or(Resource::CLUSTER))
+            .may(Operation::Describe, resource.unwrap_or(Resource::CLUSTER))
     }
 
-    /// The open transactions that the caller may describe: in the whole cluster, or only in the partitions that this node
-    /// leads. Each node lists its oldest 10,000.
+    /// Lists the open transactions that the caller may describe. With `is_local`, it covers only the partitions that
+    /// this node leads. Each node reports at most its oldest 10,000.
     ///
     /// # Errors
     /// Those of [`Caller::authorize_list`](crate::Caller::authorize_list).
@@ -70,27 +71,31 @@ impl<'a> Transactions<'a> {
             return Ok(TransactionList::default());
         }
 
-        let (gateway, image) = (self.gateway, self.gateway.image());
+        let gateway = self.gateway;
+        let image = gateway.image();
         let ask = async |broker: &Broker| {
             if broker.node == gateway.me() {
                 return gateway.broker().open_transactions().await;
             }
-            let asked = gateway.forward().open_transactions(&broker.internal);
-            timeout(NODE_TIMEOUT, asked).await.ok()?.ok()
+            let response = gateway.forward().open_transactions(&broker.internal);
+            timeout(NODE_TIMEOUT, response).await.ok()?.ok()
         };
-        let is_asked = |it: &&Broker| {
-            it.state != BrokerState::Fenced && (!is_local || it.node == gateway.me())
+        let is_included = |broker: &&Broker| {
+            broker.state != BrokerState::Fenced && (!is_local || broker.node == gateway.me())
         };
-        let brokers: Vec<_> = image.brokers().values().filter(is_asked).collect();
-        let answers = join_all(brokers.iter().map(|broker| ask(broker))).await;
-        let unanswered = brokers
+        let brokers: Vec<_> = image.brokers().values().filter(is_included).collect();
+        let responses = join_all(brokers.iter().map(|broker| ask(broker))).await;
+
+        let silent = brokers
             .iter()
-            .zip(&answers)
-            .filter(|(_, answer)| answer.is_none());
-        let silent = unanswered.map(|(broker, _)| broker.node).collect();
+            .zip(&responses)
+            .filter(|(_, response)| response.is_none())
+            .map(|(broker, _)| broker.node)
+            .collect();
+
         let mut by_key = BTreeMap::new();
-        for part in answers.into_iter().flatten().flatten() {
-            let whole = by_key
+        for part in responses.into_iter().flatten().flatten() {
+            let transaction = by_key
                 .entry(part.key)
                 .or_insert_with(|| DescribedTransaction {
                     key: part.key,
@@ -98,19 +103,18 @@ impl<'a> Transactions<'a> {
                     age: Duration::ZERO,
                     partitions: Vec::new(),
                 });
-            whole.age = whole.age.max(part.age);
+            transaction.age = transaction.age.max(part.age);
             let topic = image.topic(part.partition.topic_id);
-            whole.partitions.extend(
-                topic
-                    .filter(|known| self.caller.topics().shows(known))
-                    .map(|_| part),
-            );
+            if topic.is_some_and(|topic| self.caller.topics().shows(topic)) {
+                transaction.partitions.push(part);
+            }
         }
+
         let mut transactions: Vec<_> = by_key
             .into_values()
-            .filter(|it| self.shows(it.name()))
+            .filter(|transaction| self.shows(transaction.name()))
             .collect();
-        transactions.sort_by_key(|it| Reverse(it.age));
+        transactions.sort_by_key(|transaction| Reverse(transaction.age));
         Ok(TransactionList {
             transactions,
             silent,
@@ -129,7 +133,7 @@ impl<'a> Logs<'a> {
         partition: &PartitionMetadata,
     ) -> Result<Vec<ProducerState>, RequestError> {
         self.authorize(Operation::Read, partition).await?;
-        let listed = self.gateway.broker().producers(partition.id).await;
-        listed.map_err(|error| fetch_error(&error))
+        let result = self.gateway.broker().producers(partition.id).await;
+        result.map_err(|error| fetch_error(&error))
     }
 }

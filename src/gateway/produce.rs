@@ -1,5 +1,5 @@
-//! Takes batches to partition leaders: which partition a request without one goes to, and what its client is
-//! told.
+//! The produce path: authorizes batches, charges quotas, reserves memory, submits the batches to the partition leaders
+//! on this node, and converts the results into client errors.
 
 use std::time::{Duration, Instant};
 
@@ -25,7 +25,7 @@ pub struct PartitionBatch {
     pub call: ProduceCall,
 }
 
-/// A batch that the leader on this node has.
+/// A batch that has been submitted to the leader on this node and awaits its acknowledgment.
 pub struct StartedProduce {
     gateway: Gateway,
     partition: PartitionMetadata,
@@ -38,17 +38,17 @@ impl StartedProduce {
         self.pending.take_invalid_records()
     }
 
-    /// Waits for the leader's answer, which names the present leader if another node leads. Also returns the first offset
-    /// of the log.
+    /// Waits for the leader's result, and also returns the log start offset. If another node has become the leader,
+    /// the error identifies it.
     pub async fn wait(self) -> (Result<Produced, RequestError>, Option<Offset>) {
         let result = self.pending.wait().await;
         let log_start = self.gateway.broker().log_start(&self.partition.id);
-        let told = self.gateway.check_produced(&self.partition, result).await;
-        (told, log_start)
+        let result = self.gateway.check_produced(&self.partition, result).await;
+        (result, log_start)
     }
 }
 
-/// The memory that a batch needs until it is answered.
+/// The memory to reserve for a batch until it is acknowledged.
 fn reserved_bytes(call: &ProduceCall, accounted_by: AccountedBy) -> usize {
     match accounted_by {
         AccountedBy::Connection => call.batch.size().max(MIN_STREAMED_PRODUCE),
@@ -56,7 +56,7 @@ fn reserved_bytes(call: &ProduceCall, accounted_by: AccountedBy) -> usize {
     }
 }
 
-/// What to tell the client of a batch that was not acknowledged.
+/// Converts the leader's error for a batch into the client's error.
 pub(crate) fn produce_error(error: &ProduceError) -> RequestError {
     let batch_bytes = match error {
         ProduceError::TooLarge { size, .. } => Some(*size),
@@ -68,26 +68,26 @@ pub(crate) fn produce_error(error: &ProduceError) -> RequestError {
     }
 }
 
-/// What to tell the client of a batch that is malformed.
+/// Converts the error for a malformed batch into the client's error.
 pub fn batch_error(error: &BatchError) -> RequestError {
     RequestError::new(error.code(), error.to_string())
 }
 
-/// Names the partition that refuses records, and the replicas that it misses.
+/// The message for a partition with too few in-sync replicas. It lists the replicas that are out of sync.
 fn too_few_in_sync(partition: &str, error: &ProduceError, lagging: Vec<NodeId>) -> String {
-    let exception = if lagging.is_empty() {
+    let details = if lagging.is_empty() {
         String::new()
     } else {
         format!("; out of sync: {}", nodes(lagging, "and"))
     };
-    format!("{partition}: {error}{exception}")
+    format!("{partition}: {error}{details}")
 }
 
 impl<'a> Logs<'a> {
-    /// Reserves memory for batches of `size` bytes, and waits for it up to `timeout`.
+    /// Reserves memory for batches of `size` bytes, waiting at most `timeout`.
     ///
     /// # Errors
-    /// `THROTTLING_QUOTA_EXCEEDED` if none is free in time.
+    /// `THROTTLING_QUOTA_EXCEEDED` if the memory does not become available in time.
     pub async fn reserve_produce_memory(
         self,
         size: usize,
@@ -96,15 +96,15 @@ impl<'a> Logs<'a> {
     ) -> Result<SharedPermit, RequestError> {
         let broker = self.gateway.broker();
         let tenant = self.caller.tenant();
-        let reserved = broker.reserve_produce_memory(&tenant, size, timeout, accounted_by);
-        reserved.await.map_err(|error| produce_error(&error))
+        let reservation = broker.reserve_produce_memory(&tenant, size, timeout, accounted_by);
+        reservation.await.map_err(|error| produce_error(&error))
     }
 
-    /// Hands a batch to the leader on this node. Waits for memory and for a busy disk, but not for the leader's answer.
-    /// Batches keep their order if one call ends before the next begins.
+    /// Submits a batch to the leader on this node. Waits for memory and for a busy disk, but not for the
+    /// acknowledgment. Batches keep their order if each call returns before the next one starts.
     ///
     /// # Errors
-    /// As for [`Self::reserve_produce_memory`]: nothing was appended.
+    /// Authorization and quota errors, and those of [`Self::reserve_produce_memory`]. Nothing has been appended.
     pub async fn produce(
         self,
         partition: PartitionMetadata,
@@ -112,19 +112,22 @@ impl<'a> Logs<'a> {
         accounted_by: AccountedBy,
     ) -> Result<StartedProduce, RequestError> {
         self.admit(&partition, &call).await?;
-        self.pay_for_write(call.batch.size()).await?;
-        let (began, size) = (Instant::now(), call.batch.size());
-        let reserved = reserved_bytes(&call, accounted_by);
+        let size = call.batch.size();
+        self.pay_for_write(size).await?;
+
+        let started_at = Instant::now();
+        let memory_size = reserved_bytes(&call, accounted_by);
         let memory = self
-            .reserve_produce_memory(reserved, call.timeout, accounted_by)
+            .reserve_produce_memory(memory_size, call.timeout, accounted_by)
             .await?;
-        let waited = began.elapsed();
+        let wait_time = started_at.elapsed();
+
         self.gateway.broker().wait_for_disk(size).await;
-        Ok(self.submit(partition, call, memory, waited).await)
+        Ok(self.submit(partition, call, memory, wait_time).await)
     }
 
-    /// [`Self::produce`] for the batches of one request. Those that have failed before keep their errors. The others are
-    /// boxed, so that a failed one takes only the memory of its error (SEC-34).
+    /// Like [`Self::produce`], for all batches of one request. Entries that are already errors are returned unchanged.
+    /// Batches are boxed so that a failed entry takes only the memory of its error (SEC-34).
     #[boxed('a)]
     pub async fn produce_all(
         self,
@@ -132,9 +135,9 @@ impl<'a> Logs<'a> {
     ) -> Vec<Result<Box<StartedProduce>, RequestError>> {
         for result in &mut batches {
             if let Ok(batch) = result
-                && let Err(refusal) = self.admit(&batch.partition, &batch.call).await
+                && let Err(error) = self.admit(&batch.partition, &batch.call).await
             {
-                *result = Err(refusal);
+                *result = Err(error);
             }
         }
 
@@ -143,38 +146,44 @@ impl<'a> Logs<'a> {
             .flatten()
             .map(|batch| batch.call.batch.size());
         let bytes = sizes.sum();
-        if let Err(refusal) = self.pay_for_write(bytes).await {
-            let refuse = |batch: Result<_, _>| batch.and(Err(refusal.clone()));
+        if let Err(error) = self.pay_for_write(bytes).await {
+            let refuse = |batch: Result<_, _>| batch.and(Err(error.clone()));
             return batches.into_iter().map(refuse).collect();
         }
 
-        let (began, by) = (Instant::now(), AccountedBy::Connection);
+        // Reserve the memory all at once: requests that hold some memory and wait for more could deadlock.
+        let started_at = Instant::now();
+        let accounted_by = AccountedBy::Connection;
         let calls = || batches.iter().flatten().map(|batch| &batch.call);
         let timeout = calls().map(|call| call.timeout).max().unwrap_or_default();
-        // One reservation for all: requests that hold some memory and wait for more could block each other.
-        let size = calls().map(|call| reserved_bytes(call, by)).sum();
-        let mut memory = self.reserve_produce_memory(size, timeout, by).await;
-        let waited = began.elapsed();
+        let size = calls().map(|call| reserved_bytes(call, accounted_by)).sum();
+        let mut memory = self
+            .reserve_produce_memory(size, timeout, accounted_by)
+            .await;
+        let wait_time = started_at.elapsed();
+
         self.gateway.broker().wait_for_disk(bytes).await;
-        let mut started = Vec::with_capacity(batches.len());
+        let mut submissions = Vec::with_capacity(batches.len());
         for batch in batches {
             let with_memory = batch.and_then(|batch| {
-                let reserved = memory.as_mut().map_err(|error| error.clone())?;
-                let own = reserved.split(reserved_bytes(&batch.call, by));
-                Ok((batch, own))
+                let memory = memory.as_mut().map_err(|error| error.clone())?;
+                let permit = memory.split(reserved_bytes(&batch.call, accounted_by));
+                Ok((batch, permit))
             });
-            started.push(match with_memory {
-                Ok((batch, own)) => {
+            submissions.push(match with_memory {
+                Ok((batch, permit)) => {
                     let PartitionBatch { partition, call } = *batch;
-                    Ok(Box::new(self.submit(partition, call, own, waited).await))
+                    Ok(Box::new(
+                        self.submit(partition, call, permit, wait_time).await,
+                    ))
                 }
                 Err(error) => Err(error),
             });
         }
-        started
+        submissions
     }
 
-    /// Waits until the caller's quota allows it to write `bytes` (SEC-30).
+    /// Charges `bytes` to the caller's produce quota, and waits until the quota allows the write (SEC-30).
     async fn pay_for_write(self, bytes: usize) -> Result<(), RequestError> {
         self.caller
             .quotas()
@@ -182,24 +191,31 @@ impl<'a> Logs<'a> {
             .await
     }
 
-    /// Checks the caller's rights. For a transactional batch, it also waits until the image has the transaction (TX-4).
+    /// Checks that the caller may write the batch. For a transactional batch, it also waits until the image contains
+    /// the transaction (TX-4).
     async fn admit(
         self,
         partition: &PartitionMetadata,
         call: &ProduceCall,
     ) -> Result<(), RequestError> {
+        assert_eq!(
+            call.partition, partition.id,
+            "a batch must be appended to the partition for which it is authorized"
+        );
         self.authorize(Operation::Write, partition).await?;
         refuse_accidental_cluster(self.gateway)?;
-        // The leader refuses other ids.
+
+        // The leader rejects transactional batches whose ID does not belong to a transactional producer.
         let transaction = call.batch.header().transaction();
-        let Some(key) = transaction.filter(|it| it.id.transactional_number().is_some()) else {
+        let Some(key) = transaction.filter(|key| key.id.transactional_number().is_some()) else {
             return Ok(());
         };
+
         match Box::pin(self.caller.transactions().producer(None, key)).await {
             Err(error) if error.code == ErrorCode::CoordinatorNotAvailable => Err(
                 RequestError::new(ErrorCode::NotEnoughReplicas, error.message),
             ),
-            found => found.map(drop),
+            result => result.map(drop),
         }
     }
 
@@ -208,9 +224,9 @@ impl<'a> Logs<'a> {
         partition: PartitionMetadata,
         mut call: ProduceCall,
         memory: SharedPermit,
-        waited: Duration,
+        wait_time: Duration,
     ) -> StartedProduce {
-        call.timeout = call.timeout.saturating_sub(waited);
+        call.timeout = call.timeout.saturating_sub(wait_time);
         StartedProduce {
             gateway: self.gateway.clone(),
             partition,
@@ -218,8 +234,8 @@ impl<'a> Logs<'a> {
         }
     }
 
-    /// The partition of a request that names none: by its keys, else round-robin. All records of one
-    /// request go to one partition.
+    /// Chooses the partition for a request that does not specify one: by its keys, or round-robin if it has none. All
+    /// records of a request go to the same partition.
     ///
     /// # Errors
     /// `INVALID_REQUEST` if the keys belong to different partitions.
@@ -228,33 +244,36 @@ impl<'a> Logs<'a> {
         keys: impl Iterator<Item = &'key [u8]>,
         partitions: u32,
     ) -> Result<PartitionId, RequestError> {
-        let mut chosen = None;
+        let mut choice = None;
         for key in keys {
             let partition = partition_for_key(key, partitions);
-            if chosen.is_some_and(|other| other != partition) {
+            if choice.is_some_and(|other| other != partition) {
                 let message = "the records' keys belong to different partitions; send one request per \
                      partition, or specify the partition";
                 return Err(RequestError::new(ErrorCode::InvalidRequest, message));
             }
-            chosen = Some(partition);
+            choice = Some(partition);
         }
-        Ok(chosen.unwrap_or_else(|| self.gateway.round_robin_partition(partitions)))
+
+        Ok(choice.unwrap_or_else(|| self.gateway.round_robin_partition(partitions)))
     }
 }
 
 impl Gateway {
-    /// The replicas of a partition that are not in sync, as far as this node knows.
+    /// The replicas of a partition that are out of sync according to this node's image.
     fn lagging_replicas(&self, partition: &TopicPartition) -> Vec<NodeId> {
         let image = self.image();
-        let found = image.partition(partition).into_iter();
-        found.flat_map(|it| it.out_of_sync()).collect()
+        let registration = image.partition(partition).into_iter();
+        registration
+            .flat_map(|registration| registration.out_of_sync())
+            .collect()
     }
 
-    /// What to tell the client whose batch this node's leader has answered. Confirms the leadership before a
-    /// final error (R18): a replaced leader lacks newer sequence numbers.
+    /// Converts the local leader's result for a batch into the client's result. Before it returns a non-retriable
+    /// error, it confirms that this node is still the leader, because a replaced one lacks newer sequence numbers (R18).
     ///
     /// # Errors
-    /// The leader's, with the present leader if another node leads.
+    /// The leader's error, which identifies the current leader if that is another node.
     async fn check_produced(
         &self,
         partition: &PartitionMetadata,
@@ -264,17 +283,19 @@ impl Gateway {
             Ok(produced) => return Ok(produced),
             Err(error) => error,
         };
+
         if !error.code().is_retriable() {
             let image = self.confirm_leading(partition).await?;
             let topic = image.topic(partition.id.topic_id);
             if let ProduceError::TooLarge { limit, .. } = error
-                && topic.is_some_and(|found| found.settings.max_message_bytes != limit)
+                && topic.is_some_and(|topic| topic.settings.max_message_bytes != limit)
             {
                 let message = "`max.message.bytes` has just changed; send the batch again";
                 return Err(RequestError::new(ErrorCode::NotLeaderOrFollower, message));
             }
         }
-        let refusal = match error {
+
+        let error = match error {
             ProduceError::NotEnoughReplicas { .. } => {
                 let name = format!("{}-{}", partition.topic.name, partition.id.partition);
                 let lagging = self.lagging_replicas(&partition.id);
@@ -283,8 +304,8 @@ impl Gateway {
             }
             _ => produce_error(&error),
         };
-        let named = self.name_missing_nodes(refusal);
-        Err(self.name_leader(named, &partition.id))
+        let error = self.name_missing_nodes(error);
+        Err(self.name_leader(error, &partition.id))
     }
 }
 
@@ -298,15 +319,16 @@ mod tests {
             isr: 1,
             required: 2,
         };
-        let told = |numbers: &[u32]| {
+        let message = |numbers: &[u32]| {
             let lagging = numbers.iter().map(|node| NodeId::new(*node)).collect();
             too_few_in_sync("orders-4", &error, lagging)
         };
-        let known = "orders-4: 1 of 2 required replicas are in sync (min.insync.replicas)";
+
+        let prefix = "orders-4: 1 of 2 required replicas are in sync (min.insync.replicas)";
         assert_eq!(
-            told(&[2, 3]),
-            format!("{known}; out of sync: nodes 2 and 3")
+            message(&[2, 3]),
+            format!("{prefix}; out of sync: nodes 2 and 3")
         );
-        assert_eq!(told(&[]), known);
+        assert_eq!(message(&[]), prefix);
     }
 }

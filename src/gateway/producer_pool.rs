@@ -1,4 +1,4 @@
-//! Which of a node's transactional producers are in use (TX-14).
+//! Tracks the transactional producers that a node runs on behalf of its clients (TX-14).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -8,28 +8,28 @@ use quorate_auth::Tenant;
 use quorate_net::SharedLimit;
 use quorate_types::{NodeId, TransactionKey, TransactionalId};
 
-/// The transactional ids of the nodes' own producers begin with this (TX-14).
+/// The prefix of the transactional IDs of the nodes' own producers (TX-14).
 pub(crate) const NODE_PREFIX: &str = "__node-";
-/// The most transactions that a node makes at a time. Tenants share them (SEC-31).
+/// The maximum number of transactions that a node runs concurrently. All tenants share this limit (SEC-31).
 const MAX_PRODUCERS: usize = 256;
-/// The most producers of which a node remembers that it need not initialize them.
+/// The maximum number of producers that a node remembers as already initialized.
 pub(crate) const MAX_READY: usize = 10_000;
 
 /// The transactional producers that a node uses.
 pub(crate) struct ProducerPool {
     pub(crate) permits: SharedLimit,
-    pub(crate) state: Mutex<ProducerUse>,
+    pub(crate) state: Mutex<PoolState>,
 }
 
 #[derive(Default)]
-pub(crate) struct ProducerUse {
-    /// The lock of each writer. A call holds it for its whole transaction.
+pub(crate) struct PoolState {
+    /// One lock for each named writer. A call holds it for its whole transaction.
     locks: BTreeMap<TransactionalId, Weak<tokio::sync::Mutex<()>>>,
-    /// The node's own producers that nobody uses, each with the tenant that used it last.
+    /// The node's own idle producers, each with the tenant that used it last.
     free: Vec<(Tenant, TransactionalId)>,
-    /// How many own producers the node has made.
-    made: usize,
-    /// The open transactions that this process knows to be empty, with their timeouts in milliseconds.
+    /// The number of its own producers that the node has created.
+    created: usize,
+    /// The producers whose open transaction this process knows to be empty, with its key and timeout in milliseconds.
     pub(crate) ready: BTreeMap<TransactionalId, (TransactionKey, u32)>,
 }
 
@@ -43,35 +43,44 @@ impl Default for ProducerPool {
 }
 
 impl ProducerPool {
-    /// Takes one of the node's own producers. The caller must hold a permit. A producer is charged to the tenant that
-    /// initialized it, so one that another tenant has used costs an init, and is the last choice.
+    /// Takes one of the node's own producers. The caller must hold a permit.
+    ///
+    /// A producer is charged to the tenant that initialized it. One that another tenant has used must therefore be
+    /// initialized again, and is the last choice.
     pub(crate) fn take_own(&self, node: NodeId, tenant: &Tenant) -> TransactionalId {
         let mut state = self.state.lock();
         if let Some(index) = state.free.iter().rposition(|(last, _)| last == tenant) {
             return state.free.remove(index).1;
         }
-        if state.made >= MAX_PRODUCERS && !state.free.is_empty() {
+        if state.created >= MAX_PRODUCERS && !state.free.is_empty() {
             return state.free.remove(0).1;
         }
 
-        state.made += 1;
-        TransactionalId::new(&format!("{NODE_PREFIX}{node}-{}", state.made))
+        state.created += 1;
+        TransactionalId::new(&format!("{NODE_PREFIX}{node}-{}", state.created))
             .expect("numbers make a valid name")
     }
 
-    /// Returns a producer from [`Self::take_own`].
+    /// Returns a producer that was taken with [`Self::take_own`] to the pool.
     pub(crate) fn release_own(&self, tenant: Tenant, name: TransactionalId) {
-        self.state.lock().free.push((tenant, name));
+        let mut state = self.state.lock();
+        assert!(
+            state.free.iter().all(|(_, idle)| *idle != name),
+            "producer {name} was released twice, so two calls could share its transaction"
+        );
+        state.free.push((tenant, name));
     }
 
+    /// The lock that serializes the transactions of a named writer on this node.
     pub(crate) fn lock_of(&self, writer: &TransactionalId) -> Arc<tokio::sync::Mutex<()>> {
         let locks = &mut self.state.lock().locks;
         if locks.len() >= MAX_READY {
             locks.retain(|_, lock| lock.strong_count() > 0);
         }
-        let known = locks.entry(writer.clone()).or_default();
-        let lock = known.upgrade().unwrap_or_default();
-        *known = Arc::downgrade(&lock);
+
+        let entry = locks.entry(writer.clone()).or_default();
+        let lock = entry.upgrade().unwrap_or_default();
+        *entry = Arc::downgrade(&lock);
         lock
     }
 }

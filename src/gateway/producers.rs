@@ -1,4 +1,5 @@
-//! The ids and epochs of idempotent producers (R11). An id belongs to the principal that asked for it (SEC-38).
+//! Assigns and checks the IDs and epochs of idempotent producers (R11). An ID belongs to the principal that requested
+//! it (SEC-38).
 
 use quorate_auth::{Mode, Operation, Resource};
 use quorate_macros::boxed;
@@ -10,18 +11,19 @@ use quorate_types::{ErrorCode, ProducerEpoch, ProducerId, ProducerOwner, Request
 use crate::caller::Caller;
 use crate::produce::produce_error;
 
-/// Producer ids that the quorum allocates to this node at a time.
-const BLOCK: u32 = 1_000;
+/// The number of producer IDs that the quorum allocates to this node at a time.
+const ID_BLOCK_SIZE: u32 = 1_000;
 
 impl Caller {
-    /// A producer id that no other producer has.
+    /// Allocates a producer ID that is unique in the cluster.
     ///
     /// # Errors
     /// `REQUEST_TIMED_OUT` if the quorum does not decide in time; those of [`Self::authorize`].
     #[boxed]
     pub async fn allocate_producer_id(&self) -> Result<ProducerId, RequestError> {
         authorize_producer(self).await?;
-        // Before ACLs are enforced, a producer may still change its principal, or have none.
+
+        // Until ACLs are enforced, IDs have no owner: a producer may still change its principal, or have none.
         let owner = match self.gateway.security().1 {
             Mode::On => producer_owner(self).unwrap_or(ProducerOwner::NOBODY),
             Mode::Off | Mode::Trial => ProducerOwner::NOBODY,
@@ -31,7 +33,9 @@ impl Caller {
             return Ok(ProducerId::idempotent(owner, serial));
         }
 
-        let command = Command::AllocateProducerIds { count: BLOCK };
+        let command = Command::AllocateProducerIds {
+            count: ID_BLOCK_SIZE,
+        };
         match self
             .gateway
             .propose(vec![command], self.gateway.request_timeout(0))
@@ -47,12 +51,12 @@ impl Caller {
         }
     }
 
-    /// The next epoch of a producer id, which no other producer gets. The quorum may assign a new
-    /// id instead.
+    /// Increments the epoch of a producer ID. No other producer gets the same epoch. The quorum may assign a new ID
+    /// instead.
     ///
     /// # Errors
-    /// `INVALID_PRODUCER_EPOCH` if `epoch` is not the id's newest one, `UNKNOWN_PRODUCER_ID` if nobody has the
-    /// id; `CLUSTER_AUTHORIZATION_FAILED` if it is not the caller's; `REQUEST_TIMED_OUT`.
+    /// `INVALID_PRODUCER_EPOCH` if `epoch` is not the ID's latest; `UNKNOWN_PRODUCER_ID` if the ID was never allocated;
+    /// `CLUSTER_AUTHORIZATION_FAILED` if it belongs to another principal; `REQUEST_TIMED_OUT`.
     #[boxed]
     pub async fn bump_producer_epoch(
         &self,
@@ -73,14 +77,14 @@ impl Caller {
         }
     }
 
-    /// Refuses batches of an old producer epoch, once the quorum has assigned the next one (R11).
-    /// This also holds for partitions that the new epoch has not written to. Never refuses a higher epoch:
-    /// Kafka's Java producer raises its epoch by itself.
+    /// Rejects a batch with an old producer epoch once the quorum has assigned a newer one, even in partitions that
+    /// the new epoch has not written to (R11). A higher epoch is always accepted, because Kafka's Java producer
+    /// increments its epoch by itself.
     ///
     /// # Errors
-    /// `INVALID_PRODUCER_EPOCH`; `CLUSTER_AUTHORIZATION_FAILED` if the id belongs to another principal.
+    /// `INVALID_PRODUCER_EPOCH`; `CLUSTER_AUTHORIZATION_FAILED` if the ID belongs to another principal.
     pub fn check_producer(&self, tag: &ProducerTag) -> Result<(), RequestError> {
-        // A batch with another's id could fence that producer, or make its next batch look like a duplicate.
+        // A batch with another producer's ID could fence that producer, or make its next batch look like a duplicate.
         if tag
             .id
             .owner()
@@ -115,6 +119,7 @@ fn producer_owner(caller: &Caller) -> Option<ProducerOwner> {
     if let Some(owner) = caller.producer_owner.get() {
         return Some(*owner);
     }
+
     let owner = caller
         .gateway
         .security()
@@ -131,7 +136,7 @@ fn check_owner(caller: &Caller, id: ProducerId) -> Result<(), RequestError> {
         return Ok(());
     }
 
-    // The id is left out, so that the audit log has one line for all attempts.
+    // The message omits the ID, so that the audit log combines all attempts in one line.
     let why = format!(
         "{} may not use a producer id that was not issued to it; restart the producer to get a new id",
         caller.login().principal

@@ -1,8 +1,11 @@
 //! Enforces quotas (SEC-30).
 //!
-//! Every request first waits in [`Quotas::throttle`] for the debt that its sender has, before it is read and takes memory.
-//! That alone would let any number of concurrent requests through. So bytes are also paid for in [`Quotas::spend`] before
-//! they are written or sent, which puts concurrent requests in line. Time is known only afterward, and becomes debt.
+//! A caller that has exceeded its quota is in *debt*, measured as the time until it is within the quota again. Every
+//! request first waits out that debt in [`Quotas::throttle`], before it is read and takes memory.
+//!
+//! That alone would let any number of concurrent requests through. Bytes are therefore also charged in
+//! [`Quotas::spend`] before they are written or sent, which makes concurrent requests queue up. Processing time is
+//! known only afterward, so it is added to the debt.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,21 +16,22 @@ use quorate_types::{ErrorCode, RequestError};
 use tokio::time::sleep;
 
 use crate::caller::Caller;
+use crate::gateway::QuotaBuckets;
 
-/// Buckets of one node. Beyond that, new client ids of a user share one, and so do new addresses.
+/// The maximum number of buckets on a node. Beyond it, new client IDs and addresses share one bucket per user.
 const MAX_BUCKETS: usize = 20_000;
-/// The longest debt that a request waits for without looking again, and the longest wait of one that holds memory.
+/// The longest debt that a request waits out without checking again, and the longest wait while it holds memory.
 const MAX_QUEUED: Duration = Duration::from_secs(10);
 /// How long a request waits for a larger debt to fall to [`MAX_QUEUED`].
-const PATIENCE: Duration = Duration::from_secs(50);
-/// How often it checks meanwhile whether the quota has been raised or removed.
+const MAX_DEBT_WAIT: Duration = Duration::from_secs(50);
+/// The interval at which such a request checks whether the quota has been raised or removed.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 fn count_throttled(kind: QuotaKind) {
     metrics::counter!("quorate_throttled_requests_total", "quota" => kind.name()).increment(1);
 }
 
-/// Gives an amount back if the request that paid it is cancelled while it waits.
+/// Refunds an amount if the request that was charged for it is canceled while it waits.
 struct Refund<'a> {
     quotas: Quotas<'a>,
     kind: QuotaKind,
@@ -57,7 +61,7 @@ impl Caller {
 impl Quotas<'_> {
     /// The quota of this kind that applies to the caller, and the callers that share it.
     fn quota(self, kind: QuotaKind) -> Option<(QuotaEntity, Rate)> {
-        // What a node writes for a client is charged to that client (TX-14).
+        // Nodes have no quotas. What a node writes on behalf of a client is charged to that client (TX-14).
         if self.caller.login().method == LoginMethod::Node {
             return None;
         }
@@ -77,14 +81,14 @@ impl Quotas<'_> {
         let (entity, rate) = self.quota(kind)?;
         let mut key = (entity, kind);
 
-        let (buckets, swept) = &mut *self.caller.gateway.access().buckets.lock();
+        let QuotaBuckets { buckets, swept_at } = &mut *self.caller.gateway.access().buckets.lock();
         let now = Instant::now();
-        if swept.is_none_or(|at| now > at + Duration::from_secs(10)) {
+        if swept_at.is_none_or(|at| now > at + Duration::from_secs(10)) {
             buckets.retain(|_, bucket| !bucket.is_full(now));
-            *swept = Some(now);
+            *swept_at = Some(now);
         }
 
-        // A user that fills the table must not get to share a bucket with other users.
+        // The overflow bucket is per user, so that filling the table does not let a user share another user's bucket.
         if buckets.len() >= MAX_BUCKETS && !buckets.contains_key(&key) {
             let user = QuotaName::Named(self.caller.login().principal.as_str().into());
             key.0 = QuotaEntity::client(user, QuotaName::Absent);
@@ -100,7 +104,7 @@ impl Quotas<'_> {
         self.with_bucket(kind, |bucket, now| bucket.charge(amount, now));
     }
 
-    /// How long the caller's next request of this kind must wait. The time that requests take counts for every kind.
+    /// How long the caller's next request of this kind must wait. The quota on processing time applies to every kind.
     pub fn delay(self, kind: QuotaKind) -> Duration {
         let debt = |kind| self.with_bucket(kind, |bucket, now| bucket.debt(now));
         debt(kind)
@@ -111,7 +115,7 @@ impl Quotas<'_> {
     /// Waits for [`Self::delay`]. A frontend calls it before it reads a request, so that the wait takes no memory.
     ///
     /// # Errors
-    /// `THROTTLING_QUOTA_EXCEEDED`, after 50 s, if the debt lasts longer than a minute.
+    /// `THROTTLING_QUOTA_EXCEEDED`, after waiting 50 s, if the debt is longer than a minute.
     pub async fn throttle(self, kind: QuotaKind) -> Result<(), RequestError> {
         let mut delay = self.delay(kind);
         if delay.is_zero() {
@@ -119,7 +123,7 @@ impl Quotas<'_> {
         }
 
         count_throttled(kind);
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + MAX_DEBT_WAIT;
         while delay > MAX_QUEUED {
             if Instant::now() >= deadline {
                 return Err(self.quota_exceeded(delay));
@@ -128,34 +132,36 @@ impl Quotas<'_> {
             delay = self.delay(kind);
         }
 
-        // Debt that other requests add from here on does not count, or a busy connection could starve a quiet one.
+        // Ignore debt that other requests add from now on. Otherwise, a busy connection could starve a quiet one.
         sleep(delay).await;
         Ok(())
     }
 
-    /// [`Self::throttle`] for heartbeats, commits and other requests that a delay would make fail. They wait only if the
-    /// caller owes so much time that all its other requests are refused, and never for a super user.
+    /// Like [`Self::throttle`], for heartbeats, commits and other requests that would fail if they were delayed. They
+    /// wait only if the caller's debt is so long that all its other requests are rejected, and never for a super user.
     ///
     /// # Errors
     /// As for [`Self::throttle`].
     pub async fn throttle_urgent(self) -> Result<(), RequestError> {
         let kind = QuotaKind::RequestPercentage;
-        if self.delay(kind) <= PATIENCE + MAX_QUEUED || self.caller.tenant() == Tenant::Privileged {
+        if self.delay(kind) <= MAX_DEBT_WAIT + MAX_QUEUED
+            || self.caller.tenant() == Tenant::Privileged
+        {
             return Ok(());
         }
         self.throttle(kind).await
     }
 
-    /// Pays for an amount in the unit of the quota, and waits up to 10 s for the debt of earlier requests.
+    /// Charges an amount, in the unit of the quota, and waits up to 10 s for the debt of earlier requests.
     ///
     /// # Errors
-    /// `THROTTLING_QUOTA_EXCEEDED` if that debt is larger. Nothing is charged then, nor if the wait is cancelled.
+    /// `THROTTLING_QUOTA_EXCEEDED` if that debt is longer. Nothing is charged in that case, or if the wait is canceled.
     pub(crate) async fn spend(self, kind: QuotaKind, amount: f64) -> Result<(), RequestError> {
         let debt = self.with_bucket(kind, |bucket, now| {
             let debt = bucket.debt(now);
             if debt <= MAX_QUEUED {
                 bucket.charge(amount, now);
-                // A connection waits for its own cost as well, because it has no next request that would (KIP-612).
+                // A new connection also waits for its own cost, because no later request would (KIP-612).
                 if kind == QuotaKind::ConnectionCreationRate {
                     return bucket.debt(now).min(MAX_QUEUED);
                 }
@@ -208,7 +214,7 @@ impl Quotas<'_> {
         meter
     }
 
-    /// Runs a request, and charges the caller for its time, also on threads for blocking work.
+    /// Runs a request and charges the caller for its processing time, including time on blocking threads.
     pub fn metered<F: Future>(self, request: F) -> impl Future<Output = F::Output> + use<F> {
         self.meter().run(request)
     }

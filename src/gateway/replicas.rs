@@ -1,5 +1,5 @@
-//! Moves partitions, marks brokers and changes the cluster's settings, on request (OPS-3). Each change returns when it is
-//! decided and this node's image shows it.
+//! Reassigns partitions, marks brokers and changes cluster settings on request (OPS-3). Each call returns once the
+//! quorum has decided the change and this node's image shows it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,13 +15,12 @@ use quorate_types::{ErrorCode, NodeId, PartitionId, RequestError, TopicName, Top
 use crate::caller::Replicas;
 use crate::calls::TopicKey;
 
-const ALTER: (Operation, Resource<'_>) = (Operation::Alter, Resource::CLUSTER);
 /// How long the metadata quorum may take to decide one command.
 const DECISION_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a broker may take to report its load.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The replicas that a partition is to have.
+/// The requested replica assignment of a partition.
 #[derive(Debug, Clone)]
 pub struct Target {
     /// The topic's name.
@@ -32,42 +31,40 @@ pub struct Target {
     pub replicas: Option<Vec<NodeId>>,
 }
 
-/// How targets are checked.
+/// Options for validating a reassignment.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ReassignOptions {
-    /// Does not check that the disks have room.
+    /// Skips the check for free disk space.
     pub force: bool,
     /// Accepts new replicas on brokers that are down, as Kafka does. The move then waits for them.
     pub allows_down: bool,
-    /// Changes nothing.
+    /// Only validates the reassignment.
     pub dry_run: bool,
-    /// Refuses another number of replicas (KIP-860).
+    /// Rejects a change of the replication factor (KIP-860).
     pub keeps_factor: bool,
 }
 
-/// The replicas of a partition before its move and after it, or why it does not move.
+/// A partition's replicas before and after its move, or the reason why it cannot be moved.
 pub type Reassigned = Result<(Vec<NodeId>, Vec<NodeId>), RequestError>;
 
-fn refused(refusal: Refusal) -> RequestError {
+fn refusal_error(refusal: Refusal) -> RequestError {
     RequestError::new(refusal.code, refusal.message)
 }
 
-fn find(image: &MetadataImage, target: &Target) -> Option<TopicPartition> {
+fn find_partition(image: &MetadataImage, target: &Target) -> Option<TopicPartition> {
     let topic = image.topic_by_name(&TopicName::new(&target.topic).ok()?)?;
     let number = PartitionId::from_signed(target.partition).ok()?;
     Some(TopicPartition::new(topic.id, number))
 }
 
-fn judge(image: &MetadataImage, change: &ReplicaChange) -> Reassigned {
-    let target = image.check_change(change).map_err(refused)?;
+fn validate_change(image: &MetadataImage, change: &ReplicaChange) -> Reassigned {
+    let target = image.check_change(change).map_err(refusal_error)?;
     let registration = image.partition(&change.partition).into_iter();
-    Ok((
-        registration.flat_map(|it| it.nodes_before()).collect(),
-        target,
-    ))
+    let current = registration.flat_map(|registration| registration.nodes_before());
+    Ok((current.collect(), target))
 }
 
-/// Refuses a target that adds a replica on a broker that is down.
+/// Rejects a target that adds a replica on a broker that is down.
 fn check_targets_are_up(image: &MetadataImage, change: &ReplicaChange) -> Result<(), RequestError> {
     let registration = image.partition(&change.partition);
     for node in change.target.iter().flatten() {
@@ -84,14 +81,15 @@ fn check_targets_are_up(image: &MetadataImage, change: &ReplicaChange) -> Result
 }
 
 impl<'a> Replicas<'a> {
-    /// Checks the permission. Returns an image that is as new as this call.
+    /// Authorizes an operation on the cluster, and returns the newest image.
     async fn begin(self, operation: Operation) -> Result<Arc<MetadataImage>, RequestError> {
         self.caller.authorize(operation, Resource::CLUSTER).await?;
         Ok(self.caller.newest_metadata().await)
     }
 
     async fn loads(self, image: &MetadataImage) -> Loads {
-        let (mut loads, nodes) = (Loads::default(), image.brokers().keys().copied().collect());
+        let mut loads = Loads::default();
+        let nodes = image.brokers().keys().copied().collect();
         gather_loads(
             self.gateway.forward(),
             image,
@@ -104,7 +102,7 @@ impl<'a> Replicas<'a> {
         loads
     }
 
-    /// This node's disk and logs.
+    /// Reports this node's disk space and log sizes.
     ///
     /// # Errors
     /// `CLUSTER_AUTHORIZATION_FAILED`.
@@ -116,11 +114,11 @@ impl<'a> Replicas<'a> {
         Ok(self.gateway.broker().load())
     }
 
-    /// Sets or cancels targets, and returns the outcomes in their order.
+    /// Starts or cancels partition moves, and returns one result for each target, in order.
     ///
     /// # Errors
-    /// For each partition those of [`MetadataImage::check_change`], and `INVALID_REPLICA_ASSIGNMENT` if a disk lacks room. For
-    /// all of them `CLUSTER_AUTHORIZATION_FAILED`, and `REQUEST_TIMED_OUT`, after which some may move.
+    /// For a partition: those of [`MetadataImage::check_change`], and `INVALID_REPLICA_ASSIGNMENT` if a disk is too full.
+    /// For the whole request: `CLUSTER_AUTHORIZATION_FAILED`, and `REQUEST_TIMED_OUT`, after which some moves may start.
     #[boxed('a)]
     pub async fn reassign(
         self,
@@ -128,15 +126,22 @@ impl<'a> Replicas<'a> {
         options: ReassignOptions,
     ) -> Result<Vec<Reassigned>, RequestError> {
         let image = self.begin(Operation::Alter).await?;
-        let ids: Vec<_> = targets.iter().map(|target| find(&image, target)).collect();
-        let known = targets.iter().zip(&ids).filter_map(|(target, id)| {
+        let ids: Vec<_> = targets
+            .iter()
+            .map(|target| find_partition(&image, target))
+            .collect();
+        let changes = targets.iter().zip(&ids).filter_map(|(target, id)| {
             Some(ReplicaChange {
                 keeps_factor: options.keeps_factor,
                 ..ReplicaChange::asked((*id)?, target.replicas.clone())
             })
         });
-        let changes: Vec<_> = known.collect();
-        let mut outcomes: Vec<_> = changes.iter().map(|change| judge(&image, change)).collect();
+        let changes: Vec<_> = changes.collect();
+
+        let mut outcomes: Vec<_> = changes
+            .iter()
+            .map(|change| validate_change(&image, change))
+            .collect();
         if !options.allows_down {
             for (outcome, change) in outcomes.iter_mut().zip(&changes) {
                 if let (Ok(_), Err(error)) = (&outcome, check_targets_are_up(&image, change)) {
@@ -144,19 +149,28 @@ impl<'a> Replicas<'a> {
                 }
             }
         }
+
         if !options.force && changes.iter().any(|change| change.target.is_some()) {
             let refusals = check_room(&image, &self.loads(&image).await, &changes);
+            assert_eq!(
+                refusals.len(),
+                changes.len(),
+                "every move must be checked for disk space"
+            );
             for (outcome, refusal) in outcomes.iter_mut().zip(refusals) {
-                if let Some(no_room) = refusal {
-                    *outcome = Err(refused(no_room));
+                if let Some(refusal) = refusal {
+                    *outcome = Err(refusal_error(refusal));
                 }
             }
         }
+
         if !options.dry_run {
             self.set_targets(&changes, &mut outcomes).await?;
         }
-        let mut judged = outcomes.into_iter();
-        let unknown = || {
+
+        // Only the targets whose topics were found have an outcome.
+        let mut outcomes = outcomes.into_iter();
+        let unknown_partition = || {
             Err(RequestError::new(
                 ErrorCode::UnknownTopicOrPartition,
                 "the partition does not exist",
@@ -164,43 +178,61 @@ impl<'a> Replicas<'a> {
         };
         Ok(ids
             .iter()
-            .map(|id| id.and_then(|_| judged.next()).unwrap_or_else(unknown))
+            .map(|id| {
+                id.and_then(|_| outcomes.next())
+                    .unwrap_or_else(unknown_partition)
+            })
             .collect())
     }
 
-    /// Proposes the changes whose outcomes are good so far.
+    /// Proposes the changes whose outcomes are `Ok`, and replaces the outcomes of those that the quorum rejects.
     async fn set_targets(
         self,
         changes: &[ReplicaChange],
         outcomes: &mut [Reassigned],
     ) -> Result<(), RequestError> {
-        let valid: Vec<usize> = (0..changes.len())
-            .filter(|at| outcomes[*at].is_ok())
+        assert_eq!(
+            changes.len(),
+            outcomes.len(),
+            "a move must be proposed only on the strength of its own validation"
+        );
+
+        let valid_indexes: Vec<usize> = (0..changes.len())
+            .filter(|index| outcomes[*index].is_ok())
             .collect();
-        for places in valid.chunks(ReplicaChange::MAX_IN_COMMAND) {
+        for indexes in valid_indexes.chunks(ReplicaChange::MAX_IN_COMMAND) {
             let command = Command::AlterReplicas {
-                changes: places.iter().map(|at| changes[*at].clone()).collect(),
+                changes: indexes
+                    .iter()
+                    .map(|index| changes[*index].clone())
+                    .collect(),
             };
             if let Outcome::Judged { refused } = self
                 .caller
-                .propose(ALTER, command, DECISION_TIMEOUT)
+                .propose(
+                    Operation::Alter,
+                    Resource::CLUSTER,
+                    command,
+                    DECISION_TIMEOUT,
+                )
                 .await?
             {
                 for item in refused {
-                    let late =
+                    let error =
                         RequestError::new(item.code, "a concurrent change was applied first");
-                    outcomes[places[item.group as usize]] = Err(late);
+                    outcomes[indexes[item.group as usize]] = Err(error);
                 }
             }
         }
+
         self.caller.fresh_metadata().await;
         Ok(())
     }
 
-    /// Gives each partition of a topic this many replicas (OPS-19). Returns the partitions that change.
+    /// Changes a topic's replication factor (OPS-19). Returns the partitions whose replicas change.
     ///
     /// # Errors
-    /// `INVALID_REPLICATION_FACTOR`, `UNKNOWN_TOPIC_OR_PARTITION`, and those of [`Self::reassign`] for all partitions.
+    /// `INVALID_REPLICATION_FACTOR`, `UNKNOWN_TOPIC_OR_PARTITION`, and the request-level errors of [`Self::reassign`].
     #[boxed('a)]
     pub async fn set_factor(
         self,
@@ -209,21 +241,27 @@ impl<'a> Replicas<'a> {
         dry_run: bool,
     ) -> Result<Vec<(PartitionId, Reassigned)>, RequestError> {
         let image = self.begin(Operation::Alter).await?;
-        let found = self.caller.topics().find(TopicKey::Name(topic)).await?;
+        let topic = self.caller.topics().find(TopicKey::Name(topic)).await?;
+
         let loads = self.loads(&image).await;
-        let changes = with_factor(&image, &loads, found.id, factor as usize).map_err(refused)?;
-        let mut outcomes: Vec<_> = changes.iter().map(|change| judge(&image, change)).collect();
+        let changes =
+            with_factor(&image, &loads, topic.id, factor as usize).map_err(refusal_error)?;
+        let mut outcomes: Vec<_> = changes
+            .iter()
+            .map(|change| validate_change(&image, change))
+            .collect();
         if !dry_run {
             self.set_targets(&changes, &mut outcomes).await?;
         }
+
         Ok(changes
             .iter()
-            .map(|it| it.partition.partition)
+            .map(|change| change.partition.partition)
             .zip(outcomes)
             .collect())
     }
 
-    /// Carries out a command, or only checks it.
+    /// Validates a command and, unless `dry_run` is set, proposes it.
     async fn change(
         self,
         operation: Operation,
@@ -231,21 +269,22 @@ impl<'a> Replicas<'a> {
         dry_run: bool,
     ) -> Result<(), RequestError> {
         if let Outcome::Refused(refusal) = self.begin(operation).await?.preview(&command) {
-            return Err(refused(refusal));
+            return Err(refusal_error(refusal));
         }
+
         if !dry_run {
             self.caller
-                .propose((operation, Resource::CLUSTER), command, DECISION_TIMEOUT)
+                .propose(operation, Resource::CLUSTER, command, DECISION_TIMEOUT)
                 .await?;
             self.caller.fresh_metadata().await;
         }
         Ok(())
     }
 
-    /// Marks a broker (OPS-12).
+    /// Sets the mark that controls whether a broker may host replicas, for example to drain it (OPS-12).
     ///
     /// # Errors
-    /// `BROKER_ID_NOT_REGISTERED`, and those of [`Self::reassign`] for all partitions.
+    /// `BROKER_ID_NOT_REGISTERED`, and the request-level errors of [`Self::reassign`].
     #[boxed('a)]
     pub async fn mark(
         self,
@@ -264,7 +303,7 @@ impl<'a> Replicas<'a> {
     /// Changes settings of the cluster (OPS-29).
     ///
     /// # Errors
-    /// `INVALID_CONFIG`, and those of [`Self::reassign`] for all partitions.
+    /// `INVALID_CONFIG`, and the request-level errors of [`Self::reassign`].
     #[boxed('a)]
     pub async fn alter_settings(
         self,
@@ -280,57 +319,67 @@ impl<'a> Replicas<'a> {
         .await
     }
 
-    /// Elects the live replica with the longest log in those of these partitions that have no leader and allow unclean
-    /// elections (OPS-8). Returns those that got one.
+    /// Elects the live copy with the longest log in each of these partitions that has no leader and allows unclean
+    /// elections. A copy is a replica that has never caught up (OPS-8). Returns the partitions that got a leader.
     pub(crate) async fn elect_copies(
         self,
         image: &MetadataImage,
         partitions: &[TopicPartition],
     ) -> Result<BTreeSet<TopicPartition>, RequestError> {
-        let allows = |id: &TopicPartition| {
+        let allows_unclean = |id: &TopicPartition| {
             image
                 .topic(id.topic_id)
-                .is_some_and(|it| it.settings.unclean_leader_election)
+                .is_some_and(|topic| topic.settings.unclean_leader_election)
         };
-        let known = partitions
+        let registrations = partitions
             .iter()
             .filter_map(|id| Some((*id, image.partition(id)?)));
-        let offline: BTreeMap<_, _> = known
-            .filter(|(id, it)| it.leader.is_none() && !it.copies.is_empty() && allows(id))
+        let offline: BTreeMap<_, _> = registrations
+            .filter(|(id, registration)| {
+                registration.leader.is_none()
+                    && !registration.copies.is_empty()
+                    && allows_unclean(id)
+            })
             .collect();
         let mut elected = BTreeSet::new();
         if offline.is_empty() {
             return Ok(elected);
         }
+
         let loads = self.loads(image).await;
         for (partition, registration) in offline {
-            let live = registration
+            let live_copies = registration
                 .copies
                 .iter()
                 .copied()
                 .filter(|node| image.is_active(*node));
-            if let Some(silent) = live.clone().find(|node| loads.of(*node).is_none()) {
+            if let Some(node) = live_copies.clone().find(|node| loads.of(*node).is_none()) {
                 let why = format!(
-                    "node {silent} has a copy but has not reported its length yet; try again"
+                    "node {node} has a copy but has not reported its length yet; try again"
                 );
                 return Err(RequestError::new(ErrorCode::RequestTimedOut, why));
             }
-            let end = |node: &NodeId| loads.of_replica(*node, &partition).map(|it| it.log_end);
-            let Some(node) = live.max_by_key(end) else {
+
+            let log_end =
+                |node: &NodeId| loads.of_replica(*node, &partition).map(|load| load.log_end);
+            let Some(node) = live_copies.max_by_key(log_end) else {
                 continue;
             };
             match self
                 .caller
                 .propose(
-                    ALTER,
+                    Operation::Alter,
+                    Resource::CLUSTER,
                     Command::ElectCopy { partition, node },
                     DECISION_TIMEOUT,
                 )
                 .await
             {
-                Ok(_) => drop(elected.insert(partition)),
+                Ok(_) => {
+                    elected.insert(partition);
+                }
                 Err(error) if error.code == ErrorCode::RequestTimedOut => return Err(error),
-                // The ordinary election says what the partition waits for.
+                // The regular election that follows reports why the partition has no leader.
                 Err(_) => {}
             }
         }

@@ -1,4 +1,4 @@
-//! Topics and partitions as this node's metadata image has them, and where their leaders are.
+//! Looks up topics, partitions and their leaders in this node's metadata image.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use quorate_auth::{Operation, Resource};
 use quorate_macros::boxed;
 use quorate_metadata::{MetadataImage, Topic};
 use quorate_types::{
-    CurrentLeader, ErrorCode, PartitionId, RequestError, TopicName, TopicPartition,
+    CurrentLeader, ErrorCode, PartitionId, RequestError, TopicId, TopicName, TopicPartition,
 };
 
 use crate::caller::Topics;
@@ -15,78 +15,56 @@ use crate::calls::{PartitionMetadata, TopicKey};
 use crate::gateway::Gateway;
 
 impl<'a> Topics<'a> {
-    /// The same topics for a caller that is about to do something else than describe them.
+    /// Returns a view whose lookups are authorized for `operation`. The default is Describe.
     #[must_use]
     pub fn to(self, operation: Operation) -> Self {
         Self { operation, ..self }
     }
 
-    /// Whether the caller sees a topic in lists.
+    /// Whether a topic appears in the caller's lists.
     pub fn shows(self, topic: &Topic) -> bool {
         self.caller
             .may(self.operation, Resource::topic(topic.name.as_str()))
     }
 
-    /// The partitions whose topics exist and are shown to the caller. A response that has only those tells nothing about
-    /// the existence of other topics (SEC-26).
+    /// Keeps the partitions whose topics exist and are visible to the caller. A response that is limited to these does
+    /// not reveal whether other topics exist (SEC-26).
     pub fn shown_partitions(
         self,
         image: &MetadataImage,
         partitions: impl IntoIterator<Item = TopicPartition>,
     ) -> Vec<TopicPartition> {
-        let mut is_shown = BTreeMap::new();
-        let shown = partitions.into_iter().filter(|partition| {
+        let mut visibility = BTreeMap::new();
+        let is_visible = |partition: &TopicPartition| {
             let topic = || image.topic(partition.topic_id);
-            *is_shown
+            *visibility
                 .entry(partition.topic_id)
                 .or_insert_with(|| topic().is_some_and(|topic| self.shows(topic)))
-        });
-        shown.collect()
+        };
+        partitions.into_iter().filter(is_visible).collect()
     }
 
-    /// Looks a topic up in this node's image, which may be old: [`Self::find`] makes sure that a missing topic does not
-    /// exist.
+    /// Looks up a topic in this node's image, which may be stale. Use [`Self::find`] before telling a client that the
+    /// topic does not exist.
     ///
     /// # Errors
     /// `INVALID_TOPIC_EXCEPTION`, `UNKNOWN_TOPIC_OR_PARTITION`; `UNKNOWN_TOPIC_ID` and
-    /// `INCONSISTENT_TOPIC_ID` if the topic no longer has the id; those of
-    /// [`Caller::check`](crate::Caller::check), whether the topic exists or not.
+    /// `INCONSISTENT_TOPIC_ID` if the topic no longer has the requested ID; those of
+    /// [`Caller::check`](crate::Caller::check), whether or not the topic exists.
     pub fn known(self, key: TopicKey<'_>) -> Result<Topic, RequestError> {
         let image = self.caller.metadata();
-        let (text, id) = match key {
+        let (name, id) = match key {
             TopicKey::Name(name) => (name, None),
             TopicKey::Both(name, id) => (name, Some(id)),
-            TopicKey::Id(id) => {
-                let missing = || {
-                    let message = format!("there is no topic with the id {id}");
-                    RequestError::new(ErrorCode::UnknownTopicId, message)
-                };
-                let topic = image.topic(id).ok_or_else(missing)?;
-                let allowed = self
-                    .caller
-                    .check(self.operation, Resource::topic(topic.name.as_str()));
-                return match allowed {
-                    // The message has the name.
-                    Err(error)
-                        if error.code == ErrorCode::TopicAuthorizationFailed
-                            && !self.to(Operation::Describe).shows(topic) =>
-                    {
-                        let who = &self.caller.login().principal;
-                        let why = format!(
-                            "{who} may not {} the topic with the id {id}",
-                            self.operation
-                        );
-                        Err(RequestError::new(error.code, why))
-                    }
-                    other => other.map(|()| topic.clone()),
-                };
-            }
+            TopicKey::Id(id) => return self.topic_by_id(&image, id),
         };
-        self.caller.check(self.operation, Resource::topic(text))?;
-        let name = TopicName::new(text)
+
+        self.caller.check(self.operation, Resource::topic(name))?;
+        let name = TopicName::new(name)
             .map_err(|error| RequestError::new(ErrorCode::InvalidTopic, error.to_string()))?;
+
         match (image.topic_by_name(&name), id) {
-            (Some(topic), Some(wanted)) if wanted != topic.id => {
+            (Some(topic), Some(id)) if id != topic.id => {
                 let message = format!("topic {name} was deleted and created again");
                 Err(RequestError::new(ErrorCode::InconsistentTopicId, message))
             }
@@ -105,7 +83,32 @@ impl<'a> Topics<'a> {
         }
     }
 
-    /// Looks a partition up in this node's image, which may be old: see [`Self::find_partition`].
+    fn topic_by_id(self, image: &MetadataImage, id: TopicId) -> Result<Topic, RequestError> {
+        let Some(topic) = image.topic(id) else {
+            let message = format!("there is no topic with the id {id}");
+            return Err(RequestError::new(ErrorCode::UnknownTopicId, message));
+        };
+
+        let resource = Resource::topic(topic.name.as_str());
+        let Err(error) = self.caller.check(self.operation, resource) else {
+            return Ok(topic.clone());
+        };
+
+        // The usual message contains the topic's name, which only a caller that may describe the topic may learn.
+        if error.code == ErrorCode::TopicAuthorizationFailed
+            && !self.to(Operation::Describe).shows(topic)
+        {
+            let principal = &self.caller.login().principal;
+            let why = format!(
+                "{principal} may not {} the topic with the id {id}",
+                self.operation
+            );
+            return Err(RequestError::new(error.code, why));
+        }
+        Err(error)
+    }
+
+    /// Looks up a partition in this node's image, which may be stale. See also [`Self::find_partition`].
     ///
     /// # Errors
     /// `UNKNOWN_TOPIC_OR_PARTITION`.
@@ -128,22 +131,22 @@ impl<'a> Topics<'a> {
         }
     }
 
-    /// Waits while this node hears of new leaders that it does not know yet. See
+    /// Waits for this node's image to show leader changes that the node has already heard about. See
     /// [`Broker::wait_for_new_leaders`](quorate_broker::Broker::wait_for_new_leaders).
     #[boxed('a)]
     pub async fn wait_for_new_leaders(self) {
         self.gateway.broker().wait_for_new_leaders().await;
     }
 
-    /// Looks a topic up.
+    /// Looks up a topic. If it is missing or the caller is denied, confirms that with the quorum (R18).
     ///
     /// # Errors
-    /// Those of [`Self::known`]; `LEADER_NOT_AVAILABLE` if no quorum confirms them.
+    /// Those of [`Self::known`]; `LEADER_NOT_AVAILABLE` if the quorum cannot confirm the error.
     pub async fn find(self, key: TopicKey<'_>) -> Result<Topic, RequestError> {
         self.caller.confirm_missing(|| self.known(key)).await
     }
 
-    /// Looks a partition up.
+    /// Looks up a partition, and confirms errors like [`Self::find`].
     ///
     /// # Errors
     /// As for [`Self::find`].
@@ -158,7 +161,7 @@ impl<'a> Topics<'a> {
 }
 
 impl Gateway {
-    /// `NOT_LEADER_OR_FOLLOWER`, with the leader if this node knows it.
+    /// A `NOT_LEADER_OR_FOLLOWER` error that includes the leader, if this node knows it.
     pub(crate) fn not_leader(&self, partition: &PartitionMetadata) -> RequestError {
         let message = format!("node {} does not lead the partition", self.me());
         self.name_leader(
@@ -167,25 +170,25 @@ impl Gateway {
         )
     }
 
-    /// Adds the partition's leader to an error, if this node knows it. An error for which the client looks for
-    /// another leader does not name this node.
+    /// Adds the partition's leader to an error, if this node knows it. `NOT_LEADER_OR_FOLLOWER` never points to this
+    /// node, because it tells the client to look elsewhere.
     #[must_use]
     pub(crate) fn name_leader(&self, error: RequestError, id: &TopicPartition) -> RequestError {
         let image = self.image();
-        let is_elsewhere = error.code == ErrorCode::NotLeaderOrFollower;
-        let known = image.partition(id).and_then(|registration| {
-            let node = registration.leader;
-            let other = node.filter(|leader| !is_elsewhere || *leader != self.me());
-            let leader = image.broker(other?)?;
+        let is_redirect = error.code == ErrorCode::NotLeaderOrFollower;
+        let leader = image.partition(id).and_then(|registration| {
+            let node = registration.leader?;
+            if is_redirect && node == self.me() {
+                return None;
+            }
+
+            let broker = image.broker(node)?;
             Some(Box::new(CurrentLeader {
-                node: leader.node,
-                address: leader.client.clone(),
+                node: broker.node,
+                address: broker.client.clone(),
                 epoch: registration.leader_epoch,
             }))
         });
-        RequestError {
-            leader: known,
-            ..error
-        }
+        RequestError { leader, ..error }
     }
 }

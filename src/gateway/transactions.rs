@@ -1,5 +1,5 @@
-//! Starts transactional producers, admits their batches and offsets, and ends their transactions (TX-1 to TX-4, TX-12). Any
-//! node does this: the quorum decides.
+//! Initializes transactional producers, admits their batches and offsets, and ends their transactions (TX-1 to TX-4,
+//! TX-12). Any node can handle these requests, because the quorum makes the decisions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,10 +18,10 @@ use tokio::time::timeout;
 use crate::caller::Transactions;
 use crate::producer_pool::NODE_PREFIX;
 
-/// How long a request waits for this node's image to show its transaction, before the node asks the quorum.
+/// How long a request waits for this node's image to show its transaction before the node asks the quorum.
 const IMAGE_WAIT: Duration = Duration::from_millis(100);
 
-/// What to tell a client whose change the quorum has refused with this code.
+/// The client's error for a transaction change that the quorum has rejected with `code`.
 pub(crate) fn refusal(code: ErrorCode) -> RequestError {
     let why = match code {
         ErrorCode::ProducerFenced => {
@@ -70,11 +70,11 @@ fn kept_epoch_error(error: KeptEpochError) -> RequestError {
     }
 }
 
-/// The sender of a request, if it keeps its producer epoch over all its transactions (TX-12).
+/// A client that keeps the same producer epoch across transactions, as older Kafka clients do (TX-12).
 pub struct KeptClient<'a> {
-    /// The transactional id in the request.
+    /// The transactional ID in the request.
     pub name: &'a str,
-    /// The producer id and epoch in the request.
+    /// The producer ID and epoch in the request.
     pub named: TransactionKey,
     /// The connection on which the request arrived.
     pub connection: &'a mut ClientConnection,
@@ -84,7 +84,7 @@ impl<'a> Transactions<'a> {
     /// Proposes a change and waits for its result.
     ///
     /// # Errors
-    /// The quorum's refusal; `REQUEST_TIMED_OUT` if the outcome is unknown.
+    /// The error with which the quorum rejects the change; `REQUEST_TIMED_OUT` if the outcome is unknown.
     pub(crate) async fn change_transaction(
         self,
         change: TransactionChange,
@@ -107,7 +107,7 @@ impl<'a> Transactions<'a> {
         }
     }
 
-    /// The same for a client that needs only its next id and epoch.
+    /// Like [`Self::change_transaction`], but returns only the producer ID and epoch that the client must use next.
     pub(crate) async fn next_key(
         self,
         change: TransactionChange,
@@ -130,7 +130,7 @@ impl<'a> Transactions<'a> {
         })
     }
 
-    /// Notes a new connection of a Kafka client (TX-13).
+    /// Registers a new connection from a Kafka client (TX-13).
     pub fn open_connection(self) -> ClientConnection {
         self.gateway
             .access()
@@ -139,11 +139,11 @@ impl<'a> Transactions<'a> {
             .open(&self.gateway.image())
     }
 
-    /// Checks that the caller may do something with a transactional id, which need not exist.
+    /// Checks that the caller may perform an operation on a transactional ID, which need not exist.
     ///
     /// # Errors
-    /// `TRANSACTIONAL_ID_AUTHORIZATION_FAILED`; `INVALID_REQUEST` for a name that no producer can have;
-    /// `LEADER_NOT_AVAILABLE` if no quorum confirms a refusal.
+    /// `TRANSACTIONAL_ID_AUTHORIZATION_FAILED`; `INVALID_REQUEST` for an invalid or reserved ID;
+    /// `LEADER_NOT_AVAILABLE` if the quorum cannot confirm a denial.
     pub async fn authorize(
         self,
         operation: Operation,
@@ -152,6 +152,7 @@ impl<'a> Transactions<'a> {
         self.caller
             .authorize(operation, Resource::transactional_id(name))
             .await?;
+
         let invalid = |why: String| RequestError::new(ErrorCode::InvalidRequest, why);
         if operation == Operation::Write && name.starts_with(NODE_PREFIX) {
             return Err(invalid(format!(
@@ -161,34 +162,36 @@ impl<'a> Transactions<'a> {
         TransactionalId::new(name).map_err(|error| invalid(error.to_string()))
     }
 
-    /// The init of a producer of this caller.
+    /// Builds the command that initializes a producer of this caller.
     ///
     /// # Errors
-    /// `INVALID_TRANSACTION_TIMEOUT` for 0 and above `transaction-timeout-max`.
-    pub(crate) fn init_of(
+    /// `INVALID_TRANSACTION_TIMEOUT` if the timeout is zero or exceeds `transaction-timeout-max`.
+    pub(crate) fn init_command(
         self,
         name: TransactionalId,
         timeout_ms: u32,
     ) -> Result<InitTransactions, RequestError> {
-        let most = self.gateway.config().max_transaction_timeout;
-        if timeout_ms == 0 || Duration::from_millis(timeout_ms.into()) > most {
+        let max_timeout = self.gateway.config().max_transaction_timeout;
+        if timeout_ms == 0 || Duration::from_millis(timeout_ms.into()) > max_timeout {
             let why = format!(
                 "a transaction timeout of {timeout_ms} ms is not allowed; choose a value between 1 ms and {} \
                  (transaction-timeout-max)",
-                duration(most)
+                duration(max_timeout)
             );
             return Err(RequestError::new(ErrorCode::InvalidTransactionTimeout, why));
         }
+
         let login = self.caller.login();
         let client_id: String = login
             .client_id
             .chars()
-            .filter(|it| !it.is_control())
+            .filter(|character| !character.is_control())
             .take(64)
             .collect();
         let client = format!("{client_id} ({})", login.host)
             .trim_start()
             .to_owned();
+
         Ok(InitTransactions {
             name,
             timeout_ms,
@@ -199,12 +202,12 @@ impl<'a> Transactions<'a> {
         })
     }
 
-    /// Starts a new instance of a producer, or lets the one that calls itself `from` go on after an error. Aborts the open
-    /// transaction, and returns the id and epoch of the next (TX-3).
+    /// Starts a new instance of a producer or, if `from` is set, lets the instance with that ID and epoch continue after
+    /// an error. Aborts the open transaction, and returns the producer ID and epoch for the next one (TX-3).
     ///
     /// # Errors
-    /// Those of [`Self::authorize`]; `INVALID_TRANSACTION_TIMEOUT`; `PRODUCER_FENCED` if `from` is not the present instance;
-    /// `REQUEST_TIMED_OUT`.
+    /// Those of [`Self::authorize`]; `INVALID_TRANSACTION_TIMEOUT`; `PRODUCER_FENCED` if `from` is not the current
+    /// instance; `REQUEST_TIMED_OUT`.
     #[boxed('a)]
     pub async fn init(
         self,
@@ -215,49 +218,55 @@ impl<'a> Transactions<'a> {
         let id = self.authorize(Operation::Write, name).await?;
         let init = InitTransactions {
             from,
-            ..self.init_of(id, timeout_ms)?
+            ..self.init_command(id, timeout_ms)?
         };
         self.next_key(TransactionChange::Init(init)).await
     }
 
-    /// The producer of a key, from an image that has reached this key if any does. The caller must be allowed to write for
-    /// it. `name` is the transactional id that the request gives, if it has one.
+    /// Looks up the producer that `key` belongs to, and checks that the caller may write with it. If this node's image
+    /// has not reached `key` yet, it waits for a newer one. `name` is the request's transactional ID, if it has one.
     ///
     /// # Errors
-    /// Those of [`Self::authorize`]; `INVALID_PRODUCER_ID_MAPPING`; `COORDINATOR_NOT_AVAILABLE` if no quorum confirms that.
+    /// Those of [`Self::authorize`]; `INVALID_PRODUCER_ID_MAPPING`; `COORDINATOR_NOT_AVAILABLE` if the quorum cannot
+    /// confirm the image.
     #[boxed('a)]
     pub async fn producer(
         self,
         name: Option<&str>,
         key: TransactionKey,
     ) -> Result<Arc<TransactionalProducer>, RequestError> {
-        if let Some(given) = name {
-            self.authorize(Operation::Write, given).await?;
+        if let Some(name) = name {
+            self.authorize(Operation::Write, name).await?;
         }
+
         let has_key = |image: &Arc<MetadataImage>| {
             image
                 .transactions()
                 .producer(key.id)
-                .is_some_and(|it| it.open >= key)
+                .is_some_and(|producer| producer.open >= key)
         };
         let mut image = self.gateway.image();
         if !has_key(&image) {
             let mut images = self.gateway.quorum().images();
-            let reached = timeout(IMAGE_WAIT, images.wait_for(has_key)).await.is_ok();
-            image = if reached {
+            let has_arrived = timeout(IMAGE_WAIT, images.wait_for(has_key)).await.is_ok();
+            image = if has_arrived {
                 self.gateway.image()
             } else {
                 self.confirmed_image().await?
             };
         }
-        let unmapped = || refusal(ErrorCode::InvalidProducerIdMapping);
-        let producer = image.transactions().producer(key.id).ok_or_else(unmapped)?;
-        let own = producer.name.as_ref().map(TransactionalId::as_str);
-        match (own, name) {
-            (Some(known), Some(given)) if known == given => {}
+
+        let mapping_error = || refusal(ErrorCode::InvalidProducerIdMapping);
+        let producer = image
+            .transactions()
+            .producer(key.id)
+            .ok_or_else(mapping_error)?;
+        let producer_name = producer.name.as_ref().map(TransactionalId::as_str);
+        match (producer_name, name) {
+            (Some(producer_name), Some(name)) if producer_name == name => {}
             (Some(_), None) if self.caller.may_do_everything() => {}
-            (Some(known), None) => self.authorize_by_key(known, key).await?,
-            _ => return Err(unmapped()),
+            (Some(producer_name), None) => self.authorize_by_key(producer_name, key).await?,
+            _ => return Err(mapping_error()),
         }
 
         if image.transactions().must_wait(producer) {
@@ -266,8 +275,8 @@ impl<'a> Transactions<'a> {
         Ok(Arc::clone(producer))
     }
 
-    /// Checks Write on a transactional id that the caller has named only by a producer id. These are easy to guess, so the
-    /// error has the name only if the caller may describe it (SEC-26).
+    /// Checks Write on a transactional ID that the caller has identified only by its producer ID. Producer IDs are easy
+    /// to guess, so the error includes the transactional ID only if the caller may describe it (SEC-26).
     async fn authorize_by_key(self, name: &str, key: TransactionKey) -> Result<(), RequestError> {
         let Err(mut error) = self.authorize(Operation::Write, name).await else {
             return Ok(());
@@ -286,7 +295,7 @@ impl<'a> Transactions<'a> {
         Err(error)
     }
 
-    /// Begins a transaction of a client that keeps its epoch, unless it has begun already (TX-12).
+    /// Begins a transaction for a client that keeps its epoch, unless one is already in progress (TX-12).
     ///
     /// # Errors
     /// Those of [`Self::producer`]; `PRODUCER_FENCED`; `NOT_COORDINATOR` if this node is fenced; `REQUEST_TIMED_OUT`.
@@ -299,7 +308,8 @@ impl<'a> Transactions<'a> {
         } = client;
         self.producer(Some(name), named).await?;
 
-        // Only the first announcement of a transaction needs an entry. The first check saves it the confirmation.
+        // Only the first announcement of a transaction needs a log entry. Check the local image first, so that a first
+        // announcement does not wait for a confirmation as well.
         if connection.has_announced(named, &self.gateway.image())
             && connection.has_announced(named, &*self.confirmed_image().await?)
         {
@@ -313,8 +323,8 @@ impl<'a> Transactions<'a> {
         Ok(())
     }
 
-    /// The transaction that records of a client that keeps its epoch belong to (TX-12). `None` if the client has abandoned
-    /// the connection: close it (TX-13).
+    /// Determines which transaction the records of a client that keeps its epoch belong to (TX-12). Returns `None` if
+    /// the client has abandoned the connection, which the frontend must then close (TX-13).
     ///
     /// # Errors
     /// Those of [`Self::producer`]; `PRODUCER_FENCED`; `INVALID_TXN_STATE` if no transaction has begun.
@@ -331,7 +341,7 @@ impl<'a> Transactions<'a> {
         }
     }
 
-    /// The transaction that offsets of a client that keeps its epoch belong to (TX-12).
+    /// Determines which transaction the offsets of a client that keeps its epoch belong to (TX-12).
     ///
     /// # Errors
     /// Those of [`Self::resolve_records`]; `CONCURRENT_TRANSACTIONS` if the client must repeat the request (TX-13).
@@ -348,7 +358,7 @@ impl<'a> Transactions<'a> {
         .map_err(kept_epoch_error)
     }
 
-    /// The end that a commit or an abort of a client that keeps its epoch stands for (TX-12).
+    /// Determines which transaction a client that keeps its epoch wants to commit or abort (TX-12).
     ///
     /// # Errors
     /// Those of [`Self::producer`]; `PRODUCER_FENCED`; `CONCURRENT_TRANSACTIONS` if the client must repeat the request (TX-13).
@@ -386,11 +396,12 @@ impl<'a> Transactions<'a> {
         ))
     }
 
-    /// Adds offsets to an open transaction. [`Groups::check_for_transaction`](crate::Groups::check_for_transaction) makes
-    /// them.
+    /// Adds offsets to an open transaction. They must come from
+    /// [`Groups::check_for_transaction`](crate::Groups::check_for_transaction).
     ///
     /// # Errors
-    /// Those of [`Self::producer`]; `PRODUCER_FENCED`; the group's refusal of the member; `REQUEST_TIMED_OUT`.
+    /// Those of [`Self::producer`]; `PRODUCER_FENCED`; the error with which the group rejects the member;
+    /// `REQUEST_TIMED_OUT`.
     #[boxed('a)]
     pub async fn stage(
         self,
@@ -404,7 +415,7 @@ impl<'a> Transactions<'a> {
             .map(drop)
     }
 
-    /// Commits or aborts a transaction, and returns the id and epoch with which the client goes on. Can be repeated.
+    /// Commits or aborts a transaction, and returns the producer ID and epoch for the next one. The call is idempotent.
     ///
     /// # Errors
     /// Those of [`Self::producer`]; `PRODUCER_FENCED` if the cluster has aborted it; `INVALID_TXN_STATE`; `REQUEST_TIMED_OUT`.
@@ -421,15 +432,11 @@ impl<'a> Transactions<'a> {
     /// Whether the newest image shows a transaction as committed.
     #[boxed('a)]
     pub async fn was_committed(self, key: TransactionKey) -> bool {
-        self.caller
-            .newest_metadata()
-            .await
-            .transactions()
-            .status(key)
-            == TransactionStatus::Committed
+        let image = self.caller.newest_metadata().await;
+        image.transactions().status(key) == TransactionStatus::Committed
     }
 
-    /// Aborts a transaction for an operator (TX-9). That takes Write on its transactional id or Alter on the cluster.
+    /// Aborts a transaction for an operator (TX-9). This requires Write on its transactional ID or Alter on the cluster.
     ///
     /// # Errors
     /// `CLUSTER_AUTHORIZATION_FAILED`; `INVALID_PRODUCER_EPOCH` if it has not begun; `INVALID_TXN_STATE` if it was committed.
@@ -437,16 +444,18 @@ impl<'a> Transactions<'a> {
     pub async fn abort(self, key: TransactionKey) -> Result<(), RequestError> {
         let image = self.caller.newest_metadata().await;
         let producer = image.transactions().producer(key.id);
-        let name = producer.and_then(|known| known.name.as_ref());
-        if !name.is_some_and(|id| {
+        let name = producer.and_then(|producer| producer.name.as_ref());
+        let may_write = name.is_some_and(|id| {
             self.caller
                 .may(Operation::Write, Resource::transactional_id(id.as_str()))
-        }) {
+        });
+        if !may_write {
             self.caller
                 .authorize(Operation::Alter, Resource::CLUSTER)
                 .await?;
         }
-        if producer.is_none_or(|known| key > known.open) {
+
+        if producer.is_none_or(|producer| key > producer.open) {
             return Err(RequestError::new(
                 ErrorCode::InvalidProducerEpoch,
                 format!("there is no transaction of {key}"),
@@ -458,6 +467,7 @@ impl<'a> Transactions<'a> {
         {
             return Err(refusal(ErrorCode::CoordinatorLoadInProgress));
         }
+
         self.next_key(TransactionChange::Abort(key)).await.map(drop)
     }
 }
