@@ -178,6 +178,8 @@ impl Caller {
             .gateway
             .forward()
             .describe_quorum(&leader.internal, self.login());
-        response.await.map_err(|error| error.of_node(leader.node))
+        response
+            .await
+            .map_err(|error| error.into_node_error(leader.node))
     }
 }

@@ -82,7 +82,7 @@ pub enum Retry {
 impl ForwardError {
     /// Converts the failure of a request to a partition's leader into the client's error. If there was no response,
     /// the code invites a retry, unless the request was sent and a retry is unsafe: then it is `REQUEST_TIMED_OUT`.
-    pub fn of_leader(self, retry: Retry) -> RequestError {
+    pub fn into_leader_error(self, retry: Retry) -> RequestError {
         let retry_code = match retry {
             Retry::Safe => ErrorCode::LeaderNotAvailable,
             Retry::Unsafe => ErrorCode::NotLeaderOrFollower,
@@ -90,14 +90,14 @@ impl ForwardError {
         self.into_error("the leader", retry_code, retry)
     }
 
-    /// Like [`Self::of_leader`], for a request to a group's coordinator.
-    pub fn of_coordinator(self, retry: Retry) -> RequestError {
+    /// Like [`Self::into_leader_error`], for a request to a group's coordinator.
+    pub fn into_coordinator_error(self, retry: Retry) -> RequestError {
         let retry_code = ErrorCode::CoordinatorNotAvailable;
         self.into_error("the group's coordinator", retry_code, retry)
     }
 
-    /// Like [`Self::of_leader`], for a repeatable request that only `node` can answer.
-    pub fn of_node(self, node: NodeId) -> RequestError {
+    /// Like [`Self::into_leader_error`], for a repeatable request that only `node` can answer.
+    pub fn into_node_error(self, node: NodeId) -> RequestError {
         let retry_code = ErrorCode::BrokerNotAvailable;
         self.into_error(&format!("node {node}"), retry_code, Retry::Safe)
     }

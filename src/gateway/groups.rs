@@ -105,7 +105,7 @@ impl<'a> Groups<'a> {
 
         Err(self
             .gateway
-            .name_coordinator(error.of_coordinator(retry), group))
+            .name_coordinator(error.into_coordinator_error(retry), group))
     }
 
     /// Handles a request from a member of a classic group. It is never forwarded: such clients find the coordinator.

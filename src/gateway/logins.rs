@@ -108,7 +108,7 @@ impl Logins {
     }
 
     /// Whether the client may send a password or token itself, as opposed to a SCRAM proof (SEC-15).
-    pub fn takes_plain_secrets(&self) -> bool {
+    pub fn accepts_plain_secrets(&self) -> bool {
         self.connection.is_encrypted || self.gateway.security().0.policy.is_tls_optional
     }
 
@@ -122,10 +122,10 @@ impl Logins {
     }
 
     async fn check_encrypted(&self) -> Result<(), RequestError> {
-        if !self.takes_plain_secrets() {
+        if !self.accepts_plain_secrets() {
             self.gateway.confirm_permissions(None).await?;
         }
-        if self.takes_plain_secrets() {
+        if self.accepts_plain_secrets() {
             return Ok(());
         }
 

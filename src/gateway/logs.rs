@@ -228,7 +228,7 @@ impl<'a> Logs<'a> {
             );
             call.await
         };
-        let fetched = response.map_err(|error| error.of_leader(Retry::Safe))?;
+        let fetched = response.map_err(|error| error.into_leader_error(Retry::Safe))?;
 
         let budget = self.fetch_memory();
         let reservation = budget.reserve_exact(fetched.bytes.len(), holder);
@@ -413,7 +413,9 @@ impl<'a> Logs<'a> {
                 self.gateway
                     .forward()
                     .list_offset(&leader, partition, lookup, self.caller.login());
-            return call.await.map_err(|error| error.of_leader(Retry::Safe));
+            return call
+                .await
+                .map_err(|error| error.into_leader_error(Retry::Safe));
         }
 
         let call = self.gateway.broker().list_offset(
@@ -482,7 +484,9 @@ impl<'a> Logs<'a> {
                 .gateway
                 .forward()
                 .describe_log(&leader, partition, self.caller.login());
-            return call.await.map_err(|error| error.of_leader(Retry::Safe));
+            return call
+                .await
+                .map_err(|error| error.into_leader_error(Retry::Safe));
         }
 
         let result = self.gateway.broker().describe_log(&partition.id).await;

@@ -48,7 +48,7 @@ pub struct TransactionList {
     /// The transactions, oldest first.
     pub transactions: Vec<DescribedTransaction>,
     /// The nodes that did not respond. Their partitions may have further open transactions.
-    pub silent: Vec<NodeId>,
+    pub unresponsive: Vec<NodeId>,
 }
 
 impl<'a> Transactions<'a> {
@@ -86,7 +86,7 @@ impl<'a> Transactions<'a> {
         let brokers: Vec<_> = image.brokers().values().filter(is_included).collect();
         let responses = join_all(brokers.iter().map(|broker| ask(broker))).await;
 
-        let silent = brokers
+        let unresponsive = brokers
             .iter()
             .zip(&responses)
             .filter(|(_, response)| response.is_none())
@@ -117,7 +117,7 @@ impl<'a> Transactions<'a> {
         transactions.sort_by_key(|transaction| Reverse(transaction.age));
         Ok(TransactionList {
             transactions,
-            silent,
+            unresponsive,
         })
     }
 }

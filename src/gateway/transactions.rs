@@ -361,7 +361,8 @@ impl<'a> Transactions<'a> {
     /// Determines which transaction a client that keeps its epoch wants to commit or abort (TX-12).
     ///
     /// # Errors
-    /// Those of [`Self::producer`]; `PRODUCER_FENCED`; `CONCURRENT_TRANSACTIONS` if the client must repeat the request (TX-13).
+    /// Those of [`Self::producer`]; `PRODUCER_FENCED`; `CONCURRENT_TRANSACTIONS` if the client must repeat the request
+    /// (TX-13).
     #[boxed('a)]
     pub async fn resolve_end(
         self,
@@ -418,7 +419,8 @@ impl<'a> Transactions<'a> {
     /// Commits or aborts a transaction, and returns the producer ID and epoch for the next one. The call is idempotent.
     ///
     /// # Errors
-    /// Those of [`Self::producer`]; `PRODUCER_FENCED` if the cluster has aborted it; `INVALID_TXN_STATE`; `REQUEST_TIMED_OUT`.
+    /// Those of [`Self::producer`]; `PRODUCER_FENCED` if the cluster has aborted the transaction; `INVALID_TXN_STATE`;
+    /// `REQUEST_TIMED_OUT`.
     #[boxed('a)]
     pub async fn end(
         self,
@@ -439,7 +441,8 @@ impl<'a> Transactions<'a> {
     /// Aborts a transaction for an operator (TX-9). This requires Write on its transactional ID or Alter on the cluster.
     ///
     /// # Errors
-    /// `CLUSTER_AUTHORIZATION_FAILED`; `INVALID_PRODUCER_EPOCH` if it has not begun; `INVALID_TXN_STATE` if it was committed.
+    /// `CLUSTER_AUTHORIZATION_FAILED`; `INVALID_PRODUCER_EPOCH` if the transaction has not begun; `INVALID_TXN_STATE`
+    /// if it has been committed.
     #[boxed('a)]
     pub async fn abort(self, key: TransactionKey) -> Result<(), RequestError> {
         let image = self.caller.newest_metadata().await;

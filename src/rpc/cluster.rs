@@ -293,7 +293,9 @@ impl Cluster for GrpcServices {
                 NETWORK_TIMEOUT,
                 caller.login(),
             );
-            let result = call.await.map_err(|error| into_status(error.of_node(node)));
+            let result = call
+                .await
+                .map_err(|error| into_status(error.into_node_error(node)));
             return result.map(Response::new);
         }
 

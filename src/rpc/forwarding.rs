@@ -45,7 +45,7 @@ impl GrpcServices {
             caller.login(),
         );
         let result = call.await;
-        result.map_err(|error| error.of_leader(Retry::Safe).into())
+        result.map_err(|error| error.into_leader_error(Retry::Safe).into())
     }
 
     /// Forwards a request to a group's coordinator, where it may wait for up to `wait`.

@@ -365,7 +365,7 @@ impl OtherNodes for Peers {
         let message = v1::DescribeNodeRequest::default();
         let login = &Login::node();
         let call = self.call(endpoint, DESCRIBE_NODE, message, NETWORK_TIMEOUT, login);
-        let description = call.await.map_err(|error| error.of_node(node))?;
+        let description = call.await.map_err(|error| error.into_node_error(node))?;
         Ok(describe::node_from_proto(description))
     }
 
@@ -378,7 +378,7 @@ impl OtherNodes for Peers {
         let message = history::request(query);
         let login = &Login::node();
         let call = self.call(endpoint, READ_HISTORY, message, NETWORK_TIMEOUT, login);
-        let response = call.await.map_err(|error| error.of_node(node))?;
+        let response = call.await.map_err(|error| error.into_node_error(node))?;
         Ok(history::part(response))
     }
 }
@@ -404,7 +404,7 @@ mod tests {
             .init_producer(InitProducerRequest::default())
             .await
             .unwrap_err();
-        let code = |status| forward_error(&status).of_leader(Retry::Unsafe).code;
+        let code = |status| forward_error(&status).into_leader_error(Retry::Unsafe).code;
         assert_eq!(code(refused), ErrorCode::NotLeaderOrFollower);
         let lost = Status::unavailable("broken pipe");
         assert_eq!(code(lost), ErrorCode::RequestTimedOut);

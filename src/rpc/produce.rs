@@ -180,7 +180,7 @@ impl GrpcServices {
                 .peers()
                 .call(&leader, PRODUCE, request, timeout, caller.login());
             return call.await.map_err(|error| {
-                let error = error.of_leader(Retry::Unsafe);
+                let error = error.into_leader_error(Retry::Unsafe);
                 self.gateway().name_missing_nodes(error).into()
             });
         }

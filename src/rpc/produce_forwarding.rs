@@ -131,7 +131,7 @@ impl ProduceForwarder {
         let client = match peers.producer(&leader) {
             Ok(client) => client,
             Err(error) => {
-                let _ = result.send(Err(error.of_leader(Retry::Unsafe).into()));
+                let _ = result.send(Err(error.into_leader_error(Retry::Unsafe).into()));
                 return pending;
             }
         };
@@ -198,7 +198,7 @@ impl LeaderForwarder {
             () = context.fenced => Status::unavailable(NODE_FENCED),
         };
 
-        let error = |retry| ErrorInfo::from(forward_error(&status).of_leader(retry));
+        let error = |retry| ErrorInfo::from(forward_error(&status).into_leader_error(retry));
         self.requests.close();
         while let Ok(produce) = self.requests.try_recv() {
             self.queued.push_back(produce);

@@ -223,7 +223,7 @@ impl Replicas for GrpcServices {
                 .await;
             return result
                 .map(Response::new)
-                .map_err(|error| into_status(error.of_node(controller.node)));
+                .map_err(|error| into_status(error.into_node_error(controller.node)));
         }
 
         let Some(plan) = self.last_plan().borrow().clone() else {

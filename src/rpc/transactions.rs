@@ -99,7 +99,7 @@ impl Transactions for GrpcServices {
                 .iter()
                 .map(|transaction| to_proto(transaction, &image))
                 .collect(),
-            silent_nodes: list.silent.iter().map(|node| node.get()).collect(),
+            silent_nodes: list.unresponsive.iter().map(|node| node.get()).collect(),
         }))
     }
 

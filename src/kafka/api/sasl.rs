@@ -23,7 +23,7 @@ pub(crate) fn handshake(
     let mechanism_name = request.string()?;
 
     let mut mechanisms = ScramMechanism::ALL.map(ScramMechanism::name).to_vec();
-    if session.logins.takes_plain_secrets() {
+    if session.logins.accepts_plain_secrets() {
         mechanisms.extend([PLAIN, OAUTHBEARER]);
     }
     let scram = ScramMechanism::ALL
