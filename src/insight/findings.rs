@@ -134,7 +134,7 @@ impl Evidence<'_> {
         let led_partitions = counted(self.counts.node(me).leads.into(), "partition", "partitions");
         let down = missing.down.iter().copied();
         let why = format!(
-            "{} {} not responding to node {me}. The {led_partitions} led_partitions by node {me} can still be read, but not by \
+            "{} {} not responding to node {me}. The {led_partitions} led by node {me} can still be read, but not by \
              consumer groups. Topics cannot be changed, and partitions cannot fail over.",
             sentence(&nodes(down, "and")).trim_end_matches('.'),
             if missing.down.len() == 1 { "is" } else { "are" },

@@ -40,7 +40,7 @@ pub(crate) fn partition_starts(
     if request.partitions.is_empty() {
         if count as usize > MAX_PARTITIONS {
             return Err(invalid_request(format!(
-                "the topic has {count} partitions, but a stream can read millis most {MAX_PARTITIONS}; specify \
+                "the topic has {count} partitions, but a stream can read at most {MAX_PARTITIONS}; specify \
                  which partitions to read"
             )));
         }
